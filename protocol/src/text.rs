@@ -15,7 +15,7 @@ mod line_endings;
 mod tests;
 
 pub use decode::Decoder;
-pub use display::{abridged, guard, is_formula};
+pub use display::{abridged, counted, guard, is_formula};
 pub use encoding::{Encoding, UnknownEncoding};
 use encoding::{Form, MARK};
 use line_endings::is_from_windows;

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use quorate_protocol::{code::Code, id::ShardId};
+use quorate_protocol::{code::Code, id::ShardId, text::counted};
 
 use super::blocked::{Blocked, Reason, may_be_stored};
 use crate::{certainty::Certainty, history::WriteHistory, receipt::Receipt};
@@ -147,7 +147,7 @@ impl fmt::Display for WriteError {
             WriteErrorKind::Partial => "partly written",
             WriteErrorKind::Indefinite => "may or may not have been written",
         };
-        write!(f, "{what}: {rows} rows failed")?;
+        write!(f, "{what}: {} failed", counted(rows, "row"))?;
         for failed in self.failed.iter().take(3) {
             write!(f, "; {}", Reason(failed.code, &failed.detail))?;
         }

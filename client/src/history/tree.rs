@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use quorate_protocol::{code::Code, cold::ColdSort, id::NodeId, map::ClusterMap};
+use quorate_protocol::{code::Code, cold::ColdSort, id::NodeId, map::ClusterMap, text::counted};
 
 use super::{HistoryEntry, Step, WriteHistory};
 use crate::certainty::Certainty;
@@ -15,7 +15,7 @@ impl fmt::Display for WriteHistory {
         let (entries, left_out) = (self.entries(), self.left_out());
         let recorder = &self.0;
         write!(f, "write to {:?}: ", recorder.database)?;
-        write!(f, "{}, consistency {}", count(recorder.rows, "row"), recorder.level)?;
+        write!(f, "{}, consistency {}", counted(recorder.rows, "row"), recorder.level)?;
         for entry in entries.iter().filter(|entry| entry.part.is_none()) {
             line(f, "", entry, &recorder.names)?;
         }
@@ -29,7 +29,11 @@ impl fmt::Display for WriteHistory {
             branch(f, trunk, &of_part, &recorder.names)?;
         }
         if left_out > 0 {
-            write!(f, "\n└─ and {}, for which history_bytes has no room", count(left_out, "step"))?;
+            write!(
+                f,
+                "\n└─ and {}, for which history_bytes has no room",
+                counted(left_out, "step")
+            )?;
         }
         Ok(())
     }
@@ -47,7 +51,7 @@ fn branch(
         _ => None,
     });
     if let Some((shard, rows, bytes)) = started {
-        write!(f, ", shard {shard}: {}, {bytes} bytes", count(*rows, "row"))?;
+        write!(f, ", shard {shard}: {}, {bytes} bytes", counted(*rows, "row"))?;
     }
     let own = entries.iter().filter(|entry| entry.owner.is_none());
     for entry in own.filter(|entry| !matches!(entry.step, Step::Started { .. })) {
@@ -87,10 +91,6 @@ fn distinct<T: PartialEq + Copy>(all: impl Iterator<Item = T>) -> Vec<T> {
     found
 }
 
-fn count(number: usize, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
-}
-
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.tell(f, &ClusterMap::default())
@@ -106,7 +106,8 @@ impl Step {
                 write!(f, "waited {took:.1?} for what another write asked metadata for")
             }
             Self::MetaAsked { fields, groups } => {
-                let (fields, groups) = (count(*fields, "new field"), count(*groups, "new group"));
+                let (fields, groups) =
+                    (counted(*fields, "new field"), counted(*groups, "new group"));
                 write!(f, "asked metadata for {fields} and {groups}")
             }
             Self::MetaAnswered { refused: None } => f.write_str("metadata has them"),
@@ -120,7 +121,7 @@ impl Step {
                 write!(f, "no room in the budget within {took:.1?}")
             }
             Self::RowsRefused { rows, code } => {
-                write!(f, "{} not sent: {code}", count(*rows, "row"))
+                write!(f, "{} not sent: {code}", counted(*rows, "row"))
             }
             Self::Rerouted { index } => write!(f, "routed again by the map of index {index}"),
             Self::NewVersion { version } => {
@@ -129,7 +130,7 @@ impl Step {
             Self::Returned { reached: true } => f.write_str("told the caller: reached"),
             Self::Returned { reached: false } => f.write_str("told the caller: failed"),
             Self::Started { shard, rows, bytes } => {
-                write!(f, "shard {shard}: {}, {bytes} bytes", count(*rows, "row"))
+                write!(f, "shard {shard}: {}, {bytes} bytes", counted(*rows, "row"))
             }
             Self::Reached => f.write_str("level reached"),
             Self::Missed { code, certainty } => {
@@ -140,7 +141,7 @@ impl Step {
                 write!(f, "level missed: {code}; {what}")
             }
             Self::Sent { hints: 0 } => f.write_str("sent"),
-            Self::Sent { hints } => write!(f, "sent, with {} for others", count(*hints, "hint")),
+            Self::Sent { hints } => write!(f, "sent, with {} for others", counted(*hints, "hint")),
             Self::Stored { sequence, buffered } => {
                 let how = if *buffered { ", not synced yet" } else { "" };
                 write!(f, "stored as {sequence}{how}")

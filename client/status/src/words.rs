@@ -24,7 +24,7 @@ pub fn count(number: usize, one: &str, many: &str) -> String {
 
 /// As [`count`], for a noun whose plural ends in "s".
 pub fn counted(number: u64, noun: &str) -> String {
-    format!("{} {noun}{}", grouped(number), if number == 1 { "" } else { "s" })
+    quorate_protocol::text::counted(grouped(number), noun)
 }
 
 /// The first `limit` items with commas between them, and the number of the others.

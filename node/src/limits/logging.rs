@@ -34,6 +34,7 @@ impl Seldom {
     pub(crate) fn warn(&self, line: fmt::Arguments<'_>) {
         match self.take(Instant::now()) {
             Some(0) => tracing::warn!("{line}"),
+            Some(1) => tracing::warn!("{line} (1 line like this was left out)"),
             Some(left_out) => tracing::warn!("{line} ({left_out} lines like this were left out)"),
             None => {}
         }

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_protocol::{id::ShardId, message::Notice};
+use quorate_protocol::{id::ShardId, message::Notice, text::counted};
 use tokio::time::sleep;
 
 use super::Repairs;
@@ -144,8 +144,11 @@ impl Repairs {
     /// Reports shards that have stopped taking writes.
     pub(crate) fn stopped_shards_notice(&self) -> Option<Notice> {
         let (count, first) = self.shards.stopped()?;
-        let others =
-            if count > 1 { format!(" (and {} more shards)", count - 1) } else { String::new() };
+        let others = if count > 1 {
+            format!(" (and {})", counted(count - 1, "more shard"))
+        } else {
+            String::new()
+        };
         Some(notice("shards_stopped", true, format!("{first}{others}")))
     }
 }

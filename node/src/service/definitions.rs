@@ -164,7 +164,9 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
         let dropped = definition.as_subscription().map(|_| progress.dropped_batches());
         let dropped = dropped
             .filter(|it| it.count > 0 && now_ns.saturating_sub(it.last_ns) < DROPPED_NS)
-            .map(|it| format!("has dropped {} batches", it.count));
+            .map(|it| {
+                format!("has dropped {} batch{}", it.count, if it.count == 1 { "" } else { "es" })
+            });
         let what = Vec::from_iter(
             dropped.into_iter().chain(progress.error.iter().map(|why| format!("fails: {why}"))),
         );
@@ -195,7 +197,7 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
     let first = |kind, what: &str, problems: &[String]| {
         let others = problems.len().checked_sub(1)?;
         let others =
-            if others > 0 { format!(" ({others} more have problems)") } else { String::new() };
+            if others > 0 { format!(" ({others} more with problems)") } else { String::new() };
         Some(notice(kind, false, format!("{what} {}{others}", problems.first()?)))
     };
     let queries = first("continuous_query", "the continuous query", &queries);

@@ -1,4 +1,4 @@
-//! Text from users, made fit for logs and spreadsheets.
+//! Text from users, made fit for logs and spreadsheets, and counts for messages.
 //!
 //! Invariant: text that needs no change is borrowed.
 
@@ -26,4 +26,11 @@ pub fn is_formula(text: &str) -> bool {
 #[must_use]
 pub fn guard(text: &str) -> Cow<'_, str> {
     if is_formula(text.trim_start_matches('\'')) { format!("'{text}").into() } else { text.into() }
+}
+
+/// A number with a noun whose plural ends in "s", such as "1 hint" or "2 more shards".
+#[doc(hidden)]
+pub fn counted(number: impl ToString, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }

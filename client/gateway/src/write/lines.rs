@@ -9,7 +9,11 @@ use std::borrow::Cow;
 use quorate_client::{
     Batch, Point,
     line::{self, LineError, Options, Portion, Precision, Reason},
-    protocol::{map::Schema, point::key::SeriesName, text::clean},
+    protocol::{
+        map::Schema,
+        point::key::SeriesName,
+        text::{clean, counted},
+    },
 };
 
 use super::{
@@ -245,7 +249,7 @@ impl<'a> Lines<'a> {
     fn faults(&self) -> String {
         let mut lines = self.bad.clone();
         if self.more > 0 {
-            lines.push(format!("and {} more lines", self.more));
+            lines.push(format!("and {}", counted(self.more, "more line")));
         }
         if !self.intake.rejected.is_empty() {
             lines.push(self.intake.rejected.reasons());

@@ -63,7 +63,11 @@ pub(crate) async fn write(
     }
     intake.end();
     read.map_err(|error| {
-        Refusal::invalid(format!("{error}; {} points before that place are stored", intake.stored))
+        let (points, are) = if intake.stored == 1 { ("point", "is") } else { ("points", "are") };
+        Refusal::invalid(format!(
+            "{error}; {} {points} before that place {are} stored",
+            intake.stored
+        ))
     })
 }
 

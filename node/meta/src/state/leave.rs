@@ -13,6 +13,7 @@ use quorate_protocol::{
     code::Code,
     id::{NodeId, PolicyId},
     map::{ClusterMap, Group, NodeState, Policy, ShardPlace},
+    text::counted,
 };
 
 use super::{
@@ -96,6 +97,7 @@ fn spare(map: &ClusterMap, id: NodeId) -> Result<(), Refusal> {
     };
     let more = match needing.len() - 1 {
         0 => String::new(),
+        1 => ", and 1 more shard needs it".to_owned(),
         more => format!(", and {more} more shards need it"),
     };
     let who = name(id);
@@ -115,9 +117,8 @@ fn sole_owner(map: &ClusterMap, id: NodeId, only: &[String]) -> String {
     let named: Vec<&str> = only.iter().take(NAMED).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {name} is the only owner of {} shard{}: {}{more}. While it runs, 'quorate node-ctl drain {name}' moves them. {}",
-        only.len(),
-        if only.len() == 1 { "" } else { "s" },
+        "node {name} is the only owner of {}: {}{more}. While it runs, 'quorate node-ctl drain {name}' moves them. {}",
+        counted(only.len(), "shard"),
         named.join(", "),
         if_gone_for_good(map, id)
     )

@@ -16,6 +16,7 @@ use quorate_protocol::{
     consistency::Level,
     id::{Epoch, NodeId, PolicyId, ShardId},
     map::{ClusterMap, Group, NotWhole, Policy, Shard, ShardPlace},
+    text::counted,
 };
 
 use super::{Refusal, moves, refuse};
@@ -123,7 +124,7 @@ pub(super) fn whole(
         return Ok(Outcome::Done);
     };
     if more > 0 {
-        detail = format!("{detail}; so are {more} other shards");
+        detail = format!("{detail}; the same holds for {}", counted(more, "other shard"));
     }
     if enough.is_empty() {
         return Err(refuse(code, detail));

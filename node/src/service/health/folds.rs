@@ -2,7 +2,7 @@
 //!
 //! Invariant: a notice begins with the first failure, while the shard still takes writes, and ends with the next success.
 
-use quorate_protocol::message::Notice;
+use quorate_protocol::{message::Notice, text::counted};
 
 use crate::{notice::notice, service::Core};
 
@@ -62,5 +62,5 @@ impl Core {
 }
 
 fn others(shards: usize) -> String {
-    if shards > 1 { format!(" (and {} more shards)", shards - 1) } else { String::new() }
+    if shards > 1 { format!(" (and {})", counted(shards - 1, "more shard")) } else { String::new() }
 }
