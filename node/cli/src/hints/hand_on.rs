@@ -47,8 +47,7 @@ pub(super) async fn run(args: HandOnArgs, env: Env) -> Result<(), Fail> {
     if args.connect.json {
         out.json(&json!({ "node": node, "moved": handed.moved, "pending": handed.pending }))?;
     } else {
-        let (moved, pending) =
-            (grouped(handed.moved), count(handed.pending as usize, "hint is", "hints are"));
+        let (moved, pending) = (grouped(handed.moved), grouped(handed.pending));
         out.line(&format!("{moved} handed on, {pending} left"))?;
     }
     out.flush()?;
