@@ -7,7 +7,8 @@
 //! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
 //! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
 //! Those of ad405003 and 2d010386 add users, a continuous query, a subscription, and a field with another type in each policy.
-//! Those of 5bd61798 and b73c4803 have the same contents, with all their shards in format 2.
+//! Those of 5bd61798 and b73c4803 have the same contents, with all their shards in format 2. That of ed3c11fa adds a
+//! saved rewrite.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -215,6 +216,21 @@ fn the_data_of_5bd61798_opens_whole_with_its_users_queries_and_types() {
 #[ignore = "slow"]
 fn the_data_of_b73c4803_opens_whole_with_its_users_queries_and_types() {
     real(async { check_with_definitions(reopen("b73c4803").await).await });
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_data_of_ed3c11fa_opens_whole_and_its_rewrite_is_undone() {
+    real(async {
+        let cluster = reopen("ed3c11fa").await;
+        let saved = cluster.root().join("mends/mend-1");
+        let rewritten = cluster.quorate(&["export", "mended"]).await;
+        assert!(rewritten.stdout.contains("kWh,id=1 "), "{}", rewritten.stderr);
+        let ended = cluster.quorate(&["rewrite", "--undo", saved.to_str().unwrap(), "--yes"]).await;
+        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        check_export(&cluster, &["mended"], "mended.lp").await;
+        check_with_definitions(cluster).await;
+    });
 }
 
 #[test]
