@@ -1,6 +1,6 @@
 //! Detects folds and compactions that hang, as they do when a disk stops answering.
 //!
-//! Invariants: a job counts as hung once its shard has made no progress for [`TIMEOUT`]. While a job hangs, the other
+//! Invariants: a job counts as hung once it has run for [`TIMEOUT`] without progress. The time before it began does not count. While a job hangs, the other
 //! shards whose fresh data has waited that long are stalled too, because they may need its thread. The watchdog touches
 //! no file and takes no lock that is held during I/O. It counts its own checks instead of reading a clock, so a process
 //! that was suspended reports nothing.
@@ -22,8 +22,29 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Follows the progress of the shards that have work to do.
 #[derive(Default)]
 pub(super) struct Watchdog {
-    /// The progress counter of each such shard, and for how long it has had that value.
-    seen: BTreeMap<ShardId, (u64, Duration)>,
+    seen: BTreeMap<ShardId, Seen>,
+}
+
+/// What the last check has found of a shard.
+#[derive(Clone, Copy)]
+struct Seen {
+    /// The shard's progress counter.
+    progress: u64,
+    /// For how long the counter has had this value.
+    waited: Duration,
+    /// For how much of that time a job has been running, or `None` if none is.
+    ran: Option<Duration>,
+}
+
+impl Seen {
+    /// The state of a shard one check after `before`.
+    fn after(before: Option<&Self>, progress: u64, is_running: bool) -> Self {
+        let unchanged = before.filter(|before| before.progress == progress);
+        let waited = unchanged.map_or(Duration::ZERO, |before| before.waited + INTERVAL);
+        let ran =
+            unchanged.and_then(|before| before.ran).map_or(Duration::ZERO, |ran| ran + INTERVAL);
+        Self { progress, waited, ran: is_running.then_some(ran) }
+    }
 }
 
 impl Watchdog {
@@ -32,19 +53,18 @@ impl Watchdog {
         let before = std::mem::take(&mut self.seen);
         if !running.is_empty() {
             for slot in store.slots_snapshot().iter() {
-                if running.contains(&slot.id) || slot.fresh().first().is_some() {
-                    let progress = slot.progress();
-                    let unchanged = before.get(&slot.id).filter(|(seen, _)| *seen == progress);
-                    let waited = unchanged.map_or(Duration::ZERO, |(_, waited)| *waited + INTERVAL);
-                    self.seen.insert(slot.id, (progress, waited));
+                let is_running = running.contains(&slot.id);
+                if is_running || slot.fresh().first().is_some() {
+                    let seen = Seen::after(before.get(&slot.id), slot.progress(), is_running);
+                    self.seen.insert(slot.id, seen);
                 }
             }
         }
-        let overdue = self.seen.iter().filter(|(_, (_, waited))| *waited >= TIMEOUT);
-        let overdue: Vec<ShardId> = overdue.map(|(shard, _)| *shard).collect();
-        let Some(hung) = overdue.iter().find(|shard| running.contains(shard)) else {
+        let Some((hung, _)) = self.seen.iter().find(|(_, seen)| seen.ran >= Some(TIMEOUT)) else {
             return store.stalls.set_hung(&[], "");
         };
+        let overdue = self.seen.iter().filter(|(_, seen)| seen.waited >= TIMEOUT);
+        let overdue: Vec<ShardId> = overdue.map(|(shard, _)| *shard).collect();
         let cause = format!(
             "writing {} has made no progress for over {} s; check whether its disk answers",
             store.open.path(*hung).display(),
@@ -123,6 +143,28 @@ mod tests {
         assert_eq!(store.stats().fresh_bytes, 0);
         assert_content(&scan(&store, SHARD), &journal.content(SHARD));
         store.close().await;
+    }
+
+    #[test]
+    fn the_time_that_a_shard_has_waited_for_its_turn_does_not_count() {
+        let dir = scratch();
+        let store = open(tiny(), dir.path());
+        let mut journal = Journal::default();
+        for shard in [SHARD, OTHER] {
+            journal.append(&store, shard, batch(shard, 1, &[cell(2, 1, 0, 1)]));
+        }
+        let mut watchdog = Watchdog::default();
+        let checks = TIMEOUT.as_secs() / INTERVAL.as_secs();
+        for _ in 0..2 * checks {
+            store.inner.slot(SHARD).unwrap().note_progress();
+            watchdog.check(&store.inner, &BTreeSet::from([SHARD]));
+        }
+        for _ in 0..checks {
+            watchdog.check(&store.inner, &BTreeSet::from([OTHER]));
+            assert!(store.stalled().is_empty(), "its job has only just begun");
+        }
+        watchdog.check(&store.inner, &BTreeSet::from([OTHER]));
+        assert!(store.stalled().iter().any(|stall| stall.shard == OTHER), "now its job hangs");
     }
 
     #[test]
