@@ -6,6 +6,7 @@ use quorate_client::{
     Client, ClientBuilder, Error, Level, Query, WriteOptions, config::Translation,
 };
 use quorate_protocol::id::NodeId;
+use quorate_status::Snapshot;
 use quorate_tests::harness::{
     cluster::{Cluster, host},
     hosts::{Hosts, possible},
@@ -115,6 +116,35 @@ fn a_node_at_another_address_is_named_and_is_reached_by_a_translation() {
         uses_all_nodes(&client).await;
         assert_eq!(client.map().node(TWO).unwrap().addr, "10.0.0.2:7100");
         client.close().await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn errors_advise_no_translation_for_a_node_that_has_answered() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 9_102).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        uses_all_nodes(&client).await;
+        let advises_nothing = |said: &str| {
+            assert!(!said.contains("NAT") && !said.to_lowercase().contains("translat"), "{said}");
+        };
+
+        // Only this client loses the way to the node, so the status reports a failing direction.
+        cluster.net().partition(cluster.last_client_host(), host(TWO));
+        fails_with(&client, &["no answer from n2 at 10.0.0.2:7100"]).await;
+        advises_nothing(&write(&client).await.unwrap_err().to_string());
+        advises_nothing(&read(&client).await.unwrap_err().to_string());
+        let unreached = Snapshot::take(&client).await.survey.unreached().concat();
+        assert!(unreached.contains("this client cannot reach n2"), "{unreached}");
+        advises_nothing(&unreached);
+
+        cluster.ids().into_iter().for_each(|node| cluster.isolate(node));
+        fails_with(&client, &["UDP may be blocked"]).await;
+        advises_nothing(&write(&client).await.unwrap_err().to_string());
+        advises_nothing(&read(&client).await.unwrap_err().to_string());
+        cluster.net().heal_all();
         cluster.finish().await;
     });
 }

@@ -1,6 +1,7 @@
 //! Says in errors why this client has no connection to nodes, and what its user can do.
 //!
-//! Invariants: a client cannot tell a dead node from one that it has no way to, so all advice is conditional. A client with
+//! Invariants: a client cannot tell a dead node from one that it has no way to, so all advice is conditional. It
+//! advises address translation only for a node that has never answered it. A client with
 //! the certificate of a node gets no advice, because a node's own gateway neither translates addresses nor speaks HTTP to nodes.
 
 use std::net::SocketAddr;
@@ -42,10 +43,16 @@ impl Core {
             return advice.to_owned();
         }
         let advice = format!("{advice}, and HTTP to a gateway is the way round");
-        if self.seeds.iter().any(|seed| !is_loopback(seed) && self.translated(seed).is_none()) {
+        let may_need_translation =
+            |seed: &String| !is_loopback(seed) && self.translated(seed).is_none();
+        if !self.has_any_answered() && self.seeds.iter().any(may_need_translation) {
             return format!("{advice}; behind a NAT, see --translate or {VARIABLE}");
         }
         advice
+    }
+
+    fn has_any_answered(&self) -> bool {
+        self.topology.is_known() || self.pool.seeds().iter().any(PeerHandle::has_answered)
     }
 
     /// Why a client that has never reached a node is still without a connection. `None` for any other client.
@@ -83,7 +90,8 @@ impl Core {
         if self.pool.up().is_empty() {
             return format!("{reason}; {}", self.advice_for_all());
         }
-        match silent.iter().map(PeerHandle::addr).find(|addr| self.translated(addr).is_none()) {
+        let never_reached = silent.iter().filter(|peer| !peer.has_answered());
+        match never_reached.map(PeerHandle::addr).find(|addr| self.translated(addr).is_none()) {
             Some(addr) if !self.pool.dialer().identity().is_node() => format!(
                 "{reason}; behind a NAT, use {VARIABLE}={addr}=HOST:PORT, --translate or ClientBuilder::translate"
             ),
@@ -99,9 +107,10 @@ impl Core {
         }
     }
 
-    /// Why this client has not reached a node that is known to run. Its translation, if any, is then the first suspect.
+    /// Why this client has not reached a node that is known to run. Its translation, if any, is the first suspect
+    /// until the node has answered through it.
     pub(crate) fn why_unreached(&self, node: NodeId, reason: Option<String>) -> Option<String> {
-        let addr = self.pool.peer(node).map(|peer| peer.addr());
+        let addr = self.pool.peer(node).filter(|peer| !peer.has_answered()).map(|peer| peer.addr());
         let Some((to, addr)) = addr.and_then(|addr| Some((self.translated(&addr)?, addr))) else {
             return reason;
         };

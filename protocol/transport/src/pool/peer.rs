@@ -5,7 +5,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -99,6 +102,8 @@ pub(super) struct Peer {
     /// When the peer was added to the pool.
     pub(super) since: Instant,
     pub(super) state: watch::Sender<PeerState>,
+    /// Whether this side has ever had a connection to the peer.
+    pub(super) has_answered: AtomicBool,
     /// The end of the last pause of this side that `state` takes into account.
     pub(super) resumed: watch::Sender<Option<Instant>>,
     /// Whether the worker rests, so that `state` may be out of date.
@@ -124,6 +129,7 @@ impl Peer {
             mapped_error: Mutex::default(),
             since: Instant::now(),
             state: watch::Sender::new(state),
+            has_answered: AtomicBool::new(false),
             resumed: watch::Sender::new(None),
             is_resting: watch::Sender::new(false),
             nudge: Notify::new(),
@@ -192,6 +198,13 @@ impl PeerHandle {
     #[must_use]
     pub fn addr(&self) -> String {
         self.0.addr()
+    }
+
+    /// Whether this side has ever had a connection to the peer, so that a way to it exists.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_answered(&self) -> bool {
+        self.0.has_answered.load(Ordering::Relaxed)
     }
 
     /// Why the node's address in the map fails, while the node is connected at another address.

@@ -10,7 +10,10 @@
 //!   gives the node another address. The new connection is up first, and the old one closes after its last use.
 //! - After a pause of this process the worker reconnects, and the circuit breaker keeps its state.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_protocol::message::Ping;
@@ -101,6 +104,7 @@ impl Worker {
                 Some(connection) => connection,
                 None => self.connect().await,
             };
+            self.shared.has_answered.store(true, Ordering::Relaxed);
             let since = Instant::now();
             let lost = self.hold(connection).await;
             let config = self.dialer.config();
