@@ -1,6 +1,13 @@
 //! `quorate bench`: what it measures, what it reads back, and that it leaves nothing behind.
 
-use quorate_tests::harness::process::isolated;
+use std::process::Stdio;
+
+use quorate_tests::harness::{
+    limit::real,
+    observe::wait_until,
+    process::{Processes, isolated},
+};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
@@ -93,4 +100,57 @@ fn a_load_is_measured_and_read_back() {
     assert!(drain["hints_accepted"].as_u64() > Some(0), "{drain}");
     assert_eq!(drain["hints_accepted"], drain["hints_delivered"]);
     assert!(drain["drain_rows_per_s"].as_f64() > Some(0.0));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_cluster_is_measured_however_it_is_named_and_keeps_no_database() {
+    real(async {
+        let cluster = Processes::start(BINARY, 1).await;
+        let client = cluster.client().await;
+        let pki = cluster.pki();
+        let invite =
+            ["invite", "--client", "ops", "--role", "admin", "--ca", pki.to_str().unwrap()];
+        let invited = cluster.quorate(&invite).await;
+        assert_eq!(invited.code, Some(0), "{}", invited.stderr);
+        let file = cluster.root().join("ops.invite");
+        std::fs::write(&file, &invited.stdout).unwrap();
+        let bench = |rows: &str| {
+            let mut command = isolated(BINARY);
+            command.args(["bench", "write", "--hosts", "40", "--batch", "100", "--rows", rows]);
+            command
+        };
+
+        let by_flag = bench("500").arg("--invite").arg(&file).output().await.unwrap();
+        let report = String::from_utf8_lossy(&by_flag.stdout);
+        let first = report.lines().next().unwrap_or_default();
+        let address = cluster.addr(cluster.ids()[0]);
+        assert!(first.starts_with("measured") && first.contains(address), "{by_flag:?}");
+        assert!(report.contains("process_cpu_seconds_total") && !report.contains('?'), "{report}");
+        for (name, value) in
+            [("QUORATE_INVITE_FILE", file.to_str().unwrap()), ("QUORATE_INVITE", &invited.stdout)]
+        {
+            let ended = bench("500").arg("--json").env(name, value).output().await.unwrap();
+            assert!(ended.status.success(), "{name}: {ended:?}");
+            let figures: Value = serde_json::from_slice(&ended.stdout).unwrap();
+            assert_eq!(
+                (&figures["nodes"], &figures["cluster"]),
+                (&1.into(), &client.map().name.clone().into())
+            );
+            assert!(figures["disk_bytes_per_value"].as_f64() > Some(0.0), "{figures}");
+        }
+
+        for signal in [Signal::HUP, Signal::TERM] {
+            wait_until("no database", async || client.map().databases.is_empty()).await;
+            let mut slow = bench("100k");
+            slow.args(["--rate", "100", "--invite"]).arg(&file).stderr(Stdio::null());
+            let mut running = slow.spawn().unwrap();
+            wait_until("its database", async || !client.map().databases.is_empty()).await;
+            let pid = Pid::from_raw(running.id().unwrap().cast_signed()).unwrap();
+            kill_process(pid, signal).unwrap();
+            assert_eq!(running.wait().await.unwrap().code(), Some(1));
+        }
+        wait_until("no database", async || client.map().databases.is_empty()).await;
+        client.close().await;
+    });
 }

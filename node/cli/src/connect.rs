@@ -187,10 +187,21 @@ impl Seeds {
 
     /// Whether a flag or a variable names a cluster or a certificate.
     pub(crate) fn are_given(&self) -> bool {
+        self.have_addresses() || self.certs.is_some()
+    }
+
+    /// Whether the user has named a cluster in any way. A certificate alone names none, and a cluster that merely runs on
+    /// this machine is not named.
+    pub(crate) fn name_a_cluster(&self) -> bool {
+        self.have_addresses()
+            || Host::from_env().is_ok_and(|host| host.is_named && host.is_set_up())
+    }
+
+    fn have_addresses(&self) -> bool {
         let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let is_invited = self.invite.is_some()
             || [invitation::VARIABLE, invitation::FILE_VARIABLE].into_iter().any(is_set);
-        !self.connect.is_empty() || self.certs.is_some() || is_invited
+        !self.connect.is_empty() || is_invited
     }
 
     /// Checks the flags and the certificate without dialling, and returns the credentials.

@@ -114,6 +114,11 @@ impl Host {
         Ok(Self { dir: std::path::absolute(&dir).map_err(unusable(&dir))?, is_named })
     }
 
+    /// Whether `quorate init`, `quorate join` or a container has set the directory up.
+    pub(crate) fn is_set_up(&self) -> bool {
+        !matches!(self.record(), Ok(None))
+    }
+
     fn is_system(&self) -> bool {
         self.dir == Path::new(SYSTEM_DIR)
     }

@@ -1,9 +1,10 @@
-//! SIGINT and SIGTERM, during a load and for processes that serve.
+//! SIGINT, SIGTERM and SIGHUP, during a load and for processes that serve.
 //!
-//! Invariant: from [`Signals::new`] or [`stop_signal`] on, these signals no longer end the process; the next caller that
+//! Invariant: from the call of a function here on, the signals that it waits for no longer end the process; the next caller that
 //! waits sees each of them once.
 
 use std::{
+    fs,
     future::Future,
     io::{self, Read},
     thread,
@@ -36,6 +37,28 @@ impl Signals {
             _ = self.terminate.recv() => {}
         }
     }
+}
+
+/// Waits for SIGINT, SIGTERM or the loss of the terminal, for a command that must clean up. Under `nohup`, SIGHUP stays ignored.
+pub(crate) fn interruption() -> Result<impl Future<Output = ()>, Fail> {
+    let cannot = |error| Fail::failed(format!("cannot handle signals: {error}"));
+    let mut signals = Signals::new().map_err(cannot)?;
+    let hangup = SignalKind::hangup();
+    let mut hangups = if is_ignored(hangup) { None } else { Some(signal(hangup).map_err(cannot)?) };
+    Ok(async move {
+        tokio::select! {
+            () = signals.next() => {}
+            Some(()) = async { hangups.as_mut()?.recv().await } => {}
+        }
+    })
+}
+
+/// Whether the parent of this process has told it to ignore a signal.
+fn is_ignored(kind: SignalKind) -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask >> (kind.as_raw_value() - 1) & 1 == 1)
 }
 
 /// Waits for SIGTERM or SIGINT, or for the end of standard input.

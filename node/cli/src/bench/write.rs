@@ -10,7 +10,7 @@ mod figures;
 mod limit;
 mod watch;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget};
@@ -19,9 +19,13 @@ use quorate_client::{Env, WriteOptions};
 use quorate_protocol::consistency::Level;
 
 use super::super::{
-    connect::Connect, fail::Fail, output::Output, time::parse_positive, write::parse_rate,
+    connect::Connect, fail::Fail, output::Output, signals::interruption, time::parse_positive,
+    write::parse_rate,
 };
-use crate::fleet::{Shape, Table, Values};
+use crate::{
+    fleet::{Shape, Table, Values},
+    tell,
+};
 use cluster::{Scene, Spread};
 use drive::BenchPlan;
 use fault::Fault;
@@ -43,7 +47,9 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(300);
 const ABOUT: &str = "\
 Writes the reports of a generated fleet (10 tags, 10 float fields, one report every 10 s) into a
 cluster as fast as the cluster takes them, or at --rate. Then it reads every acknowledged row back.
-Without --connect it starts --nodes nodes on this machine, with data in a temporary directory.
+It measures the cluster that --connect, --invite, their variables or QUORATE_DIR name, in a database
+of its own that it drops at the end. Without those, or with --nodes, it starts nodes on this machine,
+with data in a temporary directory.
 
   --input api      builds a Point for each row and adds it to a Batch
   --input writer   builds a Point for each row and pushes it into a Writer that all tasks share
@@ -58,7 +64,8 @@ due at a certain moment and its latency counts from then, so that stalls count i
   --fault drain         kills a node before the load and starts it again after a third of the rows,
                         so that it receives its hints during the load
 
-disk_bytes_per_value: disk use per value and copy at the end, with journals and unmerged runs.
+disk_bytes_per_value: disk use per value and copy at the end, with journals and unmerged runs. In a
+named cluster, it counts the files of the database's shards and the writes that wait to be folded.
 wire_bytes_per_value: UDP payload that the client sent, per value and copy.
 limit_share: rows_per_s as a share of what the disk (append and sync) or bare QUIC can carry of the
 same bytes, whichever is less, measured just before. With clients and nodes on one machine, the
@@ -78,6 +85,7 @@ Examples:
   quorate bench write --input writer --batch 1 --tasks 64 --rows 500k
   quorate bench write --rate 300k --rows 20M --fault drain
   quorate bench write --rate 1M --rows 1800M --shard-duration 1d --json > half-an-hour.json
+  quorate bench write --invite ops.invite --values decimal
   quorate bench write --connect 10.0.0.1:7100 --certs pki/me --tasks 16 --batch 1000";
 
 /// Measure how fast a cluster takes points, and check that it has them
@@ -114,10 +122,10 @@ pub(crate) struct Write {
     /// Rows per second, such as 50k or 1.5M [default: as many as possible]
     #[arg(long, value_name = "N", value_parser = parse_rate)]
     rate: Option<u64>,
-    /// What fails during the load; not with --connect
+    /// What fails during the load; not in a named cluster
     #[arg(long, value_name = "KIND", default_value = "none")]
     fault: Fault,
-    /// Nodes to start [default: 3 without --connect]
+    /// Nodes to start [default: 3, unless a cluster is named]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     nodes: Option<u32>,
     /// Copies of every row [default: 3, or as many as there are nodes]
@@ -213,8 +221,11 @@ impl Write {
 
     /// The number of nodes to start; none if an existing cluster is measured. `quorate dev` is never used implicitly.
     fn own_nodes(&self) -> Option<usize> {
-        let none = self.connect.seeds.connect.is_empty();
-        self.nodes.or(none.then_some(3)).map(|nodes| nodes as usize)
+        match self.nodes {
+            Some(nodes) => Some(nodes as usize),
+            None if self.connect.seeds.name_a_cluster() => None,
+            None => Some(3),
+        }
     }
 }
 
@@ -228,24 +239,36 @@ pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
         bar.set_draw_target(ProgressDrawTarget::hidden());
     }
     bar.set_message("starting");
-    let mut scene = match args.own_nodes() {
-        Some(nodes) => {
-            Scene::start(args.dir.as_deref(), nodes, args.spread(), args.fault, env).await?
+    let mut interrupted = pin!(interruption()?);
+    let start = async {
+        match args.own_nodes() {
+            Some(nodes) => {
+                Scene::start(args.dir.as_deref(), nodes, args.spread(), args.fault, env).await
+            }
+            None if args.fault != Fault::None => {
+                Err(Fail::usage("--fault needs --nodes: it kills only what it has started"))
+            }
+            None => Scene::connect(&args.connect, args.spread(), env).await,
         }
-        None if args.fault != Fault::None => {
-            return Err(Fail::usage("--fault needs --nodes: it kills only what it has started"));
-        }
-        None => Scene::connect(&args.connect, args.spread(), env).await?,
     };
-    let measured = tokio::select! {
-        biased;
-        measured = measure(args, shape, &mut scene, &bar, env) => measured,
-        ended = tokio::signal::ctrl_c() => {
-            Err(ended.map_or_else(Fail::failed, |()| Fail::failed("interrupted")))
-        }
+    // The database is created only once the scene exists, so that an interruption never leaves it behind.
+    let mut scene = tokio::select! {
+        scene = start => scene?,
+        () = &mut interrupted => return Err(Fail::failed("interrupted")),
+    };
+    let measured = match scene.create_database().await {
+        Err(fail) => Err(fail),
+        Ok(()) => tokio::select! {
+            biased;
+            () = &mut interrupted => Err(Fail::failed("interrupted")),
+            measured = measure(args, shape, &mut scene, &bar, env) => measured,
+        },
     };
     bar.finish_and_clear();
     let ended = scene.end().await;
+    if let (Err(_), Err(Fail::Failed(left_behind))) = (&measured, &ended) {
+        tell(&format!("warning: {left_behind}"));
+    }
     let figures = measured?;
     ended?;
     let mut out = Output::new();
@@ -297,9 +320,10 @@ async fn measure(
     let levels = if args.read_consistency.is_empty() { &most } else { &args.read_consistency[..] };
     let checked =
         verify::verify(&scene.client, &scene.database, &table, &plan, &driven, levels, bar).await?;
-    let disk_bytes = scene.disk_bytes();
+    let disk_bytes = scene.disk_bytes().await;
     Ok(Figures {
         plan,
+        subject: scene.subject(),
         hosts: args.hosts,
         shard_duration: args.shard_duration,
         fault: args.fault,

@@ -40,7 +40,16 @@ pub(super) struct Scene {
     pub(super) client: Client,
     pub(super) database: String,
     copies: usize,
+    shard_duration: u64,
     own: Option<OwnNodes>,
+}
+
+/// What a run has measured.
+pub(super) enum Subject {
+    /// Nodes that the run has started on this machine.
+    OwnNodes,
+    /// The cluster that the user has named.
+    Cluster { name: String, addresses: Vec<String> },
 }
 
 /// How rows are spread.
@@ -106,7 +115,7 @@ impl Scene {
             }
             sleep(Duration::from_millis(20)).await;
         }
-        Self::with_database(client, spread, Some(OwnNodes { cluster, directory }), env).await
+        Ok(Self::new(client, spread, Some(OwnNodes { cluster, directory }), env))
     }
 
     /// Uses an existing cluster.
@@ -115,29 +124,36 @@ impl Scene {
         spread: Spread,
         env: &Env,
     ) -> Result<Self, Fail> {
-        Self::with_database(connect.open(env).await?, spread, None, env).await
+        Ok(Self::new(connect.open(env).await?, spread, None, env))
     }
 
-    async fn with_database(
-        client: Client,
-        spread: Spread,
-        own: Option<OwnNodes>,
-        env: &Env,
-    ) -> Result<Self, Fail> {
+    fn new(client: Client, spread: Spread, own: Option<OwnNodes>, env: &Env) -> Self {
         let database = format!("bench_{:016x}", env.entropy.next_u64());
         let nodes = client.map().active_nodes().count();
         let copies = spread.replication.map_or(3, |copies| copies as usize).min(nodes).max(1);
+        let shard_duration = spread.shard_duration.unwrap_or(ALL);
+        Self { client, database, copies, shard_duration, own }
+    }
+
+    pub(super) async fn create_database(&self) -> Result<(), Fail> {
         let policy = PolicySpec {
             name: "all".to_owned(),
             duration: 0,
-            group_duration: spread.shard_duration.unwrap_or(ALL),
-            replication: u32::try_from(copies).unwrap_or(1),
+            group_duration: self.shard_duration,
+            replication: u32::try_from(self.copies).unwrap_or(1),
         };
-        client
-            .admin()
-            .change_metadata(Change::CreateDatabase { name: database.clone(), policy })
-            .await?;
-        Ok(Self { client, database, copies, own })
+        let name = self.database.clone();
+        self.client.admin().change_metadata(Change::CreateDatabase { name, policy }).await?;
+        Ok(())
+    }
+
+    pub(super) fn subject(&self) -> Subject {
+        if self.own.is_some() {
+            return Subject::OwnNodes;
+        }
+        let map = self.client.map();
+        let addresses = map.active_nodes().map(|node| node.addr.clone()).collect();
+        Subject::Cluster { name: map.name.clone(), addresses }
     }
 
     /// The directory of the nodes, if this run has started them.
@@ -152,9 +168,24 @@ impl Scene {
         Some(members.map(|member| own.directory.0.join(&member.name)).collect())
     }
 
-    /// Bytes that the nodes' data takes.
-    pub(super) fn disk_bytes(&self) -> Option<u64> {
-        Some(self.directories()?.iter().map(|data| process::disk_bytes(data)).sum())
+    /// Bytes that the rows take on all nodes. There is no answer if a node of a named cluster gives none.
+    pub(super) async fn disk_bytes(&self) -> Option<u64> {
+        if let Some(directories) = self.directories() {
+            return Some(directories.iter().map(|data| process::disk_bytes(data)).sum());
+        }
+        let report = self.client.admin().cluster_status(STATUS_TIMEOUT).await.ok()?;
+        let map = self.client.map();
+        let mut bytes = 0;
+        for (_, member) in report.members {
+            for state in member.ok()?.shards {
+                if map.shard(state.shard).is_some_and(|place| place.database.name == self.database)
+                {
+                    // The writes that wait to be folded are in the journal, which other databases share.
+                    bytes += state.bytes + state.fresh_bytes;
+                }
+            }
+        }
+        Some(bytes)
     }
 
     pub(super) fn nodes(&self) -> usize {
@@ -202,18 +233,26 @@ impl Scene {
 
     /// Stops the nodes that this run has started, and discards the rows.
     pub(super) async fn end(self) -> Result<(), Fail> {
-        let dropped = match &self.own {
-            Some(_) => Ok(()),
-            None => {
-                let name = self.database;
-                self.client.admin().change_metadata(Change::DropDatabase { name }).await.map(|_| ())
-            }
-        };
+        let dropped = if self.own.is_some() { Ok(()) } else { self.drop_database().await };
         self.client.close().await;
         if let Some(mut own) = self.own {
             own.cluster.stop().await?;
         }
-        Ok(dropped?)
+        dropped
+    }
+
+    async fn drop_database(&self) -> Result<(), Fail> {
+        let name = &self.database;
+        match self.client.admin().change_metadata(Change::DropDatabase { name: name.clone() }).await
+        {
+            // The database does not exist if its creation has failed.
+            Err(error) if self.client.map().database_named(name).is_some() => {
+                Err(Fail::failed(format!(
+                    "the database {name} was not dropped: {error}; run 'quorate db drop {name}'"
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

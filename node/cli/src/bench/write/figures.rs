@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     Rounding,
+    cluster::Subject,
     drive::{BenchPlan, Driven, STEP},
     fault::{Drained, Fault},
     limit::Limit,
@@ -16,12 +17,17 @@ use super::{
 use crate::{
     fail::Fail,
     fleet::FIELDS,
-    table::{grouped, round},
+    table::{bytes, count, first_few, grouped, round},
 };
+
+/// Where the CPU time and the memory of a named cluster's nodes are.
+const NODE_METRICS: &str = "read process_cpu_seconds_total and quorate_memory_used_bytes from /metrics of each node, \
+                            before and during a run";
 
 /// All of a run.
 pub(super) struct Figures {
     pub(super) plan: BenchPlan,
+    pub(super) subject: Subject,
     pub(super) hosts: u64,
     /// In ns, unless all rows go into one shard.
     pub(super) shard_duration: Option<u64>,
@@ -111,7 +117,13 @@ impl Figures {
             "limit_append_bytes_per_s": self.limit.map(|limit| limit.append.round()),
             "limit_quic_bytes_per_s": self.limit.map(|limit| limit.quic.round()),
         });
+        let cluster = match &self.subject {
+            Subject::OwnNodes => None,
+            Subject::Cluster { name, .. } => Some(name),
+        };
         let mut timeline = json!({
+            "cluster": cluster,
+            "disk_bytes": self.disk_bytes,
             "timeline_step_s": STEP.as_secs_f64(),
             "timeline_rows": self.driven.line.iter().map(|(rows, _)| *rows).collect::<Value>(),
             "timeline_worst_ms":
@@ -132,9 +144,10 @@ impl Figures {
         let rate = self.rows_per_s();
         let list = |values: &[f64], unit: &str| {
             let values: Vec<String> = values.iter().map(|value| format!("{value:.1}")).collect();
-            if values.is_empty() { "not ours".to_owned() } else { values.join(", ") + unit }
+            if values.is_empty() { "see below".to_owned() } else { values.join(", ") + unit }
         };
         let mut lines = vec![
+            ("measured", self.subject_text()),
             (
                 "rows",
                 format!(
@@ -185,6 +198,12 @@ impl Figures {
                 ),
             ),
         ];
+        if matches!(self.subject, Subject::Cluster { .. }) {
+            lines.push(("nodes", NODE_METRICS.to_owned()));
+        }
+        if let Some(total) = self.disk_bytes {
+            lines.push(("disk", format!("{} on all nodes together", bytes(total))));
+        }
         let hints = self.drained.hints;
         if hints.accepted > 0 {
             let rate = self.drained.rows_per_s.map_or_else(String::new, |rate| {
@@ -210,6 +229,22 @@ impl Figures {
             ),
         ));
         lines.iter().map(|(name, text)| format!("{name:<16} {text}\n")).collect()
+    }
+
+    fn subject_text(&self) -> String {
+        let nodes = count(self.nodes, "node", "nodes");
+        let copies = count(self.copies, "copy", "copies");
+        match &self.subject {
+            Subject::OwnNodes => {
+                format!("{nodes} that this command has started on this machine, with {copies}")
+            }
+            Subject::Cluster { name, addresses } => {
+                format!(
+                    "the cluster {name:?} of {nodes} at {}, with {copies}",
+                    first_few(addresses, 3)
+                )
+            }
+        }
     }
 
     /// Rows a second by the level of the read.
