@@ -237,7 +237,8 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::write`]. Rows that were refused permanently are refused again while the cause lasts, and always if
-    /// another row of their series and time was not refused.
+    /// another row of their series and time was not refused. A row that an earlier attempt may have stored stays
+    /// indefinite, and the [kind](WriteError::kind) of the error describes all attempts together.
     /// [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch does not have.
     ///
     /// # Cancel safety

@@ -284,6 +284,7 @@ mod tests {
             parts: Vec::new(),
             dropped: None,
             history: None,
+            follows_partial_write: false,
         });
         let error = WriteError { receipt, failed };
         assert_eq!(format!("{error:?}"), "nothing was written: 20000 rows failed; busy");

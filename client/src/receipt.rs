@@ -140,6 +140,9 @@ pub struct Receipt {
     pub dropped: Option<Dropped>,
     /// The history of the write, if `WriteOptions::history_bytes` asked for it.
     pub history: Option<WriteHistory>,
+    /// Whether this is the receipt of a resend, and other rows of the same write have reached their level before it.
+    #[doc(hidden)]
+    pub follows_partial_write: bool,
 }
 
 impl Receipt {
@@ -203,7 +206,7 @@ impl fmt::Debug for Receipt {
         if !f.alternate() {
             return write!(f, "Receipt({self})");
         }
-        let Self { version, meta_index, level, parts, dropped, history } = self;
+        let Self { version, meta_index, level, parts, dropped, history, .. } = self;
         f.debug_struct("Receipt")
             .field("version", version)
             .field("meta_index", meta_index)
@@ -241,6 +244,7 @@ mod tests {
             parts: vec![part(true), part(true)],
             dropped: None,
             history: None,
+            follows_partial_write: false,
         };
         let line = "20 rows in 2 parts at quorum: 4 stored, 2 hinted";
         assert_eq!(

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_client::{
     Batch, Client, LineOptions, WriteOptions,
-    error::{RowId, WriteErrorKind},
+    error::{Certainty, RowId, WriteErrorKind},
     line::{Precision, Reason},
 };
 use quorate_protocol::{
@@ -17,7 +17,7 @@ use quorate_protocol::{
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
-    load::{EPOCH, batch_of},
+    load::{EPOCH, batch_of, sample},
     observe::{create_database, export},
 };
 use tokio::time::Instant;
@@ -76,6 +76,12 @@ fn three_of_eight_shards_fail_and_only_their_rows_are_sent_again() {
         assert_eq!(failed.len(), 3, "{error}");
         assert_eq!(error.receipt.rows() + expected.len(), points.len());
 
+        // A resend that stores nothing does not say that of the whole write.
+        let again = client.resend("db", &batch, &error, &options).await.unwrap_err();
+        let again = client.resend("db", &batch, &again, &options).await.unwrap_err();
+        assert_eq!((again.kind(), again.receipt.rows()), (WriteErrorKind::Partial, 0), "{again}");
+        assert!(again.failed.iter().all(|failed| failed.certainty == Certainty::Definite));
+
         cluster.restart(THREE).await;
         cluster.wait_up(&client, &cluster.ids()).await;
         let receipt = client.resend("db", &batch, &error, &options).await.unwrap();
@@ -94,8 +100,55 @@ fn three_of_eight_shards_fail_and_only_their_rows_are_sent_again() {
 
         // Of another batch nothing is taken for what failed.
         let strange = client.resend("db", &Batch::new(), &error, &options).await.unwrap_err();
-        assert_eq!((strange.code(), strange.kind()), (Code::Malformed, WriteErrorKind::Definite));
+        assert_eq!((strange.code(), strange.kind()), (Code::Malformed, WriteErrorKind::Partial));
         assert_eq!(strange.failed[0].rows.len(), expected.len());
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn doubt_about_a_row_survives_resends_that_are_refused() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 714).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        let options = WriteOptions::default();
+        client
+            .write("db", &batch_of(&[sample(0, 0)]), &WriteOptions::at(Level::All))
+            .await
+            .unwrap();
+
+        // The first node stores the point, while the others fall silent.
+        cluster.isolate(NodeId(2));
+        cluster.isolate(THREE);
+        let batch = batch_of(&[sample(0, 1)]);
+        let mut error = client.write("db", &batch, &options).await.unwrap_err();
+        assert_eq!(error.kind(), WriteErrorKind::Indefinite, "{error}");
+        cluster.wait_up(&client, &[NodeId(1)]).await;
+        for _ in 0..2 {
+            error = client.resend("db", &batch, &error, &options).await.unwrap_err();
+            assert_eq!(
+                (error.code(), error.kind()),
+                (Code::Unavailable, WriteErrorKind::Indefinite)
+            );
+        }
+        let wrong_batch = client.resend("db", &Batch::new(), &error, &options).await.unwrap_err();
+        assert_eq!(
+            (wrong_batch.code(), wrong_batch.kind()),
+            (Code::Malformed, WriteErrorKind::Indefinite)
+        );
+        let wrong_name = client.resend("none", &batch, &error, &options).await.unwrap_err();
+        assert_eq!(wrong_name.kind(), WriteErrorKind::Indefinite, "{wrong_name}");
+
+        // A write that was never sent stays definite.
+        let unsent = batch_of(&[sample(0, 2)]);
+        let error = client.write("db", &unsent, &options).await.unwrap_err();
+        let error = client.resend("db", &unsent, &error, &options).await.unwrap_err();
+        assert_eq!(error.kind(), WriteErrorKind::Definite, "{error}");
+
+        let stored = export(&client, "db", Some(NodeId(1))).await.unwrap();
+        assert!(stored.contains("count=1i") && !stored.contains("count=2i"), "{stored}");
+        cluster.net().heal_all();
         cluster.finish().await;
     });
 }

@@ -233,6 +233,7 @@ impl Store {
             passing(&error)?;
         }
         for (row, points, failed) in named {
+            written.rejected.note_certainty(failed.code, failed.certainty);
             written.rejected.refuse(Cause::of_code(failed.code), points, || {
                 let point = batch.point(row.measurement as usize, row.row);
                 reason(&self.client, to, failed.code, &failed.detail, point.as_ref())

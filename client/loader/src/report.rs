@@ -3,8 +3,11 @@
 //! Invariants: every point counts once, as written, rejected, dropped or failed. State files store the [`Tally`] by its
 //! field names, so the stored names never change.
 
-use quorate_client::{Receipt, WriteError, receipt::Dropped};
-use quorate_protocol::{code::Class, line::Precision};
+use quorate_client::{Receipt, WriteError, error::Certainty, receipt::Dropped};
+use quorate_protocol::{
+    code::{Class, Code},
+    line::Precision,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -62,6 +65,10 @@ pub struct Tally {
     /// Points that failed and may succeed when they are written again.
     #[serde(rename = "errors")]
     pub failed: usize,
+    /// The rejected and failed points of this run that may be stored all the same.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub in_doubt: usize,
     /// Hints that were stored for nodes that are down, as far as known when the writes were answered.
     pub hints: usize,
     /// Copies that their owners had not synced when the writes were answered.
@@ -140,6 +147,9 @@ impl Tally {
         }
         for group in error.iter().flat_map(|error| &error.failed) {
             lost += group.rows.len();
+            if group.certainty == Certainty::Indefinite && group.code != Code::Deleted {
+                self.in_doubt += group.rows.len();
+            }
             if group.code.class() == Class::Never {
                 self.rejected += group.rows.len();
             } else {

@@ -27,7 +27,7 @@ pub struct FailedRows {
     pub shard: Option<ShardId>,
     /// The code of the failure.
     pub code: Code,
-    /// Whether they can still be stored.
+    /// Whether they can still be stored, by this attempt or by an earlier one.
     pub certainty: Certainty,
     /// The reason in one line of text.
     pub detail: String,
@@ -58,7 +58,7 @@ impl fmt::Debug for FirstRows<'_> {
     }
 }
 
-/// How much of a write failed.
+/// How much of a write failed. After a resend, this describes all attempts together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteErrorKind {
     /// Nothing of the write was stored, and nothing will be.
@@ -94,7 +94,8 @@ impl WriteError {
     /// How much of the write failed.
     #[must_use]
     pub fn kind(&self) -> WriteErrorKind {
-        if self.receipt.parts.iter().any(|part| part.reached) {
+        let receipt = &self.receipt;
+        if receipt.follows_partial_write || receipt.parts.iter().any(|part| part.reached) {
             WriteErrorKind::Partial
         } else if self.failed.iter().all(|rows| rows.certainty == Certainty::Definite) {
             WriteErrorKind::Definite

@@ -81,6 +81,7 @@ pub(crate) fn interrupted(
         parts: Vec::new(),
         dropped: None,
         history: None,
+        follows_partial_write: false,
     };
     let failed = vec![FailedRows { rows, shard: None, code, certainty, detail }];
     WriteError { receipt: Box::new(receipt), failed }

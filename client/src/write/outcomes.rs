@@ -60,6 +60,8 @@ pub(super) struct Outcomes {
     highest: Option<Version>,
     /// The versions that a resend needs, if the single version of the receipt is not enough.
     pub(super) resend: Option<ResendVersions>,
+    /// Whether the rows are resent, after other rows of their write have reached the level.
+    pub(super) follows_partial_write: bool,
     /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
     pub(super) many_groups: Option<String>,
 }
@@ -148,7 +150,16 @@ impl Outcomes {
         level: Level,
         notes: &Notes,
     ) -> Result<Receipt, WriteError> {
-        let Self { parts: ended, mut failed, dropped, highest, resend, many_groups, .. } = self;
+        let Self {
+            parts: ended,
+            mut failed,
+            dropped,
+            highest,
+            resend,
+            many_groups,
+            follows_partial_write,
+            ..
+        } = self;
         let mut parts = Vec::with_capacity(ended.len());
         for (part, why) in ended {
             parts.push(part);
@@ -165,7 +176,8 @@ impl Outcomes {
         }
         notes.add(|| Step::Returned { reached: failed.is_empty() });
         let history = notes.history();
-        let receipt = Receipt { version, meta_index, level, parts, dropped, history };
+        let receipt =
+            Receipt { version, meta_index, level, parts, dropped, history, follows_partial_write };
         if failed.is_empty() {
             return Ok(Receipt { version: highest.unwrap_or(version), ..receipt });
         }

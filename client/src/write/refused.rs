@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use super::{Call, copy::advice, part::Part, selection};
 use crate::{
-    error::{Certainty, FailedRows, RowId},
+    error::{FailedRows, RowId},
     receipt::PartReceipt,
 };
 
@@ -158,9 +158,7 @@ impl Call<'_> {
         places: &[Vec<Place>],
     ) {
         let place = |row: &RowId| places[row.measurement as usize][row.row as usize];
-        if failed.certainty == Certainty::Indefinite {
-            self.retries.doubtful.extend(failed.rows.iter().copied());
-        }
+        self.retries.note_doubt(&failed);
         let groups = refused.by_verdicts(mem::take(&mut failed.rows), place);
         let (is_divided, mut at_fault) = (groups.len() > 1, Vec::new());
         for (verdicts, rows) in groups {

@@ -3,7 +3,8 @@
 //! Invariants: only the failed rows are sent, with the version that the write has ended with in their shard. A row that a
 //! deletion covers keeps the first version. A failed row that the batch lacks causes an error, and is never skipped
 //! silently. A row that was refused for good stays refused if another row of its series and time may be stored: both
-//! have one version, so the larger value would win.
+//! have one version, so the larger value would win. The error of a resend never rules out what an earlier attempt has
+//! stored, or may have stored.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -16,7 +17,7 @@ use super::{Call, Full, rows::with_duplicates, selection};
 use crate::{
     config::WriteOptions,
     core::Core,
-    error::{Certainty, FailedRows, RowId, WriteError},
+    error::{Certainty, FailedRows, RowId, WriteError, WriteErrorKind},
     receipt::Receipt,
 };
 
@@ -29,6 +30,7 @@ pub(crate) async fn resend(
     options: &WriteOptions,
 ) -> Result<Receipt, WriteError> {
     let version = failed.receipt.version;
+    let follows_partial_write = failed.kind() == WriteErrorKind::Partial;
     if let Some(strange) = failed.rows().find(|row| !has(batch, *row)) {
         let RowId { measurement, row } = strange;
         let detail = format!(
@@ -41,12 +43,14 @@ pub(crate) async fn resend(
             parts: Vec::new(),
             dropped: None,
             history: None,
+            follows_partial_write,
         };
+        let certainties = failed.failed.iter().map(|failure| failure.certainty);
         let failed = FailedRows {
             rows: failed.rows().collect(),
             shard: None,
             code: Code::Malformed,
-            certainty: Certainty::Definite,
+            certainty: certainties.max().unwrap_or(Certainty::Definite),
             detail,
         };
         return Err(WriteError { receipt: Box::new(receipt), failed: vec![failed] });
@@ -57,7 +61,9 @@ pub(crate) async fn resend(
     let options = WriteOptions { version: Some(version), ..options.clone() };
     let mut call = Call::new(core, database, batch, Some(&only), &options, Full::Wait);
     call.outcomes.resend = core.versions.resends.of(&failed.receipt);
+    call.outcomes.follows_partial_write = follows_partial_write;
     for failure in &failed.failed {
+        call.retries.note_doubt(failure);
         let rows = Vec::from_iter(failure.rows.iter().copied().filter(|row| kept.contains(row)));
         if !rows.is_empty() {
             call.outcomes.failed.push(FailedRows { rows, ..failure.clone() });

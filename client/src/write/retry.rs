@@ -55,6 +55,13 @@ impl Retries {
         self.until.map_or(own, |until| until.min(own))
     }
 
+    /// Remembers the rows of a failure that may be stored, before they are sent again.
+    pub(super) fn note_doubt(&mut self, failed: &FailedRows) {
+        if failed.certainty == Certainty::Indefinite {
+            self.doubtful.extend(failed.rows.iter().copied());
+        }
+    }
+
     /// Makes failures indefinite whose rows may be stored by an earlier attempt.
     pub(super) fn doubt(&self, failed: &mut [FailedRows]) {
         if self.doubtful.is_empty() {
@@ -112,8 +119,7 @@ impl Call<'_> {
                 failed => self.outcomes.parts.push((part, failed)),
             }
         }
-        let doubtful = again.iter().filter(|failed| failed.certainty == Certainty::Indefinite);
-        self.retries.doubtful.extend(doubtful.flat_map(|failed| failed.rows.iter().copied()));
+        again.iter().for_each(|failed| self.retries.note_doubt(failed));
         again.into_iter().flat_map(|failed| failed.rows).collect()
     }
 }

@@ -127,7 +127,11 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
             }
             Err(why) => {
                 let both = |(push, error): (Push, PushError)| {
-                    let detail = format!("{why}; the cluster has not taken the point: {error}");
+                    let outcome = match error.certainty {
+                        Certainty::Definite => "the cluster has not taken the point",
+                        Certainty::Indefinite => "the cluster may or may not have the point",
+                    };
+                    let detail = format!("{why}; {outcome}: {error}");
                     let is_doubtful = why.code() == Code::Io;
                     let certainty =
                         if is_doubtful { Certainty::Indefinite } else { error.certainty };

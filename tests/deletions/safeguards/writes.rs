@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use quorate_client::{
     Batch, Client, ClientConfig, Code, Pushed, Query, Spool, WriteOptions,
     admin::DeleteQuery,
-    error::{RowId, WriteErrorKind},
+    error::{Certainty, RowId, WriteErrorKind},
     line,
     write::Step,
 };
@@ -68,7 +68,8 @@ fn only_the_covered_rows_of_an_old_write_fail_and_new_writes_move_past_the_delet
         assert_eq!((failed, error.receipt.rows()), (covered.to_vec(), 2), "{error}");
         assert_eq!((error.code(), error.kind()), (Code::Deleted, WriteErrorKind::Partial));
         let again = admin.resend("db", &rows, &error, admin.options()).await.unwrap_err();
-        assert_eq!((again.kind(), again.retryable()), (WriteErrorKind::Definite, false));
+        assert_eq!((again.kind(), again.retryable()), (WriteErrorKind::Partial, false));
+        assert_eq!((again.receipt.rows(), again.failed[0].certainty), (0, Certainty::Definite));
 
         // Without its batch, a write cannot tell the rows apart.
         let unknown = admin.send("db", &rows, &old).await.outcome().await.unwrap_err();

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use quorate_client::{
     Code, Point,
+    error::Certainty,
     protocol::map::Schema,
     protocol::{point::key::SeriesName, schema::FieldType},
 };
@@ -22,6 +23,7 @@ const MOST_NEW: usize = 16_384;
 
 const OLD: &str = "points beyond retention policy";
 const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
+const DOUBT_HINT: &str = "; some of these points may be stored all the same, because a node may have taken them before they were refused";
 const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type; 'quorate rewrite --as TYPE' converts them";
 
 /// A line of a request.
@@ -124,6 +126,8 @@ pub(crate) struct Rejected {
     /// Points that are older than their policy keeps, and whether all of them may have been sent in another unit.
     old: usize,
     old_is_early: bool,
+    /// The least certainty with which the cluster has refused points, if it has. The points that a deletion covers do not count.
+    certainty: Option<Certainty>,
     /// The points by cause. These include lines that do not parse and native histograms, which answers count separately.
     pub(crate) tallies: Tallies,
 }
@@ -158,6 +162,23 @@ impl Rejected {
         }
     }
 
+    /// Records the certainty with which the cluster has refused points. Those that a deletion covers never show.
+    pub(crate) fn note_certainty(&mut self, code: Code, certainty: Certainty) {
+        if code != Code::Deleted {
+            self.certainty = self.certainty.max(Some(certainty));
+        }
+    }
+
+    /// Records that an earlier attempt may have stored the points which the cluster has refused.
+    pub(crate) fn note_earlier_doubt(&mut self) {
+        self.certainty = self.certainty.and(Some(Certainty::Indefinite));
+    }
+
+    /// Whether a node may have stored some of the points, although they were refused in the end.
+    pub(crate) fn may_be_stored(&self) -> bool {
+        self.certainty == Some(Certainty::Indefinite)
+    }
+
     /// A point that is older than its policy keeps.
     pub(crate) fn add_old(&mut self, time: i64) {
         self.old_is_early = time.abs() < WRONG_UNIT && (self.old == 0 || self.old_is_early);
@@ -183,6 +204,7 @@ impl Rejected {
         self.points += other.points;
         self.old += other.old;
         self.more += other.more;
+        self.certainty = self.certainty.max(other.certainty);
         other.reasons.into_iter().for_each(|reason| self.note(reason));
         for tally in other.tallies.0 {
             self.tallies.add(tally.cause, tally.points, || tally.why);
@@ -224,6 +246,9 @@ impl Rejected {
         }
         if self.reasons.iter().any(|reason| reason.starts_with(Code::TypeConflict.text())) {
             hint.push_str(TYPE_HINT);
+        }
+        if self.may_be_stored() {
+            hint.push_str(DOUBT_HINT);
         }
         hint
     }

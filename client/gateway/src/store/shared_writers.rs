@@ -83,6 +83,7 @@ pub(super) async fn push(
             Some(Ok(_)) => written.stored += 1,
             Some(Err(error)) if stays(error.code) => {
                 let reason = || reason(client, to, error.code, &error.detail, Some(point));
+                written.rejected.note_certainty(error.code, error.certainty);
                 written.rejected.refuse(Cause::of_code(error.code), 1, reason);
             }
             Some(Err(error)) => result = Err(Refusal::passing(error.to_string())),

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesOrdered};
-use quorate_client::{Batch, Code, Sent, Version};
+use quorate_client::{Batch, Code, Sent, Version, error::Certainty};
 use tokio::{task::yield_now, time::Instant};
 
 use super::batching::{BatchLimits, Batches, Intake};
@@ -194,6 +194,17 @@ fn too_long() -> Refusal {
     )
 }
 
+/// What [`send`] leaves for another attempt at the same request.
+#[derive(Debug, Default)]
+pub(crate) struct Attempt {
+    /// Storing its rows again changes nothing, if their versions begin here.
+    pub(crate) again: Option<Version>,
+    /// The points that have reached the level.
+    pub(crate) stored: usize,
+    /// Whether some of the points that have failed may be stored.
+    pub(crate) is_in_doubt: bool,
+}
+
 /// Batches that [`send`] has sent.
 #[derive(Debug, Default)]
 pub(crate) struct UnderWay {
@@ -236,13 +247,13 @@ pub(crate) async fn send(
 
 impl UnderWay {
     /// Waits for the answers. Returns false if the whole request should go through [`write()`], which finds out which
-    /// rows can be stored. `again` then has the version to begin with. It is as low as possible, so that it undoes no
+    /// rows can be stored. `attempt` then has the version to begin with. It is as low as possible, so that it undoes no
     /// deletion, but a later batch must replace what an earlier one has stored here.
     pub(crate) async fn arrive(
         self,
         intake: &mut Intake,
         deadline: Instant,
-        again: &mut Option<Version>,
+        attempt: &mut Attempt,
     ) -> Result<bool, Refusal> {
         let (mut is_stored, mut in_time) = (!self.is_cut_short, Ok(()));
         let (mut as_sent, mut raised, mut is_covered) = (None, None, false);
@@ -259,13 +270,19 @@ impl UnderWay {
             }
             is_stored = false;
             // Rows that meet a deletion fail with this code, and must not be raised above it.
-            is_covered |= error.failed.iter().any(|failed| failed.code == Code::StaleMeta);
+            for failed in &error.failed {
+                let meets_deletion = failed.code == Code::StaleMeta;
+                is_covered |= meets_deletion;
+                attempt.is_in_doubt |= !meets_deletion && failed.certainty == Certainty::Indefinite;
+            }
         }
         if intake.stored == 0 {
             in_time?;
         }
         let highest = if is_covered || !self.is_divided { as_sent } else { raised };
-        *again = highest.map(|it| Version(it.0.saturating_add(self.is_divided.into())));
+        attempt.again =
+            highest.map(|version| Version(version.0.saturating_add(self.is_divided.into())));
+        attempt.stored = intake.stored;
         Ok(is_stored)
     }
 }

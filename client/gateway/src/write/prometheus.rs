@@ -17,7 +17,10 @@ use hyper::{
 use quorate_client::Access;
 use tokio::time::Instant;
 
-use super::{batching::BatchLimits, pipeline};
+use super::{
+    batching::BatchLimits,
+    pipeline::{self, Attempt},
+};
 use crate::{
     access::Caller,
     http::{
@@ -57,15 +60,6 @@ const EXEMPLARS: HeaderName =
 /// What a batch of version 2.0 may cost for each byte of its request. A series of 35 bytes costs about 650.
 const COST_PER_BYTE: usize = 32;
 
-/// What an attempt with the cache of series leaves for the next one.
-#[derive(Debug, Default)]
-struct Attempt {
-    /// Storing its rows again changes nothing, if their versions begin here.
-    again: Option<quorate_client::Version>,
-    /// The samples that have reached the level.
-    stored: usize,
-}
-
 /// Writes the samples of a request.
 pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
     let deadline = request.deadline;
@@ -88,6 +82,9 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     mapping.intake.version = first.again;
     let deadline = shared.with_time_left(deadline);
     let written = pipeline::write(context, &to, &mut mapping, deadline).await;
+    if first.is_in_doubt {
+        mapping.intake.rejected.note_earlier_doubt();
+    }
     if written.is_err() {
         mapping.intake.stored = mapping.intake.stored.max(first.stored);
     }
@@ -131,8 +128,7 @@ async fn write_known(
         known.keep(mapping.take_cached());
     }
     drop((permit, share));
-    if !sent.arrive(&mut mapping.intake, deadline, &mut attempt.again).await? {
-        attempt.stored = mapping.intake.stored;
+    if !sent.arrive(&mut mapping.intake, deadline, attempt).await? {
         return Ok(None);
     }
     // Only a very long request has anything left.

@@ -70,6 +70,7 @@ mod tests {
             parts: Vec::new(),
             dropped: None,
             history: None,
+            follows_partial_write: false,
         };
         for version in 0..=MOST {
             let mut receipt = receipt(version);

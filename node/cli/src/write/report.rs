@@ -148,7 +148,11 @@ pub(crate) fn verdict(tally: &Tally, rejects: Option<&Path>) -> Result<(), Fail>
         Some(path) => format!("lines and reasons are in {}", path.display()),
         None => "--rejects FILE keeps lines and reasons".to_owned(),
     };
-    Err(Fail::failed(format!("{lost} not written; {advice}")))
+    let outcome = match tally.in_doubt {
+        0 => "not written".to_owned(),
+        in_doubt => format!("failed, of which {in_doubt} may or may not be stored"),
+    };
+    Err(Fail::failed(format!("{lost} {outcome}; {advice}")))
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer
     let (mut rejected, mut reasons) =
         (intake.rejected.points, intake.rejected.reasons() + &intake.rejected.hint());
     // Beside stored points, one without a value is usual: it marks the end of a series.
-    if intake.stored == 0 {
+    if intake.stored == 0 && !intake.rejected.may_be_stored() {
         if intake.left_out > 0 {
             rejected += intake.left_out;
             reasons = format!("{} data points have no finite value\n{reasons}", intake.left_out);
