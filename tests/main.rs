@@ -62,10 +62,12 @@ mod handoff {
     mod commands;
     mod delivery;
     mod delivery_limits;
+    mod full_queues;
     mod holders;
     mod influxdb_queues;
     mod killed_holders;
     mod long_outage;
+    mod quarantine;
     pub(crate) mod refused_hint;
     mod returning_node;
 }

@@ -171,7 +171,7 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
     }
 }
 
-/// Expires old hints. It has its own timer, so that no delivery can delay it.
+/// Expires old hints, and counts those in quarantine. It has its own timer, so that no delivery can delay it.
 pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
     let mut timer = cx.ticks().every(cx.config.expiry());
     let range_of = |bytes: &[u8]| {
@@ -179,6 +179,7 @@ pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks:
         Some((batch.header().min_time, batch.header().max_time))
     };
     loop {
+        handoff.count_quarantines().await;
         timer.tick().await;
         let Some(now) = cx.clocks.trusted() else { continue };
         match handoff.expire(now, &marks, range_of).await {

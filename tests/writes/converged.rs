@@ -38,6 +38,16 @@ async fn start(plan: Plan, seed: u64, ledger: &Ledger) -> (Cluster, Client) {
     (cluster, client)
 }
 
+/// Lets the hint queues of a node fail with errors of the disk, which may pass, so that a client keeps trying.
+async fn break_hint_queues(cluster: &mut Cluster, client: &Client, node: NodeId) {
+    // The fault spares only the files that are opened after it was limited to a directory.
+    cluster.disk(node).only("handoff");
+    cluster.stop(node).await;
+    cluster.restart(node).await;
+    wait_healthy(client, &cluster.ids()).await;
+    cluster.disk(node).stop_after(0);
+}
+
 /// Makes a write that node three misses because it is down, and finds the holder of its hint.
 async fn missed(client: &Client, n: u64, level: Level, ledger: &Ledger) -> (Receipt, NodeId) {
     let before = queues(client, &[ONE, TWO]).await.unwrap();
@@ -228,9 +238,9 @@ fn a_copy_that_was_refused_for_good_is_told_at_once() {
 fn what_the_client_has_given_up_is_told_at_once_and_not_before() {
     simulated(async {
         let ledger = Ledger::new();
-        // Nobody has room for a hint.
-        let plan = Plan::of(3).configured(|_, config| config.handoff.max_bytes = 1);
-        let (mut cluster, client) = start(plan, 706, &ledger).await;
+        let (mut cluster, client) = start(Plan::of(3), 706, &ledger).await;
+        break_hint_queues(&mut cluster, &client, ONE).await;
+        break_hint_queues(&mut cluster, &client, TWO).await;
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let options = WriteOptions { timeout: Duration::from_secs(1), ..WriteOptions::default() };
@@ -257,13 +267,8 @@ fn what_the_client_has_given_up_is_told_at_once_and_not_before() {
 fn a_hint_that_was_lost_does_not_pass_for_all_of_them_while_another_is_being_placed() {
     simulated(async {
         let ledger = Ledger::new();
-        // Node two has no room for hints.
-        let plan = Plan::of(3).configured(|node, config| {
-            if node == TWO {
-                config.handoff.max_bytes = 1;
-            }
-        });
-        let (mut cluster, client) = start(plan, 707, &ledger).await;
+        let (mut cluster, client) = start(Plan::of(3), 707, &ledger).await;
+        break_hint_queues(&mut cluster, &client, TWO).await;
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let options = WriteOptions { hint_copies: 2, ..WriteOptions::default() };
@@ -276,6 +281,29 @@ fn a_hint_that_was_lost_does_not_pass_for_all_of_them_while_another_is_being_pla
         // No delivery is pending any more.
         sleep(Duration::from_secs(90)).await;
         lacks(&client, &receipt, Lacking::Discarded { holder: ONE }).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_is_followed_although_a_full_node_has_left_a_mark_beside_it() {
+    simulated(async {
+        let ledger = Ledger::new();
+        let plan = Plan::of(3).configured(|node, config| {
+            if node == TWO {
+                config.handoff.max_bytes = 1;
+            }
+        });
+        let (mut cluster, client) = start(plan, 709, &ledger).await;
+        cluster.stop(THREE).await;
+        cluster.wait_up(&client, &[ONE, TWO]).await;
+        let options = WriteOptions { hint_copies: 2, ..WriteOptions::default() };
+        let receipt = write(&client, "db", &[sample(1, 0)], &options, &ledger).await.unwrap();
+        assert!(client.settle(AT_ONCE).await);
+        let (said, _) = ask(&client, &receipt, 1).await;
+        assert_eq!(said.unwrap_err().reason, Lacking::Waiting { holder: ONE });
+        cluster.restart(THREE).await;
+        assert_eq!(ask(&client, &receipt, 60).await.0, Ok(()));
         cluster.finish().await;
     });
 }

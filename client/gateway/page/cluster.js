@@ -19,7 +19,7 @@ import { brief, count, localTime, size } from "./format.js";
  * @typedef {{database: string, policy: string, shards: number, replicas: number, sound: number, behind: number,
  *   without_quorum: number}} Policy
  * @typedef {{holder: number, target: number, pending: number, quarantined: number, bytes: number,
- *   pending_bytes: ?number, oldest_ns: number}} Queue
+ *   pending_bytes: ?number, in_quarantine: ?number, oldest_ns: number}} Queue
  * @typedef {{shard: number, from: ?string, to: ?string, reason: string, step: ?string, bytes: number,
  *   copied_bytes: number, waits_for: ?string}} Move
  * @typedef {{count: number, bytes: number, seconds: number, moves: Move[]}} Plan
@@ -213,7 +213,9 @@ function policyRow({ database, policy, shards, replicas, sound, behind, without_
 /** @param {Status} status */
 function queueRows({ nodes, queues }) {
   const name = (/** @type {number} */ wanted) => nodes.find(({ id }) => id === wanted)?.name ?? `id ${wanted}`;
+  // A node up to 0.1.7 reports only how many hints were ever put into quarantine.
   const open = queues
+    .map((queue) => ({ ...queue, quarantined: queue.in_quarantine ?? queue.quarantined }))
     .filter(({ pending, quarantined }) => pending || quarantined)
     .sort((a, b) => b.pending - a.pending);
   return open.map(({ holder, target, pending, quarantined, bytes, pending_bytes: waiting, oldest_ns: oldest }) => [

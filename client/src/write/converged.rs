@@ -95,7 +95,7 @@ async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant
     if copy.held {
         return CopyStatus::Stored;
     }
-    if let Some(holder) = copy.marked {
+    if let Some(holder) = copy.marked.filter(|_| copy.hints.is_empty()) {
         return CopyStatus::Never(Lacking::Marked { holder });
     }
     if copy.refused {

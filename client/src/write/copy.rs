@@ -4,7 +4,8 @@
 //! Invariant: the task goes on until the copy is stored, kept as a hint, marked for repair or
 //! refused. The owner's state decides which:
 //!
-//! - An owner without a live connection gets a hint at once. Any live node may keep that hint.
+//! - An owner without a live connection gets a hint at once. Any live node may keep that hint. If
+//!   a node has no space for it and another owner has stored the part, a repair mark replaces it.
 //! - A busy or slow owner gets a repair mark instead, because hints would amplify an overload. The
 //!   client waits for a slow owner until the deadline. Once the level is reached, it stops earlier
 //!   if other writes need the memory or the client is closed ([`crate::core::backlog`]).
@@ -52,9 +53,28 @@ const RETRY_PAUSE: Duration = Duration::from_millis(25);
 const WITHDRAWN_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_WITHDRAWN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The holder and position of a hint, or the reason why no node will keep it, with the index of the refusing node's
-/// map.
-pub(crate) type Placed = Result<(NodeId, Sequence), (Code, MetaIndex)>;
+/// A node's final answer to a hint.
+#[derive(Debug)]
+pub(crate) enum Placed {
+    Kept {
+        holder: NodeId,
+        sequence: Sequence,
+    },
+    NoSpace(FullNode),
+    /// The node has refused the part itself, by its map of this index.
+    Refused {
+        code: Code,
+        index: MetaIndex,
+    },
+}
+
+/// A node that has no space for a hint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FullNode {
+    node: NodeId,
+    /// Whether it has stored its own copy in the same message. The collector may not have recorded that yet.
+    has_stored: bool,
+}
 
 /// A hint for `target` that travels in a message to another node. `done` is dropped if that node did not take the hint
 /// but a different node may.
@@ -136,19 +156,28 @@ impl CopyTask {
             })
             .await;
         }
-        let (mut holders, mut refused) = (Vec::new(), None);
+        let mut holders = Vec::new();
+        let mut refused = None;
+        let mut full = None;
         for wait in waits {
             match wait.await {
-                Ok(Ok((holder, sequence))) => {
+                Ok(Placed::Kept { holder, sequence }) => {
                     holders.push(holder);
                     self.send(Event::Hinted { owner: self.index, holder, sequence }).await;
                 }
-                Ok(Err((Code::GroupClosing | Code::ClockSkew, _))) | Err(_) => {}
-                Ok(Err(why)) => refused = Some(why),
+                Ok(Placed::NoSpace(node)) => full = Some(node),
+                Ok(Placed::Refused { code: Code::GroupClosing | Code::ClockSkew, .. }) | Err(_) => {
+                }
+                Ok(Placed::Refused { code, index }) => refused = Some((code, index)),
             }
         }
-        if let (Some(why), true) = (refused, holders.is_empty()) {
-            return self.refused(why).await;
+        if let Some((code, index)) = refused.filter(|_| holders.is_empty()) {
+            return self.refused(code, index).await;
+        }
+        if let Some(full) = full
+            && self.mark_instead_of_hint(full).await
+        {
+            return;
         }
         self.hint(holders, why).await;
     }
@@ -191,6 +220,7 @@ impl CopyTask {
                         ..
                     }) => {
                         let owner = self.index;
+                        self.part.gate.keep_open();
                         if let Some(pass) = pass {
                             pass.worked();
                         }
@@ -218,6 +248,9 @@ impl CopyTask {
                     }
                     Err(refusal) => refusal,
                 };
+            if error.sent {
+                self.part.gate.keep_open();
+            }
             self.core.note_failure(self.owner, error.code);
             let is_over = match error.code {
                 Code::NotOwner => self.is_owner_gone(),
@@ -305,17 +338,24 @@ impl CopyTask {
                         .await;
                 drop(carry);
                 match wait.await {
-                    Ok(Ok((holder, sequence))) => {
+                    Ok(Placed::Kept { holder, sequence }) => {
                         holders.push(holder);
                         placed = true;
                         self.send(Event::Hinted { owner: self.index, holder, sequence }).await;
                     }
+                    Ok(Placed::NoSpace(full)) => {
+                        if self.mark_instead_of_hint(full).await {
+                            return;
+                        }
+                    }
                     // A truncation is in progress, and will soon decide whether the part is still in its group.
-                    Ok(Err((Code::GroupClosing, _))) => closing = true,
+                    Ok(Placed::Refused { code: Code::GroupClosing, .. }) => closing = true,
                     // The clock of this node may be the wrong one.
-                    Ok(Err(why @ (Code::ClockSkew, _))) => too_early = Some(why),
-                    Ok(Err(why)) if holders.is_empty() => return self.refused(why).await,
-                    Ok(Err(_)) => return,
+                    Ok(Placed::Refused { code: Code::ClockSkew, index }) => too_early = Some(index),
+                    Ok(Placed::Refused { code, index }) if holders.is_empty() => {
+                        return self.refused(code, index).await;
+                    }
+                    Ok(Placed::Refused { .. }) => return,
                     Err(_) => {}
                 }
             }
@@ -323,7 +363,9 @@ impl CopyTask {
                 continue;
             }
             match too_early {
-                Some(why) if holders.is_empty() => return self.refused(why).await,
+                Some(index) if holders.is_empty() => {
+                    return self.refused(Code::ClockSkew, index).await;
+                }
                 Some(_) => return,
                 None => {}
             }
@@ -380,7 +422,7 @@ impl CopyTask {
 
     /// Reports that no node will take a hint for this owner. The shard was dropped, its group was truncated, or a
     /// co-owner refused the part's series, which a hint must not bring in either.
-    async fn refused(&self, (code, index): (Code, MetaIndex)) {
+    async fn refused(&self, code: Code, index: MetaIndex) {
         let detail = format!("shard {}{}", self.part.shard, advice(Some(code)));
         self.send(Event::Refused { owner: self.index, code, index, detail }).await;
     }
@@ -400,6 +442,32 @@ impl CopyTask {
             return self.send(Event::Marked { owner: self.index, holder }).await;
         }
         self.hint(Vec::new(), why).await;
+    }
+
+    /// Leaves a repair mark on a co-owner that has stored the part, and returns whether one has taken it. A queue stays full
+    /// for as long as its target is down, so further uploads would only hold the budget. Without a stored copy, repair has no source.
+    async fn mark_instead_of_hint(&self, full: FullNode) -> bool {
+        if self.part.gate.closed() {
+            return false;
+        }
+        // The full node goes first, because it has just marked the same times itself, and needs no further sync.
+        let mut sources: Vec<NodeId> = Vec::new();
+        if full.has_stored {
+            sources.push(full.node);
+        }
+        for (at, owner) in self.part.owners.iter().enumerate() {
+            if self.record.copy(at).0.held && !sources.contains(owner) {
+                sources.push(*owner);
+            }
+        }
+        if sources.is_empty() {
+            return false;
+        }
+        let Some(holder) = mark(&self.core, &self.part, self.owner, &sources).await else {
+            return false;
+        };
+        self.send(Event::Marked { owner: self.index, holder }).await;
+        true
     }
 
     /// Live nodes that may keep a hint. Healthy nodes come first, and among equals co-owners come first.

@@ -14,7 +14,7 @@ struct GateState {
     closed: bool,
     /// Hints that were sent, or are about to be, and have no answer yet.
     under_way: usize,
-    /// Whether a hint is durable, or may be.
+    /// Whether a hint or a copy is durable, or may be.
     placed: bool,
 }
 
@@ -44,6 +44,12 @@ impl Gate {
         state.closed
     }
 
+    /// Records that an owner has the part, or may have it. The collector could otherwise report a definite failure before it
+    /// has read that event, if the owner had refused an earlier attempt.
+    pub(crate) fn keep_open(&self) {
+        self.0.locked().placed = true;
+    }
+
     /// Closes the gate regardless of existing hints, because another attempt now handles every owner's copy.
     pub(crate) fn hand_over(&self) {
         self.0.locked().closed = true;
@@ -59,7 +65,7 @@ impl HintInFlight {
     /// Records that the hint is durable, or may be. Call this before reporting the hint's result; otherwise the gate
     /// could close in between.
     pub(crate) fn placed(&self) {
-        self.0.0.locked().placed = true;
+        self.0.keep_open();
     }
 }
 

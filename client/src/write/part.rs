@@ -434,7 +434,10 @@ impl Collector {
                 self.tracker.hints_suffice(hint_goal(&self.core, self.goal));
             }
             Event::Marked { owner, holder } => {
-                self.states[owner] = CopyState::Marked { holder };
+                // A hint that another node has kept says more than the mark.
+                if !matches!(self.states[owner], CopyState::Hinted { .. }) {
+                    self.states[owner] = CopyState::Marked { holder };
+                }
                 self.record.note(owner, |copy| copy.marked = Some(holder));
             }
             // The owner may still store the copy, but the level was reached without it.

@@ -119,6 +119,8 @@ fn queue(status: &Snapshot, holder: NodeId, queue: &QueueStatus) -> Value {
         object.insert("bytes".to_owned(), json!(queue.bytes));
         let pending = status.survey.pending_bytes.get(&(holder, queue.target));
         object.insert("pending_bytes".to_owned(), json!(pending));
+        let in_quarantine = status.survey.in_quarantine.get(&(holder, queue.target));
+        object.insert("in_quarantine".to_owned(), json!(in_quarantine));
         object.insert("oldest_ns".to_owned(), json!(queue.oldest_ns));
     }
     object

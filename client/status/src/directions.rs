@@ -31,7 +31,11 @@ impl Survey {
     #[boxed]
     pub async fn try_directions(&mut self, client: &Client, timeout: Duration) {
         let living = Vec::from_iter(self.answers().map(|it| it.node));
-        self.failing = client.admin().failing_directions(&living, timeout).await;
+        let admin = client.admin();
+        self.failing = admin.failing_directions(&living, timeout).await;
+        let has_answered =
+            |node: &NodeId| admin.peer(*node).is_some_and(|peer| peer.has_answered());
+        self.once_reached = living.into_iter().filter(has_answered).collect();
     }
 
     /// The name of a dialler in a sentence.
@@ -57,7 +61,7 @@ impl Survey {
             let diallers = Vec::from_iter(diallers.into_iter().map(|it| self.dialler(it)));
             let addr = self.map.node(node).map_or("", |node| &node.addr);
             let sentence = cannot_reach(&diallers, &self.name(node), addr, reason);
-            if is_only_this_client {
+            if is_only_this_client && !self.once_reached.contains(&node) {
                 format!("{sentence}; behind a NAT, give --translate {addr}=HOST:PORT")
             } else {
                 sentence

@@ -120,7 +120,9 @@ fn replicas_behind(status: &Snapshot) -> impl Iterator<Item = String> {
 }
 
 fn hint_problems(status: &Snapshot) -> Option<String> {
-    let quarantined = usize::try_from(status.survey.hints().quarantined).unwrap_or(usize::MAX);
+    let survey = &status.survey;
+    let counts = survey.queues().map(|(holder, queue)| survey.quarantined_now(holder, queue));
+    let quarantined = usize::try_from(counts.sum::<u64>()).unwrap_or(usize::MAX);
     let hints = count(quarantined, "hint is", "hints are");
     (quarantined > 0).then(|| format!("{hints} in quarantine; see 'quorate hints ls'"))
 }

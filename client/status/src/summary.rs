@@ -117,9 +117,10 @@ impl Snapshot {
 
     /// The queues with pending or quarantined hints and their holders, the longest first.
     pub fn open_queues(&self) -> Vec<(NodeId, &QueueStatus)> {
-        let queues = self.survey.queues();
-        let mut open: Vec<_> =
-            queues.filter(|(_, queue)| queue.pending > 0 || queue.quarantined > 0).collect();
+        let mut open: Vec<_> = self.survey.queues().collect();
+        open.retain(|(holder, queue)| {
+            queue.pending > 0 || self.survey.quarantined_now(*holder, queue) > 0
+        });
         open.cold_sort_by_key(|(_, queue)| std::cmp::Reverse(queue.pending));
         open
     }

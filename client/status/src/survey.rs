@@ -58,6 +58,12 @@ pub struct Survey {
     /// The bytes that wait in each queue, by holder and target. Nodes up to 0.1.5 report none.
     #[doc(hidden)]
     pub pending_bytes: BTreeMap<(NodeId, NodeId), u64>,
+    /// The hints that are in the quarantine of each queue now, by holder and target. Nodes up to 0.1.7 report none.
+    #[doc(hidden)]
+    pub in_quarantine: BTreeMap<(NodeId, NodeId), u64>,
+    /// The nodes to which the asking client has had a connection at some time; see [`Self::try_directions`].
+    #[doc(hidden)]
+    pub once_reached: BTreeSet<NodeId>,
 }
 
 /// Kinds of notices that would repeat a complaint about a node or a replica.
@@ -113,6 +119,9 @@ impl Survey {
                     survey.joining.extend(answer.joining);
                     for (target, bytes) in answer.pending_bytes {
                         survey.pending_bytes.insert((node, target), bytes);
+                    }
+                    for (target, hints) in answer.in_quarantine {
+                        survey.in_quarantine.insert((node, target), hints);
                     }
                     survey.memory.extend(answer.memory.map(|memory| (node, memory)));
                     if let Some(notices) = answer.notices {
@@ -182,6 +191,12 @@ impl Survey {
     #[doc(hidden)]
     pub fn queue_size(&self, holder: NodeId, queue: &QueueStatus) -> u64 {
         self.pending_bytes.get(&(holder, queue.target)).copied().unwrap_or(queue.bytes)
+    }
+
+    /// The hints in the quarantine of a queue. If its holder does not report that, this is the number that were ever put there.
+    #[doc(hidden)]
+    pub fn quarantined_now(&self, holder: NodeId, queue: &QueueStatus) -> u64 {
+        self.in_quarantine.get(&(holder, queue.target)).copied().unwrap_or(queue.quarantined)
     }
 
     /// The protocol of a node, such as `1.4`.

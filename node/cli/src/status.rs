@@ -101,10 +101,12 @@ add keys. While a node is down, values that only the node itself knows are null.
   hints       {accepted, delivered, pending, quarantined, expired, discarded} of all
               queues; accepted is the sum of the others
   queues      the same for each queue, with {holder, target, bytes, pending_bytes,
-              oldest_ns}
+              in_quarantine, oldest_ns}
               holder, target: ids of the node that keeps the hints and of their target
               bytes: size on disk
               pending_bytes: size of the pending hints; null if the holder cannot say
+              in_quarantine: hints that are in quarantine now, or null likewise;
+              quarantined counts all that were ever put there
               oldest_ns: when the oldest pending hint arrived (ns since 1970); 0 if none";
 
 /// Lines of the terminal that the overview leaves free: for the command line or the title of `--watch`, for the note

@@ -8,9 +8,10 @@
 //! Reading order: `queue.rs` is what readers share, `reading.rs` and `pick.rs` hand
 //! hints out, `log.rs` appends. `record_outcome.rs` records ends in `accounts.rs` and `undelivered.rs`, which
 //! `ledger.rs` stores. `open.rs` opens everything at the start. For operators: `inspect.rs`, `tally.rs`,
-//! `verify.rs`, `retry.rs`, `discard.rs`, and `stopped.rs` for a stopped node.
+//! `census.rs`, `verify.rs`, `retry.rs`, `discard.rs`, and `stopped.rs` for a stopped node. `space.rs` has the limits.
 
 mod accounts;
+mod census;
 mod config;
 mod discard;
 pub mod drain;
@@ -27,6 +28,7 @@ mod reading;
 mod record_outcome;
 mod remaining;
 mod retry;
+mod space;
 mod stats;
 mod stopped;
 mod tally;
@@ -67,6 +69,8 @@ pub mod marks {
 }
 
 pub use crate::handoff_error::HandoffError;
+#[doc(hidden)]
+pub use census::InQuarantine;
 pub use config::HandoffConfig;
 pub use drain::DrainConfig;
 pub use expire::Expiry;

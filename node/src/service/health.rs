@@ -7,6 +7,7 @@
 mod certificate;
 mod copies;
 mod folds;
+mod hints;
 pub(crate) mod limits;
 pub(crate) mod memory;
 mod notices;
@@ -164,6 +165,11 @@ impl View {
         set("quorate_shard_run_bytes", run_bytes as f64);
         set("quorate_shard_copies_missing", core.thin_shards() as f64);
         set("quorate_marks_open", core.marks.list().len() as f64);
+        for (target, count) in core.handoff.in_quarantine() {
+            let gauge =
+                metrics::gauge!("quorate_hints_in_quarantine", "target" => target.to_string());
+            gauge.set(count.hints as f64);
+        }
         if let Some(free) = core.free_bytes() {
             set("quorate_disk_free_bytes", free as f64);
         }

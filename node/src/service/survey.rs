@@ -70,6 +70,7 @@ impl Core {
         let measured = self.cx.disk.unless_hung(self.data.measure_free_bytes());
         let _ = tokio::time::timeout(crate::disk_watch::SUSPECT / 4, measured).await;
         let queues = self.handoff.stats_soon().await;
+        let quarantines = self.handoff.in_quarantine();
         MemberReport {
             status: self.status_with_queues(&queues),
             shards: self.shard_states().await,
@@ -79,6 +80,10 @@ impl Core {
             comparisons: self.anti_entropy.comparisons(),
             memory: memory_use(),
             pending_bytes: queues.iter().map(|(target, queue)| (*target, queue.bytes)).collect(),
+            in_quarantine: quarantines
+                .iter()
+                .map(|(target, count)| (*target, count.hints))
+                .collect(),
         }
     }
 

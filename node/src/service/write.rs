@@ -206,11 +206,16 @@ impl Core {
                 };
                 answers.push(HintAnswer { target: *target, answer: answer(HINTS, result) });
             }
+            if request.store {
+                // The sync of the mark runs beside that of the copy, as that of the hint would have.
+                self.mark_refused(&batch, &answers).await;
+            }
             answers
         };
         // The hints go first, because they only queue their work, while the copy may be committed on this thread.
         let (hints, (copy, buffered)) = tokio::join!(hints, copy);
         if copy.as_ref().is_some_and(|copy| copy.error.is_none()) {
+            // A comparison may have ended the mark before the copy was stored. Otherwise this writes nothing.
             self.mark_refused(&batch, &hints).await;
         }
         self.written(copy, hints, buffered)
@@ -289,10 +294,13 @@ impl Core {
             };
             return Marked { answer: answer(MARKS, Err(code.into())) };
         }
+        // The request names no reason. After a refused hint, this node's own mark usually covers the times already.
+        let is_full =
+            self.marks.get((request.shard, request.owner, MarkReason::HintRefused)).is_some();
         let mark = marks::Mark {
             shard: request.shard,
             owner: request.owner,
-            reason: MarkReason::CopyDropped,
+            reason: if is_full { MarkReason::HintRefused } else { MarkReason::CopyDropped },
             from: request.from,
             to: request.to,
         };
@@ -302,9 +310,9 @@ impl Core {
         Marked { answer: answer(MARKS, added) }
     }
 
-    /// Marks the targets whose hints were refused for lack of room, although this node has stored its copy. Comparisons
-    /// would bring the rows too, but only the mark shows the target as behind until then. If another node takes the
-    /// hint, the mark costs one needless comparison.
+    /// Marks the targets whose hints were refused for lack of space, because clients up to 0.1.7 send no mark for them.
+    /// Comparisons would bring the rows too, but only the mark shows the target as behind until then. If another node
+    /// takes the hint, or this node refuses its copy, the mark costs one needless comparison.
     async fn mark_refused(&self, batch: &EncodedBatch, hints: &[HintAnswer]) {
         let (from, to) = (batch.header().min_time, batch.header().max_time);
         for hint in hints {

@@ -47,7 +47,7 @@ pub struct QueueStatus {
     pub delivered: u64,
     /// Hints still to be delivered.
     pub pending: u64,
-    /// Quarantined hints.
+    /// Hints that were ever put into quarantine, including those that have been retried or dropped since.
     pub quarantined: u64,
     /// Hints that grew too old.
     pub expired: u64,

@@ -82,7 +82,7 @@ pub struct Member {
     /// [`Comparisons`] may stand behind it.
     pub shards: Bytes,
     /// The postcard of a list of [`Lacking`], ascending by shard and owner. That of a list of targets with the bytes
-    /// of their pending hints may stand behind it.
+    /// of their pending hints may stand behind it, and then that of a list of targets with their hints in quarantine.
     pub lacking: Bytes,
 }
 
@@ -119,6 +119,9 @@ pub struct MemberReport {
     /// The target of each queue, with the bytes from its oldest pending hint on. Nodes up to 0.1.5 report none.
     #[doc(hidden)]
     pub pending_bytes: Vec<(NodeId, u64)>,
+    /// The target of each queue whose quarantine is counted, with the hints that are in it now. Nodes up to 0.1.7 report none.
+    #[doc(hidden)]
+    pub in_quarantine: Vec<(NodeId, u64)>,
 }
 
 impl Member {
@@ -139,8 +142,9 @@ impl Member {
             shards = postcard::to_extend(comparisons, shards)?;
         }
         let mut lacking = postcard::to_allocvec(&report.lacking)?;
-        if !report.pending_bytes.is_empty() {
-            lacking = postcard::to_extend(&report.pending_bytes, lacking)?;
+        if !report.pending_bytes.is_empty() || !report.in_quarantine.is_empty() {
+            lacking =
+                postcard::to_extend(&(&report.pending_bytes, &report.in_quarantine), lacking)?;
         }
         Ok(Self {
             node: report.status.node,
@@ -178,8 +182,10 @@ impl Member {
         let (shards, more) = read("list of shards", &self.shards)?;
         let comparisons = if more.is_empty() { None } else { Some(read("comparisons", more)?.0) };
         let (lacking, more) = read("list of what others lack", &self.lacking)?;
-        let pending_bytes =
-            if more.is_empty() { Vec::new() } else { read("pending bytes", more)?.0 };
+        let (pending_bytes, more) =
+            if more.is_empty() { (Vec::new(), more) } else { read("pending bytes", more)? };
+        let in_quarantine =
+            if more.is_empty() { Vec::new() } else { read("hints in quarantine", more)?.0 };
         Ok(MemberReport {
             status,
             shards,
@@ -189,6 +195,7 @@ impl Member {
             joining,
             memory,
             pending_bytes,
+            in_quarantine,
         })
     }
 }
@@ -231,6 +238,7 @@ mod tests {
             comparisons: Some(Comparisons { unheard: vec![NodeId(2)], shards: Vec::new() }),
             memory: Some(MemoryUse { limit: 256 << 20, used: 30 << 20 }),
             pending_bytes: vec![(NodeId(2), 90)],
+            in_quarantine: vec![(NodeId(2), 4)],
         }
     }
 
@@ -246,12 +254,25 @@ mod tests {
 
     #[test]
     fn a_member_of_an_earlier_minor_tells_no_notices() {
-        let third = MemberReport { memory: None, pending_bytes: Vec::new(), ..report() };
+        let third = MemberReport {
+            memory: None,
+            pending_bytes: Vec::new(),
+            in_quarantine: Vec::new(),
+            ..report()
+        };
         let first =
             MemberReport { notices: None, joining: Vec::new(), comparisons: None, ..third.clone() };
         for earlier in [first, third] {
             assert_eq!(Member::answered(&earlier).unwrap().report(), Ok(earlier));
         }
+    }
+
+    #[test]
+    fn a_member_that_does_not_count_its_quarantines_is_understood() {
+        let earlier = MemberReport { in_quarantine: Vec::new(), ..report() };
+        let lacking = postcard::to_allocvec(&(&earlier.lacking, &earlier.pending_bytes)).unwrap();
+        let member = Member { lacking: lacking.into(), ..Member::answered(&earlier).unwrap() };
+        assert_eq!(member.report(), Ok(earlier));
     }
 
     /// A status of a later version: its entry does not spoil the ones behind it.

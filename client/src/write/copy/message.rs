@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::Carry;
+use super::{Carry, FullNode, Placed};
 use crate::{
     connection::{NotSent, RequestError},
     core::Core,
@@ -165,6 +165,7 @@ pub(super) async fn write(
     core.observe(written.highest_version, written.meta_index);
     part.reported.add(written.highest_version, ahead);
     part.note_rows(node, &written, &covered);
+    let has_stored = written.copy.is_some_and(|copy| copy.error.is_none());
     for HintAnswer { target, answer } in &written.hints {
         let Some(at) = carry.iter().position(|carry| carry.target == *target) else { continue };
         match answer.error {
@@ -176,7 +177,7 @@ pub(super) async fn write(
                 let Carry { done, under_way, .. } = carry.swap_remove(at);
                 // The same node may refuse the copy, and the collector may see that refusal first.
                 under_way.placed();
-                let _ = done.send(Ok((node, answer.sequence)));
+                let _ = done.send(Placed::Kept { holder: node, sequence: answer.sequence });
             }
             Some(
                 code @ (Code::ShardGone
@@ -185,7 +186,13 @@ pub(super) async fn write(
                 | Code::GroupClosing
                 | Code::ClockSkew),
             ) => {
-                let _ = carry.swap_remove(at).done.send(Err((code, written.meta_index)));
+                let refused = Placed::Refused { code, index: written.meta_index };
+                let _ = carry.swap_remove(at).done.send(refused);
+            }
+            // If the node's own copy has failed too, the hint travels with the next attempt.
+            Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) if has_stored || !store => {
+                let _ =
+                    carry.swap_remove(at).done.send(Placed::NoSpace(FullNode { node, has_stored }));
             }
             // After a failed sync the hint may still be on disk.
             Some(Code::Io | Code::Internal | Code::Unknown(_)) => carry[at].under_way.placed(),

@@ -39,12 +39,14 @@ impl Collector {
     pub(super) async fn mark_alone(&self) {
         let owners = &self.part.owners;
         let stored = |at: &usize| self.states[*at].held();
-        let hinted = |at: &usize| matches!(self.states[*at], CopyState::Hinted { .. });
+        let has_ended = |at: &usize| {
+            matches!(self.states[*at], CopyState::Hinted { .. } | CopyState::Marked { .. })
+        };
         let holders: Vec<NodeId> = (0..owners.len()).filter(stored).map(|at| owners[at]).collect();
         if holders.is_empty() {
             return;
         }
-        for owner in self.alone.iter().filter(|at| !stored(at) && !hinted(at)) {
+        for owner in self.alone.iter().filter(|at| !stored(at) && !has_ended(at)) {
             if crate::write::copy::mark(&self.core, &self.part, owners[*owner], &holders)
                 .await
                 .is_none()

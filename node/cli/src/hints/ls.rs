@@ -97,8 +97,25 @@ fn list_queues(survey: &Survey, json: bool) -> Result<(), Fail> {
     }
     if !json {
         out.table(&table)?;
+        for line in quarantine_lines(survey) {
+            out.line(&line)?;
+        }
     }
     out.flush()
+}
+
+/// Says what is in each quarantine now, because the table counts all hints that were ever put there.
+fn quarantine_lines(survey: &Survey) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (holder, queue) in survey.queues() {
+        let Some(&now) = survey.in_quarantine.get(&(holder, queue.target)) else { continue };
+        if now > 0 || queue.quarantined > 0 {
+            let holder = survey.name(holder);
+            let target = survey.name(queue.target);
+            lines.push(format!("in quarantine now on {holder} for {target}: {now}"));
+        }
+    }
+    lines
 }
 
 fn queue_object(survey: &Survey, holder: NodeId, queue: &QueueStatus) -> Value {
@@ -109,6 +126,7 @@ fn queue_object(survey: &Survey, holder: NodeId, queue: &QueueStatus) -> Value {
         "target_name": survey.name(queue.target),
         "bytes": queue.bytes,
         "pending_bytes": survey.pending_bytes.get(&(holder, queue.target)),
+        "in_quarantine": survey.in_quarantine.get(&(holder, queue.target)),
         "oldest_ns": queue.oldest_ns,
     });
     if let (Some(object), Some(counts)) = (object.as_object_mut(), accounting(queue).as_object()) {

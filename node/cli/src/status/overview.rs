@@ -176,7 +176,9 @@ fn shard_section(status: &Snapshot) -> Section {
 
 fn queue_section(status: &Snapshot) -> Section {
     let queues = status.open_queues();
-    let styles = queues.iter().map(|(_, it)| if it.quarantined > 0 { WARNING } else { PLAIN });
+    let styles = queues.iter().map(|(holder, queue)| {
+        if status.survey.quarantined_now(*holder, queue) > 0 { WARNING } else { PLAIN }
+    });
     Section::of_table(&queue_table(status, &queues), styles, ("queue", "queues"))
 }
 

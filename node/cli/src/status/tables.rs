@@ -60,7 +60,7 @@ pub(super) fn queue_table(status: &Snapshot, queues: &[(NodeId, &QueueStatus)]) 
             status.survey.name(*holder),
             status.survey.name(queue.target),
             grouped(queue.pending),
-            grouped(queue.quarantined),
+            grouped(status.survey.quarantined_now(*holder, queue)),
             bytes(status.survey.queue_size(*holder, queue)),
             if oldest == 0 { String::new() } else { format_time(oldest) },
         ]);

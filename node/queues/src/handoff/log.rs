@@ -16,6 +16,7 @@ use quorate_protocol::id::{NodeId, Sequence, ShardId};
 use tokio::sync::watch;
 
 use super::accounts::Accounts;
+use super::census::Census;
 use super::ledger::Ledger;
 use super::outcome::Terminal;
 use super::quarantine::Quarantine;
@@ -266,7 +267,9 @@ impl HandoffLog {
         ledger.create()?;
         let accounts = Accounts::default();
         ledger.turn(&accounts).map_err(refused)?;
-        let queue = Queue::new(target, directory.clone(), QueueState::new(accounts));
+        let mut state = QueueState::new(accounts);
+        state.census = Census::of_new_queue();
+        let queue = Queue::new(target, directory.clone(), state);
         self.adopt(queue, ledger, None, 1);
         Ok(())
     }
@@ -308,30 +311,19 @@ impl HandoffLog {
         self.tails.insert(target, tail);
     }
 
-    /// Whether a segment of this size may be added to a queue.
-    fn within_limits(&self, target: NodeId, capacity: u64) -> Result<(), HandoffError> {
-        let (limit, total_limit) = (self.config.max_bytes, self.config.max_total_bytes);
-        let bytes = self.tails.get(&target).map_or(0, Tail::disk_bytes);
-        if bytes + capacity > limit {
-            return Err(HandoffError::QueueFull { target, bytes, limit });
-        }
-        let bytes: u64 = self.tails.values().map(Tail::disk_bytes).sum();
-        if bytes + capacity > total_limit {
-            return Err(HandoffError::TotalFull { bytes, limit: total_limit });
-        }
-        Ok(())
-    }
-
     /// Opens the next segment of a queue, within the limits.
     fn rotate(&mut self, target: NodeId, length: usize) -> Result<(), HandoffError> {
         let (limit, total_limit) = (self.config.max_bytes, self.config.max_total_bytes);
         let usual = self.config.segment_bytes.min(limit).min(total_limit);
         let capacity = capacity_for(usual, length);
-        if self.within_limits(target, capacity).is_err() {
+        let mut space = self.shared.check_space(&self.config, target, capacity);
+        if space.is_err() {
             // Queues without pending hints free their space before a hint is refused.
             self.tidy()?;
-            self.within_limits(target, capacity)?;
+            space = self.shared.check_space(&self.config, target, capacity);
         }
+        self.tail(target)?.queue.state().refused_segment = space.is_err().then_some(capacity);
+        space?;
         let (disk, salt) = (Arc::clone(&self.disk), self.salt);
         let result = self.tail(target)?.open_segment(&*disk, capacity, salt);
         match result {
@@ -343,10 +335,6 @@ impl HandoffLog {
 }
 
 impl Tail {
-    fn disk_bytes(&self) -> u64 {
-        self.queue.state().segments.iter().map(|segment| segment.bytes).sum()
-    }
-
     fn open_segment(&mut self, disk: &dyn Disk, capacity: u64, salt: u64) -> io::Result<()> {
         // A number is used up even if the attempt fails, because the file that it left must not be reused.
         let number = self.next_number;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use quorate_protocol::id::{Sequence, ShardId};
 use serde::Serialize;
 
+use super::census::InQuarantine;
 use super::outcome::Terminal;
 use super::queue::ANY_ACK;
 use crate::disk::{self, Disk, DiskFile, Open};
@@ -85,6 +86,8 @@ pub(super) struct Quarantine {
     writer: Option<Writer>,
     next_number: Option<u64>,
     next_record: u64,
+    /// The hints in the file that is being written.
+    written: InQuarantine,
 }
 
 impl Quarantine {
@@ -104,6 +107,7 @@ impl Quarantine {
             writer: None,
             next_number: None,
             next_record: 1,
+            written: InQuarantine::default(),
         }
     }
 
@@ -123,10 +127,16 @@ impl Quarantine {
             Ok(()) => {
                 writer.prove();
                 self.next_record += hints.len() as u64;
+                self.written += InQuarantine::of(hints);
             }
             Err(_) => self.writer = None,
         }
         result
+    }
+
+    /// The number of the file that is being written, and the hints in it.
+    pub(super) fn written(&self) -> Option<(u64, InQuarantine)> {
+        Some((self.writer.as_ref()?.header().number, self.written))
     }
 
     fn open_file(&mut self) -> io::Result<()> {
@@ -145,6 +155,7 @@ impl Quarantine {
         let path = self.directory.join(name::of(number));
         self.writer = Some(Writer::create(&*self.disk, &path, self.header(number))?);
         self.next_record = 1;
+        self.written = InQuarantine::default();
         self.disk.sync_directory(&self.directory)
     }
 

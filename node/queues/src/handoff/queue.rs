@@ -15,6 +15,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::accounts::Accounts;
+use super::census::Census;
 use super::remaining::LastHints;
 use super::stats::QueueStats;
 use crate::disk::{Disk, DiskFile, Open};
@@ -96,6 +97,9 @@ pub(super) struct QueueState {
     /// Reads that failed in a row at the cursor.
     pub(super) read_failures: u32,
     pub(super) last_hints: LastHints,
+    /// The bytes of the next segment, if a limit has refused it.
+    pub(super) refused_segment: Option<u64>,
+    pub(super) census: Census,
 }
 
 /// One target's queue.
@@ -174,7 +178,7 @@ impl Queue {
     pub(super) fn figures(&self) -> QueueStats {
         let state = self.state();
         let mut stats = QueueStats::of(&state.accounts);
-        stats.disk_bytes = state.segments.iter().map(|segment| segment.bytes).sum();
+        stats.disk_bytes = state.disk_bytes();
         stats.bytes = state.pending_bytes();
         stats
     }
@@ -254,6 +258,8 @@ impl QueueState {
             lost: Vec::new(),
             read_failures: 0,
             last_hints: LastHints::default(),
+            refused_segment: None,
+            census: Census::default(),
         }
     }
 
@@ -311,6 +317,11 @@ impl QueueState {
             None if floor >= self.cursor.sequence => Some((self.cursor.number, self.cursor.offset)),
             None => None,
         }
+    }
+
+    /// The bytes of the segment files.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
     pub(super) fn pending_bytes(&self) -> u64 {

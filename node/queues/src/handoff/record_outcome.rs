@@ -56,9 +56,7 @@ impl HandoffLog {
             }
             add(&mut entries, sequence.0, terminal, place.shard);
         }
-        if !aside.is_empty() {
-            tail.quarantine.keep(&aside).map_err(refused)?;
-        }
+        tail.put_in_quarantine(&aside)?;
         tail.book(&entries)?;
         self.collect(target)?;
         self.tail(target)?.note_position(&*disk);
@@ -132,9 +130,7 @@ impl HandoffLog {
                 });
             }
         }
-        if !aside.is_empty() {
-            tail.quarantine.keep(&aside).map_err(refused)?;
-        }
+        tail.put_in_quarantine(&aside)?;
         let records: u64 = entries.iter().map(|entry| entry.count).sum();
         tracing::warn!(target_node = %target, records, "damaged hints were quarantined");
         tail.book(&entries)?;
@@ -230,6 +226,17 @@ impl Tail {
                 state.in_flight.remove(&sequence);
                 state.take_again(sequence);
             }
+        }
+        Ok(())
+    }
+
+    fn put_in_quarantine(&mut self, hints: &[Quarantined]) -> Result<(), HandoffError> {
+        if hints.is_empty() {
+            return Ok(());
+        }
+        self.quarantine.keep(hints).map_err(refused)?;
+        if let Some((number, count)) = self.quarantine.written() {
+            self.queue.state().census.set(number, count);
         }
         Ok(())
     }

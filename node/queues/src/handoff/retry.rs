@@ -13,6 +13,7 @@ use bytes::Bytes;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 use quorate_protocol::{batch::EncodedBatch, boxed};
 
+use super::census::InQuarantine;
 use super::log::{HandoffLog, Item, Outcome, Output, answer};
 use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, Kept, Progress, Quarantined};
@@ -122,6 +123,7 @@ impl Handoff {
             taken.add(outcome.taken);
         }
         taken.add(self.take_unreadable(target, choice, take).await?);
+        self.count_quarantines().await;
         Ok(taken)
     }
 
@@ -183,6 +185,7 @@ impl HandoffLog {
         }
         let tail = self.tail(target)?;
         tail.quarantine.replace(number, &rest).map_err(refused)?;
+        tail.queue.state().census.set(number, InQuarantine::of(&rest));
         tail.retried.retain(|(file, _)| *file != number);
         taken.done += chosen.len() as u64 + rubble;
         Ok(taken)

@@ -26,7 +26,7 @@ pub struct QueueStats {
     pub delivered: u64,
     /// Hints that wait.
     pub pending: u64,
-    /// Hints in quarantine.
+    /// Hints that were ever put into quarantine, including those that have been retried or dropped since.
     pub quarantined: u64,
     /// Hints given up at the age limit, each with a repair mark.
     pub expired: u64,

@@ -30,6 +30,8 @@ impl Core {
         all.extend(self.space_notice());
         all.extend(self.growth_notice());
         all.extend(self.limit_notices());
+        all.extend(self.full_queues_notice());
+        all.extend(self.quarantine_notice());
         all.extend(memory_notice());
         all.extend(self.folds_notice());
         all.extend(self.compactions_notice());

@@ -113,6 +113,7 @@ pub(super) const METRICS: &[Metric] = &[
         Counter,
         "Hints replaced by a repair mark because they were too old, by target.",
     ),
+    ("quorate_hints_in_quarantine", Gauge, "Hints that are in quarantine now, by target."),
     ("quorate_hints_pending", Gauge, "Hints that wait for delivery, by target."),
     (
         "quorate_hints_quarantined_total",

@@ -487,3 +487,35 @@ async fn segments_that_cannot_be_read_at_all_are_told_and_dropped_with_the_rest(
     assert!(disk.content(&aside().join("notes.txt")).is_some());
     assert_eq!((stats(&handoff).pending, stats(&handoff).quarantined), (whole, 40 - whole));
 }
+
+#[tokio::test]
+async fn the_count_of_a_quarantine_follows_retries_drops_and_restarts() {
+    let disk = MemoryDisk::new();
+    let handoff = open(&disk);
+    let count = |handoff: &Handoff| {
+        let count = handoff.in_quarantine().remove(&TARGET)?;
+        Some((count.hints, count.only_copies))
+    };
+    // These hints fill several files of the quarantine.
+    for number in 1..=24 {
+        let is_any = number % 3 == 0;
+        let shard = ShardId(number % 4);
+        let sequence = handoff.append(TARGET, shard, part(number), is_any, NOW).await.unwrap();
+        handoff.peek(TARGET, 1, usize::MAX).await.unwrap();
+        handoff.complete(TARGET, sequence, REFUSED).await.unwrap();
+        assert_eq!(count(&handoff), Some((number, number / 3)));
+    }
+    let one_shard = Choice { shard: Some(ShardId(1)), force_any: false };
+    handoff.retry(TARGET, one_shard, NOW).await.unwrap();
+    assert_eq!(count(&handoff), Some((18, 6)));
+
+    let handoff = open(&disk.crash(Keep::Synced));
+    assert_eq!(count(&handoff), None, "a start reads no quarantine");
+    handoff.count_quarantines().await;
+    assert_eq!(count(&handoff), Some((18, 6)));
+    handoff.discard_quarantined(TARGET, ALL).await.unwrap();
+    assert_eq!(count(&handoff), Some((6, 6)));
+    handoff.discard_quarantined(TARGET, FORCE).await.unwrap();
+    assert_eq!(count(&handoff), Some((0, 0)));
+    assert_eq!(stats(&handoff).quarantined, 24, "the total keeps its meaning");
+}

@@ -1,0 +1,52 @@
+//! The notices for hint queues that are full, and for quarantined hints that may be the only copy of their points.
+//!
+//! Invariant: a full queue is reported only while its target still needs hints, so the notice ends by itself when the target
+//! has taken some of them, or has left.
+
+use quorate_protocol::{id::NodeId, message::Notice, name::shell_word, text::counted};
+
+use crate::{handoff::HandoffError, notice::notice, service::Core};
+
+impl Core {
+    pub(crate) fn full_queues_notice(&self) -> Option<Notice> {
+        let mut full = self.handoff.full_queues();
+        let needs_hints =
+            |target: NodeId| self.handoff.pending(target) > 0 || !self.cx.is_up(target);
+        full.retain(|(target, _)| needs_hints(*target) && !self.cx.has_left(*target));
+        let (_, error) = full.first()?;
+        let setting = match error {
+            HandoffError::TotalFull { .. } => "handoff.max_total_bytes",
+            _ => "handoff.max_bytes",
+        };
+        let map = self.cx.meta.map();
+        let names: Vec<String> = full.iter().map(|(target, _)| map.name_of(*target)).collect();
+        let names = names.join(" and ");
+        let detail = format!(
+            "the hints for {names} have reached {setting}, so further writes leave repair marks instead. Writes continue \
+             while enough owners are up, and a node that returns gets the rest by repair. Bring {names} back into service, \
+             or replace a node that is gone for good"
+        );
+        Some(notice("hints_full", false, detail))
+    }
+
+    pub(crate) fn quarantine_notice(&self) -> Option<Notice> {
+        let quarantines = self.handoff.in_quarantine();
+        let (target, count) = quarantines.iter().find(|(_, count)| count.only_copies > 0)?;
+        let hints = counted(count.only_copies, "quarantined hint");
+        let target = self.word_for_target(*target);
+        let detail = format!(
+            "{hints} for node {target} may be the only copy of points that were acknowledged at level any: 'quorate hints \
+             show {target} --quarantined' gives the reasons, and 'quorate hints retry {target}' delivers the points once \
+             those are removed"
+        );
+        Some(notice("hints_quarantined", false, detail))
+    }
+
+    /// The word by which commands select the queue of a target. The name of a node that was replaced means its successor.
+    fn word_for_target(&self, target: NodeId) -> String {
+        match self.cx.meta.map().node(target) {
+            Some(node) if node.is_member() => shell_word(&node.name).to_string(),
+            _ => target.to_string(),
+        }
+    }
+}
