@@ -175,7 +175,9 @@ mod random_faults {
     mod chaos;
     mod events;
     mod network;
+    mod outage;
     mod sick_node;
+    mod small_limits;
     mod stalls;
     mod ten_years;
     pub(crate) mod workload;

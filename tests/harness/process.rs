@@ -17,7 +17,7 @@ use std::{
 use quorate_certs::{
     Authority, Config as CertsConfig, Credentials, Existing, Role, Roles, UnixTime,
 };
-use quorate_client::Client;
+use quorate_client::{Client, ClientConfig};
 use quorate_protocol::id::NodeId;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
@@ -496,10 +496,21 @@ impl Processes {
 
     /// A client with every role.
     pub async fn client(&self) -> Client {
+        self.client_with(ClientConfig::default()).await
+    }
+
+    /// Like [`Self::client`], with these settings.
+    pub async fn client_with(&self, config: ClientConfig) -> Client {
         let running = self.members.iter().filter(|member| member.process.is_some());
         let seeds: Vec<String> = running.map(|member| member.addr.clone()).collect();
         let credentials = self.client_credentials();
-        Client::builder().seeds(seeds).credentials(credentials).connect().await.unwrap()
+        Client::builder()
+            .seeds(seeds)
+            .credentials(credentials)
+            .config(config)
+            .connect()
+            .await
+            .unwrap()
     }
 }
 

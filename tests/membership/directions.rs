@@ -13,7 +13,7 @@ use quorate_node::start::StandIn;
 use quorate_protocol::{id::NodeId, message::Relay};
 use quorate_status::Snapshot;
 use quorate_tests::harness::{
-    cluster::{Cluster, host},
+    cluster::{Cluster, Plan, host},
     limit::simulated,
     load::{EPOCH, batch_of},
     observe::{TIME_LIMIT, create_database, leader, wait_for},
@@ -36,9 +36,15 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) async fn start(nodes: u32, seed: u64) -> Self {
-        let mut cluster = Cluster::simulated(nodes.into(), seed).await;
+        Self::start_with(Plan::of(nodes.into()), seed).await
+    }
+
+    /// Starts the nodes of a plan with their gateways. Every node has a copy of each shard.
+    pub(crate) async fn start_with(plan: Plan, seed: u64) -> Self {
+        let copies = u32::try_from(plan.nodes).unwrap();
+        let mut cluster = Cluster::simulated_with(plan, seed).await;
         let operator = cluster.client().await;
-        create_database(&operator, "db", nodes).await;
+        create_database(&operator, "db", copies).await;
         let gateways = cluster.ids().into_iter().map(|id| (id, cluster.gateway(id))).collect();
         let site = Self { cluster, gateways, operator, writes: Cell::new(0) };
         site.takes_writes(&site.cluster.ids()).await;

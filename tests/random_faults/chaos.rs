@@ -1,5 +1,5 @@
 //! Seeded faults on real processes: nodes and a gateway are killed, stopped and frozen, and data directories are cut,
-//! flipped, restored and erased. Meanwhile the [`Workload`] runs through the client library and through the gateway, and on
+//! flipped, restored and erased. Meanwhile the [`Workload`] runs with [`SmallLimits`] through the client library and through the gateway, and on
 //! five nodes each round asks for moves.
 //!
 //! Invariants: every read at quorum agrees with the models of the load, or fails. After the last fault the cluster
@@ -20,7 +20,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_client::Client;
+use quorate_client::{Client, ClientConfig};
 use quorate_protocol::{
     id::NodeId,
     map::{Node, Wish},
@@ -40,7 +40,10 @@ use tokio::time::sleep;
 use self::priorities::Priorities;
 use crate::{
     gateway::process::{BINARY, GatewayProcess},
-    random_faults::workload::{Chore, DATABASE, Disks, Route, Workload, Writer},
+    random_faults::{
+        small_limits::SmallLimits,
+        workload::{Chore, DATABASE, Disks, Route, Workload, Writer},
+    },
 };
 
 /// The seed that always runs, and its rounds: all nodes fail, one is restored, the gateway is killed, a file is cut.
@@ -53,7 +56,6 @@ const CONFIG: &str = "
 segment_bytes = 262144
 spare_segments = 2
 [handoff]
-segment_bytes = 262144
 [shard]
 fold_age_ms = 1000
 dense_idle_ms = 3000
@@ -100,7 +102,7 @@ struct Scene {
     story: Story,
 }
 
-/// Starts a busy client, a busy sender to the gateway, two idle clients and the deleter. One reader keeps its client, and
+/// Starts a busy client, a busy sender to the gateway, two idle clients, the deleter and a client that resends. One reader keeps its client, and
 /// another is a new client of a random node each time.
 async fn start_load(
     cluster: &Processes,
@@ -117,6 +119,7 @@ async fn start_load(
     let (deleter, backups) =
         ([cluster.client().await, client.clone()], cluster.root().join("backups"));
     let mut load = Workload::start(writers, deleter, backups, Disks::Lossy, seed);
+    load.keep_resending(client.clone(), seed);
     let client = client.clone();
     load.keep_reading(move |checker| {
         let client = client.clone();
@@ -147,11 +150,14 @@ impl Scene {
         root.disable_cleanup(true);
         let mut story = Story::new(seed);
         story.tell(format!("{nodes} nodes; logs and data are kept in {}", root.path().display()));
-        let cluster = Processes::start_in(root, BINARY, nodes, &priorities.settings(CONFIG)).await;
+        let limits = SmallLimits::draw(seed);
+        story.tell(format!("{limits:?}"));
+        let settings = priorities.settings(&limits.add_to_file(CONFIG));
+        let cluster = Processes::start_in(root, BINARY, nodes, &settings).await;
         let made = cluster.quorate(&["db", "create", DATABASE, "--replication", "3"]).await;
         assert_eq!(made.code, Some(0), "{}", made.stderr);
         let gateway = GatewayProcess::start(&cluster, &[]).await;
-        let client = cluster.client().await;
+        let client = cluster.client_with(limits.client(ClientConfig::default())).await;
         let load = start_load(&cluster, &client, &gateway, seed).await;
         let (dice, down, frozen) = (Dice::new(seed), BTreeSet::new(), BTreeSet::new());
         let wishes = Dice::new(seed.rotate_left(16));

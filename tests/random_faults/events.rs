@@ -1,8 +1,8 @@
 //! A cluster is whole again after any sequence of faults.
 //!
-//! Each sequence is drawn from a seed, and runs on its own simulated cluster under the [`Workload`]. Every other sequence
+//! Each sequence is drawn from a seed, and runs on its own simulated cluster with [`SmallLimits`], under the [`Workload`]. Every other sequence
 //! also has a client whose clock is fast, and every fourth a [`device`] whose clock jumps. An event hits one node, a minority, a majority or all nodes. Between the events,
-//! new clients read at quorum and must get everything or fail. `QUORATE_SEED=N` runs one sequence alone.
+//! new clients read at quorum and must get everything or fail. `QUORATE_SEED=N` or `QUORATE_SEED=1-200` chooses the seeds.
 //!
 //! Invariants, once all surviving nodes are up and disks, clocks and the network work again: within [`HEALTHY`] every
 //! member follows one leader, votes and can do its work, or `status` names a command that gets there. Within
@@ -37,7 +37,11 @@ use quorate_tests::harness::{
 use tokio::time::{Instant, sleep, timeout};
 
 use self::{damage::Losses, device::Device, draw::Event, visitors::Visitors};
-use crate::random_faults::workload::{DATABASE, Disks, Route, Workload, Writer};
+use crate::random_faults::{
+    chaos::numbers,
+    small_limits::SmallLimits,
+    workload::{DATABASE, Disks, Route, Workload, Writer},
+};
 
 /// How soon a cluster whose nodes are all up must be healthy.
 const HEALTHY: Duration = Duration::from_secs(30);
@@ -65,6 +69,7 @@ struct World {
     cluster: Cluster,
     client: Client,
     dice: Dice,
+    limits: SmallLimits,
     /// A node as it was before all events.
     copy: Option<(NodeId, Image)>,
     /// The node that was asked to leave. A sequence has at most one.
@@ -324,7 +329,7 @@ async fn look(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
     }
 }
 
-/// Starts two busy and two idle clients, the deleter, and for an odd seed a client whose clock is fast.
+/// Starts two busy and two idle clients, the deleter, a client that resends, and for an odd seed a client whose clock is fast.
 async fn start_load(cluster: &mut Cluster, client: &Client, seed: u64) -> Workload {
     let mut writers = vec![
         Writer::busy(Route::Library(client.clone()), 400),
@@ -343,7 +348,10 @@ async fn start_load(cluster: &mut Cluster, client: &Client, seed: u64) -> Worklo
         _ => Disks::Safe,
     };
     let backups = cluster.data(NodeId(1)).with_file_name("backups");
-    Workload::start(writers, [cluster.client().await, client.clone()], backups, disks, seed)
+    let deleter = [cluster.client().await, client.clone()];
+    let mut load = Workload::start(writers, deleter, backups, disks, seed);
+    load.keep_resending(cluster.client().await, seed);
+    load
 }
 
 impl World {
@@ -353,12 +361,14 @@ impl World {
         // Small segments make a crash fast, because it copies the node's files.
         let plan = Plan::of(nodes).configured(move |_, config| {
             config.journal.segment_bytes = 64 << 10;
-            config.handoff.segment_bytes = 64 << 10;
             if part >= DAMAGE {
                 damage::configure(config);
             }
         });
-        let mut cluster = Cluster::simulated_with(plan, seed).await;
+        let limits = SmallLimits::draw(seed);
+        let mut story = Story::new(seed);
+        story.tell(format!("{limits:?}"));
+        let mut cluster = Cluster::simulated_with(limits.apply(plan), seed).await;
         let client = cluster.client().await;
         create_database(&client, DATABASE, 3).await;
         let load = start_load(&mut cluster, &client, seed).await;
@@ -372,23 +382,32 @@ impl World {
             copy = Some((node, cluster.image(node)));
             cluster.restart(node).await;
         }
-        let (losses, visitors, story) = (Losses::default(), Visitors::new(seed), Story::new(seed));
-        let (left, wiped, moved) = (None, false, 0);
         let device =
             if seed % 4 == 2 { Some(Device::start(&mut cluster, seed).await) } else { None };
         Self {
             cluster,
             client,
             dice,
+            limits,
             copy,
-            left,
-            wiped,
-            moved,
-            losses,
-            visitors,
+            left: None,
+            wiped: false,
+            moved: 0,
+            losses: Losses::default(),
+            visitors: Visitors::new(seed),
             device,
             load,
             story,
+        }
+    }
+
+    /// Leaves some disks so little free space that the load fills them, if the seed has drawn that limit.
+    fn limit_disks(&mut self, seed: u64) {
+        let Some(bytes) = self.limits.free_bytes else { return };
+        let nodes = Dice::new(seed ^ bytes).some(&self.cluster.ids());
+        self.story.tell(format!("{nodes:?} have {bytes} bytes free"));
+        for node in nodes {
+            self.cluster.disk(node).set_room(Some(bytes));
         }
     }
 
@@ -455,6 +474,7 @@ async fn sequence(seed: u64) {
     let (pause, options) = (Duration::from_millis(300), WriteOptions::default());
     let ledger = &world.load.checker.ledger;
     let writer = load::Writer::start(&world.client, DATABASE, 1, 2, pause, options, ledger);
+    world.limit_disks(seed);
     world.suffer(seed / 1_000_000).await;
     world.hear_operators().await;
     let client = world.mend().await;
@@ -478,20 +498,18 @@ async fn sequence(seed: u64) {
 
 /// Runs the sequences of one part of the seeds, and goes on after a failure.
 fn sequences(part: u64) {
-    if let Some(seed) = std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok()) {
-        return if seed / 1_000_000 == part {
-            simulated(sequence(seed))
-        };
-    }
     let count = match part {
         SICKNESS | WIPES | COPIES => soak_or(4, 400),
         DAMAGE.. => soak_or(1, 75),
         _ => soak_or(4, 1_250),
     };
-    let telling = TELLING.into_iter().filter(|seed| seed / 1_000_000 == part);
-    let seeds = (part * 1_000_000..part * 1_000_000 + count).chain(telling);
-    let failed: Vec<u64> =
-        seeds.filter(|seed| catch_unwind(|| simulated(sequence(*seed))).is_err()).collect();
+    let mut seeds: Vec<u64> = match numbers("QUORATE_SEED") {
+        Some((first, last)) => (first..=last).collect(),
+        None => (part * 1_000_000..part * 1_000_000 + count).chain(TELLING).collect(),
+    };
+    seeds.retain(|seed| seed / 1_000_000 == part);
+    let fails = |seed: &u64| catch_unwind(|| simulated(sequence(*seed))).is_err();
+    let failed: Vec<u64> = seeds.into_iter().filter(fails).collect();
     assert!(failed.is_empty(), "seeds {failed:?}; QUORATE_SEED=N runs one alone");
 }
 

@@ -12,12 +12,13 @@ use std::{collections::BTreeSet, net::Ipv4Addr, panic::catch_unwind, time::Durat
 use quorate_protocol::id::NodeId;
 use quorate_status::Snapshot;
 use quorate_tests::harness::{
-    cluster::host,
+    cluster::{Plan, host},
     dice::{Dice, Story},
     limit::{simulated, soak_or},
 };
 use tokio::time::sleep;
 
+use super::small_limits::SmallLimits;
 use crate::membership::directions::Site;
 
 /// The number of events in a sequence.
@@ -70,7 +71,8 @@ fn in_majorities(nodes: &[NodeId], broken: &BTreeSet<(NodeId, NodeId)>) -> Vec<N
 
 async fn sequence(seed: u64) {
     let (dice, mut story) = (Dice::new(seed), Story::new(seed));
-    let mut site = Site::start(if seed % 2 == 1 { 3 } else { 5 }, seed).await;
+    let plan = Plan::of(if seed % 2 == 1 { 3 } else { 5 });
+    let mut site = Site::start_with(SmallLimits::of_hints(seed).apply(plan), seed).await;
     let (nodes, net) = (site.cluster.ids(), site.cluster.net().clone());
     // The pairs of nodes that may not reach each other. A node that nobody reaches is paired with itself.
     let mut broken = BTreeSet::new();

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::calls::{Call, Callers, Kind, Outcome, Route};
-use super::chaos::numbers;
+use super::{chaos::numbers, small_limits::SmallLimits};
 
 const GRACE: Duration = seconds(10);
 const MARGIN: Duration = seconds(1);
@@ -128,8 +128,9 @@ impl Scene {
     async fn play(self, fault: Fault, calls: &[Call]) -> Vec<Outcome> {
         // Small segments make a kill fast, because it copies the node's files.
         let plan = Plan::of(self.nodes).configured(|_, config| {
-            (config.journal.segment_bytes, config.handoff.segment_bytes) = (256 << 10, 256 << 10);
+            config.journal.segment_bytes = 256 << 10;
         });
+        let plan = SmallLimits::of_hints(self.seed).apply(plan);
         let mut cluster = Cluster::simulated_with(plan, self.seed).await;
         let client = cluster.client().await;
         let sick = self.cast(&mut cluster, &client).await;

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use quorate_client::{Level, Query, WriteOptions};
 use quorate_protocol::{code::Code, id::NodeId};
 use quorate_tests::harness::{
-    cluster::{Cluster, DiskFault},
+    cluster::{Cluster, DiskFault, Plan},
     dice::Dice,
     history::Ledger,
     limit::{simulated, soak_or},
@@ -22,7 +22,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::chaos::numbers;
+use super::{chaos::numbers, small_limits::SmallLimits};
 
 const RECOVERY: Duration = Duration::from_secs(2);
 const LONGEST_READ: Duration = Duration::from_secs(3);
@@ -88,7 +88,8 @@ async fn play(seed: u64) {
     let dice = Dice::new(seed);
     let pattern = [Pattern::InTurn, Pattern::Shared, Pattern::Overload][seed as usize % 3];
     let count: u32 = if dice.below(4) == 0 { 5 } else { 3 };
-    let mut cluster = Cluster::simulated(count.into(), seed).await;
+    let plan = SmallLimits::of_hints(seed).apply(Plan::of(count.into()));
+    let mut cluster = Cluster::simulated_with(plan, seed).await;
     let (client, nodes, ledger) = (cluster.client().await, cluster.ids(), Ledger::new());
     create_database(&client, "db", count).await;
     write(&client, "db", &[sample(0, 0)], &WriteOptions::at(Level::All), &ledger).await.unwrap();

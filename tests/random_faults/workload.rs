@@ -1,6 +1,6 @@
 //! The load of the random tests `events` and `chaos`, and the checker of its reads.
 //!
-//! Several clients overwrite [`registers`], a [`deleter`] writes and deletes, and an [`operator`] truncates groups, changes
+//! Several clients overwrite [`registers`], a [`deleter`] writes and deletes, a [`resender`] sends failed writes again, and an [`operator`] truncates groups, changes
 //! the replication, and makes backups and restores. They share one database, and so its shards, with the points that a
 //! test records in the [`Ledger`].
 //!
@@ -10,6 +10,7 @@
 mod deleter;
 mod operator;
 mod registers;
+mod resender;
 
 use std::{
     path::PathBuf,
@@ -170,6 +171,13 @@ impl Workload {
         tasks.spawn(deleter::run(deleter, reads, checker.clone(), dice(), stop.clone()));
         let operator = Operator::new(checker.clone(), backups, disks, dice());
         Self { checker, operator, stop, tasks }
+    }
+
+    /// Lets a client write, and resend what has failed, until the load stops.
+    pub(crate) fn keep_resending(&mut self, client: Client, seed: u64) {
+        let ledger = Arc::clone(&self.checker.ledger);
+        let dice = Dice::new(seed.rotate_left(40));
+        self.tasks.spawn(resender::run(client, ledger, dice, self.stop.clone()));
     }
 
     /// Repeats a reader of the test's own until the load stops.

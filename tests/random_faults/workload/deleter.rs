@@ -3,7 +3,7 @@
 //! One client writes to a measurement of its own, beside the other data of its shards. Another client deletes and reads.
 //! Each step begins when the one before has ended, and a deletion is repeated until it succeeds. Invariant: a read at
 //! quorum returns exactly the acknowledged values that no later deletion covers. There are two exceptions: a step that
-//! overlaps with the read may or may not show, and a failed write may take effect at any time.
+//! overlaps with the read may or may not show, and a write that has failed indefinitely may take effect at any time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Batch, Client, Error, Point, Query, Value, admin::DeleteQuery};
+use quorate_client::{
+    Batch, Client, Code, Error, Point, Query, Value,
+    admin::DeleteQuery,
+    error::{Certainty, FailedRows},
+};
 use quorate_memory::MutexExt;
 use quorate_tests::harness::{dice::Dice, load::EPOCH, observe::export_query};
 use tokio::time::sleep;
@@ -163,11 +167,19 @@ fn parse(line: &str) -> impl Iterator<Item = (Cell, usize)> {
 async fn write(client: &Client, checker: &Checker, dice: &Dice, writes_floats: bool) {
     let places: BTreeSet<_> =
         (0..5).map(|_| (dice.below(SERIES), dice.one(&TIMES).unwrap())).collect();
-    let step = |failed: &[u32]| {
-        let cells = (0..).zip(&places).flat_map(|(row, (series, time))| {
-            FIELDS.map(|field| ((*series, *time, field), !failed.contains(&row)))
-        });
-        Step::Write(cells.collect())
+    let step = |failures: &[FailedRows]| {
+        let mut cells = BTreeMap::new();
+        for (row, (series, time)) in (0..).zip(&places) {
+            let failure = failures.iter().find(|failed| failed.rows.iter().any(|id| id.row == row));
+            // A deletion may cover only one of the two fields.
+            if failure.is_some_and(|failed| {
+                failed.certainty == Certainty::Definite && failed.code != Code::Deleted
+            }) {
+                continue;
+            }
+            cells.extend(FIELDS.map(|field| ((*series, *time, field), failure.is_none())));
+        }
+        Step::Write(cells)
     };
     let (number, mut batch) = (checker.models.locked().deletions.begun(), Batch::new());
     let value = number as i64;
@@ -180,8 +192,7 @@ async fn write(client: &Client, checker: &Checker, dice: &Dice, writes_floats: b
     checker.models.locked().deletions.steps.push(step(&[]));
     let result = client.write(DATABASE, &batch, client.options()).await;
     tracing::info!("step {number} writes {places:?}: {result:?}");
-    let failed: Vec<u32> =
-        result.map_or_else(|error| error.rows().map(|it| it.row).collect(), |_| Vec::new());
+    let failed = result.map_or_else(|error| error.failed, |_| Vec::new());
     let model = &mut checker.models.locked().deletions;
     model.steps[number] = step(&failed);
     model.ended += 1;

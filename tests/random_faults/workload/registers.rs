@@ -6,6 +6,8 @@
 //!
 //! - It began after the other was acknowledged, by more than the clocks of their two clients differ.
 //! - One client of the library began it after the other, whether or not the other ever ended.
+//!
+//! No read has the value of a write that has failed definitely.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +16,7 @@ use std::{
 };
 
 use futures_util::future::join;
-use quorate_client::{Batch, Client, Point};
+use quorate_client::{Batch, Client, Point, error::WriteErrorKind};
 use quorate_memory::MutexExt;
 use quorate_tests::harness::{dice::Dice, load::EPOCH};
 use tokio::time::{Instant, sleep};
@@ -49,8 +51,22 @@ struct Write {
     source: Source,
     began: Instant,
     acknowledged: Option<Instant>,
+    /// Whether its error has said that nothing was stored, and nothing will be.
+    has_failed_definitely: bool,
     /// The version or the error, for messages.
     outcome: String,
+}
+
+/// The error of a write.
+struct Failure {
+    is_definite: bool,
+    text: String,
+}
+
+impl Failure {
+    const fn indefinite(text: String) -> Self {
+        Self { is_definite: false, text }
+    }
 }
 
 #[derive(Default)]
@@ -69,7 +85,13 @@ impl Model {
     /// Records a write that begins, and returns its value.
     fn begin(&mut self, source: Source, registers: &BTreeSet<Register>, began: Instant) -> usize {
         let value = self.writes.len();
-        self.writes.push(Write { source, began, acknowledged: None, outcome: String::new() });
+        self.writes.push(Write {
+            source,
+            began,
+            acknowledged: None,
+            has_failed_definitely: false,
+            outcome: String::new(),
+        });
         registers.iter().for_each(|it| self.written.entry(*it).or_default().push(value));
         value
     }
@@ -116,11 +138,19 @@ impl Model {
             }
         }
         let describe = |value: usize| {
-            let Write { source, began, acknowledged, outcome } = &self.writes[value];
+            let Write { source, began, acknowledged, outcome, .. } = &self.writes[value];
             let (number, began, ended) =
                 (source.number, *began - start, acknowledged.map(|at| at - start));
             format!("{value} (writer {number}, from {began:.3?} to {ended:.3?}, {outcome})")
         };
+        for (register, value) in &found {
+            if self.writes[*value].has_failed_definitely {
+                faults.push(format!(
+                    "{register:?} is {}, which has failed definitely",
+                    describe(*value)
+                ));
+            }
+        }
         let is_due = |value: &usize| self.writes[*value].acknowledged.is_some_and(|at| at < began);
         for (register, values) in &self.written {
             let mut due = values.iter().copied().filter(is_due);
@@ -176,7 +206,7 @@ pub(crate) enum Route {
 
 impl Route {
     /// Writes at quorum. Either result describes the outcome.
-    async fn send(&self, registers: &BTreeSet<Register>, value: usize) -> Result<String, String> {
+    async fn send(&self, registers: &BTreeSet<Register>, value: usize) -> Result<String, Failure> {
         match self {
             Self::Library(client) => {
                 let mut batch = Batch::new();
@@ -185,15 +215,18 @@ impl Route {
                     batch.push(&point.field("v", value as i64).at(*time).unwrap());
                 }
                 let written = client.write(DATABASE, &batch, client.options()).await;
-                written.map(|it| format!("{:?}", it.version)).map_err(|error| error.to_string())
+                written.map(|receipt| format!("{:?}", receipt.version)).map_err(|error| Failure {
+                    is_definite: error.kind() == WriteErrorKind::Definite,
+                    text: error.to_string(),
+                })
             }
             Self::Gateway(addr) => {
                 let lines = Vec::from_iter(registers.iter().map(|it| line(*it, value)));
                 let post = Request::new(&format!("POST /write?db={DATABASE}&consistency=quorum"));
                 let answer = ask(*addr, &post.body(lines.join("\n"))).await;
-                let status = answer.map_err(|error| error.to_string())?.status;
+                let status = answer.map_err(|error| Failure::indefinite(error.to_string()))?.status;
                 let outcome = format!("status {status}");
-                if status == 204 { Ok(outcome) } else { Err(outcome) }
+                if status == 204 { Ok(outcome) } else { Err(Failure::indefinite(outcome)) }
             }
         }
     }
@@ -260,10 +293,16 @@ impl Writer {
         };
         let outcome = self.route.send(&registers, value).await;
         let model = &mut checker.models.locked().registers;
-        if outcome.is_ok() {
-            model.acknowledge(value, &registers, Instant::now());
-        }
-        model.writes[value].outcome = outcome.unwrap_or_else(|error| error);
+        model.writes[value].outcome = match outcome {
+            Ok(version) => {
+                model.acknowledge(value, &registers, Instant::now());
+                version
+            }
+            Err(failure) => {
+                model.writes[value].has_failed_definitely = failure.is_definite;
+                failure.text
+            }
+        };
     }
 }
 
@@ -292,6 +331,8 @@ fn the_model_allows_exactly_the_values_that_no_acknowledged_write_must_beat() {
     };
     assert_eq!(allowed(21), [1, 5, 6]);
     assert_eq!(allowed(18), [1, 2, 3, 4, 5, 6]);
+    model.writes[3].has_failed_definitely = true;
+    assert!(model.faults(at(18), &line((1, 7), 3), start)[0].contains("failed definitely"));
     assert!(model.faults(at(0), "", start).is_empty());
     assert!(model.faults(at(2), "", start)[0].contains("lacks 0"));
     assert!(model.faults(at(0), &line((2, 7), 6), start)[0].contains("never written"));
