@@ -8,6 +8,7 @@ mod backfill_command;
 mod bounds;
 mod cases;
 mod continuous;
+mod continuous_agreement;
 mod continuous_clocks;
 mod continuous_correction;
 mod continuous_faults;

@@ -97,3 +97,41 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         assert!(code == Some(0) && !said.contains("left out"), "{said}");
     });
 }
+
+/// A total of two hosts for each of two sites, and a query that builds on those. Every result has been corrected by hand.
+const SITES: &str = "INSERT m,site=a,host=1 v=1 0
+INSERT m,site=a,host=2 v=2 0
+INSERT m,site=b,host=3 v=4 0
+INSERT n,site=a,host=1 v=8 0
+CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 1;
+CREATE CONTINUOUS QUERY c ON metrics BEGIN SELECT sum(v) AS v INTO long.:MEASUREMENT FROM m, n GROUP BY time(1h), site END;
+CREATE CONTINUOUS QUERY sites ON metrics BEGIN SELECT max(v) AS v INTO by_site FROM long.m GROUP BY time(1d), * END;
+CREATE CONTINUOUS QUERY others ON metrics BEGIN SELECT max(v) AS v INTO of_n FROM long.n GROUP BY time(1d) END;
+SELECT sum(v) * 0 AS v INTO long.:MEASUREMENT FROM m, n GROUP BY site";
+
+#[test]
+fn selectors_limit_the_results_that_are_overwritten_and_not_the_points_that_are_read() {
+    real(async {
+        let cluster = start_cluster(1).await;
+        let set_up = cluster.quorate(&["ql", "metrics", SITES, "--yes"]).await;
+        assert_eq!(set_up.code, Some(0), "{}", set_up.stderr);
+        let backfill = async |flags: &str| {
+            let words = ["cq", "backfill", "metrics", "c"].into_iter().chain(RANGE);
+            cluster.quorate(&words.chain(flags.split(' ')).collect::<Vec<_>>()).await.stderr
+        };
+        for (flags, words) in [
+            ("--tag site=a", "--overwrite"),
+            ("--overwrite --yes --tag host=1", "does not group by"),
+            ("--overwrite --yes --measurement x", "writes no measurement"),
+        ] {
+            let said = backfill(flags).await;
+            assert!(said.contains(words), "{said}");
+        }
+        let said = backfill("--overwrite --yes --measurement m --tag site=a").await;
+        let results = cluster.quorate(&["export", "metrics", "--rp", "long"]).await.stdout;
+        assert_eq!(results, "m,site=a v=3 0\nm,site=b v=0 0\nn,site=a v=0 0\n", "{said}");
+        let named: Vec<&str> = said.lines().filter(|line| line.contains("builds on")).collect();
+        let [sites] = named[..] else { panic!("{said}") };
+        assert!(sites.starts_with("sites") && sites.contains("site=a"), "{said}");
+    });
+}

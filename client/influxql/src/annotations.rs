@@ -1,4 +1,5 @@
-//! The fields that say how the values of a stored OTLP point are meant. The gateway writes them, and remote read interprets them.
+//! The fields and tags that say how the stored values of OTLP and Prometheus are meant. The gateway writes them, remote read
+//! interprets them, and a rewrite moves them with their values.
 //!
 //! Invariant: an annotation is a string. Remote read makes no metric of a string, also in gateways that know no annotations. A call on a
 //! wildcard or a pattern leaves annotations out, but raw rows have them, so that copies keep them.
@@ -16,6 +17,21 @@ pub struct Annotation {
 pub const DELTA: Annotation = Annotation { field: "otel_temporality", text: "delta" };
 /// The series has ended. Such a point has no other field.
 pub const STALE: Annotation = Annotation { field: "otel_flags", text: "no_recorded_value" };
+
+/// The field with the time in ns since which the values of an OTLP point were summed up.
+pub const START: &str = "start_time_unix_nano";
+/// The tag with the name of a Prometheus metric. It equals the measurement.
+pub const NAME_TAG: &str = "__name__";
+/// The field of a Prometheus sample.
+pub const SAMPLE: &str = "value";
+/// The field that has the bits of a Prometheus sample which is not finite, such as a staleness marker.
+pub const SAMPLE_BITS: &str = "value_bits";
+
+/// Whether this field of a [`DELTA`] point can be added up over time: a sum, a count or a bucket.
+#[must_use]
+pub fn is_additive(field: &str) -> bool {
+    matches!(field, "gauge" | "count" | "sum") || field.parse::<f64>().is_ok()
+}
 
 /// Whether a string field with this name is an annotation.
 pub(crate) fn is_annotation(field: &str) -> bool {

@@ -3,7 +3,7 @@
 //! The rule: an open window is computed as in InfluxDB. A finished result changes only if its query has written it, and its
 //! source is still complete. `rule` states it for one result. `lineage` knows the source of a result, `history` and `losses`
 //! know what that source has lost, and `stored` reads what the target has. `pass` executes runs under the rule, and
-//! `stride` chooses those of a backfill.
+//! `stride` chooses those of a backfill. `selection` limits the results that an overwriting backfill writes.
 //!
 //! Invariant: this file and `rule`, `lineage`, `history` and `stride` are pure.
 
@@ -13,6 +13,7 @@ mod losses;
 mod overwrite;
 mod pass;
 mod rule;
+mod selection;
 mod stored;
 mod stride;
 
@@ -27,6 +28,7 @@ use quorate_protocol::{
     hlc::MAX_CLOCK_SKEW_NS,
     id::Version,
     map::{ClusterMap, Database, DeleteReason, Policy},
+    point::key::{SeriesName, series_key},
 };
 
 use self::lineage::{Lineage, Origin};
@@ -34,6 +36,7 @@ pub use self::{
     overwrite::Overwrite,
     pass::{Computer, Executor, Outcome, Times},
     rule::{Purpose, REASONS, left_alone},
+    selection::Selection,
     stride::{Step, Stride},
 };
 use crate::{
@@ -149,6 +152,59 @@ impl Query {
                 && it.name.matches(measurement)
                 && field.is_none_or(|field| it.may_use(field))
         })
+    }
+
+    /// Whether it may write a measurement in a database and policy, or one field of it.
+    #[must_use]
+    pub fn writes(&self, place: &Place, measurement: &str, field: Option<&str>) -> bool {
+        let has_name = match &self.measurement {
+            Some(own) => own == measurement,
+            None => self.lineage.origins.iter().any(|origin| origin.name.matches(measurement)),
+        };
+        self.target == *place && has_name && field.is_none_or(|field| self.lineage.may_write(field))
+    }
+
+    /// The measurement of the results that it computes from this one.
+    #[must_use]
+    pub fn result_measurement<'a>(&'a self, source: &'a str) -> &'a str {
+        self.measurement.as_deref().unwrap_or(source)
+    }
+
+    /// Whether a field of a measurement may go into the results with the name `result`.
+    #[must_use]
+    pub fn derives(&self, place: &Place, measurement: &str, field: &str, result: &str) -> bool {
+        self.lineage.may_write(result)
+            && self.lineage.origins.iter().any(|origin| {
+                origin.place == *place
+                    && origin.name.matches(measurement)
+                    && self.lineage.is_input(origin, field.as_bytes(), result.as_bytes())
+            })
+    }
+
+    /// Whether each result has this tag as its source has it.
+    #[must_use]
+    pub fn keeps_tag(&self, key: &[u8]) -> bool {
+        self.lineage.origins.iter().all(|origin| origin.keeps_tag(key))
+    }
+
+    /// The key of the results that a series may go into, with the tags that the query keeps. `None` stands for all fields.
+    #[must_use]
+    pub fn result_key(&self, place: &Place, series: &[u8], field: Option<&str>) -> Option<Vec<u8>> {
+        let name = SeriesName::parse(series);
+        let measurement = String::from_utf8_lossy(&name.measurement);
+        let is_read = self.lineage.origins.iter().any(|origin| {
+            origin.place == *place
+                && origin.name.matches(&measurement)
+                && field.is_none_or(|field| origin.may_use(field))
+                && origin.admits(&|key| name.tag(key))
+        });
+        if !is_read {
+            return None;
+        }
+        let mut tags = name.tags.clone();
+        tags.retain(|(key, _)| self.keeps_tag(key));
+        let result = self.measurement.as_ref().map_or(&name.measurement[..], String::as_bytes);
+        series_key(result, &tags).ok()
     }
 
     /// The start of the first window of which no point has expired.

@@ -1,6 +1,6 @@
 //! `quorate cq`: shows how the continuous queries are doing. [`backfill`] has one compute past windows.
 
-mod backfill;
+pub(crate) mod backfill;
 
 use clap::Subcommand;
 use quorate_client::{Client, Env};

@@ -3,7 +3,7 @@
 //! Invariant: rows come in the order of series key and time, and are printed as they arrive.
 
 pub(crate) mod filter;
-mod tags;
+pub(crate) mod tags;
 #[cfg(test)]
 mod tests;
 

@@ -24,6 +24,8 @@ pub(super) struct Origin {
     conditions: Vec<Expr>,
     /// The columns of the statement that names it.
     columns: Vec<Field>,
+    /// The `GROUP BY` of each statement, from the outermost to the one that names it.
+    groupings: Vec<Vec<Expr>>,
 }
 
 #[derive(Debug)]
@@ -38,12 +40,16 @@ pub(super) struct Lineage {
 
 impl Lineage {
     pub(super) fn of(select: &Select) -> Self {
-        let (mut origins, mut open) = (Vec::new(), vec![(select, Vec::new())]);
-        while let Some((select, mut conditions)) = open.pop() {
+        let mut origins = Vec::new();
+        let mut open = vec![(select, Vec::new(), Vec::new())];
+        while let Some((select, mut conditions, mut groupings)) = open.pop() {
             conditions.extend(select.condition.clone());
+            groupings.push(select.group_by.clone());
             for input in &select.from {
                 match input {
-                    Input::Subquery(inner) => open.push((inner, conditions.clone())),
+                    Input::Subquery(inner) => {
+                        open.push((inner, conditions.clone(), groupings.clone()))
+                    }
                     Input::Measurement(it) => origins.push(Origin {
                         place: (
                             it.database.clone().unwrap_or_default(),
@@ -52,6 +58,7 @@ impl Lineage {
                         name: it.name.clone(),
                         conditions: conditions.clone(),
                         columns: select.fields.clone(),
+                        groupings: groupings.clone(),
                     }),
                 }
             }
@@ -83,10 +90,15 @@ impl Lineage {
         })
     }
 
+    /// Whether a result may have a field with this name.
+    pub(super) fn may_write(&self, field: &str) -> bool {
+        self.columns.iter().any(|column| may_be_named(column, field))
+    }
+
     /// Whether a result of this query may have a field that the other one reads.
     pub(super) fn may_write_what(&self, other: &Self) -> bool {
         let is_written = |expr: &Expr| match expr {
-            Expr::Name { name, .. } => self.columns.iter().any(|it| may_be_named(it, name)),
+            Expr::Name { name, .. } => self.may_write(name),
             _ => false,
         };
         other.origins.iter().any(|origin| {
@@ -173,8 +185,28 @@ impl Origin {
             || columns.chain(&self.conditions).any(|it| it.find(&names_it).is_some())
     }
 
+    /// Whether the results have this tag of their source. A subquery inherits the tags that the statement around it names,
+    /// but a wildcard finds only the tags that its subquery has kept.
+    pub(super) fn keeps_tag(&self, key: &[u8]) -> bool {
+        let key = String::from_utf8_lossy(key);
+        let names_key = |expr: &Expr| matches!(expr, Expr::Name { name, .. } if *name == key);
+        let passes_key = |expr: &Expr| match expr {
+            Expr::Regex(pattern) => pattern.is_match(&key),
+            other => matches!(other, Expr::Wildcard(_)),
+        };
+        for grouping in &self.groupings {
+            if grouping.iter().any(names_key) {
+                return true;
+            }
+            if !grouping.iter().any(passes_key) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Whether a series with these tags may meet the conditions.
-    fn admits(&self, tags: Tags<'_>) -> bool {
+    pub(super) fn admits(&self, tags: Tags<'_>) -> bool {
         self.conditions.iter().all(|it| may_hold(it, tags))
     }
 }

@@ -15,11 +15,22 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Computer, Executor, Outcome, Purpose, Query, Relations, Stride, Times, signed};
+use super::{
+    Computer, Executor, Outcome, Purpose, Query, Relations, Selection, Stride, Times,
+    selection::Filter, signed,
+};
 use crate::{Engine, Limits, error::Error};
 
 /// Tells the versions of imported values from others.
 type IsImported = fn(Version) -> bool;
+
+/// Which results a computation may replace.
+enum Mode {
+    /// Those that a user has selected.
+    Confirmed(Filter),
+    /// Those that the rule allows, and imported ones.
+    Import(IsImported),
+}
 
 /// Some windows of a continuous query, to be computed in this process.
 pub struct Overwrite {
@@ -46,10 +57,29 @@ impl Overwrite {
         query: &ContinuousQuery,
         times: Range<i64>,
     ) -> Result<Self, Error> {
+        Self::selected(client, known, query, times, &Selection::default()).await
+    }
+
+    /// Like [`Self::new`], for the selected results only.
+    ///
+    /// # Errors
+    /// The query or the selection cannot be read.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
+    #[boxed]
+    pub async fn selected(
+        client: &Client,
+        known: &Definitions,
+        query: &ContinuousQuery,
+        times: Range<i64>,
+        selection: &Selection,
+    ) -> Result<Self, Error> {
+        let mode = Mode::Confirmed(Filter::new(selection)?);
         // The history shows which results are those of an earlier query with the same text.
         let stored = client.admin().checkpoints(client.options().timeout).next().await;
         let history = stored.and_then(|(_, all)| Some(all.of(query.id)?.history.clone()));
-        Self::of(client, known, query, times, (history.unwrap_or_default(), None)).await
+        Self::of(client, known, query, times, history.unwrap_or_default(), mode).await
     }
 
     /// The same windows, computed as after a late point. A result that the gateway writes meanwhile stays, and
@@ -68,7 +98,7 @@ impl Overwrite {
         times: Range<i64>,
         (history, is_imported): (History, IsImported),
     ) -> Result<Self, Error> {
-        Self::of(client, known, query, times, (history, Some(is_imported))).await
+        Self::of(client, known, query, times, history, Mode::Import(is_imported)).await
     }
 
     async fn of(
@@ -76,7 +106,8 @@ impl Overwrite {
         known: &Definitions,
         query: &ContinuousQuery,
         times: Range<i64>,
-        (history, import): (History, Option<IsImported>),
+        history: History,
+        mode: Mode,
     ) -> Result<Self, Error> {
         let (own, now, began) = (Query::parse(&query.text)?, signed(known.now_ns), Instant::now());
         let trusted = client.admin().trusted_time(client.options().timeout).await;
@@ -91,8 +122,16 @@ impl Overwrite {
         };
         let mut computer =
             Computer::new(client.clone(), Engine::new(client.clone(), Limits::default()), clock);
-        computer.import = import;
-        let purpose = if import.is_some() { Purpose::Again } else { Purpose::Overwrite };
+        let purpose = match mode {
+            Mode::Confirmed(filter) => {
+                computer.filter = Some(filter);
+                Purpose::Overwrite
+            }
+            Mode::Import(is_imported) => {
+                computer.import = Some(is_imported);
+                Purpose::Again
+            }
+        };
         let times = own.first_window(&client.map(), times.start)..times.end.min(now);
         let due = own.schedule.next_due(now);
         let executor = Executor::new(Arc::new(computer), (own, query), Some(history), (now, now));

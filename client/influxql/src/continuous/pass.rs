@@ -1,6 +1,7 @@
 //! Executes the runs of continuous queries at quorum, and writes what the rule allows.
 //!
-//! Invariants: the version of a result follows the cluster's versions and bears the mark of its query. It is ahead of them
+//! Invariants: a run writes only within its own times, whatever it is executed for.
+//! The version of a result follows the cluster's versions and bears the mark of its query. It is ahead of them
 //! only as far as a value that it replaces, or a deletion, makes necessary. A run takes each version while its gateway has the
 //! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor. A query with an
 //! owner checks the owner's rights before it reads, and again by the map that its reads have confirmed before it writes.
@@ -19,7 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use quorate_client::{Batch, Client, ClusterMap, admin::Definitions};
+use quorate_client::{Batch, Client, ClusterMap, Point, admin::Definitions};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     boxed,
@@ -35,6 +36,7 @@ pub(super) use self::{cache::Cache, probe::Probe};
 use super::{
     FORECASTS, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
     losses::{FLOORS, Losses, Present, Recorded},
+    selection::Filter,
     signed,
     stored::{Cell, Cells},
     stride::{Found, Next, Step, Stride},
@@ -73,6 +75,8 @@ pub struct Computer {
     /// If it works for an import, the test for the versions of imported values. A run then takes those over, and brings deleted
     /// results back. It leaves the results that were written after it began, because a gateway runs the same query.
     pub(super) import: Option<fn(Version) -> bool>,
+    /// The only results that it writes, if it works for a backfill with selectors.
+    pub(super) filter: Option<Filter>,
 }
 
 impl Computer {
@@ -84,7 +88,15 @@ impl Computer {
         clock: impl Fn() -> Option<Times> + Send + Sync + 'static,
     ) -> Self {
         let (deletions, users) = Default::default();
-        Self { client, engine, clock: Box::new(clock), deletions, users, import: None }
+        Self {
+            client,
+            engine,
+            clock: Box::new(clock),
+            deletions,
+            users,
+            import: None,
+            filter: None,
+        }
     }
 
     fn version_at(&self, now: i64) -> Version {
@@ -490,10 +502,28 @@ impl Pass {
         self.fail(self.executor.query.measurement.is_none().then_some(measurement), why);
     }
 
-    /// The results of a batch that lie in `kept` and are still to be judged, by series.
-    fn undecided(&self, batch: &Batch, kept: &Range<i64>) -> Result<BTreeMap<Bytes, Cells>, Error> {
+    /// The times within `windows` at which a run may write. A subquery whose windows straddle the outer ones gives the run a
+    /// row before its own times, from a fragment of that window's points.
+    fn writable(&self, run: &Run, windows: &Range<i64>) -> Range<i64> {
+        let own = self.executor.query.schedule.written_by(run);
+        own.start.max(windows.start)..own.end.min(windows.end)
+    }
+
+    /// The selected results of a run's batch that it may write within `windows`, and that are still to be judged, by series.
+    fn undecided(
+        &self,
+        batch: &Batch,
+        run: &Run,
+        windows: &Range<i64>,
+    ) -> Result<BTreeMap<Bytes, Cells>, Error> {
+        let writable = self.writable(run, windows);
+        let filter = self.executor.computer.filter.as_ref();
+        let is_wanted = |point: &Point| {
+            writable.contains(&point.time())
+                && filter.is_none_or(|filter| filter.has_series(point.key()))
+        };
         let mut all = BTreeMap::<Bytes, Cells>::new();
-        for point in batch.points().filter(|point| kept.contains(&point.time())) {
+        for point in batch.points().filter(is_wanted) {
             let cells = point
                 .fields()
                 .iter()

@@ -183,7 +183,7 @@ impl Stride {
         // Beyond the probe there may be a point at once.
         let reader = first_run(schedule.window(point.unwrap_or(seen).saturating_sub(after)).start);
         let from = reader.map_or(end, |run| run.times.start.clamp(start, end));
-        // The empty times are a step of their own. A subquery can give a run a row in them, which its own step would not keep.
+        // The empty times are a step of their own.
         if from > start || from == end {
             self.known = point.map(|_| known);
             return step(from, Vec::new());

@@ -5,13 +5,14 @@
 
 use std::{ops::Range, time::Duration};
 
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use quorate_client::{Client, ClusterMap, admin::Definitions};
-use quorate_influxql::continuous::{Outcome, Overwrite, Query, find};
+use quorate_influxql::continuous::{Outcome, Overwrite, Query, Selection, find};
 use quorate_protocol::{
     definition::{ContinuousQuery, Edit, QueryState, Tally},
+    message::TagMatch,
     name::shell_word,
 };
 use serde_json::json;
@@ -23,6 +24,7 @@ use crate::{
     fail::Fail,
     output::Output,
     progress::{Throttle, animate},
+    query::tags::{option, parse_tag, tag_options},
     tell,
     time::{Time, format_time, parse_time},
 };
@@ -34,7 +36,7 @@ const LINE_GAP: Duration = Duration::from_secs(10);
 /// Compute the windows of a continuous query for points that are already stored
 #[derive(Args, Debug)]
 #[command(
-    after_help = "A gateway does the work, and goes on if this command is interrupted. It leaves a result as it is if its source\nhas lost points, if it was deleted, or if somebody else has written it, and says so.\n\nTo correct a mean after deleting a false reading:\n  quorate cq backfill metrics hourly --overwrite --from 2026-03-01T10:00:00Z --to 2026-03-01T11:00:00Z"
+    after_help = "A gateway does the work, and goes on if this command is interrupted. It leaves a result as it is if its source\nhas lost points, if it was deleted, or if somebody else has written it, and says so.\n\nTo correct a mean after deleting a false reading:\n  quorate cq backfill metrics hourly --overwrite --from 2026-03-01T10:00:00Z --to 2026-03-01T11:00:00Z --tag room=attic"
 )]
 pub(crate) struct Backfill {
     /// The database
@@ -51,6 +53,12 @@ pub(crate) struct Backfill {
     /// Also write the results that a backfill leaves out; needs --from and --to, counts them first, and asks
     #[arg(long, requires_all = ["from", "to"])]
     overwrite: bool,
+    /// Overwrite only the results in this measurement of the target; may repeat
+    #[arg(long, value_name = "M", requires = "overwrite", value_parser = NonEmptyStringValueParser::new())]
+    measurement: Vec<String>,
+    /// Overwrite only the results with this tag: KEY=VALUE, KEY=A|B or KEY=~REGEX; may repeat, all must hold
+    #[arg(long, value_name = "K=V", requires = "overwrite", value_parser = parse_tag)]
+    tag: Vec<TagMatch>,
     /// Overwrite without asking
     #[arg(long, requires = "overwrite")]
     yes: bool,
@@ -88,13 +96,35 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     out.flush()?;
     args.explain(tally);
     if args.overwrite {
-        name_followers(&known, query.id, times.clone());
+        name_followers(&known, query.id, times.clone(), &args.selection());
     }
     warn_of_retention(query, &map, times.start, known.now_ns);
     failure.map_or(Ok(()), |why| Err(Fail::failed(why)))
 }
 
 impl Backfill {
+    fn selection(&self) -> Selection {
+        Selection { measurements: self.measurement.clone(), tags: self.tag.clone() }
+    }
+
+    /// Refuses a selector that was meant for the source, because no result of the query has its name.
+    fn check_selectors(&self, query: &ContinuousQuery) -> Result<(), Fail> {
+        let query = Query::parse(&query.text).map_err(Fail::failed)?;
+        let is_foreign = |name: &&String| !query.writes(query.target(), name, None);
+        if let Some(name) = self.measurement.iter().find(is_foreign) {
+            return Err(Fail::failed(format!(
+                "this query writes no measurement {name:?}; --measurement names that of the results, and not that of the source"
+            )));
+        }
+        if let Some(tag) = self.tag.iter().find(|tag| !query.keeps_tag(&tag.key)) {
+            return Err(Fail::failed(format!(
+                "this query does not group by {:?}; --tag selects results, and not the points of the source, so leave it out",
+                String::from_utf8_lossy(&tag.key)
+            )));
+        }
+        Ok(())
+    }
+
     fn missing(&self) -> Fail {
         let Self { database, name, .. } = self;
         Fail::failed(format!(
@@ -160,38 +190,77 @@ impl Backfill {
     }
 }
 
+/// The command line that overwrites the selected results of a query. `connection` has further flags, each after a space.
+pub(crate) fn overwrite_command(
+    database: &str,
+    name: &str,
+    windows: &Range<i64>,
+    selection: &Selection,
+    connection: &str,
+) -> String {
+    let from = format_time(windows.start);
+    let to = format_time(windows.end);
+    let mut flags = format!("--overwrite --from {from} --to {to}");
+    for measurement in &selection.measurements {
+        flags += &option("--measurement", measurement);
+    }
+    flags += &tag_options(&selection.tags);
+    flags += connection;
+    let names = format!("{} {}", shell_word(database), shell_word(name));
+    if database.starts_with('-') || name.starts_with('-') {
+        format!("quorate cq backfill {flags} -- {names}")
+    } else {
+        format!("quorate cq backfill {names} {flags}")
+    }
+}
+
+/// The results of a query that a backfill corrects.
+struct Corrected {
+    query: Query,
+    windows: Range<i64>,
+    selection: Selection,
+}
+
+/// The windows and the results of `follower` that depend on corrected results, if it reads any.
+fn dependent(corrected: &[Corrected], follower: &Query) -> Option<(Range<i64>, Selection)> {
+    let read = corrected.iter().filter_map(|feeder| {
+        let selection = feeder.selection.passed_on(&feeder.query, follower)?;
+        Some((follower.schedule.affected(feeder.windows.clone()), selection))
+    });
+    read.reduce(|(all, selection), (windows, more)| {
+        (all.start.min(windows.start)..all.end.max(windows.end), selection.widened(more))
+    })
+}
+
 fn results(count: u64) -> String {
     format!("{count} result{}", if count == 1 { "" } else { "s" })
 }
 
 /// Prints the same command for each query that reads the results of this one, directly or through others. A deletion in all
 /// policies has made their sources incomplete too, so they may not follow by themselves.
-fn name_followers(known: &Definitions, id: u64, times: Range<i64>) {
+fn name_followers(known: &Definitions, id: u64, times: Range<i64>, selection: &Selection) {
     let parsed = known.queries().filter_map(|it| Some((it, Query::parse(&it.text).ok()?)));
     let (mut reached, mut others): (Vec<_>, Vec<_>) = parsed.partition(|it| it.0.id == id);
     while let Some(at) = others.iter().position(|it| reached.iter().any(|by| by.1.feeds(&it.1))) {
         reached.push(others.remove(at));
     }
-    let mut named = Vec::<(Query, Range<i64>)>::new();
+    let mut named = Vec::<Corrected>::new();
     while !reached.is_empty() {
         // Each query comes after those that feed it, unless they form a circle.
         let is_ready =
             |it: &(_, Query)| named.is_empty() || !reached.iter().any(|by| by.1.feeds(&it.1));
         let at = reached.iter().position(is_ready).unwrap_or(0);
         let (definition, query) = reached.remove(at);
-        let read = named.iter().filter(|by| by.0.feeds(&query)).map(|by| by.1.clone());
-        let windows = match read.reduce(|all, it| all.start.min(it.start)..all.end.max(it.end)) {
-            Some(read) => query.schedule.affected(read),
-            None => query.schedule.window(times.start).start..times.end,
-        };
-        if definition.id != id {
-            let (database, name) = (shell_word(query.database()), shell_word(&definition.name));
-            let (from, to) = (format_time(windows.start), format_time(windows.end));
-            tell(&format!(
-                "{name} builds on these results; to correct it too: quorate cq backfill {database} {name} --overwrite --from {from} --to {to}"
-            ));
+        if definition.id == id {
+            let windows = query.schedule.window(times.start).start..times.end;
+            named.push(Corrected { query, windows, selection: selection.clone() });
+        } else if let Some((windows, selection)) = dependent(&named, &query) {
+            let command =
+                overwrite_command(query.database(), &definition.name, &windows, &selection, "");
+            let name = shell_word(&definition.name);
+            tell(&format!("{name} builds on these results; to correct it too: {command}"));
+            named.push(Corrected { query, windows, selection });
         }
-        named.push((query, windows));
     }
 }
 
@@ -219,7 +288,10 @@ async fn overwrite(
     (known, query): (&Definitions, &ContinuousQuery),
     times: Range<i64>,
 ) -> Result<Report, Fail> {
-    let work = Overwrite::new(client, known, query, times).await.map_err(Fail::failed)?;
+    args.check_selectors(query)?;
+    let selection = args.selection();
+    let work =
+        Overwrite::selected(client, known, query, times, &selection).await.map_err(Fail::failed)?;
     let run = async |writes, doing: &str| {
         let (bar, lines) = (
             args.bar(&format!("{doing} {{wide_bar}} {{pos}}%")),

@@ -1,8 +1,10 @@
-//! Parses the conditions of `--tag`.
+//! Parses and prints the conditions of `--tag`.
+//!
+//! Invariant: a printed condition selects the same series when a shell passes it back.
 
 use bytes::Bytes;
 use quorate_client::query::pattern::compile;
-use quorate_protocol::message::TagMatch;
+use quorate_protocol::{message::TagMatch, name::shell_word};
 
 /// Reads `K=V`, `K=A|B` or `K=~RE`. A backslash before `|` makes it part of the value.
 pub(crate) fn parse_tag(text: &str) -> Result<TagMatch, String> {
@@ -21,6 +23,45 @@ pub(crate) fn parse_tag(text: &str) -> Result<TagMatch, String> {
         return Err(wrong());
     }
     Ok(TagMatch { key, values, pattern: None })
+}
+
+/// A flag with its value as a shell needs them, after a space.
+pub(crate) fn option(flag: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!(" {flag}{separator}{}", shell_word(value))
+}
+
+/// One `--tag` for each condition, each after a space.
+pub(crate) fn tag_options(tags: &[TagMatch]) -> String {
+    tags.iter().map(|tag| option("--tag", &format_tag(tag))).collect()
+}
+
+/// The inverse of [`parse_tag`]. A value that no list can have, such as the empty one, makes it a pattern.
+fn format_tag(tag: &TagMatch) -> String {
+    let key = String::from_utf8_lossy(&tag.key);
+    if let Some(pattern) = &tag.pattern {
+        return format!("{key}=~{pattern}");
+    }
+    let listed: Option<Vec<String>> = tag.values.iter().map(|value| listed(value)).collect();
+    if let Some(values) = listed {
+        return format!("{key}={}", values.join("|"));
+    }
+    let patterns: Vec<String> = tag.values.iter().map(|value| literal_pattern(value)).collect();
+    format!("{key}=~^(?:{})$", patterns.join("|"))
+}
+
+fn listed(value: &[u8]) -> Option<String> {
+    let text = str::from_utf8(value).ok()?;
+    let is_plain = !text.is_empty() && !text.starts_with('~') && !text.contains(char::is_control);
+    is_plain.then(|| text.replace('|', r"\|"))
+}
+
+fn literal_pattern(value: &[u8]) -> String {
+    let escape = |byte: &u8| match byte.is_ascii_alphanumeric() {
+        true => char::from(*byte).to_string(),
+        false => format!(r"(?-u:\x{byte:02x})"),
+    };
+    value.iter().map(escape).collect()
 }
 
 fn alternatives(text: &str) -> Vec<Bytes> {
@@ -44,6 +85,20 @@ fn alternatives(text: &str) -> Vec<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn printed_conditions_read_back() {
+        let printed = |values: &[&'static [u8]]| {
+            let values = values.iter().copied().map(Bytes::from_static).collect();
+            let tag = TagMatch { key: "k".into(), values, pattern: None };
+            parse_tag(&format_tag(&tag)).unwrap()
+        };
+        assert_eq!(printed(&[b"a|b", br"c\|d"]).values, ["a|b", r"c\|d"]);
+        for odd in [&b""[..], b"~a.", b"\xff\t"] {
+            let pattern = compile(&printed(&[odd]).pattern.unwrap()).unwrap();
+            assert!(pattern.is_match(odd) && !pattern.is_match(b"~ab"), "{pattern}");
+        }
+    }
 
     #[test]
     fn reads_conditions() {

@@ -8,7 +8,7 @@ use quorate_protocol::point::MAX_KEY_LEN;
 use crate::store::quoted;
 
 /// The label that has the metric's name.
-pub(crate) const NAME: &[u8] = b"__name__";
+pub(crate) const NAME: &[u8] = quorate_influxql::annotations::NAME_TAG.as_bytes();
 /// The measurement of a series without a name, as InfluxDB 1.8 calls it.
 pub(crate) const NAMELESS: &[u8] = b"prom_metric_not_specified";
 

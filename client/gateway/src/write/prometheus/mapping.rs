@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// The field of finite samples.
-pub(crate) const FIELD: &[u8] = b"value";
+pub(crate) const FIELD: &[u8] = quorate_influxql::annotations::SAMPLE.as_bytes();
 /// The field of all other samples.
-pub(crate) const BITS_FIELD: &[u8] = b"value_bits";
+pub(crate) const BITS_FIELD: &[u8] = quorate_influxql::annotations::SAMPLE_BITS.as_bytes();
 pub(crate) const NS_PER_MS: i64 = 1_000_000;
 
 /// Turns a request into batches.

@@ -70,6 +70,7 @@ pub(super) async fn run(pass: &Arc<Pass>, parts: &[Step], has_floors: bool) -> R
             Vec::new()
         };
         for (run, floor, statement) in executor.statements(runs, &floors) {
+            source.running.run = run.clone();
             source.running.floor = floor;
             executor
                 .execute(Arc::new(source.clone()), &statement, query.schedule.now_of(run))
@@ -88,7 +89,7 @@ impl Gathering {
             self.flush().await?;
         }
         let held = self.budget.reserve(COMPARED * bytes).await?;
-        let undecided = self.running.pass.undecided(batch, &self.kept)?;
+        let undecided = self.running.pass.undecided(batch, &self.running.run, &self.kept)?;
         let waiting = &mut *self.waiting.locked();
         for (key, cells) in undecided {
             waiting

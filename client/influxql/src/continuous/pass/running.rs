@@ -100,18 +100,21 @@ impl Running {
         if let Results::Batch(batch) = results
             && matches!(*purpose, Purpose::Punctual(open) if !is_wary && !losses.concern_source(open))
         {
-            if batch.rows_iter().all(|(.., time)| kept.contains(&time)) {
+            let writable = self.pass.writable(&self.run, kept);
+            if batch.rows_iter().all(|(.., time)| writable.contains(&time)) {
                 return self.send(level, batch, self.version).await.map(drop);
             }
             let mut inside = Batch::new();
-            batch.points().filter(|it| kept.contains(&it.time())).for_each(|it| inside.push(&it));
+            for point in batch.points().filter(|point| writable.contains(&point.time())) {
+                inside.push(&point);
+            }
             return self.send(level, &inside, self.version).await.map(drop);
         }
         let budget = computer.engine.governor().budget();
         let (_held, all) = match results {
             Results::Batch(batch) => (
                 budget.reserve(COMPARED * batch.approximate_bytes()).await?,
-                self.pass.undecided(batch, kept)?,
+                self.pass.undecided(batch, &self.run, kept)?,
             ),
             Results::Gathered(all) => (budget.hold(), all),
         };
@@ -223,7 +226,12 @@ impl Source for Running {
     }
 
     fn copies(&self, measurement: &[u8]) -> bool {
-        self.pass.only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
+        let Pass { executor, only, .. } = &*self.pass;
+        // With `:MEASUREMENT`, the failure of a measurement that is not selected must not fail the backfill.
+        let filter =
+            executor.computer.filter.as_ref().filter(|_| executor.query.measurement.is_none());
+        filter.is_none_or(|filter| filter.has_measurement(measurement))
+            && only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
     }
 
     fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {

@@ -1,0 +1,79 @@
+//! The results that an overwriting backfill is limited to.
+//!
+//! Invariant: a selection tests the series of a result, and never a point that the query reads. So a selected result is the
+//! same as without the selection.
+
+use quorate_protocol::{
+    message::TagMatch,
+    point::key::{measurement_of, unescape_measurement},
+    select::{Condition, Matcher},
+};
+
+use super::Query;
+use crate::error::Error;
+
+/// Some series of results. The default selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// The measurements of the results. An empty list selects all.
+    pub measurements: Vec<String>,
+    /// The conditions on their tags, which must all hold.
+    pub tags: Vec<TagMatch>,
+}
+
+impl Selection {
+    /// The results of `follower` that can depend on these results of `feeder`, or `None` if it reads none of them.
+    #[must_use]
+    pub fn passed_on(&self, feeder: &Query, follower: &Query) -> Option<Self> {
+        let (database, policy) = feeder.target();
+        let mut measurements = self.measurements.clone();
+        measurements.retain(|name| follower.reads((database, policy), name, None));
+        if !feeder.feeds(follower) || measurements.is_empty() && !self.measurements.is_empty() {
+            return None;
+        }
+        if follower.measurement.is_some() {
+            measurements.clear();
+        }
+        let mut tags = self.tags.clone();
+        tags.retain(|tag| follower.keeps_tag(&tag.key));
+        Some(Self { measurements, tags })
+    }
+
+    /// A selection that includes both.
+    #[must_use]
+    pub fn widened(mut self, other: Self) -> Self {
+        if self.measurements.is_empty() || other.measurements.is_empty() {
+            self.measurements.clear();
+        } else {
+            self.measurements.extend(other.measurements);
+            self.measurements.sort();
+            self.measurements.dedup();
+        }
+        self.tags.retain(|tag| other.tags.contains(tag));
+        self
+    }
+}
+
+/// A compiled [`Selection`].
+pub(super) struct Filter {
+    measurements: Vec<String>,
+    tags: Matcher,
+}
+
+impl Filter {
+    pub(super) fn new(selection: &Selection) -> Result<Self, Error> {
+        let tags = selection.tags.iter().cloned().map(Condition::from).collect();
+        let tags =
+            Matcher::new(&Condition::All(tags)).map_err(|why| Error::statement(why.to_string()))?;
+        Ok(Self { measurements: selection.measurements.clone(), tags })
+    }
+
+    pub(super) fn has_measurement(&self, name: &[u8]) -> bool {
+        self.measurements.is_empty() || self.measurements.iter().any(|own| own.as_bytes() == name)
+    }
+
+    pub(super) fn has_series(&self, key: &[u8]) -> bool {
+        self.has_measurement(&unescape_measurement(measurement_of(key)))
+            && self.tags.decide(key) == Some(true)
+    }
+}
