@@ -94,7 +94,8 @@ impl DeleteQuery {
                 if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
                     let measurement = String::from_utf8_lossy(&measurement.name);
                     return refuse(format!(
-                        "{name:?} is a field of {measurement:?}, but a deletion selects only by tags and time; {advice}"
+                        "{name:?} is a field of {measurement:?}, and not a tag; to select by its value, give the command \
+                         --measurement and --where; {advice}"
                     ));
                 }
             }

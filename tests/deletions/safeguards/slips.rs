@@ -59,6 +59,7 @@ fn a_field_or_a_mistyped_key_is_not_taken_for_a_tag() {
         write(&cluster, &format!("{LINES}job,v=x host=\"a\",v=1 1\n")).await.unwrap();
         for (options, words) in [
             ("--measurement cpu --tag v=1", "\"v\" is a field"),
+            ("--measurement cpu --tag v=1", "--where"),
             ("--measurement cpu --not-tag v=1 --yes", "\"v\" is a field"),
             ("--not-tag host=a", "\"host\" is a field of \"job\""),
             ("--not-tag hots=a --dry-run", "no series has the tag \"hots\""),
