@@ -46,7 +46,8 @@ use self::{
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
-const OPERATIONS: [&str; 6] = ["select", "show", "deletion", "backup", "restore", "import"];
+const OPERATIONS: [&str; 7] =
+    ["select", "show", "deletion", "rewrite", "backup", "restore", "import"];
 const HIGHEST_RATIO: f64 = 15.0;
 /// A cost below these is mostly noise: the node's timers, and the steps in which its allocator grows.
 const NOISE: Cost = Cost { time: Duration::from_millis(2), bytes: 4 << 20 };
@@ -89,6 +90,15 @@ impl<'b> Trial<'b> {
                 bench.settle(&mut meter, COMPACTED)?;
                 ensure(address.count(&shape, gone)? == 0, "deleted rows are left")?;
                 Ok(vec![meter.cost])
+            }
+            Action::RemoveHosts(command) => {
+                let words: Vec<&str> = command.split(' ').collect();
+                let mut meters = vec![bench.restart(&mut self.node)?];
+                bench.run(&self.node, &words, &mut meters)?;
+                bench.settle(&mut meters[0], COMPACTED)?;
+                ensure(address.count(&shape, "host != ''")? == 0, "rows with the tag are left")?;
+                ensure(address.count(&shape, "host = ''")? == shape.rows(), "rows are missing")?;
+                Ok(vec![sum(&meters)])
             }
             Action::Backup => {
                 let mut meters = vec![bench.restart(&mut self.node)?];
@@ -351,7 +361,7 @@ fn tenfold(words: &[String]) -> Outcome {
     if operations.iter().any(|it| it == "import")
         && Command::new("influxd").arg("version").output().is_err()
     {
-        return Err("the import needs influxd 1.x in the PATH; install it, or name the other operations: select show deletion backup restore".into());
+        return Err("the import needs influxd 1.x in the PATH; install it, or name the other operations: select show deletion rewrite backup restore".into());
     }
     let bench = &Bench { program: program()?, operations, runs: u32::max(runs, 1), is_quick };
     dimensions.retain(|it| !bench.cases(it, &(it.shape)(10)).is_empty());

@@ -19,6 +19,8 @@ pub struct Shape {
     points: u64,
     /// The seconds between two points. A shard lasts a day.
     step: u64,
+    /// The seconds by which the points of each host follow those of the host before.
+    stagger: u64,
     /// Deletions that the cluster keeps from the beginning. Each applies to one host, and falls between its points.
     deletions: u64,
 }
@@ -31,6 +33,7 @@ const SMALL: Shape = Shape {
     fields: 1,
     points: 2,
     step: 1,
+    stagger: 0,
     deletions: 0,
 };
 
@@ -46,11 +49,12 @@ impl Shape {
 
     /// The line protocol of one database, with times in seconds.
     pub fn lines(&self) -> impl Iterator<Item = String> {
-        let Self { measurements, hosts, disks, fields, step, .. } = *self;
+        let Self { measurements, hosts, disks, fields, step, stagger, .. } = *self;
         (0..self.rows()).map(move |row| {
             let (host, rest) = (row % hosts, row / hosts);
             let (disk, rest) = (rest % disks, rest / disks);
-            let (measurement, time) = (rest % measurements, START + rest / measurements * step);
+            let measurement = rest % measurements;
+            let time = START + rest / measurements * step + host * stagger;
             let values = list(0..fields, ",", |field| format!("f{field}={}", (row + field) % 97));
             let tags = format!("bus=b{},host=h{host},slot=s{}", disk / 50, disk % 50);
             format!("m{measurement},{tags} {values} {time}\n")
@@ -83,6 +87,8 @@ pub enum Action {
     ReadOnce(String, u64),
     /// Statements that delete, and a condition that selects some series before them and none afterwards.
     Delete(String, String),
+    /// Arguments of `quorate rewrite` that take the tag `host` from all rows.
+    RemoveHosts(&'static str),
     Backup,
     Restore,
     Import,
@@ -125,7 +131,7 @@ const fn dimension(
 }
 
 /// Terms, statements and deletions each name a host of their own, so that a cost for each pair of them shows.
-pub const DIMENSIONS: [Dimension; 10] = [
+pub const DIMENSIONS: [Dimension; 11] = [
     dimension("series", 20_000, |n| Shape { hosts: 10, disks: n / 10, ..SMALL }, of_data),
     dimension("measurements", 1_000, |n| Shape { measurements: n, ..SMALL }, of_data),
     dimension("fields", 100, |n| Shape { fields: n, hosts: 200, ..SMALL }, of_data),
@@ -136,6 +142,12 @@ pub const DIMENSIONS: [Dimension; 10] = [
     dimension("shards", 200, |n| Shape { points: n, step: DAY, ..SMALL }, of_data),
     dimension("databases", 100, |n| Shape { databases: n, ..SMALL }, of_data),
     dimension("deletions", 1_000, |n| Shape { hosts: n, deletions: n, ..SMALL }, of_data),
+    dimension(
+        "merged-series",
+        4_000,
+        |n| Shape { hosts: n, points: 1, stagger: 1, ..SMALL },
+        of_merging,
+    ),
 ];
 
 fn of_data(shape: &Shape) -> Vec<Case> {
@@ -174,6 +186,11 @@ fn of_data(shape: &Shape) -> Vec<Case> {
         delete("measurements", "DROP SERIES FROM /^m/", "host != ''"),
     ]);
     cases
+}
+
+fn of_merging(_: &Shape) -> Vec<Case> {
+    let action = Action::RemoveHosts("rewrite d0 --measurement m0 --remove-tag host");
+    vec![Case { operation: "rewrite", name: "--remove-tag", action }]
 }
 
 fn of_terms(shape: &Shape) -> Vec<Case> {

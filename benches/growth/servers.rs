@@ -50,6 +50,7 @@ impl Program {
     fn command(&self) -> Command {
         let mut command = Command::new(&self.path);
         command.current_dir(&self.home).env("HOME", self.home.path()).stdin(Stdio::null());
+        command.env_remove("XDG_STATE_HOME").env_remove("QUORATE_DIR");
         command
     }
 

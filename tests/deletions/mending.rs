@@ -1,16 +1,20 @@
-//! `quorate rewrite` and `quorate delete --where`. `model` and `rules` run their library on a simulated cluster, and
-//! `commands` runs and kills the program.
+//! `quorate rewrite` and `quorate delete --where`. `model`, `rules`, `repeats` and `metrics` run their library on a simulated
+//! cluster. `commands` runs and kills the program, and `printed` follows its advice beside continuous queries and backups.
 
 mod commands;
+mod metrics;
 mod model;
+mod printed;
+mod repeats;
 mod rules;
 
 use std::{path::PathBuf, sync::Mutex};
 
 use quorate_client::{Client, Query};
-use quorate_loader::mend::{Change, Choices, Error, Job, Mend, Outcome, Progress};
+use quorate_loader::mend::{Change, Choices, Error, Job, Mend, Outcome, Preview, Progress, Roots};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    limit::simulated,
     observe::export_query,
     ql::{put, ql},
 };
@@ -63,11 +67,24 @@ impl Scene {
         progress: Progress<'_>,
     ) -> Result<Outcome, Error> {
         let mut mend =
-            Mend::open(&self.client, job.clone(), (self.root.path(), &[]), choices, progress)
-                .await?;
+            Mend::open(&self.client, job.clone(), &self.roots(), choices, progress).await?;
         *self.latest.lock().unwrap() = mend.directory().to_owned();
-        let preview = mend.survey().await?;
-        mend.apply(&preview).await
+        complete(&mut mend).await
+    }
+
+    fn roots(&self) -> Roots {
+        Roots { chosen: self.root.path().to_owned(), usual: Vec::new() }
+    }
+
+    fn latest(&self) -> PathBuf {
+        self.latest.lock().unwrap().clone()
+    }
+
+    async fn dry_run(&self, job: &Job) -> Preview {
+        let choices = Choices { dry_run: true, ..Choices::default() };
+        let roots = self.roots();
+        let mend = Mend::open(&self.client, job.clone(), &roots, choices, &|_, _, _| {});
+        mend.await.unwrap().survey().await.unwrap()
     }
 
     async fn mend(&self, job: &Job, choices: Choices) -> Result<Outcome, Error> {
@@ -92,9 +109,32 @@ impl Scene {
     }
 
     async fn undo(&self, progress: Progress<'_>) -> Result<Outcome, Error> {
-        let directory = self.latest.lock().unwrap().clone();
-        Mend::reopen(&self.client, &directory, Choices::default(), progress).await?.undo().await
+        let choices = Choices::default();
+        Mend::reopen(&self.client, &self.latest(), &[], choices, progress).await?.undo().await
     }
+}
+
+async fn complete(mend: &mut Mend<'_>) -> Result<Outcome, Error> {
+    let preview = mend.survey().await?;
+    mend.begin(&preview).await?;
+    mend.apply().await
+}
+
+fn on_one_node(test: impl AsyncFnOnce(&Scene, Choices)) {
+    simulated(async {
+        let (cluster, scene) = Scene::start(Plan::of(1), 1).await;
+        test(&scene, Choices::default()).await;
+        cluster.finish().await;
+    });
+}
+
+fn to_n() -> Job {
+    rewrite(None, |change| change.measurement = Some("n".into()))
+}
+
+async fn undoes_to(scene: &Scene, lines: &str) {
+    scene.undo(&|_, _, _| {}).await.unwrap();
+    assert_eq!(scene.lines("a").await, lines);
 }
 
 /// Selects the measurement `m`, or one field of it.

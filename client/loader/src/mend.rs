@@ -1,42 +1,75 @@
 //! Renames, converts and deletes stored values. `quorate rewrite` and `quorate delete --where` are shells around this module.
 //!
-//! A mend first surveys its values, and saves them in pieces, each with its values before and after. It then works through
-//! the pieces: it writes the new values, reads them back, and deletes the old ones. An undo does the same in reverse.
+//! A mend first surveys its values, and saves them in pieces, each with its values before and after. It then applies the
+//! pieces by one of three procedures: it moves the values, overwrites them, or drops their field and loads it again.
+//! Each procedure has its own undo.
 //!
 //! Invariants: nothing changes before all pieces are durable. Every written value comes from the files, so a piece can be
 //! repeated any number of times. A value is deleted only if a read has just shown that the files have it.
 
-// Reading order: `job` and `convert` say what becomes of a value, and `points` holds the values of a piece. `survey` fills
-// the `journal`, and `checks` asks whether the cluster is ready. `apply` makes the changes, with `records` for deletions and
-// `retype` for drops. `senders` looks out for live senders, and `followers` finds the continuous queries and subscriptions.
+// Reading order:
+// - `job` and `convert` say what becomes of a value. `points` holds the values of a piece, and `side` reads them.
+// - `state` and `journal` are the directory of a run. `runs` finds the other runs, and `repeat` decides what they allow.
+// - `survey` reads the pieces, `plan` works out their new values, and `preview` says what stands in the way. They ask `checks`
+//   about the cluster, `senders` about live senders, `scaled` and `recomputed` about earlier scalings, and `metrics` about
+//   Prometheus and OTLP.
+// - `apply` runs one of the procedures `relocate`, `overwrite` and `retype`. Those write with `transfer`, and delete with `records`.
+// - `followers` finds the affected results of continuous queries, and `follow_up` the values that a scaling has left. `selectors`
+//   names their series.
 mod apply;
 mod checks;
 mod convert;
+mod follow_up;
 mod followers;
 mod job;
 mod journal;
+mod metrics;
+mod overwrite;
+mod plan;
 mod points;
+mod preview;
+mod recomputed;
 mod records;
+mod relocate;
+mod repeat;
 mod retype;
+mod runs;
+mod scaled;
+mod selectors;
 mod senders;
+mod side;
+mod state;
 mod survey;
+mod transfer;
 
-use std::path::{Path, PathBuf};
+use std::{
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use chrono::{DateTime, SecondsFormat};
 use quorate_client::Client;
 use quorate_protocol::{boxed, map::ClusterMap, name::shell_word};
 
-use self::journal::{Journal, Stage, State};
 pub use self::{
     convert::Scale,
+    follow_up::Rerun,
     followers::{Backfill, Followers},
     job::{Change, Choices, Job, OnConflict},
-    journal::Counts,
-    survey::Preview,
+    preview::{Example, Preview},
+    runs::Roots,
+    state::Counts,
+};
+use self::{
+    journal::Journal,
+    repeat::Verdict,
+    runs::SavedRun,
+    state::{Stage, State},
 };
 
-const MINUTE: i64 = 60_000_000_000;
+const SECOND: i64 = 1_000_000_000;
+const MINUTE: i64 = 60 * SECOND;
 
 /// Why a mend does not begin or has stopped, and how to go on.
 #[derive(Debug, thiserror::Error)]
@@ -66,58 +99,106 @@ pub struct Mend<'a> {
     progress: Progress<'a>,
     journal: Journal,
     state: State,
+    /// Whether an earlier process has begun this run.
+    is_resumed: bool,
+    /// All other saved runs, of any database, in the order in which they began.
+    others: Vec<Arc<SavedRun>>,
+    /// Why those runs forbid this one. Only a dry run goes on with such a reason.
+    refusal: Option<String>,
 }
 
 /// What a finished mend or undo has not changed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Outcome {
     /// Selected values that were skipped, or have arrived since the survey.
     pub left: u64,
     /// Saved values that were not written, because they were skipped, have expired, or their place has got another value.
     pub unwritten: u64,
+    pub advice: Advice,
+}
+
+/// The commands that complete a mend, or take the place of one that has stopped.
+#[derive(Clone, Debug, Default)]
+pub struct Advice {
+    pub reruns: Vec<Rerun>,
+    /// The backfills come after the reruns, and in this order.
+    pub backfills: Vec<Backfill>,
 }
 
 impl<'a> Mend<'a> {
-    /// Continues the unfinished run of this job below the directory `root`, or else begins one. Runs below the `usual` roots count
-    /// too, and those roots remember `root`.
+    /// Continues the unfinished run of this job, or else begins one.
     #[boxed]
     pub async fn open(
         client: &'a Client,
         job: Job,
-        (root, usual): (&Path, &[PathBuf]),
+        roots: &Roots,
         choices: Choices,
         progress: Progress<'a>,
     ) -> Result<Self> {
         job.check()?;
         let owner = owner(&*client.current_map(client.options().timeout).await?, &job.database)?;
-        let (journal, state) = Journal::find(root, usual, State::new(owner, job), choices)?;
-        Ok(Self { client, choices, progress, journal, state })
+        let root = roots.prepare()?;
+        let lock = journal::lock(&root)?;
+        let others = runs::list(&root, &roots.usual)?;
+        let state = State::new(owner, job, choices);
+        let refusal = match repeat::decide(&others, &state, choices) {
+            Verdict::Begin => None,
+            Verdict::Refuse(why) if choices.dry_run => Some(why),
+            Verdict::Refuse(why) => return Err(Error(why)),
+            Verdict::Continue(directory) => {
+                drop(lock);
+                let mend = Self::resume(client, &directory, others, choices, progress)?;
+                // Another process may have gone on while no lock was held.
+                if mend.state.stage != Stage::Applying {
+                    stop!("another command has just used {}; try again", directory.display());
+                }
+                return Ok(mend);
+            }
+        };
+        let journal = Journal::create(runs::next_directory(&root, &others), lock);
+        Ok(Self { client, choices, progress, journal, state, is_resumed: false, others, refusal })
     }
 
-    /// Opens the run in a directory, for [`Self::undo`].
+    /// Opens the run in a directory, for [`Self::undo`]. Later runs are looked for beside it, and below the `usual` roots.
     #[boxed]
     pub async fn reopen(
         client: &'a Client,
         directory: &Path,
+        usual: &[PathBuf],
         choices: Choices,
         progress: Progress<'a>,
     ) -> Result<Self> {
-        let (journal, state) = Journal::open(directory)?;
-        let database = &state.job.database;
-        if state.owner != owner(&*client.current_map(client.options().timeout).await?, database)? {
+        let mut mend = Self::resume(client, directory, Vec::new(), choices, progress)?;
+        let database = &mend.job().database;
+        if mend.state.owner != owner(&*mend.map().await?, database)? {
             stop!(
                 "this was saved from another cluster, or from an earlier database {database:?}; check --connect"
             );
         }
-        if state.stage == Stage::Undone {
-            stop!("this was already undone at {}", date(state.at));
+        if mend.state.stage == Stage::Undone {
+            stop!("this was already undone at {}", date(mend.state.at));
         }
-        Ok(Self { client, choices, progress, journal, state })
+        mend.others = runs::around(mend.directory(), usual);
+        Ok(mend)
+    }
+
+    fn resume(
+        client: &'a Client,
+        directory: &Path,
+        mut others: Vec<Arc<SavedRun>>,
+        choices: Choices,
+        progress: Progress<'a>,
+    ) -> Result<Self> {
+        let journal = Journal::open(directory)?;
+        let state = journal.files.state()?;
+        others.retain(|run| run.files.directory != journal.files.directory);
+        let refusal = None;
+        Ok(Self { client, choices, progress, journal, state, is_resumed: true, others, refusal })
     }
 
     /// Whether no earlier process has begun this run.
     pub fn is_new(&self) -> bool {
-        self.state.stage == Stage::New
+        !self.is_resumed
     }
 
     pub fn job(&self) -> &Job {
@@ -126,7 +207,7 @@ impl<'a> Mend<'a> {
 
     /// The directory of the saved values.
     pub fn directory(&self) -> &Path {
-        &self.journal.directory
+        &self.journal.files.directory
     }
 
     /// The saved values, by policy and measurement.
@@ -143,7 +224,7 @@ impl<'a> Mend<'a> {
         self.client.env().clock.wall_ns().cast_signed()
     }
 
-    async fn map(&self) -> Result<std::sync::Arc<ClusterMap>> {
+    async fn map(&self) -> Result<Arc<ClusterMap>> {
         Ok(self.client.current_map(self.client.options().timeout).await?)
     }
 }
@@ -162,4 +243,9 @@ fn undo_command(directory: &Path) -> String {
 
 fn date(ns: i64) -> String {
     DateTime::from_timestamp_nanos(ns).to_rfc3339_opts(SecondsFormat::Secs, true)
+}
+
+/// The times that two ranges share. There may be none.
+fn overlap(one: &Range<i64>, other: &Range<i64>) -> Range<i64> {
+    one.start.max(other.start)..one.end.min(other.end)
 }

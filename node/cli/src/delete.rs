@@ -4,6 +4,7 @@
 //! terminal is shown what would go, and is asked, unless `--yes` is given. A script is not asked, but it needs `--yes` to
 //! delete a whole database's points. `--yes` skips the question, and never the checks for slips.
 
+mod advice;
 pub(crate) mod describe;
 mod drop;
 mod list;

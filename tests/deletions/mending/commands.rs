@@ -86,7 +86,15 @@ fn a_command_that_is_killed_at_each_step_continues_and_its_printed_undo_works() 
             for step in steps.split(' ') {
                 let mut child = shell.cluster.spawn_quorate(&shell.words(command), Stdio::null());
                 let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
-                while !said.next_line().await.unwrap().expect(step).starts_with(step) {}
+                let mut has_named_undo = false;
+                loop {
+                    let line = said.next_line().await.unwrap().expect(step);
+                    has_named_undo |= line.contains("same command") && line.contains("--undo");
+                    if line.starts_with(step) {
+                        break;
+                    }
+                }
+                assert_eq!(has_named_undo, step != "saving", "{command} at {step}");
                 child.kill().await.unwrap();
                 let ended = shell.cluster.quorate(&shell.words(command)).await;
                 assert_eq!(shell.lines().await, after, "{command} at {step}: {}", ended.stderr);

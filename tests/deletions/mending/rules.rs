@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use quorate_client::{admin::DeleteQuery, read::FieldType};
 use quorate_influxql::field_condition;
-use quorate_loader::mend::{Choices, Job, Mend, OnConflict, Scale};
+use quorate_loader::mend::{Choices, Job, Mend, OnConflict, Roots, Scale};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Plan,
@@ -14,24 +14,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::sleep;
 
-use super::{SECOND, Scene, delete_where, rewrite, stops};
-
-fn on_one_node(test: impl AsyncFnOnce(&Scene, Choices)) {
-    simulated(async {
-        let (cluster, scene) = Scene::start(Plan::of(1), 1).await;
-        test(&scene, Choices::default()).await;
-        cluster.finish().await;
-    });
-}
-
-fn to_n() -> Job {
-    rewrite(None, |it| it.measurement = Some("n".into()))
-}
-
-async fn undoes_to(scene: &Scene, lines: &str) {
-    scene.undo(&|_, _, _| {}).await.unwrap();
-    assert_eq!(scene.lines("a").await, lines);
-}
+use super::{SECOND, Scene, complete, delete_where, on_one_node, rewrite, stops, to_n, undoes_to};
 
 #[test]
 fn neighbours_share_a_record_that_spares_other_policies_and_further_tags() {
@@ -159,14 +142,14 @@ fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
         scene.put("m v=1 1\nm v=1 2").await;
         let job = rewrite(Some("v"), |it| it.scale = "2".parse().ok());
         put(&scene.client, "b", "m v=1 1").await.unwrap();
-        let mut mend =
-            Mend::open(&scene.client, job.clone(), (scene.root.path(), &[]), none, &|_, _, _| {})
-                .await
-                .unwrap();
+        let mut mend = Mend::open(&scene.client, job.clone(), &scene.roots(), none, &|_, _, _| {})
+            .await
+            .unwrap();
         let preview = mend.survey().await.unwrap();
         stops(scene.mend(&job, none).await, "another command");
         put(&scene.client, "b", "m v=5 1").await.unwrap();
-        stops(mend.apply(&preview).await, "at least 2 of 3 values are done");
+        mend.begin(&preview).await.unwrap();
+        stops(mend.apply().await, "at least 2 of 3 values are done");
         drop(mend);
         stops(scene.mend(&Job { policy: Some("a".into()), ..job.clone() }, none).await, "half-way");
         assert_eq!(
@@ -208,14 +191,13 @@ fn a_run_is_found_wherever_it_was_saved() {
     on_one_node(async |scene, none| {
         scene.put("m v=1 1").await;
         let job = rewrite(Some("v"), |it| it.scale = "2".parse().ok());
-        let usual = [scene.root.path().join("usual")];
         let save_in = async |name: &str| {
-            let root = scene.root.path().join(name);
-            let mut mend =
-                Mend::open(&scene.client, job.clone(), (&root, &usual), none, &|_, _, _| {})
-                    .await?;
-            let preview = mend.survey().await?;
-            mend.apply(&preview).await
+            let root = scene.root.path();
+            let roots = Roots { chosen: root.join(name), usual: vec![root.join("usual")] };
+            complete(
+                &mut Mend::open(&scene.client, job.clone(), &roots, none, &|_, _, _| {}).await?,
+            )
+            .await
         };
         save_in("one").await.unwrap();
         stops(save_in("two").await, "already ran");
@@ -299,21 +281,17 @@ fn retention_drops_no_moved_value_and_limits_the_backfill() {
             ..rewrite(Some("v"), |it| it.policy = Some("short".into()))
         };
         stops(scene.mend(&job, none).await, "--skip-expired");
-        scene.mend(&job, Choices { skip_expired: true, ..none }).await.unwrap();
+        let outcome = scene.mend(&job, Choices { skip_expired: true, ..none }).await.unwrap();
         assert_eq!(
             (&*scene.lines("a").await, scene.lines("short").await.lines().count()),
             ("m v=1 1\n", 2)
         );
 
-        let directory = scene.latest.lock().unwrap().clone();
-        let mend = Mend::reopen(client, &directory, none, &|_, _, _| {}).await.unwrap();
+        let [daily] = &outcome.advice.backfills[..] else { panic!("{outcome:?}") };
+        assert_eq!(daily.name, "daily");
+        assert_eq!(daily.windows, (now - 87_000) * SECOND..(now - 600) * SECOND);
+        let mend = Mend::reopen(client, &scene.latest(), &[], none, &|_, _, _| {}).await.unwrap();
         let followers = mend.followers().await.unwrap();
-        let ([daily], yesterday) =
-            (&followers.queries[..], (now - 87_000) * SECOND..(now - 600) * SECOND)
-        else {
-            panic!("{followers:?}")
-        };
-        assert_eq!((&*daily.name, &daily.windows[..]), ("daily", &[yesterday][..]));
         assert_eq!(followers.subscriptions, ["copy"]);
         drop(mend);
 
@@ -321,6 +299,43 @@ fn retention_drops_no_moved_value_and_limits_the_backfill() {
         ql(client, "ALTER RETENTION POLICY a ON metrics DURATION 1d SHARD DURATION 1h").await;
         assert_eq!(scene.undo(&|_, _, _| {}).await.unwrap().unwritten, 1);
         assert_eq!(scene.lines("short").await, format!("m v=2 {}\n", now - 70 * 3_600));
+    });
+}
+
+#[test]
+fn a_rename_passes_over_points_that_have_outlived_the_retention() {
+    on_one_node(async |scene, none| {
+        let now = scene.now();
+        let old = now - 3_602;
+        let new = now - 1_802;
+        scene.put(&format!("m v=1 {old}\nm v=2 {new}")).await;
+        ql(&scene.client, "ALTER RETENTION POLICY a ON metrics DURATION 1h SHARD DURATION 1h")
+            .await;
+        let scaling = rewrite(Some("v"), |change| change.scale = "2".parse().ok());
+        stops(scene.mend(&scaling, none).await, "--skip-expired");
+        assert!(scene.dry_run(&to_n()).await.notes[0].contains("outlived"));
+        assert_eq!(scene.mend(&to_n(), none).await.unwrap().left, 1);
+        assert_eq!(scene.lines("a").await, format!("m v=1 {old}\nn v=2 {new}\n"));
+    });
+}
+
+#[test]
+fn a_dry_run_shows_all_obstacles_and_its_preview() {
+    on_one_node(async |scene, _| {
+        let now = scene.now();
+        scene.put(&format!("m v=\"1\" {}\nm v=\"off\" {now}", now - 60)).await;
+        let retype = rewrite(Some("v"), |change| change.kind = Some(FieldType::Float));
+        let rename = Job { field: Some("v".into()), ..to_n() };
+        scene.put("m,k=1 v=\"2\" 1\nn,k=1 v=1i 1").await;
+        for (job, flags) in [
+            (retype, &["is being written", "--senders-stopped", "--skip-invalid"][..]),
+            (rename, &["--on-conflict", "--as integer"]),
+        ] {
+            let preview = scene.dry_run(&job).await;
+            let said = preview.check().unwrap_err().to_string();
+            assert!(flags.iter().all(|flag| said.contains(flag)), "{said}");
+            assert!(!preview.examples.is_empty());
+        }
     });
 }
 

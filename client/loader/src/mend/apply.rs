@@ -1,252 +1,176 @@
-//! Applies the saved pieces to the cluster, or takes them back.
+//! Takes a run through its stages: it applies the saved pieces by the job's procedure, or takes them back.
 //!
-//! Invariants: a value is written only where the cluster has what the files expect, or that value itself. It leaves its old place
-//! only after it was acknowledged in the new one and read back, both at quorum and by the same process.
+//! Invariants: the state is stored before the first change, and after each piece. It tells which pieces may have been changed,
+//! but not that they still are, so a run that goes on looks at each of them again.
 
-use std::time::Duration;
-
-use futures_util::future::try_join_all;
-use quorate_client::WriteOptions;
 use quorate_protocol::boxed;
 
-use super::{
-    Error, Job, Mend, Outcome, Preview, Result,
-    job::Removal,
-    journal::{Piece, Saved, Stage},
-    points::{Cursor, Points, Side, parse},
-    stop,
-};
+use super::{Advice, Error, Mend, Outcome, Preview, Result, job::Procedure, state::Stage, stop};
 
-/// How long a write is sent again, which covers the loss of a node and an election.
-const RETRY: Duration = Duration::from_secs(60);
+/// What earlier processes have done with a piece.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Attempt {
+    First,
+    /// A process may have applied a part of it.
+    Interrupted,
+    /// A process has applied it, but a backup may have been copied over it since.
+    Finished,
+}
 
 impl Mend<'_> {
-    /// Makes the changes that the survey has saved. The call may be cancelled at any moment.
+    /// Makes the saved values durable. From then on the run can be continued and undone, though it has changed nothing yet.
     #[boxed]
-    pub async fn apply(&mut self, preview: &Preview) -> Result<Outcome> {
+    pub async fn begin(&mut self, preview: &Preview) -> Result<()> {
         preview.check()?;
-        // A killed process may have deleted some values of the piece that it was at.
-        let begun = (!self.is_new()).then_some(self.state.done);
-        if self.is_new() {
+        if self.state.stage == Stage::New {
             // The user may have taken long to answer.
             self.check_cluster().await?;
+            self.state.began = Some(self.client.admin().definitions().await?.now_ns.cast_signed());
         }
         self.journal.seal(&self.state.pieces)?;
-        self.store(Stage::Applying)?;
-        self.apply_pieces(begun).await.map_err(|why| {
-            let ((done, total), undo) = (self.position(), self.undo_command());
+        self.store(Stage::Applying)
+    }
+
+    /// Makes the changes, after [`Self::begin`]. The call may be cancelled at any moment.
+    #[boxed]
+    pub async fn apply(&mut self) -> Result<Outcome> {
+        if self.state.stage != Stage::Applying {
+            stop!("the run has not begun");
+        }
+        self.apply_pieces().await.map_err(|why| {
             Error(format!(
-                "{why}; at least {done} of {total} values are done, and all are saved; the same command goes on from there, \
-                 and '{undo}' takes it back"
+                "{why}; at least {} of {} values are done, and all are saved; the same command goes on from there, \
+                 and '{}' takes it back",
+                self.applied_values(),
+                self.saved_values(),
+                self.undo_command()
             ))
         })
     }
 
-    async fn apply_pieces(&mut self, begun: Option<usize>) -> Result<Outcome> {
-        let removal = self.job().removal();
-        self.drop_fields().await?;
-        while let Some(piece) = self.state.pieces.get(self.state.done) {
-            self.state.unwritten += self.apply_piece(piece, begun == Some(self.state.done)).await?;
-            self.state.done += 1;
-            self.store(Stage::Applying)?;
+    async fn apply_pieces(&mut self) -> Result<Outcome> {
+        let procedure = self.job().procedure();
+        if let Procedure::Retype(kind) = procedure {
+            self.drop_old_type(kind).await?;
+        }
+        let finished = self.state.done;
+        self.state.unwritten = 0;
+        for index in 0..self.state.pieces.len() {
+            let attempt = if index < finished {
+                self.step("checking");
+                Attempt::Finished
+            } else if index == finished && self.is_resumed {
+                Attempt::Interrupted
+            } else {
+                Attempt::First
+            };
+            let piece = &self.state.pieces[index];
+            let unwritten = match procedure {
+                Procedure::Relocate => self.apply_relocation(piece, attempt).await?,
+                Procedure::Overwrite => self.apply_overwrite(piece, attempt).await?,
+                Procedure::Retype(_) => self.apply_retype(piece, attempt).await?,
+            };
+            self.state.unwritten += unwritten;
+            if attempt != Attempt::Finished {
+                self.state.done += 1;
+                self.store(Stage::Applying)?;
+            }
         }
         self.step("finishing");
-        let mut left = 0;
-        if !matches!(removal, Removal::Drop(_)) {
-            for policy in self.policies()? {
-                // A scaled value may or may not meet the condition still.
-                let query =
-                    if removal == Removal::Overwrite { Job::unfiltered } else { Job::query };
-                left += self.count(query(self.job(), &policy)).await?;
-            }
-        }
-        if removal == Removal::Overwrite {
-            left = left.saturating_sub(self.position().1 + self.state.spared);
-        }
+        let left = match procedure {
+            Procedure::Relocate => self.left_by_relocation().await?,
+            Procedure::Overwrite => self.left_by_overwrite().await?,
+            Procedure::Retype(_) => 0,
+        };
+        let advice =
+            Advice { reruns: self.follow_ups().await?, backfills: self.backfills().await? };
         self.store(Stage::Finished)?;
-        Ok(Outcome { left, unwritten: self.state.unwritten })
+        Ok(Outcome { left, unwritten: self.state.unwritten, advice })
     }
 
-    /// Returns the number of saved values that have got no new value.
-    async fn apply_piece(&self, piece: &Piece, was_begun: bool) -> Result<u64> {
-        let ([before, mut after, replaced], [source, target]) =
-            (self.journal.load(piece)?, self.sides(&piece.policy));
-        let mut doomed = before.points;
-        let expected = if self.job().scales_in_place() { &doomed } else { &replaced.points };
-        let unwritten = self.put(target, &mut after, expected).await?;
-        if self.job().removal() == Removal::Delete {
-            self.step("comparing");
-            let stored = source.around(&doomed).await?;
-            if !piece.is_recent && doomed.between(&stored) > piece.between {
-                self.changed(
-                    doomed
-                        .example()
-                        .map(|it| format!("new values have arrived among those from {it} on")),
-                )?;
-            }
-            for track in Vec::from_iter(doomed.0.keys().cloned()) {
-                doomed.remove(&track, unwritten.of(&self.job().target(&track)?));
-            }
-            let may_lack_before = if was_begun { i64::MAX } else { source.horizon() };
-            self.remove(source, piece, (doomed, &stored), may_lack_before).await?;
-            return Ok(unwritten.count());
+    /// Refuses an undo that would damage the work of others, or lacks room.
+    #[boxed]
+    pub async fn check_undo(&self) -> Result<()> {
+        self.check_no_later_run()?;
+        if self.state.stage == Stage::Undoing {
+            return Ok(());
         }
-        Ok(piece.values - after.points.count())
+        self.check_cluster().await?;
+        let needed = self.state.begun_pieces().iter().map(|piece| piece.undo_weight).sum();
+        let room = self.room().await?;
+        if needed > room {
+            stop!(
+                "{}; 'quorate write' loads the old values from before.lp.zst in any case",
+                self.no_room(needed, room)
+            );
+        }
+        match self.job().procedure() {
+            Procedure::Relocate => self.check_undo_of_relocation().await,
+            Procedure::Overwrite => Ok(()),
+            Procedure::Retype(kind) => self.check_undo_of_retype(kind).await,
+        }
     }
 
     /// Brings the old values back, and removes the new ones. The call may be cancelled at any moment.
     #[boxed]
     pub async fn undo(&mut self) -> Result<Outcome> {
         self.journal.seal(&self.state.pieces)?;
-        if self.state.stage != Stage::Undoing {
-            self.check_cluster().await?;
-            let all = self.state.pieces.len();
-            let begun = if matches!(self.job().removal(), Removal::Drop(_)) {
-                all
-            } else {
-                all.min(self.state.done + 1)
-            };
-            let (needed, room) = (
-                self.state.pieces[..begun].iter().map(|it| it.undo_weight).sum(),
-                self.room().await?,
-            );
-            if needed > room {
-                stop!(
-                    "{}; 'quorate write' loads the old values from before.lp.zst in any case",
-                    self.no_room(needed, room)
-                );
-            }
-            self.check_undo_of_drop().await?;
-            (self.state.done, self.state.unwritten) = (begun, 0);
-            self.store(Stage::Undoing)?;
-        }
+        self.check_undo().await?;
+        let pieces = self.state.begun_pieces().len();
+        self.state.undo_from = Some(pieces);
+        self.state.done = pieces;
+        self.state.unwritten = 0;
+        self.store(Stage::Undoing)?;
         self.undo_pieces().await.map_err(|why| {
             Error(format!(
                 "{why}; up to {} values are not back yet, and the same command goes on from there",
-                self.position().0
+                self.applied_values()
             ))
         })
     }
 
     async fn undo_pieces(&mut self) -> Result<Outcome> {
-        self.drop_fields().await?;
+        let procedure = self.job().procedure();
+        if let Procedure::Retype(kind) = procedure {
+            self.drop_new_type(kind).await?;
+        }
         while let Some(piece) = self.state.pieces[..self.state.done].last() {
-            self.state.unwritten += self.undo_piece(piece).await?;
+            let unwritten = match procedure {
+                Procedure::Relocate => self.undo_relocation(piece).await?,
+                Procedure::Overwrite => self.undo_overwrite(piece).await?,
+                Procedure::Retype(_) => self.undo_retype(piece).await?,
+            };
+            self.state.unwritten += unwritten;
             self.state.done -= 1;
             self.store(Stage::Undoing)?;
         }
+        let advice = Advice { reruns: Vec::new(), backfills: self.backfills().await? };
         self.store(Stage::Undone)?;
-        Ok(Outcome { left: 0, unwritten: self.state.unwritten })
-    }
-
-    /// Returns the number of old values that were not written. Their new values stay.
-    async fn undo_piece(&self, piece: &Piece) -> Result<u64> {
-        let ([mut before, after, mut replaced], [source, target]) =
-            (self.journal.load(piece)?, self.sides(&piece.policy));
-        let (mut doomed, nothing) = (after.points, Points::default());
-        let expected = if self.job().scales_in_place() { &doomed } else { &nothing };
-        let unwritten = self.put(source, &mut before, expected).await?;
-        if self.job().removal() != Removal::Delete {
-            return Ok(unwritten.count());
-        }
-        let not_restored = self.put(target, &mut replaced, &doomed).await?;
-        doomed.subtract(&replaced.points);
-        doomed.subtract(&not_restored);
-        for (track, values) in &unwritten.0 {
-            doomed.remove(&self.job().target(track)?, values);
-        }
-        self.step("comparing");
-        let stored = target.around(&doomed).await?;
-        self.remove(target, piece, (doomed, &stored), i64::MAX).await?;
-        Ok(unwritten.count() + not_restored.count())
-    }
-
-    /// Writes values over the `expected` ones, and reads them back. Takes those that it has to leave out from `new`, and returns them.
-    async fn put(&self, side: Side<'_>, new: &mut Saved, expected: &Points) -> Result<Points> {
-        let mut unwritten = Points::default();
-        if new.batches.is_empty() {
-            return Ok(unwritten);
-        }
-        self.step("writing");
-        let (stored, horizon) = (side.around(&new.points).await?, side.horizon());
-        for (track, values) in &new.points.0 {
-            let (mut stored, mut expected) = (Cursor(stored.of(track)), Cursor(expected.of(track)));
-            let blocked = values.iter().filter(|(time, value)| {
-                let found = stored.at(*time);
-                (found != expected.at(*time) || *time < horizon) && found != Some(value)
-            });
-            unwritten.add(track.clone(), blocked.cloned().collect());
-        }
-        // Whatever a dropped field has got since is newer than the saved value.
-        if !matches!(self.job().removal(), Removal::Drop(_)) {
-            let changed = unwritten.select(&stored, |it, _| it.0 >= horizon).example();
-            self.changed(
-                changed.map(|it| format!("the place of {it} has changed since it was saved")),
-            )?;
-        }
-        if unwritten.count() > 0 {
-            new.points.subtract(&unwritten);
-            new.batches = parse(&new.points.to_lines())?;
-        }
-        // A value that is already there is written too, because a killed process may have stored only one copy of it.
-        let options = WriteOptions::default().retention_policy(side.policy).retry_for(RETRY);
-        let mut writes = Vec::new();
-        for batch in &new.batches {
-            writes.push(self.client.write(side.database, batch, &options));
-        }
-        try_join_all(writes).await.map_err(|error| self.write_failed(&error))?;
-        self.step("verifying");
-        if let Some(line) = new.points.missing_in(&side.around(&new.points).await?).example() {
-            stop!("{line} was written, but a read does not show it; stop the senders of old times");
-        }
-        Ok(unwritten)
-    }
-
-    /// Deletes the values of `doomed` that are still `stored`. The absence of one is a change, unless it lies before `may_lack_before`.
-    async fn remove(
-        &self,
-        side: Side<'_>,
-        piece: &Piece,
-        (mut doomed, stored): (Points, &Points),
-        may_lack_before: i64,
-    ) -> Result<()> {
-        let missing = doomed.missing_in(stored);
-        let changed =
-            missing.select(stored, |it, found| found.is_some() || it.0 >= may_lack_before);
-        self.changed(changed.example().map(|it| format!("{it} has changed since it was saved")))?;
-        doomed.subtract(&missing);
-        let records = side.records(&doomed, stored, piece.is_recent);
-        side.delete(records, &doomed, &|count| self.report("deleting", count)).await
-    }
-
-    /// Stops at a change by somebody else, unless the user has decided to keep it.
-    fn changed(&self, what: Option<String>) -> Result<()> {
-        if let Some(what) = what.filter(|_| !self.choices.keep_changed) {
-            stop!(
-                "{what}; stop the senders of old times, and add --keep-changed to leave such values as they are now"
-            );
-        }
-        Ok(())
+        Ok(Outcome { left: 0, unwritten: self.state.unwritten, advice })
     }
 
     fn store(&mut self, stage: Stage) -> Result<()> {
-        (self.state.stage, self.state.at) = (stage, self.now());
+        self.state.stage = stage;
+        self.state.at = self.now();
         self.journal.store(&self.state)
     }
 
-    /// The number of applied values, and of all.
-    fn position(&self) -> (u64, u64) {
-        let values = self.state.pieces.iter().map(|it| it.values);
-        (values.clone().take(self.state.done).sum(), values.sum())
+    fn applied_values(&self) -> u64 {
+        self.state.pieces.iter().take(self.state.done).map(|piece| piece.values).sum()
+    }
+
+    fn saved_values(&self) -> u64 {
+        self.state.pieces.iter().map(|piece| piece.values).sum()
     }
 
     pub(super) fn step(&self, name: &'static str) {
         self.report(name, 0);
     }
 
-    fn report(&self, name: &'static str, within_piece: u64) {
-        let (applied, total) = self.position();
+    pub(super) fn report(&self, name: &'static str, within_piece: u64) {
+        let total = self.saved_values();
+        let applied = self.applied_values();
         let done = if self.state.stage == Stage::Undoing { total - applied } else { applied };
-        (self.progress)(name, done + within_piece, total);
+        (self.progress)(name, total.min(done + within_piece), total);
     }
 }

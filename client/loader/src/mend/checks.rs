@@ -14,38 +14,23 @@ use quorate_protocol::{
     point::{check_key_len, key::check_new_field},
 };
 
-use super::{
-    Mend, Result,
-    points::{Points, Side},
-    stop,
-};
+use super::{Mend, Preview, Result, points::Points, side::Side, stop};
 
 /// How often the cluster is asked, because a hint for a node that is up is delivered in a moment.
-const LOOKS: usize = 4;
+const ATTEMPTS: usize = 4;
 const PAUSE: Duration = Duration::from_millis(500);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Mend<'_> {
-    /// The source and the target of the values of a policy.
-    pub(super) fn sides<'s>(&'s self, policy: &'s str) -> [Side<'s>; 2] {
-        let job = self.job();
-        let source = Side {
-            client: self.client,
-            database: &job.database,
-            policy,
-            field: job.field.as_deref(),
-        };
-        [source, Side { policy: job.target_policy(policy), field: job.target_field(), ..source }]
-    }
-
     /// The selected policies.
     pub(super) fn policies(&self) -> Result<Vec<String>> {
-        let (job, map) = (self.job(), self.client.map());
-        let all = map.database_named(&job.database).into_iter().flat_map(|it| &it.policies);
-        let all = Vec::from_iter(all.map(|it| it.name.clone()));
+        let job = self.job();
+        let map = self.client.map();
+        let policies = map.database_named(&job.database).into_iter().flat_map(|own| &own.policies);
+        let all: Vec<String> = policies.map(|policy| policy.name.clone()).collect();
         let Some(named) = &job.policy else { return Ok(all) };
         for name in [named, job.target_policy(named)] {
-            if !all.iter().any(|it| it == name) {
+            if !all.iter().any(|known| known == name) {
                 stop!(
                     "there is no policy {name:?}; 'quorate rp ls {}' lists the policies",
                     shell_word(&job.database)
@@ -63,62 +48,91 @@ impl Mend<'_> {
             .field(measurement.as_bytes(), field.as_bytes())
     }
 
-    pub(super) async fn check_cluster(&self) -> Result<()> {
+    pub(super) async fn check_role(&self) -> Result<()> {
         if !self.choices.dry_run && !self.client.admin().definitions().await?.is_admin {
             stop!("mending data needs a certificate with the role admin");
-        }
-        for look in 1.. {
-            match self.ailment().await? {
-                None => break,
-                Some(why) if look == LOOKS => stop!(
-                    "stopped before any change, because {why}; try again when 'quorate status' shows all copies as sound"
-                ),
-                Some(_) => tokio::time::sleep(PAUSE).await,
-            }
         }
         Ok(())
     }
 
+    pub(super) async fn check_cluster(&self) -> Result<()> {
+        self.check_role().await?;
+        if let Some(why) = self.unsound_copies().await? {
+            stop!("stopped before any change: {why}");
+        }
+        Ok(())
+    }
+
+    /// The obstacle of a shard that keeps lacking values, if there is one.
+    pub(super) async fn unsound_copies(&self) -> Result<Option<String>> {
+        for _ in 1..ATTEMPTS {
+            if self.lack().await?.is_none() {
+                return Ok(None);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+        let advice = "try again when 'quorate status' shows all copies as sound";
+        Ok(self.lack().await?.map(|why| format!("{why}; {advice}")))
+    }
+
     /// Why a shard of the source or the target may lack values.
-    async fn ailment(&self) -> Result<Option<String>> {
+    async fn lack(&self) -> Result<Option<String>> {
+        let job = self.job();
         let members = self.client.admin().cluster_status(STATUS_TIMEOUT).await?.members;
-        let (job, map, policies) = (self.job(), self.map().await?, self.policies()?);
-        let lacking =
-            Vec::from_iter(members.iter().flat_map(|it| &it.1).flat_map(|it| &it.lacking));
-        let places = map.shards().filter(|it| {
-            it.database.name == job.database
-                && policies
-                    .iter()
-                    .any(|name| [name, job.target_policy(name)].contains(&&*it.policy.name))
-                && it.group.start < job.times.end
-                && job.times.start < it.group.end
+        let map = self.map().await?;
+        let policies = self.policies()?;
+        let statuses = members.iter().flat_map(|(_, status)| status);
+        let lacking: Vec<_> = statuses.flat_map(|status| &status.lacking).collect();
+        let is_touched = |policy: &str| {
+            policies.iter().any(|name| name == policy || job.target_policy(name) == policy)
+        };
+        let places = map.shards().filter(|place| {
+            place.database.name == job.database
+                && is_touched(&place.policy.name)
+                && place.group.start < job.times.end
+                && job.times.start < place.group.end
         });
-        for shard in places.map(|it| it.shard) {
+        for shard in places.map(|place| place.shard) {
             for owner in &shard.owners {
                 // Shard 0 stands for hints whose shards are not known.
-                let lack = lacking
-                    .iter()
-                    .find(|it| it.owner == *owner && [shard.id, ShardId(0)].contains(&it.shard));
+                let lack = lacking.iter().find(|lack| {
+                    lack.owner == *owner && [shard.id, ShardId(0)].contains(&lack.shard)
+                });
+                let is_up = members.iter().any(|(id, status)| id == owner && status.is_ok());
                 let state = match lack {
-                    _ if !members.iter().any(|it| it.0 == *owner && it.1.is_ok()) => "is down",
+                    _ if !is_up => "is down",
                     Some(lack) if lack.hints > 0 => "waits for hints",
                     Some(_) => "waits for a repair",
                     None => continue,
                 };
-                return Ok(Some(format!(
-                    "{}, an owner of shard {}, {state}",
-                    map.name_of(*owner),
-                    shard.id
-                )));
+                let name = map.name_of(*owner);
+                return Ok(Some(format!("{name}, an owner of shard {}, {state}", shard.id)));
             }
         }
         Ok(None)
     }
 
+    /// Adds an obstacle if the deletion records do not fit, and a note if those of the undo would not.
+    pub(super) async fn check_room(&self, preview: &mut Preview) -> Result<()> {
+        if preview.weight == 0 {
+            return Ok(());
+        }
+        let room = self.room().await?;
+        let undo_weight: usize = self.state.pieces.iter().map(|piece| piece.undo_weight).sum();
+        if preview.weight > room {
+            preview.obstacles.push(self.no_room(preview.weight, room));
+        } else if preview.weight + undo_weight > room {
+            let note = "--undo will not work, because it would need more deletion records than there is room for";
+            preview.notes.push(note.to_owned());
+        }
+        Ok(())
+    }
+
     /// The weight of the deletion records that the database can still get.
     pub(super) async fn room(&self) -> Result<usize> {
-        let (map, mut own, mut all) =
-            (self.client.map(), Deletion::MAX_TOTAL_WEIGHT, Deletion::MAX_CLUSTER_WEIGHT);
+        let map = self.client.map();
+        let mut own = Deletion::MAX_TOTAL_WEIGHT;
+        let mut all = Deletion::MAX_CLUSTER_WEIGHT;
         for database in &map.databases {
             let used = match self.client.admin().deletion_set(database, None).await {
                 Err(error)
@@ -148,30 +162,36 @@ impl Mend<'_> {
 }
 
 impl Side<'_> {
-    /// Refuses values whose names no line can have, and `with_types` also those whose field has another type.
-    pub(super) fn check_writable(self, points: &Points, with_types: bool) -> Result<()> {
-        let map = self.client.map();
-        let schema = map.schema_named(self.database, Some(self.policy)).filter(|_| with_types);
-        for (track, values) in &points.0 {
-            let (measurement, line) = (track.measurement(), || track.show(&values[0]));
-            if let Err(why) = check_new_field(&measurement, &track.field)
+    /// Adds an obstacle for values whose names no line can have.
+    pub(super) fn check_names(points: &Points, preview: &mut Preview) {
+        for (track, values) in &points.tracks {
+            if let Err(why) = check_new_field(&track.measurement(), &track.field)
                 .and(check_key_len(track.series.len(), track.field.len()))
             {
-                stop!(
-                    "{} cannot be written: {why}; select other values, or choose other names",
-                    line()
+                let line = track.show(&values[0]);
+                let why = format!(
+                    "{line} cannot be written: {why}; select other values, or choose other names"
                 );
-            }
-            if let Some(known) = schema.and_then(|it| it.field(&measurement, &track.field))
-                && known.kind != values[0].1.field_type()
-            {
-                let kind = known.kind.name();
-                stop!(
-                    "{} does not fit the target, where that field has the type {kind}; rewrite it with --field and --as {kind}",
-                    line()
-                );
+                return preview.obstruct("names", why);
             }
         }
-        Ok(())
+    }
+
+    /// Adds an obstacle for values whose field has another type here.
+    pub(super) fn check_types(self, points: &Points, preview: &mut Preview) {
+        let map = self.client.map();
+        let Some(schema) = map.schema_named(self.database, Some(self.policy)) else { return };
+        for (track, values) in &points.tracks {
+            if let Some(known) = schema.field(&track.measurement(), &track.field)
+                && known.kind != values[0].value.field_type()
+            {
+                let line = track.show(&values[0]);
+                let kind = known.kind.name();
+                let why = format!(
+                    "{line} does not fit the target, where that field has the type {kind}; rewrite it with --field and --as {kind}"
+                );
+                return preview.obstruct("types", why);
+            }
+        }
     }
 }

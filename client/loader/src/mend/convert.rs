@@ -15,20 +15,30 @@ pub struct Scale {
     denominator: i64,
 }
 
+impl Scale {
+    pub(super) const fn is_negative(self) -> bool {
+        self.numerator < 0
+    }
+}
+
 impl FromStr for Scale {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let read = || {
             let (above, below) = text.split_once('/').unwrap_or((text, "1"));
-            let ((a, b), (c, d)) = (decimal(above)?, decimal(below)?);
-            let (above, below) = (a.checked_mul(d)?, b.checked_mul(c).filter(|it| *it > 0)?);
-            let (mut common, mut rest) = (below, above.checked_abs().filter(|it| *it > 0)?);
-            while rest > 0 {
-                (common, rest) = (rest, common % rest);
+            let above = Fraction::of_decimal(above)?;
+            let below = Fraction::of_decimal(below)?;
+            let numerator = above.numerator.checked_mul(below.denominator)?;
+            let denominator = above.denominator.checked_mul(below.numerator)?;
+            if numerator == 0 || denominator <= 0 {
+                return None;
             }
-            let [above, below] = [above, below].map(|it| i64::try_from(it / common).ok());
-            Some(Self { numerator: above?, denominator: below? })
+            let common = greatest_common_divisor(numerator.checked_abs()?, denominator);
+            Some(Self {
+                numerator: (numerator / common).try_into().ok()?,
+                denominator: (denominator / common).try_into().ok()?,
+            })
         };
         read().ok_or(
             "give a factor other than 0 with at most 18 digits, such as 0.001, -1, 1e6 or 1/3600",
@@ -36,15 +46,38 @@ impl FromStr for Scale {
     }
 }
 
-/// Reads a decimal number as a numerator and a denominator.
-fn decimal(text: &str) -> Option<(i128, i128)> {
-    let (digits, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let digits: i128 =
-        [whole, fraction].concat().parse().ok().filter(|_| !fraction.starts_with(['+', '-']))?;
-    let exponent = exponent.parse::<i32>().ok()?.checked_sub(fraction.len().try_into().ok()?)?;
-    let power = 10_i128.checked_pow(exponent.unsigned_abs())?;
-    Some(if exponent < 0 { (digits, power) } else { (digits.checked_mul(power)?, 1) })
+const fn greatest_common_divisor(one: i128, other: i128) -> i128 {
+    if other == 0 { one } else { greatest_common_divisor(other, one % other) }
+}
+
+/// An exact number. Its denominator is positive.
+#[derive(Clone, Copy)]
+struct Fraction {
+    numerator: i128,
+    denominator: i128,
+}
+
+impl Fraction {
+    const fn whole(numerator: i128) -> Self {
+        Self { numerator, denominator: 1 }
+    }
+
+    fn of_decimal(text: &str) -> Option<Self> {
+        let (digits, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+        let digits: i128 = [whole, fraction]
+            .concat()
+            .parse()
+            .ok()
+            .filter(|_| !fraction.starts_with(['+', '-']))?;
+        let exponent =
+            exponent.parse::<i32>().ok()?.checked_sub(fraction.len().try_into().ok()?)?;
+        let power = 10_i128.checked_pow(exponent.unsigned_abs())?;
+        if exponent < 0 {
+            return Some(Self { numerator: digits, denominator: power });
+        }
+        digits.checked_mul(power).map(Self::whole)
+    }
 }
 
 /// Why a value has no conversion.
@@ -56,50 +89,66 @@ pub(super) enum Unfit {
 }
 
 enum Number {
-    /// A numerator and a positive denominator.
-    Exact(i128, i128),
+    Exact(Fraction),
     Float(f64),
 }
 
 impl Number {
     fn of(value: &Value, kind: FieldType) -> Option<Self> {
+        let whole = |number: i128| Self::Exact(Fraction::whole(number));
         Some(match value {
-            Value::Float(it) => Self::Float(*it),
-            Value::Integer(it) => Self::Exact((*it).into(), 1),
-            Value::Unsigned(it) => Self::Exact((*it).into(), 1),
-            Value::Boolean(it) => Self::Exact((*it).into(), 1),
+            Value::Float(number) => Self::Float(*number),
+            Value::Integer(number) => whole((*number).into()),
+            Value::Unsigned(number) => whole((*number).into()),
+            Value::Boolean(truth) => whole((*truth).into()),
             Value::String(_) => match value.as_str()?.trim() {
-                text if text.eq_ignore_ascii_case("true") => Self::Exact(1, 1),
-                text if text.eq_ignore_ascii_case("false") => Self::Exact(0, 1),
+                text if text.eq_ignore_ascii_case("true") => whole(1),
+                text if text.eq_ignore_ascii_case("false") => whole(0),
                 text if kind == FieldType::Float => match text.parse() {
-                    Ok(whole) => Self::Exact(whole, 1),
+                    Ok(number) => whole(number),
                     Err(_) => Self::Float(text.parse().ok()?),
                 },
-                text => decimal(text).map(|(above, below)| Self::Exact(above, below))?,
+                text => Self::Exact(Fraction::of_decimal(text)?),
             },
         })
     }
 
-    fn times(self, Scale { numerator, denominator }: Scale) -> Option<Self> {
+    fn times(self, scale: Scale) -> Option<Self> {
         Some(match self {
-            Self::Exact(above, below) => Self::Exact(
-                above.checked_mul(numerator.into())?,
-                below.checked_mul(denominator.into())?,
-            ),
-            Self::Float(it) => Self::Float(it * numerator as f64 / denominator as f64),
+            Self::Exact(own) => Self::Exact(Fraction {
+                numerator: own.numerator.checked_mul(scale.numerator.into())?,
+                denominator: own.denominator.checked_mul(scale.denominator.into())?,
+            }),
+            Self::Float(own) => {
+                Self::Float(own * scale.numerator as f64 / scale.denominator as f64)
+            }
         })
     }
 
     /// The nearest integer, with halves away from zero, and whether it is equal.
     fn rounded(&self) -> (i128, bool) {
         match *self {
-            Self::Exact(above, below) => {
+            Self::Exact(Fraction { numerator: above, denominator: below }) => {
                 let rest = (above % below).abs();
                 (above / below + if rest >= below - rest { above.signum() } else { 0 }, rest == 0)
             }
             // The cast saturates far outside the range of any field.
-            Self::Float(it) => (it.round() as i128, it.fract() == 0.0),
+            Self::Float(number) => (number.round() as i128, number.fract() == 0.0),
         }
+    }
+}
+
+/// Whether two values are the same number. One may have changed its type, or a continuous query may have computed it from
+/// scaled values, which rounds differently than scaling its result.
+pub(super) fn is_close(one: &Value, other: &Value) -> bool {
+    const ROUNDING: f64 = 1e-12;
+    let has_float = matches!(one, Value::Float(_)) || matches!(other, Value::Float(_));
+    match one.as_f64().zip(other.as_f64()) {
+        Some((one, other)) if has_float => {
+            (one - other).abs() <= ROUNDING * one.abs().max(other.abs())
+        }
+        Some((first, second)) if one.field_type() != other.field_type() => first == second,
+        _ => one == other,
     }
 }
 
@@ -120,8 +169,10 @@ pub(super) fn convert(
         number = number.times(scale).ok_or(Unfit::Invalid)?;
     }
     let (new, is_exact) = match (kind, number) {
-        (FieldType::Float, Number::Float(it)) => (it.is_finite().then_some(Value::Float(it)), true),
-        (FieldType::Float, Number::Exact(above, below)) => {
+        (FieldType::Float, Number::Float(float)) => {
+            (float.is_finite().then_some(Value::Float(float)), true)
+        }
+        (FieldType::Float, Number::Exact(Fraction { numerator: above, denominator: below })) => {
             let float = above as f64 / below as f64;
             (Some(Value::Float(float)), below > 1 || float as i128 == above)
         }

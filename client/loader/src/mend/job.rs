@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use quorate_client::{Bytes, Point, Query};
+use quorate_influxql::annotations::NAME_TAG;
 use quorate_protocol::{
     point::key::{SeriesName, series_key},
     schema::FieldType,
@@ -13,7 +14,11 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Result, Scale, points::Track, stop};
+use super::{
+    Error, Result, Scale,
+    points::{Collector, Points, Track},
+    stop,
+};
 
 /// The values to mend, and what becomes of them. For a name, `None` selects all.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,6 +36,9 @@ pub struct Job {
     pub typed_times: Range<i64>,
     /// `None` deletes the values.
     pub change: Option<Change>,
+    /// Whether the names and annotations of metrics follow their values. A run of 0.1.7 goes on and is undone without that.
+    #[serde(default)]
+    pub knows_metrics: bool,
 }
 
 /// What a rewrite changes.
@@ -69,13 +77,15 @@ pub enum OnConflict {
     Overwrite,
 }
 
-/// How the old values go away.
+/// How a job changes the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Removal {
-    Delete,
+pub(super) enum Procedure {
+    /// It writes the values to their target, if they have one, and deletes them.
+    Relocate,
+    /// It writes scaled values over the old ones.
     Overwrite,
-    /// The field is dropped, to get this type.
-    Drop(FieldType),
+    /// It drops the field, and loads it again with this type.
+    Retype(FieldType),
 }
 
 impl Job {
@@ -91,28 +101,39 @@ impl Job {
             times: i64::MIN..i64::MAX,
             typed_times: i64::MIN..i64::MAX,
             change: None,
+            knows_metrics: true,
         }
     }
 
     /// Whether the job multiplies values where they are, so that a second run would multiply them again.
     pub fn scales_in_place(&self) -> bool {
-        self.removal() == Removal::Overwrite
+        self.procedure() == Procedure::Overwrite
+    }
+
+    /// Whether the job writes values to another place.
+    pub(super) fn moves_values(&self) -> bool {
+        self.change.is_some() && self.procedure() == Procedure::Relocate
+    }
+
+    /// Whether the job leaves scaled values alone. A drop would remove them.
+    pub(super) fn skips_scaled(&self, choices: Choices) -> bool {
+        choices.skip_scaled && !matches!(self.procedure(), Procedure::Retype(_))
     }
 
     pub(super) fn scale(&self) -> Option<Scale> {
         self.change.as_ref()?.scale
     }
 
-    pub(super) fn removal(&self) -> Removal {
-        let Some(change) = &self.change else { return Removal::Delete };
+    pub(super) fn procedure(&self) -> Procedure {
+        let Some(change) = &self.change else { return Procedure::Relocate };
         let differs = |new: &Option<String>, old: &Option<String>| new.is_some() && new != old;
         let leaves_field = differs(&change.policy, &self.policy)
             || differs(&change.measurement, &self.measurement)
             || differs(&change.field, &self.field);
         match change.kind {
-            Some(kind) if !leaves_field => Removal::Drop(kind),
-            _ if !leaves_field && change.tags.is_empty() => Removal::Overwrite,
-            _ => Removal::Delete,
+            Some(kind) if !leaves_field => Procedure::Retype(kind),
+            _ if !leaves_field && change.tags.is_empty() => Procedure::Overwrite,
+            _ => Procedure::Relocate,
         }
     }
 
@@ -132,11 +153,11 @@ impl Job {
         }
         let is_whole =
             self.tags.is_empty() && self.filter.is_none() && self.times == (i64::MIN..i64::MAX);
-        match self.removal() {
-            Removal::Overwrite if change.scale.is_none() => stop!(
+        match self.procedure() {
+            Procedure::Overwrite if change.scale.is_none() => stop!(
                 "this changes nothing; give --to-measurement, --to-field, --to-rp, --set-tag, --remove-tag, --scale or --as"
             ),
-            Removal::Drop(_) if !is_whole || !change.tags.is_empty() => stop!(
+            Procedure::Retype(_) if !is_whole || !change.tags.is_empty() => stop!(
                 "a type changes only for a whole field; leave out the options for tags, times and values, or add --to-field"
             ),
             _ => {}
@@ -153,8 +174,13 @@ impl Job {
 
     /// Whether two commands mean the same, whenever they were typed and in whatever order they name their tags.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        let within = |one: &Self, other: &Self| one.tags.iter().all(|it| other.tags.contains(it));
-        let rest = Self { tags: self.tags.clone(), times: self.times.clone(), ..other.clone() };
+        let within = |one: &Self, other: &Self| one.tags.iter().all(|tag| other.tags.contains(tag));
+        let rest = Self {
+            tags: self.tags.clone(),
+            times: self.times.clone(),
+            knows_metrics: self.knows_metrics,
+            ..other.clone()
+        };
         within(self, other) && within(other, self) && *self == rest
     }
 
@@ -163,7 +189,7 @@ impl Job {
         Query {
             policy: Some(policy.to_owned()),
             measurement: self.measurement.clone().map(Bytes::from),
-            fields: Vec::from_iter(self.field.clone().map(Bytes::from)),
+            fields: self.field.iter().cloned().map(Bytes::from).collect(),
             condition: self.tags.iter().chain(&self.filter).cloned().reduce(Condition::and),
             from: self.times.start,
             to: self.times.end,
@@ -177,26 +203,32 @@ impl Job {
     }
 
     pub(super) fn target_policy<'a>(&'a self, source: &'a str) -> &'a str {
-        self.change.as_ref().and_then(|it| it.policy.as_deref()).unwrap_or(source)
+        self.change.as_ref().and_then(|change| change.policy.as_deref()).unwrap_or(source)
     }
 
     pub(super) fn target_measurement<'a>(&'a self, source: &'a str) -> &'a str {
-        self.change.as_ref().and_then(|it| it.measurement.as_deref()).unwrap_or(source)
+        self.change.as_ref().and_then(|change| change.measurement.as_deref()).unwrap_or(source)
     }
 
     pub(super) fn target_field(&self) -> Option<&str> {
-        self.change.as_ref().and_then(|it| it.field.as_deref()).or(self.field.as_deref())
+        self.change.as_ref().and_then(|change| change.field.as_deref()).or(self.field.as_deref())
     }
 
     pub(super) fn target_series(&self, key: &Bytes) -> Result<Bytes> {
-        let renames = |it: &&Change| it.measurement.is_some() || !it.tags.is_empty();
+        let renames = |change: &&Change| change.measurement.is_some() || !change.tags.is_empty();
         let Some(change) = self.change.as_ref().filter(renames) else { return Ok(key.clone()) };
         let SeriesName { measurement, mut tags } = SeriesName::parse(key);
+        let name = change.measurement.as_ref().map_or(&measurement[..], String::as_bytes);
+        // Prometheus's name of a metric follows its measurement.
+        for (key, value) in &mut tags {
+            if self.knows_metrics && key == NAME_TAG.as_bytes() && *value == measurement {
+                *value = name.to_vec();
+            }
+        }
         for (name, value) in &change.tags {
             tags.retain(|(old, _)| old != name.as_bytes());
             tags.extend(value.clone().map(|value| (name.clone().into(), value.into())));
         }
-        let name = change.measurement.as_ref().map_or(&measurement[..], String::as_bytes);
         series_key(name, &tags).map(Bytes::from).map_err(|why| {
             let key = String::from_utf8_lossy(key);
             Error(format!("series {key:?} cannot be renamed: {why}; leave it out with --not-tag"))
@@ -204,15 +236,27 @@ impl Job {
     }
 
     pub(super) fn target(&self, track: &Track) -> Result<Track> {
-        let field =
-            self.target_field().map_or_else(|| track.field.clone(), |it| it.to_owned().into());
+        // The companions of a metric keep their names.
+        let is_selected = self.field.as_ref().is_some_and(|field| track.field == *field);
+        let field = match self.target_field().filter(|_| is_selected) {
+            Some(field) => field.to_owned().into(),
+            None => track.field.clone(),
+        };
         Ok(Track { series: self.target_series(&track.series)?, field })
+    }
+
+    /// The same values in the places of their targets.
+    pub(super) fn at_targets(&self, points: &Points) -> Result<Points> {
+        let mut moved = Collector::default();
+        for (track, values) in &points.tracks {
+            moved.add(self.target(track)?, values.clone());
+        }
+        Ok(moved.finish())
     }
 
     /// Whether a series that is its own target has nothing to move.
     pub(super) fn moves_only_series(&self, policy: &str) -> bool {
-        self.change.is_some()
-            && self.removal() == Removal::Delete
+        self.moves_values()
             && self.target_policy(policy) == policy
             && self.target_field() == self.field.as_deref()
     }

@@ -1,10 +1,13 @@
-//! The values of one piece in memory: read from the cluster, compared, and turned into lines and back.
+//! The values of one piece in memory: compared, and turned into lines and back.
 //!
 //! Invariant: all values belong to one measurement. Each track has values, and their times ascend strictly.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    ops::Range,
+};
 
-use quorate_client::{Batch, Bytes, Client, Query};
+use quorate_client::{Batch, Bytes};
 use quorate_protocol::{
     line::{Options, Portion, Precision, parse_some},
     point::{
@@ -15,14 +18,10 @@ use quorate_protocol::{
     rows::Rows,
     text::abridged,
 };
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{Result, stop};
+use super::{Result, overlap, stop};
 
-/// The bytes of the series keys in one request.
-pub(super) const KEY_BYTES: usize = 24 << 10;
-/// The most memory of the values of a piece, together with their lines.
-pub(super) const PIECE_BYTES: usize = 32 << 20;
-const READ_BYTES: usize = 32 << 20;
 const BATCH: Portion = Portion { bytes: 2 << 20, ..Portion::ALL };
 
 /// One field of one series.
@@ -38,27 +37,38 @@ impl Track {
     }
 
     /// A value of this track as a line, for people.
-    pub(super) fn show(&self, (time, value): &Timed) -> String {
+    pub(super) fn show(&self, timed: &Timed) -> String {
         let mut line = Vec::new();
-        write_line(&mut line, &self.series, [(&self.field[..], value.as_ref())], *time);
+        write_line(&mut line, &self.series, [(&self.field[..], timed.value.as_ref())], timed.time);
         abridged(&String::from_utf8_lossy(&line)).replace('\n', "\\n")
     }
 }
 
-pub(super) type Timed = (i64, Value);
+/// The unescaped measurement of a series, as text.
+pub(super) fn measurement_name(series: &[u8]) -> String {
+    String::from_utf8_lossy(&unescape_measurement(measurement_of(series))).into_owned()
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Timed {
+    pub(super) time: i64,
+    pub(super) value: Value,
+}
 
 /// Looks up ascending times in a track.
-pub(super) struct Cursor<'a>(pub(super) &'a [Timed]);
+pub(super) struct Cursor<'a> {
+    rest: &'a [Timed],
+}
 
 impl<'a> Cursor<'a> {
     pub(super) fn at(&mut self, time: i64) -> Option<&'a Value> {
-        if matches!(self.0, [first, ..] if first.0 < time) {
-            self.0 = &self.0[self.0.partition_point(|it| it.0 < time)..];
+        if matches!(self.rest, [first, ..] if first.time < time) {
+            self.rest = &self.rest[self.rest.partition_point(|timed| timed.time < time)..];
         }
-        match self.0 {
-            [(found, value), rest @ ..] if *found == time => {
-                self.0 = rest;
-                Some(value)
+        match self.rest {
+            [found, rest @ ..] if found.time == time => {
+                self.rest = rest;
+                Some(&found.value)
             }
             _ => None,
         }
@@ -66,65 +76,83 @@ impl<'a> Cursor<'a> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Points(pub(super) BTreeMap<Track, Vec<Timed>>);
+pub(super) struct Points {
+    pub(super) tracks: BTreeMap<Track, Vec<Timed>>,
+}
 
 impl Points {
     pub(super) fn count(&self) -> u64 {
-        self.0.values().map(|it| it.len() as u64).sum()
+        self.tracks.values().map(|values| values.len() as u64).sum()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.tracks.is_empty()
     }
 
     pub(super) fn of(&self, track: &Track) -> &[Timed] {
-        self.0.get(track).map_or(&[], Vec::as_slice)
+        self.tracks.get(track).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn cursor(&self, track: &Track) -> Cursor<'_> {
+        Cursor { rest: self.of(track) }
     }
 
     /// The first value as a line, if there is any.
     pub(super) fn example(&self) -> Option<String> {
-        self.0.first_key_value().map(|(track, values)| track.show(&values[0]))
+        self.tracks.first_key_value().map(|(track, values)| track.show(&values[0]))
     }
 
     pub(super) fn series(&self) -> Vec<Bytes> {
-        let mut keys = Vec::from_iter(self.0.keys().map(|it| it.series.clone()));
+        let mut keys: Vec<Bytes> = self.tracks.keys().map(|track| track.series.clone()).collect();
         keys.dedup();
         keys
     }
 
+    pub(super) fn fields(&self) -> BTreeSet<Bytes> {
+        self.tracks.keys().map(|track| track.field.clone()).collect()
+    }
+
     pub(super) fn tracks_of(&self, series: &Bytes) -> impl Iterator<Item = (&Track, &Vec<Timed>)> {
         let first = Track { series: series.clone(), field: Bytes::new() };
-        self.0.range(first..).take_while(move |(track, _)| track.series == *series)
+        self.tracks.range(first..).take_while(move |(track, _)| track.series == *series)
     }
 
     /// From the first time to just behind the last.
     pub(super) fn times(&self) -> Range<i64> {
-        let spans = self.0.values().map(|it| span(it));
-        spans.reduce(|all, it| all.start.min(it.start)..all.end.max(it.end)).unwrap_or_default()
+        self.tracks.values().map(|values| span(values)).reduce(hull).unwrap_or_default()
     }
 
-    /// Adds ascending values, which replace any at the same times.
+    /// Adds ascending values, which replace any at the same times. A [`Collector`] merges many lists into one track.
     pub(super) fn add(&mut self, track: Track, mut values: Vec<Timed>) {
-        let Some(&(first, _)) = values.first() else { return };
-        let known = self.0.entry(track).or_default();
-        match known.last() {
-            None => *known = values,
-            Some(last) if last.0 < first => known.append(&mut values),
-            Some(_) => {
-                values.append(known);
-                values.sort_by_key(|it| it.0);
-                values.dedup_by_key(|it| it.0);
-                *known = values;
-            }
+        let Some(first) = values.first().map(|timed| timed.time) else { return };
+        let known = self.tracks.entry(track).or_default();
+        let Some(last) = known.last().map(|timed| timed.time) else {
+            *known = values;
+            return;
+        };
+        known.append(&mut values);
+        if first <= last {
+            keep_latest(known);
+        }
+    }
+
+    pub(super) fn absorb(&mut self, other: Self) {
+        for (track, values) in other.tracks {
+            self.add(track, values);
         }
     }
 
     pub(super) fn add_rows(&mut self, series: &Bytes, rows: &Rows) {
         for column in &rows.columns {
             let mut values = Vec::with_capacity(column.present.count());
-            for (row, time) in rows.times.iter().enumerate() {
+            for (row, &time) in rows.times.iter().enumerate() {
                 if let Some(value) = column.get(row) {
-                    values.push((*time, value.to_value()));
+                    values.push(Timed { time, value: value.to_value() });
                 }
             }
             // A slice would keep the whole page of the answer in memory.
-            let [series, field] = [series, &column.name].map(|it| Bytes::copy_from_slice(it));
+            let series = Bytes::copy_from_slice(series);
+            let field = Bytes::copy_from_slice(&column.name);
             self.add(Track { series, field }, values);
         }
     }
@@ -136,9 +164,19 @@ impl Points {
         test: impl Fn(&Timed, Option<&Value>) -> bool,
     ) -> Self {
         let mut selected = Self::default();
-        for (track, values) in &self.0 {
-            let mut theirs = Cursor(other.of(track));
-            let passing = values.iter().filter(|it| test(it, theirs.at(it.0)));
+        for (track, values) in &self.tracks {
+            let mut theirs = other.cursor(track);
+            let passing = values.iter().filter(|timed| test(timed, theirs.at(timed.time)));
+            selected.add(track.clone(), passing.cloned().collect());
+        }
+        selected
+    }
+
+    /// The values whose track and time pass a test.
+    pub(super) fn filter(&self, test: &dyn Fn(&Track, i64) -> bool) -> Self {
+        let mut selected = Self::default();
+        for (track, values) in &self.tracks {
+            let passing = values.iter().filter(|timed| test(track, timed.time));
             selected.add(track.clone(), passing.cloned().collect());
         }
         selected
@@ -146,35 +184,38 @@ impl Points {
 
     /// The values in whose place `other` has another value, or none.
     pub(super) fn missing_in(&self, other: &Self) -> Self {
-        self.select(other, |own, theirs| theirs != Some(&own.1))
+        self.select(other, |own, theirs| theirs != Some(&own.value))
     }
 
     /// Removes the values of a track at the times of `gone`.
     pub(super) fn remove(&mut self, track: &Track, gone: &[Timed]) {
         if !gone.is_empty()
-            && let Some((track, mut values)) = self.0.remove_entry(track)
+            && let Some((track, mut values)) = self.tracks.remove_entry(track)
         {
-            let mut gone = Cursor(gone);
-            values.retain(|it| gone.at(it.0).is_none());
+            let mut gone = Cursor { rest: gone };
+            values.retain(|timed| gone.at(timed.time).is_none());
             self.add(track, values);
         }
     }
 
     /// Removes the values in whose place `other` has any.
     pub(super) fn subtract(&mut self, other: &Self) {
-        other.0.iter().for_each(|(track, gone)| self.remove(track, gone));
+        for (track, gone) in &other.tracks {
+            self.remove(track, gone);
+        }
     }
 
     /// The number of values of `all` that lie in the gaps of these tracks.
     pub(super) fn between(&self, all: &Self) -> u64 {
-        let count = |(track, own): (&Track, &Vec<Timed>)| {
-            let (times, mut own) = (span(own), Cursor(own));
-            all.of(track)
-                .iter()
-                .filter(|it| own.at(it.0).is_none() && times.contains(&it.0))
-                .count() as u64
-        };
-        self.0.iter().map(count).sum()
+        let mut count = 0;
+        for (track, values) in &self.tracks {
+            let times = span(values);
+            let mut own = Cursor { rest: values };
+            let is_between =
+                |timed: &&Timed| own.at(timed.time).is_none() && times.contains(&timed.time);
+            count += all.of(track).iter().filter(is_between).count() as u64;
+        }
+        count
     }
 
     pub(super) fn to_lines(&self) -> Vec<u8> {
@@ -182,16 +223,12 @@ impl Points {
         for series in self.series() {
             let mut cells = Vec::new();
             for (track, values) in self.tracks_of(&series) {
-                cells.extend(values.iter().map(|(time, value)| (*time, &track.field[..], value)));
+                cells.extend(values.iter().map(|timed| Cell { field: &track.field, timed }));
             }
-            cells.sort_by_key(|it| it.0);
-            for row in cells.chunk_by(|one, other| one.0 == other.0) {
-                write_line(
-                    &mut text,
-                    &series,
-                    row.iter().map(|it| (it.1, it.2.as_ref())),
-                    row[0].0,
-                );
+            cells.sort_by_key(|cell| cell.timed.time);
+            for row in cells.chunk_by(|one, other| one.timed.time == other.timed.time) {
+                let fields = row.iter().map(|cell| (cell.field, cell.timed.value.as_ref()));
+                write_line(&mut text, &series, fields, row[0].timed.time);
                 text.push(b'\n');
             }
         }
@@ -201,16 +238,16 @@ impl Points {
     pub(super) fn of_batches(batches: &[Batch]) -> Self {
         let mut points = Self::default();
         for measurement in batches.iter().flat_map(Batch::measurements) {
-            let rows = Vec::from_iter(measurement.rows());
-            for same in rows.chunk_by(|one, other| one.1 == other.1) {
-                let series = Bytes::copy_from_slice(measurement.series_key(same[0].1));
+            let rows: Vec<_> = measurement.rows().collect();
+            for same in rows.chunk_by(|(_, one, _), (_, other, _)| one == other) {
+                let (_, series, _) = same[0];
+                let series = Bytes::copy_from_slice(measurement.series_key(series));
                 for column in measurement.columns() {
-                    let values =
-                        same.iter().filter_map(|it| Some((it.2, column.get(it.0)?.to_value())));
-                    points.add(
-                        Track { series: series.clone(), field: column.name().clone() },
-                        values.collect(),
-                    );
+                    let values = same.iter().filter_map(|&(row, _, time)| {
+                        Some(Timed { time, value: column.get(row)?.to_value() })
+                    });
+                    let track = Track { series: series.clone(), field: column.name().clone() };
+                    points.add(track, values.collect());
                 }
             }
         }
@@ -218,103 +255,86 @@ impl Points {
     }
 }
 
+/// One value of a line.
+struct Cell<'a> {
+    field: &'a [u8],
+    timed: &'a Timed,
+}
+
+/// Gathers the values of many sources, and sorts each track only once. Of two values in one place, the later one wins.
+#[derive(Default)]
+pub(super) struct Collector {
+    tracks: BTreeMap<Track, Vec<Timed>>,
+}
+
+impl Collector {
+    pub(super) fn add(&mut self, track: Track, mut values: Vec<Timed>) {
+        if !values.is_empty() {
+            self.tracks.entry(track).or_default().append(&mut values);
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Points {
+        self.tracks.values_mut().for_each(keep_latest);
+        Points { tracks: self.tracks }
+    }
+}
+
+/// Sorts values by time. Of those with the same time, the last one stays.
+fn keep_latest(values: &mut Vec<Timed>) {
+    if !values.is_sorted_by(|one, next| one.time < next.time) {
+        values.reverse();
+        values.sort_by_key(|timed| timed.time);
+        values.dedup_by_key(|timed| timed.time);
+    }
+}
+
+/// Bounds the places of some values, so that most pieces of two runs need not be loaded to be compared.
+#[derive(Default)]
+pub(super) struct Outline {
+    times: Option<Range<i64>>,
+    /// Hashes of the policies and series.
+    series: HashSet<u64>,
+}
+
+impl Outline {
+    pub(super) fn add(&mut self, policy: &str, points: &Points) {
+        let seed = xxh3_64(policy.as_bytes());
+        for (track, values) in &points.tracks {
+            self.series.insert(xxh3_64_with_seed(&track.series, seed));
+            self.times = self.times.take().into_iter().chain([span(values)]).reduce(hull);
+        }
+    }
+
+    pub(super) fn meets(&self, other: &Self) -> bool {
+        let Some(own) = &self.times else { return false };
+        let Some(theirs) = &other.times else { return false };
+        !overlap(own, theirs).is_empty() && !self.series.is_disjoint(&other.series)
+    }
+}
+
 pub(super) fn span(values: &[Timed]) -> Range<i64> {
-    values.first().zip(values.last()).map_or(0..0, |(first, last)| first.0..last.0 + 1)
+    values.first().zip(values.last()).map_or(0..0, |(first, last)| first.time..last.time + 1)
+}
+
+/// The shortest range that includes both.
+pub(super) fn hull(one: Range<i64>, other: Range<i64>) -> Range<i64> {
+    one.start.min(other.start)..one.end.max(other.end)
 }
 
 pub(super) fn parse(mut lines: &[u8]) -> Result<Vec<Batch>> {
-    let (mut batches, options) =
-        (Vec::new(), Options { precision: Precision::default(), default_time: 0 });
+    let options = Options { precision: Precision::default(), default_time: 0 };
+    let mut batches = Vec::new();
     while !lines.is_empty() {
         let mut batch = Batch::new();
         let (outcome, taken) = parse_some(&mut batch, lines, options, BATCH);
         if let Some(error) = outcome.errors.first() {
             stop!("a saved line cannot be read: {}", error.reason);
         }
-        batches.extend(Some(batch).filter(|it| !it.is_empty()));
+        if !batch.is_empty() {
+            batches.push(batch);
+        }
         lines = &lines[taken..];
     }
     Ok(batches)
-}
-
-/// Cuts keys into lists that each fit into a request.
-pub(super) fn portions(keys: &[Bytes]) -> Vec<&[Bytes]> {
-    let mut bytes = 0;
-    let is_full = |key: &Bytes| {
-        bytes += key.len() + 2;
-        bytes > KEY_BYTES && std::mem::take(&mut bytes) > 0
-    };
-    keys.split_inclusive(is_full).collect()
-}
-
-/// Reads a query for these ascending series, or for all if none is given. Returns false once the values exceed `limit` bytes.
-pub(super) async fn scan(
-    client: &Client,
-    query: &Query,
-    series: &[Bytes],
-    limit: usize,
-    each: &mut (dyn FnMut(&Bytes, &Rows) + Send),
-) -> Result<bool> {
-    let client = client.with_read_bytes(READ_BYTES.max(*client.read_bytes(query).start()));
-    let mut bytes = 0;
-    for keys in if series.is_empty() { vec![series] } else { portions(series) } {
-        let mut stream = client.with_series(keys.to_vec()).query(query.clone()).await?;
-        while let Some((key, rows)) = stream.next().await.transpose()? {
-            bytes += rows.approximate_bytes() + rows.len() * key.len();
-            for column in &rows.columns {
-                bytes += column.present.count() * (size_of::<Timed>() + column.name.len());
-            }
-            if bytes > limit {
-                return Ok(false);
-            }
-            each(&key, &rows);
-        }
-    }
-    Ok(true)
-}
-
-/// The source or the target of a piece.
-#[derive(Clone, Copy)]
-pub(super) struct Side<'a> {
-    pub(super) client: &'a Client,
-    pub(super) database: &'a str,
-    pub(super) policy: &'a str,
-    /// `None` stands for whole points.
-    pub(super) field: Option<&'a str>,
-}
-
-impl Side<'_> {
-    /// The query for the measurement of a series.
-    pub(super) fn query(self, series: &[u8], times: &Range<i64>) -> Query {
-        Query {
-            policy: Some(self.policy.to_owned()),
-            measurement: Some(unescape_measurement(measurement_of(series)).into()),
-            fields: Vec::from_iter(self.field.map(|it| it.to_owned().into())),
-            from: times.start,
-            to: times.end,
-            ..Query::all(self.database)
-        }
-    }
-
-    /// What the cluster has now in the series and times of these values. The survey has bounded that.
-    pub(super) async fn around(self, points: &Points) -> Result<Points> {
-        let (mut found, series) = (Points::default(), points.series());
-        if let Some(first) = series.first() {
-            let query = self.query(first, &points.times());
-            scan(self.client, &query, &series, usize::MAX, &mut |key, rows| {
-                found.add_rows(key, rows)
-            })
-            .await?;
-        }
-        Ok(found)
-    }
-
-    /// The first time that the policy will still accept in a minute.
-    pub(super) fn horizon(self) -> i64 {
-        let (map, now) = (self.client.map(), self.client.env().clock.wall_ns().cast_signed());
-        let policy =
-            map.database_named(self.database).and_then(|it| it.policy_named(Some(self.policy)));
-        let finite = policy.filter(|it| it.duration > 0);
-        finite.map_or(i64::MIN, |it| now.saturating_sub_unsigned(it.duration) + super::MINUTE)
-    }
 }

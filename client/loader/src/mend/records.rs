@@ -18,7 +18,8 @@ use quorate_protocol::{
 
 use super::{
     Result,
-    points::{PIECE_BYTES, Points, Side, Timed, portions, scan},
+    points::{Points, Timed},
+    side::{PIECE_BYTES, Side, portions, scan},
     stop,
 };
 
@@ -45,16 +46,18 @@ impl Record {
 /// Lists the values that the series have for each tag. This is short, and nodes can index it, but it may also hold for other
 /// combinations of those values.
 fn condition(series: &[Bytes], tag_keys: &BTreeSet<Vec<u8>>) -> Condition {
-    let names = Vec::from_iter(series.iter().map(|it| SeriesName::parse(it)));
-    let own = names.iter().flat_map(|it| &it.tags).map(|it| &it.0);
+    let names: Vec<SeriesName> = series.iter().map(|key| SeriesName::parse(key)).collect();
+    let own = names.iter().flat_map(|name| &name.tags).map(|(key, _)| key);
+    let keys: BTreeSet<&Vec<u8>> = own.chain(tag_keys).collect();
     let test = |key: &Vec<u8>| {
-        let values = BTreeSet::from_iter(names.iter().map(|it| it.tag(key).unwrap_or_default()));
+        let values: BTreeSet<&[u8]> =
+            names.iter().map(|name| name.tag(key).unwrap_or_default()).collect();
         Condition::TagIn {
             key: key.clone().into(),
             values: values.into_iter().map(Bytes::copy_from_slice).collect(),
         }
     };
-    Condition::All(BTreeSet::from_iter(own.chain(tag_keys)).into_iter().map(test).collect())
+    Condition::All(keys.into_iter().map(test).collect())
 }
 
 /// What a record counts against the room for records.
@@ -67,53 +70,21 @@ pub(super) fn weight(measurement: Bytes, field: Option<Bytes>, tags: Condition) 
 }
 
 impl Side<'_> {
-    /// The records that cover `doomed`, and nothing else of `stored`.
+    /// The records that cover `doomed`, and nothing else of `stored`. [`Self::delete`] sends the last one first.
     pub(super) fn records(self, doomed: &Points, stored: &Points, is_recent: bool) -> Vec<Record> {
-        let mut records = Vec::new();
-        if is_recent {
-            for (track, values) in &doomed.0 {
-                let one = |it: &Timed| Record {
-                    series: vec![track.series.clone()],
-                    field: Some(track.field.clone()),
-                    times: it.0..it.0 + 1,
-                };
-                records.extend(values.iter().map(one));
+        let mut records = match self.field {
+            _ if is_recent => single_records(doomed),
+            None => shared_records(doomed, stored, None),
+            Some(_) => {
+                let fields = doomed.fields();
+                fields
+                    .iter()
+                    .flat_map(|field| shared_records(doomed, stored, Some(field)))
+                    .collect()
             }
-            return records;
-        }
-        let (series, all) = (doomed.series(), doomed.times());
-        let spared = stored.select(doomed, |own, doomed| doomed.is_none() && all.contains(&own.0));
-        let field = self.field.map(|it| Bytes::from(it.to_owned()));
-        let mut shared = BTreeMap::<_, Vec<Bytes>>::new();
-        for key in &series {
-            let mut add = |field: Option<&Bytes>, times: Range<i64>| {
-                shared
-                    .entry((field.cloned(), times.start, times.end))
-                    .or_default()
-                    .push(key.clone());
-            };
-            let [gone, kept] =
-                [doomed, &spared].map(|it| times_of(it.tracks_of(key).flat_map(|it| it.1)));
-            if kept.is_empty() && series.len() > FEW_SERIES {
-                add(field.as_ref(), all.clone());
-            } else if kept.iter().all(|time| gone.binary_search(time).is_err()) {
-                runs(&gone, &kept).for_each(|times| add(field.as_ref(), times));
-            } else {
-                for (track, values) in doomed.tracks_of(key) {
-                    let [gone, kept] =
-                        [&values[..], spared.of(track)].map(|it| times_of(it.iter()));
-                    runs(&gone, &kept).for_each(|times| add(Some(&track.field), times));
-                }
-            }
-        }
-        for ((field, from, to), series) in shared {
-            let one = |series: &[Bytes]| Record {
-                series: series.to_vec(),
-                field: field.clone(),
-                times: from..to,
-            };
-            records.extend(portions(&series).into_iter().map(one));
-        }
+        };
+        // The values go before their companions, without which they would mean something else.
+        records.sort_by_key(|record| record.field.as_deref() == self.field.map(str::as_bytes));
         records
     }
 
@@ -123,10 +94,10 @@ impl Side<'_> {
         series: &[u8],
         times: &Range<i64>,
     ) -> Result<BTreeSet<Vec<u8>>> {
-        let (mut names, mut keys) =
-            (self.client.list(self.query(series, times), Listed::TagKeys).await?, BTreeSet::new());
+        let mut names = self.client.list(self.query(series, times), Listed::TagKeys).await?;
+        let mut keys = BTreeSet::new();
         while let Some(name) = names.next().await.transpose()? {
-            keys.extend(SeriesName::parse(&name).tags.into_iter().map(|it| it.0));
+            keys.extend(SeriesName::parse(&name).tags.into_iter().map(|(key, _)| key));
         }
         Ok(keys)
     }
@@ -139,12 +110,13 @@ impl Side<'_> {
         deleted: &(dyn Fn(u64) + Sync),
     ) -> Result<()> {
         let Some(first) = records.first() else { return Ok(()) };
-        let (tag_keys, mut count) = (self.tag_keys(&first.series[0], &doomed.times()).await?, 0);
+        let tag_keys = self.tag_keys(&first.series[0], &doomed.times()).await?;
+        let mut count = 0;
         while let Some(Record { mut series, field, times }) = records.pop() {
             deleted(count);
             let condition = condition(&series, &tag_keys);
             let query = Query {
-                fields: Vec::from_iter(field.clone()),
+                fields: field.iter().cloned().collect(),
                 condition: Some(condition.clone()),
                 ..self.query(&series[0], &times)
             };
@@ -159,7 +131,8 @@ impl Side<'_> {
                         .policy(self.policy)
                         .condition(condition)
                         .range(times);
-                    (deletion.measurement, deletion.field) = (query.measurement, field);
+                    deletion.measurement = query.measurement;
+                    deletion.field = field;
                     self.client.admin().delete(&deletion).await?;
                     count += covered.count();
                 }
@@ -180,9 +153,72 @@ impl Side<'_> {
     }
 }
 
+/// One record for each value.
+fn single_records(doomed: &Points) -> Vec<Record> {
+    let mut records = Vec::new();
+    for (track, values) in &doomed.tracks {
+        records.extend(values.iter().map(|timed| Record {
+            series: vec![track.series.clone()],
+            field: Some(track.field.clone()),
+            times: timed.time..timed.time + 1,
+        }));
+    }
+    records
+}
+
+/// What the series of one record have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Extent {
+    field: Option<Bytes>,
+    from: i64,
+    to: i64,
+}
+
+/// Few records for the values of one field, or for whole points.
+fn shared_records(doomed: &Points, stored: &Points, field: Option<&Bytes>) -> Vec<Record> {
+    let series = doomed.series();
+    let all = doomed.times();
+    let spared = stored.select(doomed, |own, doomed| doomed.is_none() && all.contains(&own.time));
+    let mut shared = BTreeMap::<Extent, Vec<Bytes>>::new();
+    for key in &series {
+        let mut add = |field: Option<&Bytes>, times: Range<i64>| {
+            let extent = Extent { field: field.cloned(), from: times.start, to: times.end };
+            shared.entry(extent).or_default().push(key.clone());
+        };
+        let times_in = |points: &Points| {
+            let own = points
+                .tracks_of(key)
+                .filter(|(track, _)| field.is_none_or(|field| track.field == *field));
+            times_of(own.flat_map(|(_, values)| values))
+        };
+        let gone = times_in(doomed);
+        let kept = times_in(&spared);
+        if !gone.is_empty() && kept.is_empty() && series.len() > FEW_SERIES {
+            add(field, all.clone());
+        } else if kept.iter().all(|time| gone.binary_search(time).is_err()) {
+            runs(&gone, &kept).for_each(|times| add(field, times));
+        } else {
+            for (track, values) in doomed.tracks_of(key) {
+                let gone = times_of(values.iter());
+                let kept = times_of(spared.of(track).iter());
+                runs(&gone, &kept).for_each(|times| add(Some(&track.field), times));
+            }
+        }
+    }
+    let mut records = Vec::new();
+    for (Extent { field, from, to }, series) in shared {
+        records.extend(portions(&series).into_iter().map(|series| Record {
+            series: series.to_vec(),
+            field: field.clone(),
+            times: from..to,
+        }));
+    }
+    records
+}
+
 fn times_of<'a>(values: impl Iterator<Item = &'a Timed>) -> Vec<i64> {
-    let mut times = Vec::from_iter(values.map(|it| it.0));
-    times.sort();
+    let mut times: Vec<i64> = values.map(|timed| timed.time).collect();
+    times.sort_unstable();
     times
 }
 
@@ -190,8 +226,8 @@ fn times_of<'a>(values: impl Iterator<Item = &'a Timed>) -> Vec<i64> {
 fn runs(mut gone: &[i64], kept: &[i64]) -> impl Iterator<Item = Range<i64>> {
     std::iter::from_fn(move || {
         let first = *gone.first()?;
-        let end = kept.get(kept.partition_point(|it| *it <= first)).unwrap_or(&i64::MAX);
-        let run = gone.split_off(..gone.partition_point(|it| it < end))?;
+        let end = kept.get(kept.partition_point(|time| *time <= first)).unwrap_or(&i64::MAX);
+        let run = gone.split_off(..gone.partition_point(|time| time < end))?;
         Some(first..run.last()? + 1)
     })
 }

@@ -1,159 +1,223 @@
-//! Changes the type of a field in its place, which takes a drop of the whole field.
+//! The procedure that changes the type of a field in its place, and its undo. Both drop the whole field, and load it again.
 //!
 //! Invariants: a field is dropped only if it has just been found to hold nothing but saved values. The map tells what an earlier
 //! process has done, because a field that a sender registers after a drop has a new id. The pieces of a dropped id are the only
 //! copy of its values, and are never given up.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use quorate_client::WriteError;
-use quorate_protocol::{code::Code, id::FieldId, schema::FieldType};
+use quorate_protocol::{code::Code, id::FieldId, map::Field, schema::FieldType};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Error, Mend, Preview, Result,
-    job::Removal,
-    journal::{Piece, Stage},
-    points::Points,
-    stop,
+    Error, Mend, Result, apply::Attempt, job::Procedure, journal::Part, state::Piece, stop,
+    survey::Survey,
 };
 
 /// The least time for which a field is watched, to notice a sender of old times.
 const WATCH: Duration = Duration::from_secs(1);
 
+/// The job's field in one policy.
+struct Registered {
+    policy: String,
+    field: Field,
+}
+
+/// How a field differs from some saved values.
+struct Difference {
+    /// The number of saved values that it lacks.
+    missing: u64,
+    /// The number of its values that are not saved.
+    others: u64,
+}
+
 impl Mend<'_> {
     /// Saves the field in each policy in which it has another type than `kind`, also if an earlier process has done so.
-    pub(super) async fn survey_for_drop(
+    pub(super) async fn survey_for_retype(
         &mut self,
         kind: FieldType,
-        preview: &mut Preview,
+        survey: &mut Survey,
     ) -> Result<()> {
         for policy in self.policies()? {
             let Some(field) = self.field_in(&*self.map().await?, &policy).cloned() else {
                 continue;
             };
-            if field.kind == kind {
-                if self.is_new() && self.job().scale().is_some() {
-                    stop!(
-                        "the field already has that type in policy {policy:?}; leave out --as, or choose a policy with --rp"
-                    );
+            if field.kind != kind {
+                self.survey_field(&policy, &field, survey).await?;
+            } else if self.is_new() {
+                let found = format!("the field already has that type in policy {policy:?}");
+                if self.job().scale().is_some() {
+                    let why = format!("{found}; leave out --as, or choose a policy with --rp");
+                    survey.preview.obstacles.push(why);
+                } else {
+                    survey.preview.notes.push(found);
                 }
-                preview.notes.extend(
-                    self.is_new()
-                        .then(|| format!("the field already has that type in policy {policy:?}")),
-                );
-                continue;
             }
-            self.check_quiet(&policy).await?;
-            let (count, began) = (self.count(self.job().query(&policy)).await?, Instant::now());
-            let known = (self.state.pieces.len(), self.state.counts.len());
-            self.survey_policy(&policy, preview).await?;
-            sleep_until(began + WATCH).await;
-            if self.count(self.job().query(&policy)).await? != count
-                || self.field_in(&*self.map().await?, &policy) != Some(&field)
-            {
-                stop!(
-                    "the field is being written in policy {policy:?}; stop or correct its senders, and repeat the command"
-                );
-            }
-            // The survey has read all that this id has, and so replaces an earlier one. The newest values are written first, and win.
-            let state = &mut self.state;
-            let (pieces, counts) =
-                (state.pieces.split_off(known.0), state.counts.split_off(known.1));
-            state
-                .pieces
-                .iter_mut()
-                .filter(|it| it.policy == policy && it.field == Some(field.id))
-                .for_each(|it| it.values = 0);
-            state.counts.retain(|it| it.policy != policy || it.field != Some(field.id));
-            state.pieces.splice(..0, pieces);
-            state.counts.extend(counts);
-            (state.done, state.unwritten) = (0, 0);
         }
         // The replaced pieces have stayed until now, so that no survey wrote over bytes that the stored state names.
-        self.state.pieces.retain(|it| it.values > 0);
+        self.state.pieces.retain(|piece| piece.values > 0);
         Ok(())
     }
 
-    /// The policies in which the field has a type that must go, each with the id of the field.
-    async fn to_drop(&self, is_undo: bool) -> Result<BTreeSet<(&str, FieldId)>> {
-        let Removal::Drop(kind) = self.job().removal() else { return Ok(BTreeSet::new()) };
-        let map = self.map().await?;
-        let fields = self
-            .state
-            .counts
-            .iter()
-            .filter_map(|it| Some((&*it.policy, self.field_in(&map, &it.policy)?)));
-        Ok(fields.filter(|it| (it.1.kind == kind) == is_undo).map(|it| (it.0, it.1.id)).collect())
+    async fn survey_field(
+        &mut self,
+        policy: &str,
+        field: &Field,
+        survey: &mut Survey,
+    ) -> Result<()> {
+        self.check_quiet(policy, &mut survey.preview).await?;
+        self.check_unless_dry_run(&survey.preview)?;
+        let count = self.count(self.job().query(policy)).await?;
+        let began = Instant::now();
+        let known_pieces = self.state.pieces.len();
+        let known_counts = self.state.counts.len();
+        self.survey_policy(policy, survey).await?;
+        sleep_until(began + WATCH).await;
+        if self.count(self.job().query(policy)).await? != count
+            || self.field_in(&*self.map().await?, policy) != Some(field)
+        {
+            survey.preview.obstruct("written", format!(
+                "the field is being written in policy {policy:?}; stop or correct its senders, and repeat the command"
+            ));
+        }
+        // The survey has read all that this id has, and so replaces an earlier one. The newest values are written first, and win.
+        let state = &mut self.state;
+        let pieces = state.pieces.split_off(known_pieces);
+        let counts = state.counts.split_off(known_counts);
+        for piece in &mut state.pieces {
+            if piece.policy == policy && piece.field == Some(field.id) {
+                piece.values = 0;
+            }
+        }
+        state.counts.retain(|counts| counts.policy != policy || counts.field != Some(field.id));
+        state.pieces.splice(..0, pieces);
+        state.counts.extend(counts);
+        state.done = 0;
+        Ok(())
+    }
+
+    /// Drops the field wherever it has another type than `kind`, and exactly the saved values of its id.
+    pub(super) async fn drop_old_type(&self, kind: FieldType) -> Result<()> {
+        for Registered { policy, field } in self.registered().await? {
+            if field.kind == kind {
+                continue;
+            }
+            let difference = self.compare_field(&policy, Some(field.id), Part::Before).await?;
+            if difference.missing + difference.others > 0 {
+                stop!(
+                    "the field has changed in policy {policy:?} since it was saved; stop or correct its senders"
+                );
+            }
+            self.drop_field(&policy).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of saved values that have got no new value.
+    pub(super) async fn apply_retype(&self, piece: &Piece, attempt: Attempt) -> Result<u64> {
+        let mut after = self.journal.files.load_part(piece, Part::After)?;
+        let side = self.target(&piece.policy);
+        if attempt != Attempt::Finished || !side.has_all(&after.points).await? {
+            // Any value that the field has got since its drop is newer than the saved one.
+            self.fill(side, &mut after).await?;
+        }
+        Ok(piece.values - after.points.count())
     }
 
     /// Refuses an undo before it begins, if its drop would take values that senders have written since.
-    pub(super) async fn check_undo_of_drop(&self) -> Result<()> {
-        for (policy, id) in self.to_drop(true).await? {
-            self.compare_field(policy, id, true).await?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn drop_fields(&self) -> Result<()> {
-        let (job, is_undo) = (self.job(), self.state.stage == Stage::Undoing);
-        let (Some(measurement), Some(field)) = (&job.measurement, &job.field) else {
-            return Ok(());
-        };
-        for (policy, id) in self.to_drop(is_undo).await? {
-            self.compare_field(policy, id, is_undo).await?;
-            self.step("dropping");
-            self.client
-                .admin()
-                .drop_field_in_policy(&job.database, policy, measurement, field)
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Checks that the field has exactly the saved values of its id, or for an undo no others than the converted ones.
-    async fn compare_field(&self, policy: &str, id: FieldId, is_undo: bool) -> Result<()> {
-        let load = |piece: &Piece| -> Result<Points> {
-            let [before, after, _] = self.journal.load(piece)?;
-            Ok(if is_undo { after.points } else { before.points })
-        };
-        let pieces = Vec::from_iter(
-            self.state
-                .pieces
-                .iter()
-                .filter(|it| it.policy == policy && (is_undo || it.field == Some(id))),
-        );
-        let (mut saved, mut missing) = (0, 0);
-        for (at, piece) in pieces.iter().enumerate() {
-            self.step("comparing");
-            let mut points = load(piece)?;
-            // A sender may have repeated a point after the drop, and it must count once.
-            for newer in pieces[..at].iter().filter(|it| it.field != piece.field) {
-                points.subtract(&load(newer)?);
+    pub(super) async fn check_undo_of_retype(&self, kind: FieldType) -> Result<()> {
+        for Registered { policy, field } in self.registered().await? {
+            if field.kind == kind {
+                self.check_only_converted(&policy).await?;
             }
-            saved += points.count();
-            missing += points.missing_in(&self.sides(policy)[0].around(&points).await?).count();
         }
-        let others = self.count(self.job().query(policy)).await?.abs_diff(saved - missing);
-        if is_undo && others > 0 {
+        Ok(())
+    }
+
+    /// Drops the field wherever it has the type `kind`, and no other values than the converted ones.
+    pub(super) async fn drop_new_type(&self, kind: FieldType) -> Result<()> {
+        for Registered { policy, field } in self.registered().await? {
+            if field.kind == kind {
+                self.check_only_converted(&policy).await?;
+                self.drop_field(&policy).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of old values that were not written.
+    pub(super) async fn undo_retype(&self, piece: &Piece) -> Result<u64> {
+        let mut before = self.journal.files.load_part(piece, Part::Before)?;
+        Ok(self.fill(self.source(&piece.policy), &mut before).await?.count())
+    }
+
+    /// The field as it is now in each policy with saved values.
+    async fn registered(&self) -> Result<Vec<Registered>> {
+        let map = self.map().await?;
+        let mut all = Vec::<Registered>::new();
+        for policy in self.state.counts.iter().map(|counts| &counts.policy) {
+            if let Some(field) = self.field_in(&map, policy)
+                && all.iter().all(|known| known.policy != *policy)
+            {
+                all.push(Registered { policy: policy.clone(), field: field.clone() });
+            }
+        }
+        Ok(all)
+    }
+
+    async fn drop_field(&self, policy: &str) -> Result<()> {
+        let job = self.job();
+        if let Some((measurement, field)) = job.measurement.as_ref().zip(job.field.as_ref()) {
+            self.step("dropping");
+            let admin = self.client.admin();
+            admin.drop_field_in_policy(&job.database, policy, measurement, field).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_only_converted(&self, policy: &str) -> Result<()> {
+        let Difference { others, .. } = self.compare_field(policy, None, Part::After).await?;
+        if others > 0 {
             stop!(
                 "the field has {others} newer values in policy {policy:?}, which a change of its type would delete; stop its senders, and \
                  move those values away with 'quorate rewrite', --from and --to-field"
             );
         }
-        if !is_undo && others + missing > 0 {
-            stop!(
-                "the field has changed in policy {policy:?} since it was saved; stop or correct its senders"
-            );
-        }
         Ok(())
     }
 
+    /// Compares the field with one part of the pieces that were saved from this id, or from any.
+    async fn compare_field(
+        &self,
+        policy: &str,
+        id: Option<FieldId>,
+        part: Part,
+    ) -> Result<Difference> {
+        let is_compared =
+            |piece: &&Piece| piece.policy == policy && (id.is_none() || piece.field == id);
+        let pieces: Vec<&Piece> = self.state.pieces.iter().filter(is_compared).collect();
+        let mut saved = 0;
+        let mut missing = 0;
+        for (index, piece) in pieces.iter().enumerate() {
+            self.step("comparing");
+            let mut points = self.journal.files.load_part(piece, part)?.points;
+            // A sender may have repeated a point after the drop, and it must count once.
+            for newer in pieces[..index].iter().filter(|newer| newer.field != piece.field) {
+                points.subtract(&self.journal.files.load_part(newer, part)?.points);
+            }
+            saved += points.count();
+            missing += points.missing_in(&self.source(policy).around(&points).await?).count();
+        }
+        let others = self.count(self.job().query(policy)).await?.abs_diff(saved - missing);
+        Ok(Difference { missing, others })
+    }
+
     pub(super) fn write_failed(&self, error: &WriteError) -> Error {
-        let is_conflict = error.failed.iter().any(|it| it.code == Code::TypeConflict);
-        Error(match self.job().removal() {
+        let is_conflict = error.failed.iter().any(|failed| failed.code == Code::TypeConflict);
+        Error(match self.job().procedure() {
             // The usual advice, to drop the field, would lose the sender's values.
-            Removal::Drop(_) if is_conflict => "a sender has registered the dropped type again; stop or correct it, and leave its values as they are".to_owned(),
+            Procedure::Retype(_) if is_conflict => "a sender has registered the dropped type again; stop or correct it, and leave its values as they are".to_owned(),
             _ => error.to_string(),
         })
     }

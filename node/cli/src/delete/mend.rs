@@ -14,13 +14,16 @@ use std::{
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_client::{Client, Env, read::Condition};
-use quorate_loader::mend::{Change, Choices, Followers, Job, Mend, Outcome, Preview};
+use quorate_loader::mend::{Change, Choices, Followers, Job, Mend, Outcome, Preview, Roots};
 use quorate_memory::MutexExt;
-use quorate_protocol::name::shell_word;
 use rustix::fs::{Access, access};
 use serde_json::{Value, json};
 
-use super::{Procedure, Selectors, check_names, check_slips, describe};
+use super::{
+    Procedure, Selectors,
+    advice::{Commands, connection},
+    check_names, check_slips, describe,
+};
 use crate::{
     confirm::confirm,
     fail::Fail,
@@ -29,7 +32,6 @@ use crate::{
     progress::{Throttle, animate},
     table::{Table, count, grouped},
     tell,
-    time::format_time,
 };
 
 /// The time between two lines of progress where there is no bar.
@@ -41,7 +43,7 @@ pub(super) struct Saving {
     /// Save the old values below this directory [default: in $QUORATE_DIR, $XDG_STATE_HOME or ~/.local/state]
     #[arg(long, value_name = "DIR")]
     save_in: Option<PathBuf>,
-    /// Run a finished command once more; scaling in place needs the number of the new run
+    /// Run a finished command once more; scaling a value again needs the number of the new run
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
     again: Option<u32>,
     /// Go on if values have changed since they were saved, and leave those as they are
@@ -54,21 +56,25 @@ impl Saving {
         self.save_in.is_some() || self.again.is_some() || self.keep_changed
     }
 
-    /// The same command must find its files from any directory. In a container, only the node's directory outlives it.
-    /// Returns the place for a new run, and the usual places.
-    fn roots(&self) -> Result<(PathBuf, Vec<PathBuf>), Fail> {
-        let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
-        let home =
-            absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
-        let of_home = home.map(|it| it.join("quorate/mends"));
-        let is_writable =
-            |it: &PathBuf| it.parent().is_some_and(|it| access(it, Access::WRITE_OK).is_ok());
-        let of_host = Host::from_env().ok().and_then(|it| it.mends()).filter(is_writable);
-        let usual = Vec::from_iter(of_host.into_iter().chain(of_home));
-        let root = self.save_in.as_ref().or(usual.first()).cloned();
-        root.map(|it| (it, usual))
-            .ok_or_else(|| Fail::usage("name a directory for the old values with --save-in"))
+    fn roots(&self) -> Result<Roots, Fail> {
+        let usual = usual_roots();
+        let chosen = self.save_in.as_ref().or(usual.first()).cloned();
+        let chosen = chosen
+            .ok_or_else(|| Fail::usage("name a directory for the old values with --save-in"))?;
+        Ok(Roots { chosen, usual })
     }
+}
+
+/// The same command must find its files from any directory. In a container, only the node's directory outlives it.
+fn usual_roots() -> Vec<PathBuf> {
+    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let home = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
+    let of_home = home.map(|home| home.join("quorate/mends"));
+    let is_writable = |root: &PathBuf| {
+        root.parent().is_some_and(|parent| access(parent, Access::WRITE_OK).is_ok())
+    };
+    let of_host = Host::from_env().ok().and_then(|host| host.mends()).filter(is_writable);
+    of_host.into_iter().chain(of_home).collect()
 }
 
 pub(super) struct Command<'a> {
@@ -95,7 +101,8 @@ impl<'a> Command<'a> {
             keep_changed: saving.keep_changed,
             ..choices
         };
-        let (bar, lines) = (ProgressBar::new(0), Throttle::new(LINE_GAP, LINE_GAP));
+        let bar = ProgressBar::new(0);
+        let lines = Throttle::new(LINE_GAP, LINE_GAP);
         bar.finish_and_clear();
         Self { env, procedure, saving, choices, bar, lines, steps: Mutex::default() }
     }
@@ -107,14 +114,11 @@ impl<'a> Command<'a> {
         selectors: &Selectors,
         change: Option<Change>,
     ) -> Result<(), Fail> {
-        let (query, typed) = (
-            selectors.query(database, self.env.clock.wall_ns())?,
-            selectors.scope.query(database, 0),
-        );
+        let query = selectors.query(database, self.env.clock.wall_ns())?;
+        let typed = selectors.scope.query(database, 0);
         let (verb, done) =
             if change.is_some() { ("rewrite", "rewrote") } else { ("delete", "deleted") };
         let job = Job {
-            database: database.to_owned(),
             policy: selectors.rp.clone(),
             measurement: selectors.measurement.clone(),
             field: selectors.field.clone(),
@@ -126,14 +130,16 @@ impl<'a> Command<'a> {
             times: query.from..query.to,
             typed_times: typed.from..typed.to,
             change,
+            ..Job::all(database)
         };
         let matching = if job.filter.is_some() { " that match --where" } else { "" };
-        let (what, (root, usual)) = (describe::values(&query) + matching, self.saving.roots()?);
+        let what = describe::values(&query) + matching;
+        let roots = self.saving.roots()?;
         self.procedure.check_not_everything(selectors, verb)?;
         let progress = |step, done, total| self.progress(step, done, total);
         let work = async |client: &Client| {
-            let mut mend = self
-                .ended(Mend::open(client, job, (&root, &usual), self.choices, &progress).await)?;
+            let mut mend =
+                self.ended(Mend::open(client, job, &roots, self.choices, &progress).await)?;
             if mend.is_new() {
                 check_names(&client.map(), &query)?;
                 for field in selectors.filter.iter().flat_map(Condition::fields) {
@@ -150,8 +156,14 @@ impl<'a> Command<'a> {
             let Some(shown) = self.ask(&mend, &preview, &format!("{verb} {what}")).await? else {
                 return Ok(());
             };
-            let outcome = self.ended(mend.apply(&preview).await)?;
-            self.show_done(&mend, done, outcome, shown, Some(mend.undo_command() + &connection()))
+            self.ended(mend.begin(&preview).await)?;
+            let undo = mend.undo_command() + &connection();
+            tell(&format!(
+                "the old values are saved in {}; after an interruption, the same command continues, and this one takes it back: {undo}",
+                mend.directory().display()
+            ));
+            let outcome = self.ended(mend.apply().await)?;
+            self.show_done(&mend, done, &outcome, shown, Some(undo))
         };
         self.procedure.connect.with(self.env, work).await
     }
@@ -159,17 +171,23 @@ impl<'a> Command<'a> {
     pub(super) async fn undo(&self, directory: &Path) -> Result<(), Fail> {
         let progress = |step, done, total| self.progress(step, done, total);
         let work = async |client: &Client| {
+            let usual = usual_roots();
             let mut mend =
-                self.ended(Mend::reopen(client, directory, self.choices, &progress).await)?;
+                self.ended(Mend::reopen(client, directory, &usual, self.choices, &progress).await)?;
             let what = format!(
                 "restore values of {:?}, and remove those that were written for them",
                 mend.job().database
             );
-            let Some(shown) = self.ask(&mend, &Preview::default(), &what).await? else {
+            let mut preview = Preview::default();
+            if self.choices.dry_run {
+                preview.obstacles.extend(mend.check_undo().await.err().map(|why| why.to_string()));
+            }
+            let Some(shown) = self.ask(&mend, &preview, &what).await? else {
                 return Ok(());
             };
+            tell("after an interruption, the same command continues the undo");
             let outcome = self.ended(mend.undo().await)?;
-            self.show_done(&mend, "restored", outcome, shown, None)
+            self.show_done(&mend, "restored", &outcome, shown, None)
         };
         self.procedure.connect.with(self.env, work).await
     }
@@ -194,18 +212,27 @@ impl<'a> Command<'a> {
         result.map_err(Fail::failed)
     }
 
-    /// Shows what would happen. If the command goes on, returns the same as JSON, and the backfills.
+    /// Shows what would happen. If the command goes on, returns the same as JSON.
     async fn ask(
         &self,
         mend: &Mend<'_>,
         preview: &Preview,
         what: &str,
-    ) -> Result<Option<(Value, Vec<String>)>, Fail> {
+    ) -> Result<Option<Value>, Fail> {
         let followers = self.ended(mend.followers().await)?;
-        let (text, json) =
-            (in_words(mend, preview, &followers, what), as_json(mend, preview, &followers));
-        if self.choices.dry_run || mend.counts().is_empty() && preview.obstacles.is_empty() {
-            self.print(&json, &[text, "nothing was changed".to_owned()])?;
+        let text = in_words(mend, preview, &followers, what);
+        let mut json = as_json(mend, preview, &followers);
+        let instead = Commands::of(&preview.advice);
+        let has_nothing_to_do = mend.counts().is_empty() && preview.obstacles.is_empty();
+        if self.choices.dry_run || has_nothing_to_do || !instead.is_empty() {
+            let mut lines = vec![text, "nothing was changed".to_owned()];
+            lines.extend(section("to scale only the times that are safe:", &instead.reruns));
+            lines.extend(section(
+                "to compute the later results from their scaled source:",
+                &instead.backfills,
+            ));
+            instead.add_to(&mut json);
+            self.print(&json, &lines)?;
             return self.ended(preview.check()).map(|()| None);
         }
         self.ended(preview.check())?;
@@ -213,24 +240,23 @@ impl<'a> Command<'a> {
             tell(&text);
             confirm("yes")?;
         } else {
-            preview.notes.iter().for_each(|it| tell(&format!("note: {it}")));
+            preview.notes.iter().for_each(|note| tell(&format!("note: {note}")));
         }
-        Ok(Some((json, backfills(&followers))))
+        Ok(Some(json))
     }
 
     fn show_done(
         &self,
         mend: &Mend<'_>,
         verb: &str,
-        Outcome { left, unwritten }: Outcome,
-        (mut json, backfills): (Value, Vec<String>),
+        outcome: &Outcome,
+        mut json: Value,
         undo: Option<String>,
     ) -> Result<(), Fail> {
+        let Outcome { left, unwritten, .. } = *outcome;
         let values = |number: u64| count(number as usize, "value", "values");
-        let (total, saved) = (
-            mend.counts().iter().map(|it| it.values).sum::<u64>(),
-            mend.directory().to_string_lossy(),
-        );
+        let total: u64 = mend.counts().iter().map(|counts| counts.values).sum();
+        let saved = mend.directory().to_string_lossy();
         let mut lines = vec![format!(
             "{verb} {}; a copy stays in {saved}",
             values(total.saturating_sub(unwritten))
@@ -242,21 +268,24 @@ impl<'a> Command<'a> {
             ));
         }
         if left > 0 {
-            let advice = if mend.job().scales_in_place() {
-                "--again, --skip-scaled, and the time of the correction as --to"
-            } else {
-                "--again"
+            let advice = match mend.job().scales_in_place() {
+                true => "",
+                false => "; once the senders are corrected, repeat the command with --again",
             };
-            lines.push(format!("left {}, skipped or newly arrived; once the senders are corrected, repeat the command with {advice}", values(left)));
+            lines.push(format!("left {}, skipped or newly arrived{advice}", values(left)));
         }
-        if !backfills.is_empty() {
-            lines.push("to correct the results of continuous queries:".to_owned());
-            lines.extend(backfills.iter().map(|it| format!("  {it}")));
-        }
-        lines.extend(undo.iter().map(|it| format!("to undo this:\n  {it}")));
-        (json["saved"], json["undo"], json["backfills"]) =
-            (json!(saved), json!(undo), json!(backfills));
-        (json["left"], json["unwritten"]) = (json!(left), json!(unwritten));
+        let commands = Commands::of(&outcome.advice);
+        lines.extend(section(
+            "to scale what senders have written since; if you correct them later, give that time as --to:",
+            &commands.reruns,
+        ));
+        lines.extend(section("to correct the results of continuous queries:", &commands.backfills));
+        lines.extend(section("to undo this:", undo.as_slice()));
+        commands.add_to(&mut json);
+        json["saved"] = json!(saved);
+        json["undo"] = json!(undo);
+        json["left"] = json!(left);
+        json["unwritten"] = json!(unwritten);
         self.print(&json, &lines)
     }
 
@@ -271,15 +300,20 @@ impl<'a> Command<'a> {
     }
 }
 
+/// Some commands below their heading, if there are any.
+fn section(heading: &str, commands: &[String]) -> Option<String> {
+    (!commands.is_empty()).then(|| format!("{heading}\n  {}", commands.join("\n  ")))
+}
+
 fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &str) -> String {
     let mut lines = vec![format!("this would {what}")];
     let mut table = Table::new(&["policy", "measurement", ">series", ">values"]);
-    for it in mend.counts() {
+    for counts in mend.counts() {
         table.row([
-            it.policy.clone(),
-            it.measurement.clone(),
-            grouped(it.series),
-            grouped(it.values),
+            counts.policy.clone(),
+            counts.measurement.clone(),
+            grouped(counts.series),
+            grouped(counts.values),
         ]);
     }
     let is_empty = mend.counts().is_empty();
@@ -288,9 +322,9 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
     } else {
         table.render().trim_end().to_owned()
     });
-    for (before, after) in &preview.examples {
-        lines
-            .push(format!("before  {before}\nafter   {}", after.as_deref().unwrap_or("(deleted)")));
+    for example in &preview.examples {
+        let after = example.after.as_deref().unwrap_or("(deleted)");
+        lines.push(format!("before  {}\nafter   {after}", example.before));
     }
     if preview.records > 0 {
         lines.push(format!(
@@ -298,66 +332,37 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
             count(preview.records, "deletion record", "deletion records")
         ));
     }
-    lines.extend(
-        followers
-            .queries
-            .iter()
-            .map(|it| format!("the continuous query {:?} reads these values", it.name)),
-    );
-    lines.extend(followers.subscriptions.iter().map(|it| {
-        format!("the subscription {it:?} forwards what is written to its policy, but no deletion")
-    }));
-    lines.extend(preview.notes.iter().map(|it| format!("note: {it}")));
-    lines.extend((!is_empty).then(|| {
-        "senders of old times, such as imports and replayed buffers, must be stopped first"
-            .to_owned()
-    }));
+    for name in &followers.readers {
+        lines.push(format!("the continuous query {name:?} reads these values"));
+    }
+    for name in &followers.writers {
+        lines.push(format!("the continuous query {name:?} writes these values"));
+    }
+    for name in &followers.subscriptions {
+        lines.push(format!(
+            "the subscription {name:?} forwards what is written to its policy, but no deletion"
+        ));
+    }
+    lines.extend(preview.notes.iter().map(|note| format!("note: {note}")));
+    if !is_empty {
+        let warning =
+            "senders of old times, such as imports and replayed buffers, must be stopped first";
+        lines.push(warning.to_owned());
+    }
     lines.join("\n")
 }
 
 fn as_json(mend: &Mend<'_>, preview: &Preview, followers: &Followers) -> Value {
-    let counts = mend.counts().iter().map(|it| json!({"policy": it.policy, "measurement": it.measurement, "series": it.series, "values": it.values}));
-    let examples = preview.examples.iter().map(|it| json!({"before": it.0, "after": it.1}));
+    let counts = mend.counts().iter().map(|counts| {
+        json!({"policy": counts.policy, "measurement": counts.measurement, "series": counts.series, "values": counts.values})
+    });
+    let examples = preview
+        .examples
+        .iter()
+        .map(|example| json!({"before": example.before, "after": example.after}));
     json!({
-        "counts": Value::from_iter(counts), "examples": Value::from_iter(examples), "records": preview.records,
+        "counts": counts.collect::<Value>(), "examples": examples.collect::<Value>(), "records": preview.records,
         "notes": preview.notes, "obstacles": preview.obstacles, "subscriptions": followers.subscriptions,
-        "queries": Value::from_iter(followers.queries.iter().map(|it| &*it.name)),
+        "queries": followers.readers, "writing_queries": followers.writers,
     })
-}
-
-fn backfills(followers: &Followers) -> Vec<String> {
-    let mut lines = Vec::new();
-    for query in &followers.queries {
-        let names = format!("{} {}", shell_word(&query.database), shell_word(&query.name));
-        for times in &query.windows {
-            let flags = format!(
-                "--overwrite --from {} --to {}{}",
-                format_time(times.start),
-                format_time(times.end),
-                connection()
-            );
-            lines.push(match query.database.starts_with('-') || query.name.starts_with('-') {
-                true => format!("quorate cq backfill {flags} -- {names}"),
-                false => format!("quorate cq backfill {names} {flags}"),
-            });
-        }
-    }
-    lines
-}
-
-/// The flags by which this command line names its cluster, so that a printed command reaches the same one.
-fn connection() -> String {
-    let (mut words, mut flags) =
-        (env::args_os().map(|it| it.to_string_lossy().into_owned()), String::new());
-    while let Some(word) = words.next() {
-        let (flag, value) =
-            word.split_once('=').map_or((&*word, None), |it| (it.0, Some(it.1.to_owned())));
-        if ["--connect", "--certs", "--invite", "--translate"].contains(&flag) {
-            flags += &format!(
-                " {flag} {}",
-                shell_word(&value.or_else(|| words.next()).unwrap_or_default())
-            );
-        }
-    }
-    flags
 }

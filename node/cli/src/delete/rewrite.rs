@@ -23,8 +23,8 @@ Examples:
 The command saves the values before it changes them, and prints how to undo it. After an interruption, the
 same command continues. It needs the role admin. Senders of old times must be stopped first.
 
---json: counts, examples, records, notes, obstacles, queries and subscriptions. Without --dry-run also saved,
-undo, left, unwritten and backfills.";
+--json: counts, examples, records, notes, obstacles, queries, writing_queries, subscriptions, and the commands
+to run next in rewrites and backfills. Without --dry-run also saved, undo, left and unwritten.";
 
 /// Rename, move, scale or convert stored values
 #[derive(Args, Debug)]
@@ -84,7 +84,7 @@ struct Changes {
     /// Leave out the values that are older than the retention of the target
     #[arg(long)]
     skip_expired: bool,
-    /// Leave out the values that an earlier command has scaled by the same factor
+    /// Leave out the values that an earlier command has scaled
     #[arg(long, requires = "scale")]
     skip_scaled: bool,
     /// Confirm that no sender writes the old type any more, although the field has recent values

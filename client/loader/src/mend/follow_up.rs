@@ -1,0 +1,114 @@
+//! Finds the commands that scale what live senders write after a scaling in place.
+//!
+//! Invariant: for each series, such a command begins behind the last value that the run has saved, and it ends at the present.
+//! So it scales neither a value of this run nor one that a corrected sender writes later.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use quorate_client::Query;
+use quorate_protocol::{message::TagMatch, point::key::SeriesName};
+
+use super::{
+    Mend, Result,
+    selectors::select,
+    senders::{PACE, UNSETTLED},
+    survey::Series,
+};
+
+/// The most follow-up commands for one policy. Beyond that, one command skips the scaled values instead.
+const MOST_RERUNS: usize = 10;
+
+/// The same command for other times of one policy.
+#[derive(Clone, Debug)]
+pub struct Rerun {
+    pub policy: String,
+    pub times: Range<i64>,
+    /// Further conditions on tags.
+    pub tags: Vec<TagMatch>,
+    /// Whether the times include scaled values, which the command must skip.
+    pub skips_scaled: bool,
+}
+
+impl Mend<'_> {
+    pub(super) async fn follow_ups(&self) -> Result<Vec<Rerun>> {
+        let job = self.job();
+        let mut reruns = Vec::new();
+        let Some(measurement) = job.measurement.as_ref().filter(|_| job.scales_in_place()) else {
+            return Ok(reruns);
+        };
+        let queries = self.queries().await?;
+        let now = self.now();
+        let mut recent = BTreeMap::new();
+        for policy in self.policies()? {
+            let place = self.place(&policy);
+            // The new results of a query follow its source.
+            if queries
+                .iter()
+                .any(|defined| defined.query.writes(&place, measurement, job.field.as_deref()))
+            {
+                continue;
+            }
+            let query = job.unfiltered(&policy);
+            let series = self.series(Query { from: query.from.max(now - PACE), ..query }).await?;
+            if !series.is_empty() {
+                recent.insert(policy, series);
+            }
+        }
+        if recent.is_empty() {
+            return Ok(reruns);
+        }
+        let footprints = self.footprints()?;
+        for (policy, all) in recent {
+            let mut by_start = BTreeMap::<i64, Vec<SeriesName>>::new();
+            let mut settled = Vec::new();
+            let mut end = now;
+            for Series { key, times, .. } in all {
+                let saved = footprints.get(policy.as_str()).and_then(|own| own.series.get(&key));
+                let saved_until =
+                    saved.and_then(|saved| saved.as_slice().last()).map(|last| last.end);
+                let start = saved_until.unwrap_or(times.start);
+                // With a condition, a later value may be one that the run had no reason to change.
+                let has_left_values =
+                    times.end > start && job.filter.is_none() && !self.choices.skip_scaled;
+                let is_live = times.end > now + UNSETTLED && job.times.end > now;
+                if has_left_values || is_live {
+                    by_start.entry(start).or_default().push(SeriesName::parse(&key));
+                    end = end.max(times.end);
+                } else {
+                    settled.push(SeriesName::parse(&key));
+                }
+            }
+            let end = end.min(job.times.end);
+            reruns.extend(by_series(&policy, &by_start, &settled, end));
+        }
+        Ok(reruns)
+    }
+}
+
+/// One command for each time at which some series go on.
+fn by_series(
+    policy: &str,
+    by_start: &BTreeMap<i64, Vec<SeriesName>>,
+    settled: &[SeriesName],
+    end: i64,
+) -> Vec<Rerun> {
+    let rerun = |start: i64, tags, skips_scaled| Rerun {
+        policy: policy.to_owned(),
+        times: start..end,
+        tags,
+        skips_scaled,
+    };
+    let mut reruns = Vec::new();
+    for (&start, series) in by_start.range(..end) {
+        let wanted: Vec<&SeriesName> = series.iter().collect();
+        let others = by_start.iter().filter(|(other, _)| **other != start);
+        let others: Vec<&SeriesName> =
+            others.flat_map(|(_, series)| series).chain(settled).collect();
+        let lists = if others.is_empty() { vec![Vec::new()] } else { select(&wanted, &others) };
+        reruns.extend(lists.into_iter().map(|tags| rerun(start, tags, false)));
+        if reruns.len() > MOST_RERUNS {
+            return vec![rerun(reruns[0].times.start, Vec::new(), true)];
+        }
+    }
+    reruns
+}

@@ -1,0 +1,362 @@
+//! Keeps the metrics of Prometheus and OTLP whole when their values move.
+//!
+//! Such values have *companions* in other fields. An *annotation* is in the row of its values, and gives their temporality or
+//! their start time. A *marker* is a row of its own, which ends a series or stands for a sample that is not finite.
+//!
+//! Invariants: the target gets the companions of every value that moves. The source keeps those of every value that stays.
+//! A job that cannot ensure both has an obstacle.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_client::{Bytes, Query};
+use quorate_influxql::annotations::{
+    DELTA, NAME_TAG, SAMPLE, SAMPLE_BITS, STALE, START, is_additive,
+};
+use quorate_protocol::{
+    point::key::SeriesName,
+    select::{Comparison, Condition},
+};
+
+use super::{
+    Job, Mend, Preview, Result,
+    points::{Points, Track, hull},
+    survey::{Found, Series},
+};
+
+fn is_annotation(field: &[u8]) -> bool {
+    field == DELTA.field.as_bytes() || field == START.as_bytes()
+}
+
+fn is_marker(field: &[u8]) -> bool {
+    field == STALE.field.as_bytes() || field == SAMPLE_BITS.as_bytes()
+}
+
+fn is_companion(field: &[u8]) -> bool {
+    is_annotation(field) || is_marker(field)
+}
+
+/// Whether a series has come from Prometheus, and still has its name.
+fn has_own_name(series: &[u8]) -> bool {
+    let name = SeriesName::parse(series);
+    name.tag(NAME_TAG.as_bytes()) == Some(&name.measurement[..])
+}
+
+fn has_name_tag(series: &[u8]) -> bool {
+    SeriesName::parse(series).tag(NAME_TAG.as_bytes()).is_some()
+}
+
+impl Job {
+    /// Whether companions follow the selected values. A job that selects a companion moves just that.
+    fn keeps_metrics_whole(&self) -> bool {
+        let selects_companion = self.field.as_ref().is_some_and(|own| is_companion(own.as_bytes()));
+        self.knows_metrics && self.moves_values() && !selects_companion
+    }
+
+    /// Whether the values of this field move unchanged, and only for the sake of others. To a job for whole points, a marker
+    /// is a point like any other.
+    pub(super) fn carries(&self, field: &[u8]) -> bool {
+        (is_annotation(field) || self.field.is_some() && is_marker(field))
+            && self.keeps_metrics_whole()
+    }
+
+    /// Whether the values of a series go to another series or policy.
+    fn leaves_series(&self, policy: &str, series: &Bytes) -> bool {
+        self.target_policy(policy) != policy
+            || self.target_series(series).is_ok_and(|target| target != *series)
+    }
+}
+
+/// What the schema says about the companions in one policy.
+#[derive(Default)]
+pub(super) struct Metrics {
+    /// Whether a job for one field must read the other fields too.
+    pub(super) reads_whole_rows: bool,
+    /// Whether the measurement has further values, which OTLP's markers end too.
+    has_other_values: bool,
+}
+
+/// The times at which each series has a value that is no companion.
+struct Rows {
+    times: BTreeMap<Bytes, BTreeSet<i64>>,
+}
+
+impl Rows {
+    fn of(points: &Points) -> Self {
+        let mut times = BTreeMap::<Bytes, BTreeSet<i64>>::new();
+        for (track, values) in points.tracks.iter().filter(|(track, _)| !is_companion(&track.field))
+        {
+            let own = times.entry(track.series.clone()).or_default();
+            own.extend(values.iter().map(|timed| timed.time));
+        }
+        Self { times }
+    }
+
+    fn has(&self, series: &Bytes, time: i64) -> bool {
+        self.times.get(series).is_some_and(|times| times.contains(&time))
+    }
+}
+
+fn has_field(points: &Points, test: impl Fn(&[u8]) -> bool) -> bool {
+    points.tracks.keys().any(|track| test(&track.field))
+}
+
+/// The annotations among `points` whose rows have values in `values`.
+pub(super) fn annotations_of(job: &Job, points: &Points, values: &Points) -> Points {
+    if !job.keeps_metrics_whole() || !has_field(points, is_annotation) {
+        return Points::default();
+    }
+    let rows = Rows::of(values);
+    points.filter(&|track, time| is_annotation(&track.field) && rows.has(&track.series, time))
+}
+
+/// Takes the annotations out of the selected whole points, because they must stay if a value of their row is skipped.
+pub(super) fn set_annotations_aside(job: &Job, found: &mut Found) {
+    let annotations = annotations_of(job, &found.selected, &found.selected);
+    found.selected.subtract(&annotations);
+    found.others.absorb(annotations);
+}
+
+/// Adds an obstacle if a delta and a value that is none would share a row. One annotation stands for the whole row.
+pub(super) fn check_temporality(
+    job: &Job,
+    policy: &str,
+    found: &Found,
+    preview: &mut Preview,
+) -> Result<()> {
+    let is_delta = |field: &[u8]| field == DELTA.field.as_bytes();
+    let has_deltas = has_field(&found.others, is_delta) || has_field(&found.taken, is_delta);
+    if !job.keeps_metrics_whole() || !has_deltas {
+        return Ok(());
+    }
+    let taken = Rows::of(&found.taken);
+    let annotation = |series: &Bytes| Track { series: series.clone(), field: DELTA.field.into() };
+    for (series, times) in &Rows::of(&found.selected).times {
+        let target = job.target_series(series)?;
+        let mut own = found.others.cursor(&annotation(series));
+        let mut theirs = found.taken.cursor(&annotation(&target));
+        let mut shared = times.iter().filter(|time| taken.has(&target, **time));
+        if job.leaves_series(policy, series) && shared.any(|time| own.at(*time) != theirs.at(*time))
+        {
+            let why = format!(
+                "{:?} and its target have points at the same times, of which only one is a delta of OTLP; leave those times out",
+                String::from_utf8_lossy(series)
+            );
+            preview.obstruct("temporality", why);
+        }
+    }
+    Ok(())
+}
+
+impl Metrics {
+    /// The companions that the target needs for the selected values.
+    pub(super) fn companions(&self, job: &Job, policy: &str, found: &Found) -> Points {
+        let mut all = annotations_of(job, &found.others, &found.selected);
+        if self.reads_whole_rows {
+            for (track, values) in &found.others.tracks {
+                let is_own_sample = track.field == SAMPLE_BITS
+                    && job.field.as_deref() == Some(SAMPLE)
+                    && has_name_tag(&track.series);
+                if is_own_sample || track.field == STALE.field {
+                    all.add(track.clone(), values.clone());
+                }
+            }
+        }
+        all.tracks.retain(|track, _| job.leaves_series(policy, &track.series));
+        all
+    }
+
+    /// Those of the moved companions that no value among `staying` needs.
+    pub(super) fn no_longer_needed(&self, job: &Job, moved: &Points, staying: &Points) -> Points {
+        if moved.is_empty() || !job.keeps_metrics_whole() {
+            return Points::default();
+        }
+        let rows = Rows::of(staying);
+        moved.filter(&|track, time| {
+            if track.field == STALE.field {
+                !self.has_other_values && !rows.times.contains_key(&track.series)
+            } else {
+                track.field == SAMPLE_BITS || !rows.has(&track.series, time)
+            }
+        })
+    }
+}
+
+impl Mend<'_> {
+    /// Adds the obstacles of the metrics among the selected series, and extends the list to their markers.
+    pub(super) async fn survey_metrics(
+        &self,
+        policy: &str,
+        selected: &mut Vec<Series>,
+        preview: &mut Preview,
+    ) -> Result<Metrics> {
+        let job = self.job();
+        if job.change.is_none() {
+            return Ok(Metrics::default());
+        }
+        let keys: BTreeSet<Bytes> = selected.iter().map(|series| series.key.clone()).collect();
+        self.check_samples(policy, &keys, preview).await?;
+        if !job.keeps_metrics_whole() {
+            return Ok(Metrics::default());
+        }
+        let mut samples = Vec::new();
+        if job.field.as_deref().is_none_or(|field| field == SAMPLE) {
+            samples = self.series_with(policy, SAMPLE_BITS, None).await?;
+            samples.retain(|series| has_name_tag(&series.key));
+        }
+        let mut ends = self.series_with(policy, STALE.field, None).await?;
+        ends.retain(|series| keys.contains(&series.key) && job.leaves_series(policy, &series.key));
+        let marked = samples.iter().map(|series| &series.key).filter(|key| keys.contains(*key));
+        for key in marked {
+            check_marked_samples(job, key, preview);
+        }
+        samples.retain(|series| job.leaves_series(policy, &series.key));
+        self.check_deltas(policy, &keys, preview).await?;
+        let mut markers = samples.into_iter().chain(ends);
+        if job.filter.is_some() {
+            if let Some(series) = markers.find(|series| keys.contains(&series.key)) {
+                let why = format!(
+                    "{:?} has staleness markers or samples that are not finite, which --where cannot select; select by tags and times",
+                    String::from_utf8_lossy(&series.key)
+                );
+                preview.obstruct("markers and --where", why);
+            }
+        } else if job.field.is_some() && job.target_field() == job.field.as_deref() {
+            include(selected, markers);
+        } else if job.field.is_some() {
+            include(selected, markers.filter(|series| keys.contains(&series.key)));
+        }
+        Ok(self.metrics(policy))
+    }
+
+    fn metrics(&self, policy: &str) -> Metrics {
+        let job = self.job();
+        let Some((measurement, field)) = job.measurement.as_ref().zip(job.field.as_ref()) else {
+            return Metrics::default();
+        };
+        let map = self.client.map();
+        let fields = |policy: &str, measurement: &str| -> Vec<Bytes> {
+            let schema = map.schema_named(&job.database, Some(policy));
+            let found = schema.and_then(|schema| schema.measurement(measurement.as_bytes()));
+            found.iter().flat_map(|found| &found.fields).map(|field| field.name.clone()).collect()
+        };
+        let source = fields(policy, measurement);
+        let target = fields(job.target_policy(policy), job.target_measurement(measurement));
+        Metrics {
+            reads_whole_rows: source.iter().chain(&target).any(|name| is_companion(name)),
+            has_other_values: source.iter().any(|name| name != field && !is_companion(name)),
+        }
+    }
+
+    /// The series that meet the job's conditions on tags, and have values of another field within its times.
+    async fn series_with(
+        &self,
+        policy: &str,
+        field: &'static str,
+        filter: Option<Condition>,
+    ) -> Result<Vec<Series>> {
+        let job = self.job();
+        let map = self.client.map();
+        let schema = map.schema_named(&job.database, Some(policy)).unwrap_or_default();
+        let is_known = schema.measurements.iter().any(|measurement| {
+            job.measurement.as_ref().is_none_or(|name| measurement.name == *name)
+                && measurement.field(field.as_bytes()).is_some()
+        });
+        if !is_known {
+            return Ok(Vec::new());
+        }
+        let query = job.unfiltered(policy);
+        let condition = query.condition.clone().into_iter().chain(filter).reduce(Condition::and);
+        self.series(Query { fields: vec![field.into()], condition, ..query }).await
+    }
+
+    /// Adds the obstacles of a change that Prometheus's names or its samples which are not finite cannot follow.
+    async fn check_samples(
+        &self,
+        policy: &str,
+        keys: &BTreeSet<Bytes>,
+        preview: &mut Preview,
+    ) -> Result<()> {
+        let job = self.job();
+        let Some(change) = &job.change else { return Ok(()) };
+        let named = keys.iter().filter(|key| has_own_name(key));
+        if matches!(change.tags.get(NAME_TAG), Some(Some(_)))
+            && named.clone().any(|key| job.target_series(key).is_ok_and(|new| !has_own_name(&new)))
+        {
+            preview.obstruct("name", format!(
+                "the name of a Prometheus metric is its measurement; rename it with --to-measurement, which also sets {NAME_TAG}"
+            ));
+        }
+        let converts = change.scale.is_some() || change.kind.is_some();
+        if converts && job.field.as_deref() == Some(SAMPLE_BITS) && named.clone().next().is_some() {
+            preview.obstruct("bits", format!(
+                "{SAMPLE_BITS} has the bits of Prometheus's samples that are not finite, and no numbers; select --field {SAMPLE}"
+            ));
+        }
+        if job.field.as_deref() == Some(SAMPLE) && job.scale().is_some_and(|by| by.is_negative()) {
+            let is = |sample: f64| {
+                Condition::field(SAMPLE_BITS, Comparison::Equal, sample.to_bits().cast_signed())
+            };
+            let is_infinite = is(f64::INFINITY).or(is(f64::NEG_INFINITY));
+            let infinite = self.series_with(policy, SAMPLE_BITS, Some(is_infinite)).await?;
+            if let Some(series) = infinite.iter().find(|series| has_name_tag(&series.key)) {
+                preview.obstruct("infinite", format!(
+                    "{:?} has infinite samples, which a negative factor would leave with the wrong sign; leave it out with --not-tag",
+                    String::from_utf8_lossy(&series.key)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds an obstacle if a new name would change whether remote read adds the values of a delta up.
+    async fn check_deltas(
+        &self,
+        policy: &str,
+        keys: &BTreeSet<Bytes>,
+        preview: &mut Preview,
+    ) -> Result<()> {
+        let job = self.job();
+        if job.field.as_deref().map(is_additive) == job.target_field().map(is_additive) {
+            return Ok(());
+        }
+        let deltas = self.series_with(policy, DELTA.field, None).await?;
+        if let Some(series) = deltas.iter().find(|series| keys.contains(&series.key)) {
+            preview.obstruct("delta", format!(
+                "{:?} has deltas of OTLP, which are added up only in the fields gauge, count, sum and the buckets; leave out --to-field",
+                String::from_utf8_lossy(&series.key)
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Adds an obstacle if the markers of a Prometheus series would mean something else in its target.
+fn check_marked_samples(job: &Job, key: &Bytes, preview: &mut Preview) {
+    let loses_name =
+        has_own_name(key) && job.target_series(key).is_ok_and(|new| !has_name_tag(&new));
+    if loses_name || job.target_field() != job.field.as_deref() {
+        preview.obstruct("markers", format!(
+            "{:?} has staleness markers or samples that are not finite, which Prometheus gets only for the field {SAMPLE} of a series \
+             with {NAME_TAG}; rename a metric with --to-measurement",
+            String::from_utf8_lossy(key)
+        ));
+    }
+}
+
+/// Widens the selected series to their markers, and adds the series that have nothing else.
+fn include(selected: &mut Vec<Series>, markers: impl Iterator<Item = Series>) {
+    let mut markers = markers.peekable();
+    if markers.peek().is_none() {
+        return;
+    }
+    let mut all = BTreeMap::<Bytes, Series>::new();
+    for series in selected.drain(..).chain(markers) {
+        if let Some(known) = all.get_mut(&series.key) {
+            known.values += series.values;
+            known.times = hull(known.times.clone(), series.times);
+        } else {
+            all.insert(series.key.clone(), series);
+        }
+    }
+    selected.extend(all.into_values());
+}

@@ -1,0 +1,120 @@
+//! Works out the new values of a piece, and notes the troubles of the old ones.
+//!
+//! Invariants: each old value gets a new one, or is skipped. The time grows with the number of values, however many series
+//! become one. The module is pure.
+
+use std::collections::{BTreeMap, HashSet};
+
+use quorate_protocol::point::Value;
+
+use super::{
+    Choices, Job, OnConflict, Preview, Result,
+    convert::{Unfit, convert},
+    job::Procedure,
+    points::{Collector, Points, Timed, Track},
+    preview::Trouble,
+    scaled::Suspects,
+};
+
+/// What becomes of some values.
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) after: Points,
+    /// The old values that get no new one.
+    pub(super) skipped: Points,
+}
+
+/// Plans the values of one piece.
+pub(super) struct Planner<'a> {
+    pub(super) job: &'a Job,
+    pub(super) choices: Choices,
+    pub(super) policy: &'a str,
+    /// The first time that the target accepts.
+    pub(super) horizon: i64,
+    /// What the target has.
+    pub(super) taken: &'a Points,
+    /// The values that may be scaled already.
+    pub(super) suspects: &'a Suspects,
+    pub(super) preview: &'a mut Preview,
+}
+
+impl Planner<'_> {
+    pub(super) fn plan(&mut self, old: &Points) -> Result<Plan> {
+        let mut after = Collector::default();
+        let mut skipped = Points::default();
+        let taken = self.taken;
+        // Only a change of tags can give two series one target.
+        let may_merge = self.job.change.as_ref().is_some_and(|change| !change.tags.is_empty());
+        let mut filled = BTreeMap::<Track, HashSet<i64>>::new();
+        for (track, values) in &old.tracks {
+            let target = self.job.target(track)?;
+            let filled = filled.entry(target.clone()).or_default();
+            let mut stored = taken.cursor(&target);
+            let mut new = Vec::with_capacity(values.len());
+            let mut left = Vec::new();
+            for timed in values {
+                let value = self.convert(track, timed).filter(|value| {
+                    // The annotations of two merged points are no conflict of their own.
+                    if filled.contains(&timed.time) && !self.job.carries(&track.field) {
+                        self.overwrites(Trouble::Merged, track, timed)
+                    } else if stored.at(timed.time).is_some_and(|other| other != value) {
+                        self.overwrites(Trouble::Taken, track, timed)
+                    } else {
+                        true
+                    }
+                });
+                let Some(value) = value else {
+                    left.push(timed.clone());
+                    continue;
+                };
+                if may_merge {
+                    filled.insert(timed.time);
+                }
+                new.push(Timed { time: timed.time, value });
+            }
+            after.add(target, new);
+            skipped.add(track.clone(), left);
+        }
+        Ok(Plan { after: after.finish(), skipped })
+    }
+
+    /// The new value of an old one, unless that must be skipped.
+    fn convert(&mut self, track: &Track, timed: &Timed) -> Option<Value> {
+        let job = self.job;
+        if let Some(trouble) = self.suspects.of(track, timed.time) {
+            self.preview.note(trouble, track, timed);
+            if trouble != Trouble::Unclear && job.skips_scaled(self.choices) {
+                return None;
+            }
+        }
+        if timed.time < self.horizon {
+            let stays_in_policy = job.target_policy(self.policy) == self.policy;
+            let is_rename = job.procedure() == Procedure::Relocate && stays_in_policy;
+            let trouble = if is_rename { Trouble::Outlived } else { Trouble::Expired };
+            self.preview.note(trouble, track, timed);
+            return None;
+        }
+        if job.carries(&track.field) {
+            return Some(timed.value.clone());
+        }
+        let kind = job.change.as_ref().and_then(|change| change.kind);
+        let kind = kind.unwrap_or(timed.value.field_type());
+        match convert(&timed.value, job.scale(), kind, false) {
+            Ok(value) => Some(value),
+            Err(Unfit::Invalid) => {
+                self.preview.note(Trouble::Invalid, track, timed);
+                None
+            }
+            Err(Unfit::Inexact) => {
+                self.preview.note(Trouble::Inexact, track, timed);
+                convert(&timed.value, job.scale(), kind, self.choices.round).ok()
+            }
+        }
+    }
+
+    /// Notes a conflict, and returns whether the value is written all the same.
+    fn overwrites(&mut self, trouble: Trouble, track: &Track, timed: &Timed) -> bool {
+        self.preview.note(trouble, track, timed);
+        self.choices.on_conflict == Some(OnConflict::Overwrite)
+    }
+}

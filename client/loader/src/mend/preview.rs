@@ -1,0 +1,268 @@
+//! What a survey tells the user: examples, notes, and the obstacles with the flags that decide them.
+//!
+//! Invariant: a trouble is an obstacle unless a flag decides it, and a run goes on only with the flags that have decided its troubles.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Advice, Mend, OnConflict, Result,
+    job::Procedure,
+    points::{Timed, Track},
+    repeat, stop,
+};
+
+/// What a survey has found, beside the [`Counts`](super::Counts).
+#[derive(Debug, Default)]
+pub struct Preview {
+    pub examples: Vec<Example>,
+    /// The number of deletion records that the mend is expected to add.
+    pub records: usize,
+    /// What the user should know before agreeing.
+    pub notes: Vec<String>,
+    /// Why the mend may not begin, each with the flag that decides.
+    pub obstacles: Vec<String>,
+    /// The commands to run instead, if a continuous query has recomputed some of the values.
+    pub advice: Advice,
+    pub(super) weight: usize,
+    pub(super) is_resumed: bool,
+    findings: BTreeMap<Trouble, Finding>,
+    /// The kinds of the obstacles that are listed once, however many series have them.
+    kinds: BTreeSet<&'static str>,
+}
+
+/// A value as a line, before and after.
+#[derive(Debug)]
+pub struct Example {
+    pub before: String,
+    pub after: Option<String>,
+}
+
+/// Why a single value needs a decision. States have these names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Trouble {
+    /// An earlier run has scaled it.
+    Scaled,
+    /// An earlier run may have scaled it.
+    Unclear,
+    /// A continuous query has computed it from scaled values.
+    Recomputed,
+    /// The retention of the target would drop it.
+    Expired,
+    /// Its own policy has kept it beyond the retention, and accepts no write at its time.
+    Outlived,
+    Invalid,
+    Inexact,
+    Merged,
+    Taken,
+}
+
+/// The flag that has decided each trouble of a run.
+pub(super) type Decisions = BTreeMap<Trouble, String>;
+
+/// The values with one trouble.
+#[derive(Debug)]
+struct Finding {
+    count: u64,
+    example: String,
+    first: i64,
+    last: i64,
+}
+
+/// A flag that decides a trouble.
+struct Remedy {
+    flag: String,
+    effect: &'static str,
+    is_given: bool,
+}
+
+impl Remedy {
+    fn offer(&self) -> String {
+        format!("{} {}", self.flag, self.effect)
+    }
+}
+
+impl Trouble {
+    const fn words(self) -> &'static str {
+        match self {
+            Self::Scaled => "came from an earlier command that has scaled them",
+            Self::Unclear => {
+                "may be scaled already, because an earlier command has scaled their series and times before a rename or a restore"
+            }
+            Self::Recomputed => {
+                "came from a continuous query after an earlier command had scaled its source"
+            }
+            Self::Expired => "would be dropped by the retention of the target",
+            Self::Outlived => "outlived the retention, and will expire under the old name",
+            Self::Invalid => "cannot be converted",
+            Self::Inexact => "would lose digits in the type of the target, which --as sets",
+            Self::Merged => "would become one with a value of another series",
+            Self::Taken => "would meet another value that the target has at that time",
+        }
+    }
+}
+
+impl Preview {
+    pub(super) fn note(&mut self, trouble: Trouble, track: &Track, timed: &Timed) {
+        let time = timed.time;
+        let new = || Finding { count: 0, example: track.show(timed), first: time, last: time };
+        let finding = self.findings.entry(trouble).or_insert_with(new);
+        finding.count += 1;
+        finding.first = finding.first.min(time);
+        finding.last = finding.last.max(time);
+    }
+
+    pub(super) fn count(&self, trouble: Trouble) -> u64 {
+        self.findings.get(&trouble).map_or(0, |finding| finding.count)
+    }
+
+    /// Adds an obstacle, unless there is one of its kind.
+    pub(super) fn obstruct(&mut self, kind: &'static str, why: String) {
+        if self.kinds.insert(kind) {
+            self.obstacles.push(why);
+        }
+    }
+
+    /// Fails if there are obstacles.
+    pub fn check(&self) -> Result<()> {
+        if !self.obstacles.is_empty() {
+            let further = if self.is_resumed { "further " } else { "" };
+            stop!("stopped before any {further}change: {}", self.obstacles.join("; and "));
+        }
+        Ok(())
+    }
+}
+
+impl Mend<'_> {
+    /// Turns each trouble into a note if a flag has decided it, and otherwise into an obstacle.
+    pub(super) fn judge(&mut self, preview: &mut Preview) {
+        for (&trouble, finding) in &preview.findings {
+            let Finding { count, example, first, last } = finding;
+            let plural = if *count == 1 { "" } else { "s" };
+            let found = format!("{count} value{plural} {}, such as {example}", trouble.words());
+            let remedies = self.remedies(trouble);
+            if let Some(given) = remedies.iter().find(|remedy| remedy.is_given) {
+                preview.notes.push(format!("{found}; {}", given.offer()));
+                self.state.decisions.get_or_insert_default().insert(trouble, given.flag.clone());
+                continue;
+            }
+            if remedies.is_empty() {
+                preview.notes.push(found);
+                continue;
+            }
+            let offers: Vec<String> = remedies.iter().map(Remedy::offer).collect();
+            let mut range = String::new();
+            if matches!(trouble, Trouble::Scaled | Trouble::Unclear | Trouble::Recomputed) {
+                let way = match self.job().procedure() {
+                    Procedure::Retype(_) => {
+                        "change the type without --scale, and then scale other times"
+                    }
+                    _ => "choose other times with --from and --to",
+                };
+                range = format!(
+                    "they lie from {} to {}, so {way}, or else ",
+                    exact_date(*first),
+                    exact_date(*last)
+                );
+            }
+            preview.obstacles.push(format!("{found}; {range}{}", offers.join(", and ")));
+        }
+    }
+
+    /// Whether a flag decides this trouble.
+    pub(super) fn is_decided(&self, trouble: Trouble) -> bool {
+        self.remedies(trouble).iter().any(|remedy| remedy.is_given)
+    }
+
+    /// Adds an obstacle for each flag that has shaped the saved values, and that this command lacks or contradicts.
+    pub(super) fn check_same_decisions(&self, preview: &mut Preview) -> Result<()> {
+        let decisions = match &self.state.decisions {
+            Some(decisions) => decisions.clone(),
+            None => self.decisions_by_files()?,
+        };
+        let mut lacking = BTreeSet::new();
+        for (trouble, flag) in decisions {
+            let given = self.remedies(trouble).into_iter().find(|remedy| remedy.is_given);
+            if given.is_none_or(|given| given.flag != flag) {
+                lacking.insert(flag);
+            }
+        }
+        if !lacking.is_empty() {
+            let flags: Vec<String> = lacking.into_iter().collect();
+            preview.obstacles.push(format!(
+                "this run was begun with {}; go on with the same choice, or take the run back with '{}' and begin again",
+                flags.join(" and "),
+                self.undo_command()
+            ));
+        }
+        Ok(())
+    }
+
+    /// A state of 0.1.7 has no decisions. Its files show the one that destroys values.
+    fn decisions_by_files(&self) -> Result<Decisions> {
+        let mut decisions = Decisions::new();
+        if self.job().procedure() != Procedure::Relocate || self.job().change.is_none() {
+            return Ok(decisions);
+        }
+        for piece in &self.state.pieces {
+            let saved = self.journal.files.load(piece)?;
+            let has_merged = saved.after.points.count() < saved.before.points.count();
+            if has_merged || !saved.replaced.points.missing_in(&saved.after.points).is_empty() {
+                decisions.insert(Trouble::Taken, "--on-conflict overwrite".to_owned());
+                break;
+            }
+        }
+        Ok(decisions)
+    }
+
+    /// The flags that can decide a trouble. Of those that are given, the first one counts.
+    fn remedies(&self, trouble: Trouble) -> Vec<Remedy> {
+        let choices = self.choices;
+        let is_retype = matches!(self.job().procedure(), Procedure::Retype(_));
+        let remedy =
+            |flag: &str, effect, is_given| Remedy { flag: flag.to_owned(), effect, is_given };
+        let skips = match is_retype {
+            true => "removes them, and keeps them only in the saved file",
+            false => "leaves them as they are",
+        };
+        let skip_invalid = remedy("--skip-invalid", skips, choices.skip_invalid);
+        let given_number = choices.again.filter(|number| *number > 0);
+        let next_number = repeat::next_number(&self.others, &self.state).max(2);
+        let again = remedy(
+            &format!("--again={}", given_number.unwrap_or(next_number)),
+            "scales them once more",
+            given_number.is_some(),
+        );
+        match trouble {
+            Trouble::Scaled | Trouble::Recomputed if !is_retype => {
+                vec![remedy("--skip-scaled", skips, choices.skip_scaled), again]
+            }
+            // A drop cannot skip values, and must not scale those that the user wants skipped.
+            Trouble::Scaled | Trouble::Recomputed if choices.skip_scaled => {
+                vec![Remedy {
+                    effect: "without --skip-scaled scales them once more",
+                    is_given: false,
+                    ..again
+                }]
+            }
+            Trouble::Scaled | Trouble::Recomputed | Trouble::Unclear => vec![again],
+            Trouble::Expired => vec![remedy("--skip-expired", skips, choices.skip_expired)],
+            Trouble::Outlived => Vec::new(),
+            Trouble::Invalid => vec![skip_invalid],
+            Trouble::Inexact => vec![remedy("--round", "rounds them", choices.round), skip_invalid],
+            Trouble::Merged | Trouble::Taken => vec![
+                remedy("--on-conflict skip", skips, choices.on_conflict == Some(OnConflict::Skip)),
+                remedy(
+                    "--on-conflict overwrite",
+                    "writes them over the others",
+                    choices.on_conflict == Some(OnConflict::Overwrite),
+                ),
+            ],
+        }
+    }
+}
+
+fn exact_date(ns: i64) -> String {
+    chrono::DateTime::from_timestamp_nanos(ns).to_rfc3339_opts(chrono::SecondsFormat::AutoSi, true)
+}

@@ -1,0 +1,95 @@
+//! The rule on repeated runs: whether a command continues a saved run, begins a new one, or is refused.
+//!
+//! Invariants: a command line that has finished is refused when it is typed again, unless it has a bare `--again` and cannot
+//! scale a value twice. The module is pure.
+
+use std::{path::PathBuf, sync::Arc};
+
+use super::{
+    Choices, Job, date,
+    job::Procedure,
+    runs::SavedRun,
+    state::{Stage, State},
+};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Begin,
+    /// The command goes on with the run in this directory.
+    Continue(PathBuf),
+    Refuse(String),
+}
+
+/// Decides on the command for the `new` run, given all saved runs.
+pub(super) fn decide(runs: &[Arc<SavedRun>], new: &State, choices: Choices) -> Verdict {
+    let job = &new.job;
+    let own = runs.iter().filter(|run| run.state.owner == new.owner);
+    let same = own.clone().filter(|run| run.state.job.is_same(job));
+    if let Some(run) = same.clone().find(|run| run.state.stage == Stage::Applying) {
+        return Verdict::Continue(run.files.directory.clone());
+    }
+    if let Some(run) = own.clone().find(|run| is_in_the_way(&run.state, job)) {
+        return Verdict::Refuse(format!(
+            "a command for these values stopped half-way at {}; repeat it as it was typed, or run '{}'",
+            date(run.state.at),
+            run.undo_command()
+        ));
+    }
+    // With its number, the command line of a further run is as safe to repeat as that of the first.
+    let next = next_number(runs, new);
+    let needs_number = job.scales_in_place() && !choices.skip_scaled;
+    let is_allowed = match choices.again {
+        None => false,
+        Some(0) => !needs_number,
+        Some(number) => number >= next,
+    };
+    // The user may also count the scalings with other selectors, and those before a restore.
+    let scalings = runs.iter().filter(|run| run.state.job.scale().is_some()).count() as u32;
+    let is_too_high = choices.again.is_some_and(|number| number > next.max(scalings + 1));
+    let finished = same.clone().rfind(|run| run.state.stage == Stage::Finished);
+    if let Some(run) = finished.filter(|_| !is_allowed || is_too_high) {
+        let flag = match needs_number {
+            true => format!("--again={next} scales the same values"),
+            false => "--again runs it".to_owned(),
+        };
+        return Verdict::Refuse(format!(
+            "this command already ran, at {}; {flag} once more, and '{}' undoes it",
+            date(run.state.at),
+            run.undo_command()
+        ));
+    }
+    if is_too_high {
+        let why = "this command has not run yet, or was undone; leave out --again";
+        return Verdict::Refuse(why.to_owned());
+    }
+    if choices.skip_scaled && !runs.iter().any(|run| run.state.job.scale() == job.scale()) {
+        let why = "--skip-scaled finds no saved run that has scaled by this factor; name its place with --save-in";
+        return Verdict::Refuse(why.to_owned());
+    }
+    Verdict::Begin
+}
+
+/// The lowest number that `--again` can give the `new` run.
+pub(super) fn next_number(runs: &[Arc<SavedRun>], new: &State) -> u32 {
+    let finished = runs.iter().map(|run| &run.state).filter(|state| {
+        state.owner == new.owner && state.stage == Stage::Finished && state.job.is_same(&new.job)
+    });
+    finished.fold(0, |last, state| state.again.max(last + 1)) + 1
+}
+
+/// Whether a run is half undone and has the same job, or has half scaled or dropped values that the job may select.
+fn is_in_the_way(saved: &State, job: &Job) -> bool {
+    if !matches!(saved.stage, Stage::Applying | Stage::Undoing) {
+        return false;
+    }
+    let is_torn = match saved.job.procedure() {
+        Procedure::Relocate => false,
+        Procedure::Overwrite => true,
+        // An undo may need another command, to move a sender's values out of its way.
+        Procedure::Retype(_) => saved.stage == Stage::Applying,
+    };
+    let meets = |own: &Option<String>, new: &Option<String>| new.is_none() || own == new;
+    let may_select =
+        meets(&saved.job.measurement, &job.measurement) && meets(&saved.job.field, &job.field);
+    saved.job.is_same(job) || is_torn && may_select
+}

@@ -1,0 +1,374 @@
+//! Tells which of the selected values an earlier run has scaled.
+//!
+//! A value counts as scaled if an earlier run has saved its series and time, unless it equals the first saved old value again.
+//! The series is followed through all later moves. A restore gives a database a new id and perhaps a new name, so the runs of
+//! other databases count too if this one has their values.
+//!
+//! Invariant: memory holds one piece of an earlier run, and an outline of each of the others.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
+
+use quorate_influxql::continuous::Place;
+use quorate_protocol::select::{Condition, Matcher};
+
+use super::{
+    Error, Mend, Result,
+    convert::is_close,
+    followers::{Defined, Footprint},
+    overlap, owner,
+    points::{Outline, Points, Track, measurement_name, span},
+    preview::Trouble,
+    recomputed::{Column, Results},
+    runs::SavedRun,
+    side::Side,
+    state::{Piece, Stage},
+};
+
+/// What it means if a value is neither the old nor the new one of a run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Link {
+    /// The run has written this very place, so the value derives from the scaled one.
+    Direct,
+    /// A move or a restore lies between, which may have put another value there.
+    Indirect,
+    /// The run or a move was undone, or the move was in another database. Only the new value itself counts.
+    Remote,
+}
+
+/// A later run that has moved values.
+struct Move {
+    run: Arc<SavedRun>,
+    tags: Matcher,
+    link: Link,
+}
+
+/// A place that the values of a track have or had at some times.
+#[derive(Clone, PartialEq)]
+struct Alias {
+    policy: String,
+    track: Track,
+    times: Range<i64>,
+    link: Link,
+}
+
+/// The values that a piece has scaled, in one of their places.
+#[derive(Default)]
+struct Trace {
+    old: Points,
+    new: Points,
+}
+
+/// An earlier run that has scaled values.
+struct Scaling {
+    run: Arc<SavedRun>,
+    /// The database in which its values are looked for.
+    database: String,
+    link: Link,
+    moves: Vec<Move>,
+    /// For each piece, where it has values in the field of the present job.
+    outlines: Vec<Outline>,
+}
+
+/// The earlier scalings that concern a job.
+#[derive(Default)]
+pub(super) struct Scalings {
+    runs: Vec<Scaling>,
+    pub(super) results: Results,
+}
+
+/// The verdicts on the values of a piece. `None` stands for a value that equals its saved old one.
+#[derive(Default)]
+pub(super) struct Suspects {
+    pub(super) verdicts: BTreeMap<Track, BTreeMap<i64, Option<Trouble>>>,
+}
+
+impl Suspects {
+    pub(super) fn of(&self, track: &Track, time: i64) -> Option<Trouble> {
+        *self.verdicts.get(track)?.get(&time)?
+    }
+
+    /// Judges values by one trace. The traces must come in the order of their runs.
+    fn judge(&mut self, points: &Points, trace: &Trace, link: Link) {
+        for (track, values) in
+            points.tracks.iter().filter(|(track, _)| trace.new.tracks.contains_key(*track))
+        {
+            let verdicts = self.verdicts.entry(track.clone()).or_default();
+            let mut olds = trace.old.cursor(track);
+            let mut news = trace.new.cursor(track);
+            for timed in values {
+                let Some((old, new)) = olds.at(timed.time).zip(news.at(timed.time)) else {
+                    continue;
+                };
+                let is_old = is_close(&timed.value, old);
+                let is_new = !is_old && is_close(&timed.value, new);
+                let verdict = match link {
+                    _ if is_new => Some(Trouble::Scaled),
+                    Link::Remote => continue,
+                    _ if is_old => None,
+                    Link::Direct => Some(Trouble::Scaled),
+                    Link::Indirect => Some(Trouble::Unclear),
+                };
+                let known = verdicts.entry(timed.time).or_insert(verdict);
+                if *known == Some(Trouble::Unclear) && verdict == Some(Trouble::Scaled) {
+                    *known = verdict;
+                }
+            }
+        }
+    }
+}
+
+impl Move {
+    fn new(run: &Arc<SavedRun>, database: &str) -> Result<Self> {
+        let job = &run.state.job;
+        let tags = Matcher::new(&Condition::All(job.tags.clone()));
+        let is_near = run.state.stage != Stage::Undone && job.database == database;
+        Ok(Self {
+            run: Arc::clone(run),
+            tags: tags.map_err(|why| Error(why.to_string()))?,
+            link: if is_near { Link::Indirect } else { Link::Remote },
+        })
+    }
+
+    fn selects(&self, measurement: &str, field: &[u8]) -> bool {
+        let job = &self.run.state.job;
+        job.measurement.as_ref().is_none_or(|own| own == measurement)
+            && job.field.as_ref().is_none_or(|own| own.as_bytes() == field)
+    }
+
+    /// The place to which this run has moved the values of an alias, if it has selected them.
+    fn follow(&self, alias: &Alias) -> Option<Alias> {
+        let job = &self.run.state.job;
+        let times = overlap(&alias.times, &job.times);
+        let is_selected = !times.is_empty()
+            && job.policy.as_ref().is_none_or(|own| *own == alias.policy)
+            && self.selects(&measurement_name(&alias.track.series), &alias.track.field)
+            && self.tags.decide(&alias.track.series) == Some(true);
+        if !is_selected {
+            return None;
+        }
+        let policy = job.target_policy(&alias.policy).to_owned();
+        let track = job.target(&alias.track).ok()?;
+        Some(Alias { policy, track, times, link: alias.link.max(self.link) })
+    }
+}
+
+impl Scaling {
+    /// The measurements and fields that its values may have now, by the jobs alone.
+    fn names(&self) -> BTreeSet<(&str, &str)> {
+        let job = &self.run.state.job;
+        let measurement = job.measurement.as_deref().map(|name| job.target_measurement(name));
+        let mut names: BTreeSet<_> = measurement.zip(job.target_field()).into_iter().collect();
+        for later in &self.moves {
+            let job = &later.run.state.job;
+            for (measurement, field) in names.clone() {
+                if later.selects(measurement, field.as_bytes()) {
+                    names.insert((
+                        job.target_measurement(measurement),
+                        job.target_field().unwrap_or(field),
+                    ));
+                }
+            }
+        }
+        names
+    }
+
+    fn may_be_read_by(&self, defined: &Defined) -> bool {
+        let names = self.names();
+        let mut sources =
+            defined.query.sources().filter(|(database, _)| *database == self.database);
+        sources.any(|(database, policy)| {
+            names.iter().any(|(measurement, field)| {
+                defined.query.reads((database, policy), measurement, Some(field))
+            })
+        })
+    }
+
+    /// The values of a piece in all places that they have had since.
+    fn traces(&self, piece: &Piece) -> Result<BTreeMap<(Link, Column), Trace>> {
+        let job = &self.run.state.job;
+        let saved = self.run.files.load(piece)?;
+        let old = job.at_targets(&saved.before.points)?;
+        let mut traces = BTreeMap::<_, Trace>::new();
+        for (track, new) in
+            saved.after.points.tracks.iter().filter(|(track, _)| !job.carries(&track.field))
+        {
+            let policy = job.target_policy(&piece.policy).to_owned();
+            let mut aliases =
+                vec![Alias { policy, track: track.clone(), times: span(new), link: Link::Direct }];
+            for later in &self.moves {
+                let moved: Vec<Alias> =
+                    aliases.iter().filter_map(|alias| later.follow(alias)).collect();
+                for alias in moved {
+                    if !aliases.contains(&alias) {
+                        aliases.push(alias);
+                    }
+                }
+            }
+            for Alias { policy, track: place, times, link } in aliases {
+                let column = Column {
+                    place: (self.database.clone(), policy),
+                    measurement: measurement_name(&place.series),
+                    field: String::from_utf8_lossy(&place.field).into_owned(),
+                };
+                let trace = traces.entry((link.max(self.link), column)).or_default();
+                let inside = old.of(track).iter().filter(|timed| times.contains(&timed.time));
+                trace.old.add(place.clone(), inside.cloned().collect());
+                let inside = new.iter().filter(|timed| times.contains(&timed.time));
+                trace.new.add(place, inside.cloned().collect());
+            }
+        }
+        Ok(traces)
+    }
+}
+
+/// What a database has of the values of a run that it may not have had.
+#[derive(Default)]
+struct Evidence {
+    has_old: bool,
+    has_new: bool,
+}
+
+impl Mend<'_> {
+    /// Finds the earlier scalings whose values the job may select, directly or as the results of continuous queries.
+    pub(super) async fn scalings(&self) -> Result<Scalings> {
+        let job = self.job();
+        let mut scalings = Scalings::default();
+        let names = job.measurement.as_deref().zip(job.field.as_deref());
+        let Some((measurement, field)) = names.filter(|_| job.scale().is_some()) else {
+            return Ok(scalings);
+        };
+        let mut queries = self.queries().await?;
+        let places: Vec<Place> = self.policies()?.iter().map(|policy| self.place(policy)).collect();
+        let is_writer = |defined: &Arc<Defined>| {
+            places.iter().any(|place| defined.query.writes(place, measurement, Some(field)))
+        };
+        if !queries.iter().any(is_writer) {
+            queries.clear();
+        }
+        for mut scaling in self.candidates()? {
+            let counts = &scaling.run.state.counts;
+            let is_selected = scaling.database == job.database
+                && scaling.names().contains(&(measurement, field))
+                && counts.iter().any(|counts| counts.times.overlaps(&job.times));
+            if !is_selected && !queries.iter().any(|defined| scaling.may_be_read_by(defined)) {
+                continue;
+            }
+            if let Some(footprints) = self.outline(&mut scaling).await? {
+                scalings.results.derived.extend(self.derive(&scaling.run, footprints, &queries));
+                scalings.runs.push(scaling);
+            }
+        }
+        Ok(scalings)
+    }
+
+    /// The runs that have scaled values. One of another database comes twice: this database may be a restored copy of that one,
+    /// and a query may write from that one into this.
+    fn candidates(&self) -> Result<Vec<Scaling>> {
+        let map = self.client.map();
+        let mut all = Vec::new();
+        for (index, run) in self.others.iter().enumerate() {
+            if run.state.job.scale().is_none() {
+                continue;
+            }
+            for database in BTreeSet::from([&self.job().database, &run.state.job.database]) {
+                let Ok(owner) = owner(&map, database) else { continue };
+                let link = match run.state.stage {
+                    Stage::Undone => Link::Remote,
+                    _ if run.state.owner == owner => Link::Direct,
+                    _ => Link::Indirect,
+                };
+                let later =
+                    self.others[index + 1..].iter().filter(|later| later.state.job.moves_values());
+                all.push(Scaling {
+                    run: Arc::clone(run),
+                    database: database.clone(),
+                    link,
+                    moves: later.map(|later| Move::new(later, database)).collect::<Result<_>>()?,
+                    outlines: Vec::new(),
+                });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Fills the outlines of a scaling, and returns where its values lie. Returns `None` if it does not concern this database.
+    async fn outline(&self, scaling: &mut Scaling) -> Result<Option<BTreeMap<Column, Footprint>>> {
+        let job = self.job();
+        let run = Arc::clone(&scaling.run);
+        let mut footprints = BTreeMap::<Column, Footprint>::new();
+        let mut evidence = Evidence { has_new: scaling.link == Link::Direct, has_old: false };
+        for piece in &run.state.pieces {
+            (self.progress)("counting", 0, 0);
+            let mut outline = Outline::default();
+            for ((_, column), trace) in scaling.traces(piece)? {
+                if !evidence.has_new {
+                    self.look_for(&column, &trace, &mut evidence).await?;
+                }
+                if column.is_selected_by(job) {
+                    outline.add(column.policy(), &trace.new);
+                }
+                footprints.entry(column).or_default().add_points(&trace.new);
+            }
+            scaling.outlines.push(outline);
+        }
+        // The values of an earlier database with this name may all have expired, or have been computed again.
+        let may_be_restored =
+            scaling.link == Link::Indirect && run.state.job.database == scaling.database;
+        Ok((evidence.has_new || may_be_restored && !evidence.has_old).then_some(footprints))
+    }
+
+    async fn look_for(
+        &self,
+        column: &Column,
+        trace: &Trace,
+        evidence: &mut Evidence,
+    ) -> Result<()> {
+        let (database, policy) = &column.place;
+        let map = self.client.map();
+        let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
+        if schema.field(column.measurement.as_bytes(), column.field.as_bytes()).is_none() {
+            return Ok(());
+        }
+        let side = Side { client: self.client, database, policy, field: Some(&column.field) };
+        let stored = side.around(&trace.new).await?;
+        let equal_to = |saved: &Points| {
+            stored.select(saved, |found, saved| {
+                saved.is_some_and(|saved| is_close(&found.value, saved))
+            })
+        };
+        // A value that the factor leaves as it is, such as zero, proves nothing.
+        let old = equal_to(&trace.old);
+        let new = equal_to(&trace.new);
+        evidence.has_old |= !old.missing_in(&new).is_empty();
+        evidence.has_new |= !new.missing_in(&old).is_empty();
+        Ok(())
+    }
+}
+
+impl Scalings {
+    /// Judges the selected values of a piece, which must have been read before.
+    pub(super) async fn suspects(&mut self, source: Side<'_>, points: &Points) -> Result<Suspects> {
+        let mut suspects = Suspects::default();
+        if self.runs.is_empty() || points.is_empty() {
+            return Ok(suspects);
+        }
+        let mut outline = Outline::default();
+        outline.add(source.policy, points);
+        for scaling in &self.runs {
+            let pieces = scaling.run.state.pieces.iter().zip(&scaling.outlines);
+            for (piece, _) in pieces.filter(|(_, bounds)| bounds.meets(&outline)) {
+                for ((link, column), trace) in scaling.traces(piece)? {
+                    if column.policy() == source.policy {
+                        suspects.judge(points, &trace, link);
+                    }
+                }
+            }
+        }
+        self.results.mark(source, points, &mut suspects).await?;
+        Ok(suspects)
+    }
+}

@@ -1,0 +1,129 @@
+//! Reads the source or the target of a mend.
+//!
+//! Invariant: every read is at quorum, and the keys of one request are bounded.
+
+use std::{collections::BTreeSet, ops::Range};
+
+use quorate_client::{Bytes, Client, Query};
+use quorate_protocol::{
+    point::key::{measurement_of, unescape_measurement},
+    rows::Rows,
+};
+
+use super::{
+    MINUTE, Mend, Result,
+    points::{Points, Timed},
+};
+
+/// The bytes of the series keys in one request.
+pub(super) const KEY_BYTES: usize = 24 << 10;
+/// The most memory of the values of a piece, together with their lines.
+pub(super) const PIECE_BYTES: usize = 32 << 20;
+const READ_BYTES: usize = 32 << 20;
+
+/// Cuts keys into lists that each fit into a request.
+pub(super) fn portions(keys: &[Bytes]) -> Vec<&[Bytes]> {
+    let mut bytes = 0;
+    let is_full = |key: &Bytes| {
+        bytes += key.len() + 2;
+        bytes > KEY_BYTES && std::mem::take(&mut bytes) > 0
+    };
+    keys.split_inclusive(is_full).collect()
+}
+
+/// Reads a query for these ascending series, or for all if none is given. Returns false once the values exceed `limit` bytes.
+pub(super) async fn scan(
+    client: &Client,
+    query: &Query,
+    series: &[Bytes],
+    limit: usize,
+    each: &mut (dyn FnMut(&Bytes, &Rows) + Send),
+) -> Result<bool> {
+    let client = client.with_read_bytes(READ_BYTES.max(*client.read_bytes(query).start()));
+    let mut bytes = 0;
+    for keys in if series.is_empty() { vec![series] } else { portions(series) } {
+        let mut stream = client.with_series(keys.to_vec()).query(query.clone()).await?;
+        while let Some((key, rows)) = stream.next().await.transpose()? {
+            bytes += rows.approximate_bytes() + rows.len() * key.len();
+            for column in &rows.columns {
+                bytes += column.present.count() * (size_of::<Timed>() + column.name.len());
+            }
+            if bytes > limit {
+                return Ok(false);
+            }
+            each(&key, &rows);
+        }
+    }
+    Ok(true)
+}
+
+/// The source or the target of a piece.
+#[derive(Clone, Copy)]
+pub(super) struct Side<'a> {
+    pub(super) client: &'a Client,
+    pub(super) database: &'a str,
+    pub(super) policy: &'a str,
+    /// `None` stands for whole points.
+    pub(super) field: Option<&'a str>,
+}
+
+impl Mend<'_> {
+    pub(super) fn source<'s>(&'s self, policy: &'s str) -> Side<'s> {
+        let job = self.job();
+        Side { client: self.client, database: &job.database, policy, field: job.field.as_deref() }
+    }
+
+    /// The target of the values from this policy.
+    pub(super) fn target<'s>(&'s self, policy: &'s str) -> Side<'s> {
+        let job = self.job();
+        Side { policy: job.target_policy(policy), field: job.target_field(), ..self.source(policy) }
+    }
+}
+
+impl Side<'_> {
+    /// The query for the measurement of a series.
+    pub(super) fn query(self, series: &[u8], times: &Range<i64>) -> Query {
+        Query {
+            policy: Some(self.policy.to_owned()),
+            measurement: Some(unescape_measurement(measurement_of(series)).into()),
+            fields: self.field.iter().map(|field| Bytes::from((*field).to_owned())).collect(),
+            from: times.start,
+            to: times.end,
+            ..Query::all(self.database)
+        }
+    }
+
+    /// What the cluster has now in the series and times of these values. The survey has bounded that.
+    pub(super) async fn around(self, points: &Points) -> Result<Points> {
+        let mut found = Points::default();
+        let series = points.series();
+        let Some(first) = series.first() else { return Ok(found) };
+        let mut query = self.query(first, &points.times());
+        if self.field.is_some() {
+            // The annotations of a metric move together with its field.
+            let fields: BTreeSet<Bytes> = query.fields.into_iter().chain(points.fields()).collect();
+            query.fields = fields.into_iter().collect();
+        }
+        scan(self.client, &query, &series, usize::MAX, &mut |key, rows| found.add_rows(key, rows))
+            .await?;
+        Ok(found)
+    }
+
+    /// Whether the cluster has all of these values now.
+    pub(super) async fn has_all(self, points: &Points) -> Result<bool> {
+        Ok(points.missing_in(&self.around(points).await?).is_empty())
+    }
+
+    /// The first time that the policy will still accept in a minute.
+    pub(super) fn horizon(self) -> i64 {
+        let map = self.client.map();
+        let now = self.client.env().clock.wall_ns().cast_signed();
+        let database = map.database_named(self.database);
+        match database.and_then(|database| database.policy_named(Some(self.policy))) {
+            Some(policy) if policy.duration > 0 => {
+                now.saturating_sub_unsigned(policy.duration) + MINUTE
+            }
+            _ => i64::MIN,
+        }
+    }
+}

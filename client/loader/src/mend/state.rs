@@ -1,0 +1,130 @@
+//! What the file `state.json` says about a run.
+//!
+//! Invariant: the states of all releases can be read. A field that 0.1.7 lacks has a default.
+
+use std::ops::Range;
+
+use quorate_protocol::{id::FieldId, ranges::Ranges};
+use serde::{Deserialize, Serialize};
+
+use super::{Choices, Job, job::Procedure, preview::Decisions};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    New,
+    Applying,
+    Finished,
+    Undoing,
+    Undone,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct State {
+    pub(super) owner: String,
+    pub(super) job: Job,
+    pub(super) stage: Stage,
+    /// When the state was stored.
+    pub(super) at: i64,
+    /// The cluster's time before the first change.
+    pub(super) began: Option<i64>,
+    /// The number that `--again` has given the run, or zero.
+    #[serde(default)]
+    pub(super) again: u32,
+    /// The flags that have shaped the saved values.
+    pub(super) decisions: Option<Decisions>,
+    /// The number of pieces, from the first on, that are applied. The next one may be applied in part.
+    pub(super) done: usize,
+    /// The number of pieces that the undo covers, once that has begun.
+    pub(super) undo_from: Option<usize>,
+    pub(super) unwritten: u64,
+    /// The values of the selected series and times that a scaling in place need not touch.
+    pub(super) spared: u64,
+    pub(super) counts: Vec<Counts>,
+    pub(super) pieces: Vec<Piece>,
+}
+
+impl State {
+    pub(super) fn new(owner: String, job: Job, choices: Choices) -> Self {
+        Self {
+            owner,
+            job,
+            stage: Stage::New,
+            at: 0,
+            began: None,
+            again: choices.again.unwrap_or(0),
+            decisions: Some(Decisions::new()),
+            done: 0,
+            undo_from: None,
+            unwritten: 0,
+            spared: 0,
+            counts: Vec::new(),
+            pieces: Vec::new(),
+        }
+    }
+
+    /// The time by which runs are ordered.
+    pub(super) fn moment(&self) -> i64 {
+        self.began.unwrap_or(self.at)
+    }
+
+    /// The pieces that the run may have changed.
+    pub(super) fn begun_pieces(&self) -> &[Piece] {
+        let count = match (self.stage, self.job.procedure()) {
+            (Stage::Undoing | Stage::Undone, _) => self.undo_from.unwrap_or(self.done),
+            // The drop of a field comes first, and takes the values of all pieces.
+            (_, Procedure::Retype(_)) => self.pieces.len(),
+            _ => self.done + 1,
+        };
+        &self.pieces[..count.min(self.pieces.len())]
+    }
+}
+
+/// The saved values of one measurement in one policy.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Counts {
+    pub policy: String,
+    pub measurement: String,
+    pub series: u64,
+    pub values: u64,
+    /// These include the times of all values.
+    pub times: Ranges,
+    pub(super) field: Option<FieldId>,
+}
+
+/// The values of some series within some times.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Piece {
+    pub(super) policy: String,
+    /// The id that the job's field had. A drop retires it.
+    pub(super) field: Option<FieldId>,
+    pub(super) values: u64,
+    /// The number of values that lay between the saved ones.
+    pub(super) between: u64,
+    /// Whether live senders may write at its times.
+    pub(super) is_recent: bool,
+    /// The weight of the deletion records that its undo needs.
+    pub(super) undo_weight: usize,
+    /// Its bytes in each file, in the order of [`Part`](super::journal::Part). A dry run has none.
+    pub(super) frames: Vec<Frame>,
+}
+
+/// Some bytes of a file. The state has them as a pair.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(from = "(Range<u64>, u32)", into = "(Range<u64>, u32)")]
+pub(super) struct Frame {
+    pub(super) bytes: Range<u64>,
+    pub(super) checksum: u32,
+}
+
+impl From<(Range<u64>, u32)> for Frame {
+    fn from(pair: (Range<u64>, u32)) -> Self {
+        let (bytes, checksum) = pair;
+        Self { bytes, checksum }
+    }
+}
+
+impl From<Frame> for (Range<u64>, u32) {
+    fn from(frame: Frame) -> Self {
+        (frame.bytes, frame.checksum)
+    }
+}

@@ -1,0 +1,124 @@
+//! Writes saved values to the cluster, for all procedures and their undos.
+//!
+//! Invariant: a value is written only where the cluster has what the files expect, or that value itself. It counts as written
+//! only after it was acknowledged and read back, both at quorum and by the same process.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use quorate_client::WriteOptions;
+use quorate_protocol::point::Value;
+
+use super::{
+    Mend, Result,
+    convert::is_close,
+    journal::Saved,
+    points::{Points, parse},
+    side::Side,
+    stop,
+};
+
+/// How long a write is sent again, which covers the loss of a node and an election.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// The saved values that cannot be written.
+struct Blocked {
+    values: Points,
+    /// One of them whose place has changed, if any has. The others have expired.
+    changed: Option<String>,
+}
+
+impl Mend<'_> {
+    /// Writes values over the `expected` ones, and stops at any other. Takes those that it has to leave out from `new`, and
+    /// returns them.
+    pub(super) async fn put(
+        &self,
+        side: Side<'_>,
+        new: &mut Saved,
+        expected: &Points,
+    ) -> Result<Points> {
+        let blocked = self.find_blocked(side, &new.points, expected).await?;
+        if let Some(line) = &blocked.changed {
+            self.check_change_is_kept(&format!(
+                "the place of {line} has changed since it was saved"
+            ))?;
+        }
+        self.write(side, new, &blocked.values).await?;
+        Ok(blocked.values)
+    }
+
+    /// Like [`Self::put`], but into free places only, and any other value stays without a stop.
+    pub(super) async fn fill(&self, side: Side<'_>, new: &mut Saved) -> Result<Points> {
+        let blocked = self.find_blocked(side, &new.points, &Points::default()).await?;
+        self.write(side, new, &blocked.values).await?;
+        Ok(blocked.values)
+    }
+
+    async fn find_blocked(
+        &self,
+        side: Side<'_>,
+        new: &Points,
+        expected: &Points,
+    ) -> Result<Blocked> {
+        if !new.is_empty() {
+            self.step("writing");
+        }
+        let stored = side.around(new).await?;
+        let horizon = side.horizon();
+        let mut values = Points::default();
+        for (track, own) in &new.tracks {
+            let mut stored = stored.cursor(track);
+            let mut expected = expected.cursor(track);
+            let blocked = own.iter().filter(|timed| {
+                let found = stored.at(timed.time);
+                let is_expected = match (found, expected.at(timed.time)) {
+                    (Some(found), Some(expected)) => self.is_unchanged(found, expected),
+                    (found, expected) => found == expected,
+                };
+                let is_repeated = found.is_some_and(|found| self.is_unchanged(found, &timed.value));
+                let can_be_written = timed.time >= horizon && (is_expected || is_repeated);
+                !can_be_written && found != Some(&timed.value)
+            });
+            values.add(track.clone(), blocked.cloned().collect());
+        }
+        let changed = values.filter(&|_, time| time >= horizon).example();
+        Ok(Blocked { values, changed })
+    }
+
+    async fn write(&self, side: Side<'_>, new: &mut Saved, left_out: &Points) -> Result<()> {
+        if new.points.is_empty() {
+            return Ok(());
+        }
+        if !left_out.is_empty() {
+            new.points.subtract(left_out);
+            new.batches = parse(&new.points.to_lines())?;
+        }
+        // A value that is already there is written too, because a killed process may have stored only one copy of it.
+        let options = WriteOptions::default().retention_policy(side.policy).retry_for(RETRY);
+        let mut writes = Vec::new();
+        for batch in &new.batches {
+            writes.push(self.client.write(side.database, batch, &options));
+        }
+        try_join_all(writes).await.map_err(|error| self.write_failed(&error))?;
+        self.step("verifying");
+        if let Some(line) = new.points.missing_in(&side.around(&new.points).await?).example() {
+            stop!("{line} was written, but a read does not show it; stop the senders of old times");
+        }
+        Ok(())
+    }
+
+    /// Whether a stored value is the saved one. A backfill may have computed a scaled result again, with another last digit.
+    pub(super) fn is_unchanged(&self, stored: &Value, saved: &Value) -> bool {
+        stored == saved || self.job().scale().is_some() && is_close(stored, saved)
+    }
+
+    /// Stops at a change by somebody else, unless the user has decided to keep it.
+    pub(super) fn check_change_is_kept(&self, change: &str) -> Result<()> {
+        if !self.choices.keep_changed {
+            stop!(
+                "{change}; stop the senders of old times, and add --keep-changed to leave such values as they are now"
+            );
+        }
+        Ok(())
+    }
+}
