@@ -131,6 +131,7 @@ mod membership {
     mod lost_revocations;
     mod restored_directories;
     mod restored_history;
+    mod twins;
     mod votes;
 }
 

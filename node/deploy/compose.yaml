@@ -11,15 +11,11 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 30s
 
-x-invited: &invited
-  <<: *node
-  depends_on:
-    invite: { condition: service_completed_successfully }
-
 services:
   n1:
     <<: *node
     build: ../..
+    depends_on: [invite]
     # If n1 loses its volume, the invitations keep it from founding a second cluster, and it returns with its own.
     command: [container, --advertise, n1, --invitations, /invitations]
     environment:
@@ -31,34 +27,36 @@ services:
     volumes: ["n1:/var/lib/influxdb", "invitations:/invitations:ro"]
     ports: ["127.0.0.1:8086:8086"]
 
-  # This runs with the CA of n1, and ends when the last invitation exists. It must not wait for n1 to be healthy, because after a
-  # restart n1 needs one of the others for that.
+  # This makes the invitations with the CA of n1. Only n1 may depend on it, and nothing on n1, because `down --volumes SERVICE` also
+  # deletes the volumes of all that the service depends on. A new node waits for its file instead. The container stays
+  # when it is done, because `up --wait` takes its end for a failure.
   invite:
     <<: *node
     restart: "no"
-    healthcheck: { disable: true }
-    depends_on: [n1]
+    healthcheck: { test: [CMD, "true"] }
     entrypoint: [sh, -c]
     command:
       - |
-        [ -s /invitations/n3 ] && exit
+        trap exit TERM
         for name in n1 n2 n3; do
-          until [ -s /invitations/$$name ]; do
-            # If n1 has lost the CA, which shows only once it has returned, the members start without their invitations.
-            [ -e $$QUORATE_DIR/cluster.json ] && [ ! -e $$QUORATE_DIR/pki/ca.key ] && exit
-            quorate invite $$name --advertise $$name > /invitations/$$name || sleep 1
+          until [ -s /invitations/$$name ] || [ -s /invitations/n3 ]; do
+            until [ -e $$QUORATE_DIR/cluster.json ]; do sleep 1; done
+            # If n1 has lost the CA, which shows only once it has returned, the members run without their invitations.
+            [ -e $$QUORATE_DIR/pki/ca.key ] || break
+            quorate invite $$name --advertise $$name > /invitations/.new && mv /invitations/.new /invitations/$$name || sleep 1
           done
         done
+        sleep infinity & wait
     volumes: ["n1:/var/lib/influxdb", "invitations:/invitations"]
 
   n2:
-    <<: *invited
+    <<: *node
     command: [container, --join, /invitations/n2]
     volumes: ["n2:/var/lib/influxdb", "invitations:/invitations:ro"]
     ports: ["127.0.0.1:8087:8086"]
 
   n3:
-    <<: *invited
+    <<: *node
     command: [container, --join, /invitations/n3]
     volumes: ["n3:/var/lib/influxdb", "invitations:/invitations:ro"]
     ports: ["127.0.0.1:8088:8086"]

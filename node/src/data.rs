@@ -8,6 +8,8 @@
 mod background;
 pub(crate) mod checksummed_json;
 mod overwrite;
+pub(crate) mod place;
+mod presence;
 mod succession;
 
 use std::{
@@ -36,6 +38,7 @@ use crate::{
 
 /// Format of the data directory as a whole.
 const FORMAT: u32 = 1;
+const LOCK: &str = "LOCK";
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +86,19 @@ pub enum DataError {
         found: String,
         /// The certificate's cluster.
         expected: String,
+    },
+    /// The directory is a copy that would write into its original.
+    #[error(
+        "data directory {path} is a copy of {original}, and both would use {store}; put a copy of that \
+         store in its place, or rename {original} if this directory replaces it"
+    )]
+    Shared {
+        /// The directory.
+        path: PathBuf,
+        /// The directory from which it was copied.
+        original: PathBuf,
+        /// A file or directory that both have.
+        store: PathBuf,
     },
     /// A later version has written the directory.
     #[error(
@@ -227,7 +243,8 @@ pub struct DataDir {
     identity_guard: Mutex<()>,
     background: background::Background,
     settled: overwrite::Settled,
-    _lock: Lock,
+    presence: Option<std::sync::Arc<presence::Presence>>,
+    lock: Lock,
 }
 
 impl DataDir {
@@ -237,9 +254,9 @@ impl DataDir {
         let watch = DiskWatch::default();
         let disk = watch.around(disk);
         disk.create_directory(path).map_err(failed)?;
-        let lock = Lock::take(&path.join("LOCK")).map_err(|error| match error {
+        let lock = Lock::take(&path.join(LOCK)).map_err(|error| match error {
             LockError::Held(_) => DataError::Locked(path.to_owned()),
-            LockError::Io(source) => DataError::Io { path: path.join("LOCK"), source },
+            LockError::Io(source) => DataError::Io { path: path.join(LOCK), source },
         })?;
         Ok(Self {
             path: path.to_owned(),
@@ -248,23 +265,16 @@ impl DataDir {
             background: Default::default(),
             settled: Mutex::default(),
             watch,
-            _lock: lock,
+            presence: None,
+            lock,
         })
     }
 
     /// Refuses a directory with files of another user, such as root, and names the first of them. It does not look into
     /// the shards, because there may be many, and each unreadable shard is reported by itself.
     pub(crate) fn check_rights(&self) -> Result<(), DataError> {
-        const OWN: [&str; 8] = [
-            "LOCK",
-            "identity.json",
-            "version",
-            "reset.key",
-            "meta",
-            "journal",
-            "handoff",
-            "stored",
-        ];
+        const OWN: [&str; 8] =
+            [LOCK, "identity.json", "version", "reset.key", "meta", "journal", "handoff", "stored"];
         check_rights(&self.join("shards"), false)?;
         OWN.iter().try_for_each(|name| check_rights(&self.join(name), true))
     }

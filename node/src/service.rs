@@ -293,7 +293,7 @@ impl Service for NodeService {
 /// Why a request is not served at all, if it is not.
 async fn refusal(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
     if core.membership.is_outlived() {
-        let detail = "this node starts again: it goes on in another cluster, or under a new id";
+        let detail = "this node starts again; its log says why";
         return Some(core.cx.failure(Code::ShuttingDown, detail));
     }
     if let Some(refused) = core.withdrawal.refused_by_disk(request.op) {

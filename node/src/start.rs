@@ -2,7 +2,7 @@
 //!
 //! A start has these steps:
 //! 1. It locks the data directory, checks its owner, and moves damaged files away.
-//! 2. It binds the port, and joins or founds a cluster if the node is no member yet.
+//! 2. It binds the port, waits while another process serves as this node, and joins or founds a cluster if the node is no member yet.
 //! 3. It opens the shards, replays the journal into them, and opens the hint queues.
 //! 4. It starts the metadata, where a founder creates the cluster, and begins to answer requests.
 //!
@@ -53,11 +53,18 @@ use self::{
 use crate::{
     config::NodeConfig,
     context::Context,
-    data::{DataDir, Identity},
+    data::{DataDir, Identity, place::Place},
     disk::Disk,
     disk_watch::DiskFault,
     endpoint::{self, BindError, Port, ResetKey},
-    members::{addresses, duplicates, rewrite_lost_shards::Writers},
+    members::{
+        addresses,
+        duplicates::{
+            probe,
+            waiting::{self, Newcomer, Verdict},
+        },
+        rewrite_lost_shards::Writers,
+    },
     meta::NewNode,
     server::Server,
     service::{Core, NodeService, health::View},
@@ -128,17 +135,34 @@ pub struct Node {
 
 impl Node {
     /// Starts a node and returns when it answers requests. The calling thread opens the files, and waits for the disk
-    /// meanwhile.
+    /// meanwhile. The start also waits while another process serves as this node. A copied directory that has met such a
+    /// process waits until `quorate take-over` is run for it.
     ///
     /// # Errors
     /// See [`StartError`]; each says what to do.
     #[boxed]
     pub async fn start(
-        mut config: NodeConfig,
+        config: NodeConfig,
         credentials: Credentials,
         world: NodeEnv,
         mode: StartMode,
     ) -> Result<Self, StartError> {
+        loop {
+            let attempt =
+                Self::try_start(config.clone(), credentials.clone(), world.clone(), mode.clone());
+            if let Some(node) = attempt.await? {
+                return Ok(node);
+            }
+        }
+    }
+
+    /// Returns `None` if the directory has turned out to be a copy after its stores were opened. It is closed again then.
+    async fn try_start(
+        mut config: NodeConfig,
+        credentials: Credentials,
+        world: NodeEnv,
+        mode: StartMode,
+    ) -> Result<Option<Self>, StartError> {
         config.transport = config.transport.bounded();
         let owner = credentials.identity();
         if !owner.is_node() {
@@ -147,6 +171,7 @@ impl Node {
         let (cluster_name, name) = (owner.cluster.clone(), owner.name().to_owned());
         let data = DataDir::open(&config.data, Arc::clone(&world.disk))?;
         data.check_rights()?;
+        data.check_unshared()?;
         let mut identity = salvage::identity(&data, &world, &cluster_name, &name)?;
         if identity.left {
             return Err(StartError::Left { name });
@@ -183,6 +208,7 @@ impl Node {
         let minor = world.minor;
         dialer.set_local(Local { minor, ..Local::default() });
         let start = world.env.next_u128();
+        data.note_start(start);
         dialer.set_introduction(Introduction {
             addr: advertise.clone(),
             start,
@@ -216,9 +242,24 @@ impl Node {
                 Arc::new(Server::start_with(endpoint, credentials, transport, limits, service))
             }
         };
-        // Other nodes without a cluster may be waiting to hear that this node has none either.
-        let early = outside.then(&serve);
+        let is_elsewhere = probe::is_elsewhere(&world.env, addr, &advertise).await;
+        let place = Place::of(&config.data).map_err(|error| data.failed(error))?;
+        let place = place.advertising(&advertise, is_elsewhere);
+        let recorded = Place::recorded(&config.data);
+        let is_away =
+            !outside && recorded.as_ref().is_some_and(|recorded| place.is_away_from(recorded));
+        // Other nodes without a cluster may be waiting to hear that this node has none either. And a node that asks at its
+        // advertised address must be able to answer itself.
+        let early = (outside || is_elsewhere).then(&serve);
         let opened = async {
+            waiting::before_opening(Newcomer {
+                data: &config.data,
+                dialer: &dialer,
+                ids: Local { minor, cluster: identity.cluster(), node: identity.node },
+                elsewhere: is_elsewhere.then_some(advertise.as_str()),
+                is_away,
+            })
+            .await?;
             if outside {
                 // The identity is saved before any peer hears of it, so that a second attempt is the same node.
                 data.save_identity(&identity)?;
@@ -245,11 +286,23 @@ impl Node {
         core.cx.meta.note_minor(core.cx.node, minor).await;
         addresses::look_at(&core.membership, further, &identity.members);
         core.membership.hold_elections();
-        duplicates::wait(&core.cx, &advertise).await;
+        core.membership.duplicates.set_away(is_away);
+        let verdict = waiting::before_serving(&core.membership, &advertise).await;
         let server = early.unwrap_or_else(serve);
-        certificates::follow_revocations(&core.cx, &server);
-        spawn_tasks(&core);
         let node = Self { core, server, name, addr, port, certificates_changed: Arc::default() };
+        if !matches!(verdict, Ok(Verdict::Serve)) {
+            // A stop would otherwise tell the members how far this directory reaches.
+            node.core.cx.pool.shutdown().await;
+            node.shutdown().await;
+            return Ok(verdict.map(|_| None)?);
+        }
+        if recorded.as_ref() != Some(&place)
+            && let Err(error) = place.save(&node.core.cx.config.data)
+        {
+            tracing::warn!(%error, "the place of the data directory was not written down");
+        }
+        certificates::follow_revocations(&node.core.cx, &node.server);
+        spawn_tasks(&node.core);
         if let Err(error) = become_member(&node.core, &identity, &advertise).await {
             node.shutdown().await;
             return Err(error);
@@ -261,7 +314,7 @@ impl Node {
             let core = Arc::clone(&node.core);
             node.core.cx.tasks.spawn(join_again(core, identity, advertise, again).boxed());
         }
-        Ok(node)
+        Ok(Some(node))
     }
 
     /// The node's id.
@@ -291,14 +344,29 @@ impl Node {
         let _ = left.wait_for(|left| *left).await;
     }
 
-    /// Waits until this node must restart, because its cluster has a successor, or because its data directory was an
-    /// old copy and it has a new id. Then shut the node down, and start it again as a member on the same files and at
-    /// the same address. It answers nothing until then.
+    /// Waits until this node must restart: its cluster has a successor, or its data directory was an old copy and it has a
+    /// new id, or that directory is the copy of a running node, or was gone and has come back. Then shut the node down, and
+    /// start it again as a member on the same files and at the same address. It answers nothing until then.
     #[boxed]
     pub async fn outlived(&self) {
         let mut outlived = self.core.membership.outlived.subscribe();
         // The node holds the sender, so the channel cannot close.
         let _ = outlived.wait_for(|outlived| *outlived).await;
+    }
+
+    /// Waits until the members refuse this process, because an older one serves as its node. A gateway in this process
+    /// must stop then.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn superseded(&self) {
+        self.core.membership.duplicates.wait_until_taken(true).await;
+    }
+
+    /// Waits until no member refuses this process any more.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn reinstated(&self) {
+        self.core.membership.duplicates.wait_until_taken(false).await;
     }
 
     /// Waits until this process has failed in a way that a restart may cure, and returns the reason. Then shut the node

@@ -6,6 +6,7 @@
 mod cardinality;
 mod checkpoint;
 pub(crate) mod checksums;
+pub(crate) mod directory;
 pub(crate) mod forgetting;
 pub(crate) mod grown_groups;
 mod held_groups;
@@ -44,8 +45,6 @@ use crate::{
 const LINGER: Duration = Duration::from_millis(500);
 /// How often the node checks whether a clock is due to be read.
 const CLOCK_POLL: Duration = Duration::from_secs(1);
-/// How often the node measures its free space.
-const SPACE_POLL: Duration = Duration::from_secs(1);
 
 /// Installs every new map of the metadata, for requests and for the connections to members.
 pub(crate) async fn follow_map(cx: Arc<Context>) {
@@ -132,15 +131,6 @@ pub(crate) async fn follow_floor(replicas: Arc<Replicas>) {
     loop {
         replicas.cx.ticks().next(CLOCK_POLL).await;
         replicas.review_versions().await;
-    }
-}
-
-/// Keeps the free space current that notices and metrics report.
-pub(crate) async fn follow_space(cx: Arc<Context>, data: Arc<DataDir>) {
-    let mut meter = data.space_meter();
-    loop {
-        cx.ticks().next(SPACE_POLL).await;
-        data.measure_free_bytes_on(&mut meter).await;
     }
 }
 

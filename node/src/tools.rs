@@ -3,6 +3,7 @@
 //!
 //! Not for applications: it can change with any version.
 
+pub mod copies;
 mod files;
 mod inventory;
 
@@ -12,7 +13,10 @@ pub use self::{
 };
 pub use crate::{
     config::{SETTINGS, TABLES},
-    data::{DataDir, DataError},
+    data::{
+        DataDir, DataError,
+        place::{is_same_file, shared_store},
+    },
     members::cluster_file::NAME as CLUSTER_FILE,
     planner::{Loads, Plan},
     service::{

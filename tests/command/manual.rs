@@ -1,7 +1,7 @@
 //! Checks the manual against the program.
 //!
-//! Invariants: every command and flag that a page shows exists, and every Rust example is compiled. `pages.rs` compiles
-//! the examples, and `.ci/links` checks the links.
+//! Invariants: every command and flag that a page shows exists, a block of commands stops at its first failure,
+//! and every Rust example is compiled. `pages.rs` compiles the examples, and `.ci/links` checks the links.
 
 use std::{
     collections::BTreeMap,
@@ -141,6 +141,60 @@ fn every_command_and_flag_in_the_manual_exists() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert!(checked > 100, "only {checked} commands were found");
+}
+
+/// The pages with blocks that list independent examples, and how many such blocks each has.
+const LISTS_OF_EXAMPLES: [(&str, usize); 11] = [
+    ("docs/operating/damaged-files.md", 1),
+    ("docs/operating/deleting.md", 2),
+    ("docs/operating/hints.md", 1),
+    ("docs/operating/large-shards.md", 1),
+    ("docs/operating/mending.md", 1),
+    ("docs/operating/monitoring.md", 2),
+    ("docs/operating/nodes.md", 2),
+    ("docs/operating/repair.md", 1),
+    ("docs/start/local-cluster.md", 1),
+    ("docs/using/loading-files.md", 3),
+    ("docs/using/querying.md", 3),
+];
+
+/// Whether a shell that is given this block goes on after a failure. A comment such as `# on n1` gives a command its own shell.
+fn goes_on_after_a_failure(block: &str) -> bool {
+    if block.contains("\nset -e") {
+        return false;
+    }
+    let block = block.replace("\\\n", "");
+    let lines = block.lines().map(str::trim);
+    let lines = lines
+        .filter(|line| !line.is_empty() && !line.starts_with('#') && !line.starts_with("export "));
+    let lines: Vec<_> = lines.map(|line| line.split_once(" # ").unwrap_or((line, ""))).collect();
+    let mut quotes = 0_usize;
+    lines.windows(2).any(|pair| {
+        let (code, comment) = pair[0];
+        let (_, next_comment) = pair[1];
+        quotes += code.matches('\'').count();
+        let changes_host = comment.starts_with("on ") && comment != next_comment;
+        quotes.is_multiple_of(2) && !code.trim_end().ends_with("&&") && !changes_host
+    })
+}
+
+#[test]
+fn a_block_of_steps_in_the_manual_stops_at_its_first_failure() {
+    assert!(goes_on_after_a_failure("a   # on n1\nb   # on n1\n"));
+    assert!(!goes_on_after_a_failure("a &&  # on n1\nb     # on n1\nc     # on n2\n"));
+    let is_for_users =
+        |page: &Page| page.path.starts_with("docs/") && !page.path.contains("/internals/");
+    for Page { path, blocks, .. } in pages().into_iter().filter(is_for_users) {
+        let unchained: Vec<_> = blocks
+            .iter()
+            .filter(|(tag, code)| tag == "sh" && goes_on_after_a_failure(code))
+            .collect();
+        let lists = LISTS_OF_EXAMPLES.iter().find(|(page, _)| *page == path);
+        assert!(
+            unchained.len() <= lists.map_or(0, |(_, count)| *count),
+            "{path}: join the steps with &&, or count the block in LISTS_OF_EXAMPLES: {unchained:#?}"
+        );
+    }
 }
 
 #[test]

@@ -215,6 +215,9 @@ class Container(unittest.TestCase):
         start(n2, n3)
         self.assertEqual((n3.dir / "certs/ca.crt").read_text().count("BEGIN"), 2)
         n1.refuses("quorate container --advertise n1", "is dialling it", **OPEN)
+        # With a directory for invitations, the refusal does not depend on hearing a member again.
+        for words in ["is dialling it", "has dialled it"]:
+            n1.refuses("quorate container --advertise n1 --invitations none", words, **OPEN)
         n2.run("quorate invite n1 --advertise n1 --ca pki")
         n1.run("mv own invitations/n1")
         for at in [2, 3]:

@@ -26,7 +26,7 @@ def follow(section: str, hosts: dict[str, Host], **variables: str) -> str:
         host = hosts[name]
         for invitation in hosts["n1"].home.glob("*.invite") if name != "n1" else []:
             shutil.copy(invitation, host.home)
-        output += host.run(command.replace("/etc/quorate", str(host.dir)), **variables)
+        output += host.run(command.rstrip(" &").replace("/etc/quorate", str(host.dir)), **variables)
     assert lines, section
     return output
 

@@ -24,6 +24,7 @@ class Pod(Host):
     def __init__(self, test: unittest.TestCase, number: int) -> None:
         super().__init__(test, f"n{number + 1}")
         self.pod = f"db-{number}"
+        self.env["POD_NAMESPACE"] = "test"
         with Path("/etc/hosts").open("a") as hosts:
             hosts.write(f"{self.address} {self.pod}.db-nodes.test.svc\n")
 
@@ -53,9 +54,48 @@ class Pods(unittest.TestCase):
         host = Host(self, "n1")
         host.refuses(f"{INVITE} db", "and a number")
         host.refuses(f"{INVITE} db-0 other-1", "no pod of the StatefulSet db")
+        host.refuses(f"{INVITE} db-3 db-4", "directory of secrets is missing")
+        self.assertFalse(Path("/run/secrets").exists())
         host.run(f"{INVITE} db-0")
         host.refuses(f"{INVITE}2 db-1", "in the namespace test2")
         host.refuses(f"rm /run/secrets/pki/ca.*; {INVITE} db-1", "/run/secrets/pki/ca.")
+
+    def test_only_the_first_pod_founds_a_cluster(self) -> None:
+        pod = Pod(self, 1)
+        pod.run(f"{INVITE} db-0 db-1; rm /run/secrets/invitations/db-0")
+        pod.begin("It founds none")
+        pod.refuses(pod.named(FOUND), "directory 'secrets'")
+
+    def test_a_pod_of_another_namespace_takes_no_place(self) -> None:
+        first = Pod(self, 0)
+        second = Pod(self, 1)
+        first.run(f"{INVITE} db-0 db-1")
+        running = [pod.begin() for pod in [first, second]]
+        first.run(first.named(FOUND))
+        wait_until("the node", lambda: '"ready":true' in second.log())
+        first.run("quorate status --wait healthy --members 2")
+        before = first.run("quorate node-ctl ls")
+
+        # This pod has the name of the second one, which DNS does not give to it.
+        stranger = Pod(self, 3)
+        stranger.pod = second.pod
+        stranger.env["POD_NAMESPACE"] = "staging"
+        stop(stranger.begin("belongs to the namespace test, and this pod runs in staging"))
+        stranger.refuses(stranger.named(FOUND), "the invitation of this pod")
+        del stranger.env["POD_NAMESPACE"]
+        stop(stranger.begin("another process answers at db-1.db-nodes.test.svc"))
+        self.assertEqual(list(stranger.dir.iterdir()), [])
+
+        # It gets the volume of the second pod, which is down.
+        stop(running[1])
+        stranger.run(f"cp -aT {second.dir} {stranger.dir}")
+        stranger.env["POD_NAMESPACE"] = "staging"
+        stranger.begin("the node in this pod's volume belongs to the namespace test")
+        stranger.refuses("quorate db drop d --yes", "belongs to the namespace test")
+        second.begin('"ready":true')
+        first.run("quorate status --wait healthy --members 2")
+        self.assertNotIn('"ready":true', stranger.log())
+        self.assertEqual(first.run("quorate node-ctl ls").count("db-1"), before.count("db-1"))
 
     def test_pods_found_once_and_return(self) -> None:
         first, second, third = pods = [Pod(self, number) for number in range(3)]

@@ -34,7 +34,13 @@ class Starts(unittest.TestCase):
         n1, n2 = Host(self, "n1"), Host(self, "n2")
         serve(n1, "exec quorate container --advertise n1", **OPEN)
         n2.refuses("touch invite; quorate container --join invite", "this is no invitation", **OPEN)
-        n1.run(f"quorate invite n2 --advertise n2 > {n2.home}/invite")
+        # A missing file is waited for, and so is the node by a command beside it.
+        process = n2.start(["quorate", "container", "--join", "./late"], **OPEN)
+        wait_until("the wait", lambda: "./late does not exist" in n2.log())
+        n2.refuses("quorate status", "has no node yet")
+        n1.run(f"quorate invite n2 --advertise n2 > {n2.home}/invite; cp {n2.home}/invite copy; mv copy {n2.home}/late")
+        n2.run("quorate status --wait healthy --members 2")
+        stop(process)
         for change in ["", "truncate -s 99 invite", ": > invite", "rm invite", "mkdir invite"]:
             n2.run(change)
             process = serve(n2, "exec quorate container --join invite", **OPEN)

@@ -73,7 +73,7 @@ class Units(unittest.TestCase):
         installation, *steps, probe = blocks("docs/operating/failover.md", "HAProxy", "sh")[0].splitlines()
         self.assertTrue(installation.startswith("apt install haproxy "), installation)
         # The package leaves this directory to a unit that these hosts lack.
-        n4.run("systemd-tmpfiles --create haproxy.conf\n" + "\n".join(steps))
+        n4.run("\n".join(["systemd-tmpfiles --create haproxy.conf", *steps, "true"]))
         wait_until("the proxy", lambda: n4.succeeds(probe))
         write = f"curl --fail -H 'Authorization: Token {token}' 127.0.0.1:8086/write?db=metrics -d 'm v=1 1'"
         wait_until("a write through the proxy", lambda: n4.succeeds(write))

@@ -17,7 +17,7 @@ from single import released, version
 UP = command("compose .* up --build")
 UPGRADE = command("compose .* --no-deps n1")
 DOWN = command("compose .* down --volumes")
-INVITE_FIRST = "\n".join(map(command, ["^tar -c pki", "quorate invite n1", "rm -r .*pki"]))
+INVITE_FIRST = " &&\n".join(map(command, ["^tar -c pki", "quorate invite n1", "rm -r .*pki"]))
 WAIT = command("^quorate status --wait replicated")
 NODES = ["n1", "n2", "n3"]
 PASSWORD = "pa$sword ${x}:$$"
@@ -160,7 +160,7 @@ def lost_volumes(machine: Machine) -> str:
         recover("lost invitations without a CA")
         cluster.lose("n1")
         cluster.compose("up --detach --no-deps n1")
-        wait_until("the refusal", lambda: "is dialling it" in machine.log(cluster.container("n1")))
+        wait_until("the refusal", lambda: "founds no second one" in machine.log(cluster.container("n1")))
         machine.run(INVITE_FIRST.replace("HOST", "n1").replace("CONTAINER", cluster.container("n2")))
         invitation = (machine.home / "n1.invite").read_text()
         machine.run(
@@ -170,6 +170,23 @@ def lost_volumes(machine: Machine) -> str:
         cluster.file.write_text(text.replace("--advertise, n1, --invitations, /invitations", "--join, /invitations/n1, --replace"))
         recover("the loss of n1 and its invitation")
     return f"{len(load.promised())} acknowledged points are on every node"
+
+
+def removed_volumes(machine: Machine) -> str:
+    cluster = Cluster(machine)
+    cluster.follow(f"{UP} --wait")
+    cluster.wait_for_copies()
+    volumes = {f"{machine.name}_{node}" for node in NODES}
+    cluster.compose("down")
+    cluster.compose("down --volumes n1")
+    assert volumes - set(machine.listed("volume ls", "Name")) == {f"{machine.name}_n1"}
+    cluster.compose("up --detach")
+    wait_until("the refusal", lambda: "founds no second one" in machine.log(cluster.container("n1")))
+    wait_until("two members", lambda: machine.attempt(f"docker exec {cluster.container('n2')} quorate db create other").returncode == 0)
+    cluster.compose("down")
+    cluster.compose("down --volumes n3")
+    assert volumes - set(machine.listed("volume ls", "Name")) == {f"{machine.name}_n3"}
+    return "the other nodes keep their volumes, and an empty n1 founds nothing"
 
 
 def rolling_upgrade(machine: Machine) -> str:

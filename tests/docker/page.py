@@ -13,7 +13,7 @@ def commands() -> list[str]:
     """The lines of the code blocks, and the commands of Docker and Quorate in the prose."""
     pieces = (ROOT / "docs/operating/containers.md").read_text().split("```")
     blocks = "".join(piece.partition("\n")[2] for piece in pieces[1::2])
-    lines = [re.sub(r" +# .*", "", line) for line in re.sub(r"\\\n *", "", blocks).splitlines()]
+    lines = [re.sub(r" +# .*", "", line).removesuffix(" &&") for line in re.sub(r"\\\n *", "", blocks).splitlines()]
     inline = re.findall(r"`([^`]+)`", "".join(pieces[::2]))
     return lines + [code for code in inline if re.match(r"docker \S+ |quorate \S+ \S+.*(/|--)", code)]
 

@@ -127,7 +127,7 @@ class Sender:
 def starting() -> Sender:
     *before, last = block("Starting").splitlines()
     assert len(before) < 5
-    sh("\n".join(before))
+    sh("\n".join(before).removesuffix(" &&"))
     for pod in range(3):
         wait_until("a waiting pod", lambda it=pod: succeeds(f"kubectl logs quorate-{it} | grep 'no other pod answers as a member'"))
     assert not succeeds("kubectl exec quorate-1 -- quorate pods found")

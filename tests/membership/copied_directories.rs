@@ -1,4 +1,4 @@
-//! Copies of data directories. A copy that is started beside its original waits. A copy that replaces its original is
+//! Copies of data directories. A process that has ended holds no copy back. A copy that replaces its original is
 //! recognised as old, does no harm, and continues under a new id with all its data. Copies of all nodes form a cluster.
 
 use std::{net::Ipv4Addr, time::Duration};
@@ -28,7 +28,7 @@ use quorate_tests::harness::{
     },
     raw::Raw,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -78,46 +78,6 @@ async fn begin(nodes: u64, seed: u64) -> (Cluster, Client, Ledger) {
     let ledger = Ledger::new();
     write_some(&client, 1, &ledger).await;
     (cluster, client, ledger)
-}
-
-/// The copy must remember the answer of the original process. It once forgot the answer after a second, and began to
-/// serve.
-#[test]
-#[ignore = "slow"]
-fn a_copy_that_is_started_beside_its_node_waits_for_its_end() {
-    for nodes in [1, 3] {
-        simulated(async {
-            let (mut cluster, client, ledger) = begin(nodes, 910 + nodes).await;
-            let node = NodeId(nodes);
-            let at = Ipv4Addr::new(10, 0, 4, 1);
-            let mut copy = cluster.duplicate(node, at);
-            assert!(timeout(Duration::from_secs(60), &mut copy).await.is_err(), "it does not wait");
-            let (home, away) = (format!("10.0.0.{node}:7100"), format!("{at}:7100"));
-            assert_eq!(client.map().node(node).unwrap().addr, home);
-            for (_, notice) in noticed(&client, "two_processes").await {
-                assert!(
-                    notice.detail.contains(&home) && notice.detail.contains(&away),
-                    "{notice:?}"
-                );
-            }
-            // Restarted peers know neither process, and must not trust the one that arrives first.
-            for peer in cluster.ids().into_iter().filter(|id| *id != node) {
-                cluster.stop(peer).await;
-                cluster.restart(peer).await;
-            }
-            wait_healthy(&client, &cluster.ids()).await;
-            write_some(&client, 2, &ledger).await;
-            wait_drained(&client, &cluster.ids()).await;
-            ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
-            assert!(!copy.is_finished());
-
-            cluster.stop(node).await;
-            let copy = timeout(Duration::from_secs(15), copy).await.unwrap().unwrap().unwrap();
-            assert_eq!(copy.id(), node);
-            copy.shutdown().await;
-            cluster.finish().await;
-        });
-    }
 }
 
 #[test]

@@ -281,6 +281,25 @@ fn two_lost_directories_of_three_need_somebody_who_says_so() {
 }
 
 #[test]
+fn a_loss_is_reported_while_its_mark_cannot_be_written() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(plan(1), 5420).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        write_some(&client, 1, &Ledger::new()).await;
+        sleep(TRIMMED).await;
+        cluster.disk(ONE).stop_after(0);
+        fs::remove_dir_all(directory(&cluster, &client, ONE)).unwrap();
+        sleep(Duration::from_secs(60)).await;
+        told(&client, ONE, "damaged", true).await;
+        let report = client.survey(TIME_LIMIT).await.unwrap();
+        let lacking = &report.members[0].1.as_ref().unwrap().lacking;
+        assert!(lacking.iter().any(|lacks| lacks.owner == ONE), "the replica counts as sound");
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn an_only_owner_refuses_reads_until_a_loss_is_accepted_and_keeps_damaged_files_in_place() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(1), 5403).await;

@@ -3,6 +3,7 @@
 //! Invariants: the certificate files are checked before anything is dialled, so that a wrong path gets a clear
 //! error. A cluster of this machine is used only if no flag and no variable names any part of another cluster. That is
 //! the one of `QUORATE_DIR`, or else of a running `quorate dev`, of which the user is always told, or else of `/etc/quorate`.
+//! A command for a directory never reaches a twin of that directory's node.
 
 use std::{
     path::PathBuf,
@@ -66,10 +67,13 @@ pub(crate) struct Reached {
     pub(crate) local_node: Option<LocalNode>,
     pub(crate) seeds: Vec<String>,
     pub(crate) certs: PathBuf,
+    /// The directory from which the cluster was taken.
+    pub(crate) host: Option<Host>,
 }
 
 /// The cluster that a command uses, with its checked certificate.
 struct Target {
+    host: Option<Host>,
     local_node: Option<LocalNode>,
     seeds: Vec<String>,
     /// `None` for an invitation.
@@ -106,13 +110,20 @@ impl Connect {
 
     /// Connects with this configuration, and warns of expiring certificates and foreign seeds.
     pub(crate) async fn open_with(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
-        let target = self.seeds.target(env)?;
+        let mut target = self.seeds.target(env)?;
+        let host = target.host.take();
         if let Some(soon) =
             target.credentials.expires_soon(env.unix_time(), config.certificates.warn_before)
         {
             tell(&format!("warning: {soon}"));
         }
         let client = target.client(env, config).connect().await?;
+        if let Some(host) = host
+            && let Err(refusal) = host.check_reached(&client).await
+        {
+            client.close().await;
+            return Err(refusal);
+        }
         if let foreign @ [_, ..] = client.admin().foreign_seeds() {
             tell(&format!(
                 "warning: {} belongs to another cluster of the same name and is not used; 'quorate status \
@@ -221,6 +232,7 @@ impl Seeds {
             let own = std::mem::take(&mut invitation.seeds);
             let seeds = if self.connect.is_empty() { own } else { self.connect.clone() };
             return Ok(Target {
+                host: None,
                 local_node: None,
                 seeds,
                 certs: None,
@@ -229,10 +241,11 @@ impl Seeds {
                 translation,
             });
         }
-        let Reached { local_node, seeds, certs } =
+        let Reached { local_node, seeds, certs, host } =
             if self.are_given() { self.given()? } else { local_cluster()? };
         let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
         Ok(Target {
+            host,
             local_node,
             seeds,
             certs: Some(certs),
@@ -258,7 +271,7 @@ impl Seeds {
                  client' creates one",
             ));
         };
-        Ok(Reached { local_node: None, seeds: self.connect.clone(), certs: certs.clone() })
+        Ok(Reached { seeds: self.connect.clone(), certs: certs.clone(), ..Reached::default() })
     }
 }
 
@@ -279,7 +292,7 @@ fn local_cluster() -> Result<Reached, Fail> {
     NOTE.call_once(|| {
         tell(&format!("note: using the cluster of 'quorate dev' in {}", cluster.dir.display()));
     });
-    Ok(Reached { local_node: None, seeds: cluster.seeds, certs: cluster.certs })
+    Ok(Reached { seeds: cluster.seeds, certs: cluster.certs, ..Reached::default() })
 }
 
 /// Whether this is a host and a port that can be dialled.

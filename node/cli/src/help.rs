@@ -7,7 +7,7 @@ use clap::Command;
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try Quorate", &["dev", "demo"]),
-    ("Set up hosts", &["init", "invite", "join", "reset", "container", "pods"]),
+    ("Set up hosts", &["init", "invite", "join", "reset", "take-over", "container", "pods"]),
     ("Write and read", &["write", "query", "ql", "schema", "series"]),
     ("Manage databases", &["db", "rp", "cq", "usage"]),
     ("Mend and delete data", &["rewrite", "delete", "drop-field", "drop-measurement", "deletions"]),

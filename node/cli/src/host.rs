@@ -4,9 +4,10 @@
 //! listens, `reach` checks that it is reached there, `service` starts it, and `container` does all of that as the entry point of
 //! the image. `reset` undoes it. `extend` keeps the certificates of a single node from ending. `moved` lets a
 //! copy of the directory use its own files, `launcher` sees through a copied script of an earlier release, and `running` finds the
-//! processes of nodes. `pods` has the operator's steps for Kubernetes.
+//! processes of nodes. `own_node` keeps the commands of a copy from its original, and `take_over` lets a copy replace that.
+//! `pods` has the operator's steps for Kubernetes.
 //!
-//! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
+//! Invariants: `host.json` is the first file of a node to be written, and marks the directory as ours. A directory that has a node's
 //! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
 
 mod addresses;
@@ -18,12 +19,14 @@ pub(crate) mod join;
 pub(crate) mod launcher;
 mod loopback;
 pub(crate) mod moved;
+mod own_node;
 pub(crate) mod pods;
 mod reach;
 pub(crate) mod reset;
 mod running;
 mod script;
 mod service;
+pub(crate) mod take_over;
 
 use std::{
     env,
@@ -58,6 +61,8 @@ const DIR_VARIABLE: &str = "QUORATE_DIR";
 /// The directory that the systemd unit reads.
 const SYSTEM_DIR: &str = "/etc/quorate";
 const RECORD: &str = "host.json";
+/// In an empty container, this file has the address of a member that has dialled it.
+const DIALLED: &str = "dialled-by";
 /// The id of a user follows, because the users that enter a container may not write each other's files.
 const IMPORT_STATE: &str = "import-state-";
 /// The name of the first admin, of its directory, and of the first token.
@@ -83,6 +88,8 @@ struct Record {
     is_closed: bool,
     /// In a container: the scripts that have run.
     scripts: Vec<String>,
+    /// The directory for which the paths in `node.toml` and `run` are written. Releases up to 0.1.7 have not recorded it.
+    place: Option<String>,
 }
 
 impl Record {
@@ -96,6 +103,7 @@ impl Record {
 }
 
 /// The directory of a host, which need not exist.
+#[derive(Clone)]
 pub(crate) struct Host {
     dir: PathBuf,
     /// Whether the user has named the directory.
@@ -196,8 +204,11 @@ impl Host {
         }
     }
 
+    /// Writes the record. One without a place gets that of this directory.
     fn save(&self, record: &Record) -> Result<(), Fail> {
-        write(&self.dir.join(RECORD), &serde_json::to_string_pretty(record).map_err(Fail::failed)?)
+        let mut record = record.clone();
+        record.place.get_or_insert_with(|| self.dir.to_string_lossy().into_owned());
+        write(&self.dir.join(RECORD), &serde_json::to_string_pretty(&record).map_err(Fail::failed)?)
     }
 
     /// Keeps other commands out of the directory.
@@ -223,8 +234,10 @@ impl Host {
             .mode(0o700)
             .create(&self.dir)
             .map_err(unusable(&self.dir))?;
-        let (lock, record, data) = (self.lock_directory()?, self.record()?, self.data());
-        self.adopt(&data)?;
+        let lock = self.lock_directory()?;
+        let data = self.data();
+        self.adopt(&data, moved::Choice::Unmade)?;
+        let record = self.record()?;
         if Inventory::left(&data) {
             return Err(Fail::failed(format!(
                 "the node of this host has left its cluster, and its name cannot be used again; {}",
@@ -261,7 +274,24 @@ impl Host {
 
     /// How commands on this host reach its cluster, if it has one.
     pub(crate) fn cluster(&self) -> Result<Option<Reached>, Fail> {
+        let reached = self.addresses_and_certificate()?;
+        if reached.is_some() {
+            self.check_serves_here()?;
+        }
+        Ok(reached)
+    }
+
+    /// Like [`Self::cluster`], also for a copy whose node is still to be started.
+    fn addresses_and_certificate(&self) -> Result<Option<Reached>, Fail> {
         let Some(record) = self.record()? else {
+            // A container that waits for its cluster has only made the directory. `status --wait` waits for it too.
+            if self.is_named && fs::read_dir(&self.dir).is_ok_and(|mut all| all.next().is_none()) {
+                return Err(Fail::failed(format!(
+                    "{DIR_VARIABLE} names {}, which has no node yet; if a container is setting it up, its log says what it \
+                     waits for; otherwise run 'quorate init' or 'quorate join', or unset the variable",
+                    self.dir.display()
+                )));
+            }
             let absent = format!(
                 "{DIR_VARIABLE} names {}, which neither 'quorate init' nor 'quorate join' has set up; \
                  unset it to use the cluster of 'quorate dev'",
@@ -277,7 +307,12 @@ impl Host {
         let certs = Some(self.dir.join(ADMIN))
             .filter(|admin| admin.join(LEAF_CERT).exists())
             .unwrap_or_else(|| self.certs());
-        Ok(Some(Reached { local_node: Some(self.node()), seeds: others, certs }))
+        Ok(Some(Reached {
+            local_node: Some(self.node()),
+            seeds: others,
+            certs,
+            host: Some(self.clone()),
+        }))
     }
 
     fn node(&self) -> LocalNode {
@@ -290,7 +325,7 @@ impl Host {
     fn client(&self, env: &Env) -> Result<Client, Fail> {
         Ok(Client::builder()
             .local_node(self.node())
-            .seeds(self.cluster()?.unwrap_or_default().seeds)
+            .seeds(self.addresses_and_certificate()?.unwrap_or_default().seeds)
             .certificates(self.certs())
             .env(env.clone())
             .connect_lazy()?)

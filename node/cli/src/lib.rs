@@ -119,6 +119,7 @@ enum Command {
     Invite(host::invite::Invite),
     Join(host::join::Join),
     Reset(host::reset::Reset),
+    TakeOver(host::take_over::TakeOver),
     Container(host::container::Container),
     #[command(subcommand)]
     Pods(host::pods::Pods),
@@ -227,6 +228,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Invite(command) => block_on(host::invite::run(command, env)),
         Command::Join(command) => block_on(host::join::run(command, env)),
         Command::Reset(command) => host::reset::run(&command),
+        Command::TakeOver(command) => host::take_over::run(&command),
         Command::Container(command) => block_on(host::container::run(command, env)),
         Command::Pods(command) => block_on(host::pods::run(command, env)),
         Command::Node(command) => block_on(node::run(command)),

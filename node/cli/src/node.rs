@@ -273,7 +273,7 @@ async fn run_once(
     if let Some(http) = http {
         http.watch(Subject::Node(node.view()));
     }
-    let gateway = match settings.hosted.start(&node, &certs, env, plain_cubic).await {
+    let mut gateway = match settings.hosted.start(&node, &certs, env, plain_cubic).await {
         Ok(gateway) => gateway,
         Err(why) => {
             node.shutdown().await;
@@ -293,8 +293,12 @@ async fn run_once(
     node.follow_certificates(watched);
     notify::tell(notify::ServiceState::Ready);
     stop.waits_for("its configuration file");
-    let (mut again, mut broken) = (false, None);
+    let mut again = false;
+    let mut broken = None;
+    let mut is_twin = false;
     tokio::select! {
+        biased;
+        () = node.superseded(), if gateway.is_some() => is_twin = true,
         () = stop.wanted() => {}
         () = node.left() => {}
         () = node.outlived() => again = true,
@@ -302,6 +306,16 @@ async fn run_once(
         () = reload(&node, gateway.as_ref(), (args, settings), hangups) => {}
     }
     let addresses = Addresses { node: node.addr(), gateway: gateway.as_ref().map(Gateway::addr) };
+    if is_twin {
+        // The gateway would still act through the other members, so it does not even finish its requests.
+        gateway = None;
+        tracing::error!("the gateway is closed while another process serves as this node");
+        tokio::select! {
+            () = stop.wanted() => {}
+            () = node.outlived() => again = true,
+            () = node.reinstated() => again = true,
+        }
+    }
     if again {
         tracing::info!("starting again");
     } else {

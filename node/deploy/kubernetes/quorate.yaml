@@ -69,6 +69,9 @@ spec:
           imagePullPolicy: IfNotPresent
           args: [container, --invitations, /invitations]
           env:
+            # With this, a pod refuses a volume or an invitation that belongs to another namespace.
+            - name: POD_NAMESPACE
+              valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
             - { name: INFLUXDB_DB, value: metrics }
             - { name: INFLUXDB_HTTP_AUTH_ENABLED, value: "true" }
             - { name: INFLUXDB_ADMIN_USER, value: admin }

@@ -2,12 +2,13 @@
 //!
 //! The stores register each call while it runs, and [`DiskWatch::run`] looks at the running calls. `files` does that for all
 //! files but LMDB's, `threads` tells a thread that sleeps from one that computes, and `simulation` spoils the disk of a
-//! simulated node.
+//! simulated node. `precondition` lets the node stop all changes of its directory.
 //!
 //! Invariants: no lock of the watch is held during a disk call. A call ages only by the looks of the watch, so a suspended
 //! process or a jump of the clock ages nothing. The watch sleeps while no call runs.
 
 mod files;
+mod precondition;
 mod simulation;
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,7 @@ mod threads;
 use std::{
     collections::{BTreeMap, VecDeque},
     pin::pin,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -27,8 +28,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub use self::simulation::DiskFault;
 use self::threads::{Activity, Thread};
+pub use self::{precondition::Precondition, simulation::DiskFault};
 use crate::executor::{Executor, Stopped};
 
 /// A healthy disk hardly ever lets a small call wait for this long.
@@ -88,6 +89,7 @@ struct Shared {
     state: Mutex<State>,
     begun: Notify,
     fault_changed: Notify,
+    precondition: OnceLock<Arc<dyn Precondition>>,
 }
 
 #[derive(Debug, Default)]

@@ -1,11 +1,16 @@
 //! Keeps a node to one process, even if a copy of its data directory is started beside it.
 //!
 //! Each process draws a random id at its start, which peers see. Peers decide between two processes ([`admit`], before
-//! `Welcome`). The younger process obeys them: [`wait`] before it serves, and [`watch`] afterwards.
+//! `Welcome`). The younger process obeys them: [`waiting`] before it serves, and [`watch`] afterwards. [`probe`] lets it ask
+//! the older one directly.
 //!
 //! Invariants: of two processes that answer, the older continues. The younger learns the older's address, waits, and
-//! asks again. A process that has ended blocks no successor: at the same address the successor is admitted at once, and
-//! elsewhere after the timeout of one ping.
+//! asks again. If its directory is away from its recorded place, it stays back until an operator lets it take over. A process that
+//! has ended blocks no other successor: at the same address the successor is admitted at once, and elsewhere after the timeout
+//! of one ping.
+
+pub(crate) mod probe;
+pub(crate) mod waiting;
 
 use std::{
     collections::BTreeMap,
@@ -20,30 +25,32 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Close,
-    hello::{INTRODUCED, Introduction},
+    hello::Introduction,
     id::NodeId,
     message::{Notice, Ping},
 };
 use quorate_transport::{
-    connection::{ConnectError, Connection, Lost},
+    connection::{ConnectError, Connection, Dialer, Lost},
     pool::{DownReason, PeerHandle, PeerState},
 };
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use super::Membership;
-use crate::{context::Context, notice::notice, peer::Peer};
+use crate::{
+    context::Context,
+    data::{DataError, place::Twin},
+    notice::notice,
+    peer::Peer,
+};
 
 /// How long the older process may take to answer before the younger one is admitted. If it answers later, the younger
 /// one is dismissed.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a node that returns at another address waits for a peer to report an older process.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often a waiting process checks again, and how often it logs.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The time of its start that a process announces while it waits.
+const WAITING: u64 = u64::MAX;
 /// How long a younger process counts as running after its last dial. It dials every few seconds.
 const RECENT: Duration = Duration::from_secs(20);
 
@@ -55,8 +62,10 @@ pub(crate) struct Duplicates {
     /// The last refusal of a younger process, for each node.
     seen: Mutex<BTreeMap<NodeId, (String, Instant)>>,
     /// Why this process has to wait for another process of this node.
-    taken: Mutex<Option<String>>,
+    taken: watch::Sender<Option<String>>,
     is_taken: AtomicBool,
+    /// Whether the directory was away from its recorded place when this process started.
+    is_away: AtomicBool,
 }
 
 impl Duplicates {
@@ -66,12 +75,26 @@ impl Duplicates {
     }
 
     pub(crate) fn taken(&self) -> Option<String> {
-        self.taken.locked().clone()
+        self.taken.borrow().clone()
+    }
+
+    /// Waits until [`Self::is_taken`] has this value.
+    pub(crate) async fn wait_until_taken(&self, is_taken: bool) {
+        // `self` holds the sender, so the channel cannot close.
+        let _ = self.taken.subscribe().wait_for(|why| why.is_some() == is_taken).await;
+    }
+
+    pub(crate) fn set_away(&self, is_away: bool) {
+        self.is_away.store(is_away, Ordering::Relaxed);
+    }
+
+    fn is_away(&self) -> bool {
+        self.is_away.load(Ordering::Relaxed)
     }
 
     fn set_taken(&self, why: Option<String>) -> bool {
         let changed = self.is_taken.swap(why.is_some(), Ordering::Relaxed) != why.is_some();
-        *self.taken.locked() = why;
+        self.taken.send_replace(why);
         changed
     }
 
@@ -107,18 +130,17 @@ fn is_older(one: &Introduction, other: &Introduction) -> bool {
 }
 
 /// Announces in future introductions that this process serves, or that it waits.
-fn begin(cx: &Context, serves: bool) {
-    let dialer = cx.pool.dialer();
+fn begin(dialer: &Dialer, serves: bool) {
     let mut own = (*dialer.introduction()).clone();
-    own.since_ms = if serves { cx.env.clock.wall_ns() / 1_000_000 } else { u64::MAX };
+    own.since_ms = if serves { dialer.env().clock.wall_ns() / 1_000_000 } else { WAITING };
     dialer.set_introduction(own);
 }
 
 /// The message for both processes and for operators.
 fn text(name: &str, older: &str, younger: &str) -> String {
     format!(
-        "two processes are node {name}: the one at {older} answers, the one at {younger} waits for its end; stop one of \
-         them (a copied directory makes no further node: that takes an empty --data, a certificate of a new name and --join)"
+        "two processes are node {name}: the one at {older} answers, the one at {younger} waits and serves nothing; stop one \
+         of them (a copied directory makes no further node: that takes an empty --data, a certificate of a new name and --join)"
     )
 }
 
@@ -215,66 +237,35 @@ fn said(peers: &[PeerHandle]) -> Option<String> {
     })
 }
 
-/// Waits, before the node serves, until no older process of it answers. A node that returns at its old address never
-/// waits, because no other process can be there.
-pub(crate) async fn wait(cx: &Context, addr: &str) {
-    let map = cx.meta.map();
-    let Some(own) = map.node(cx.node).filter(|own| own.addr != addr) else { return };
-    begin(cx, false);
-    cx.install(Arc::clone(&map));
-    let mut changes = cx.pool.changes();
-    let (mut begun, mut last) = (Instant::now(), None::<Instant>);
-    let is_there = is_at(cx, &own.addr, &own.name, addr);
-    tokio::pin!(is_there);
-    // The result of the last probe of the old address, and whether a probe is running.
-    let (mut there, mut asking) = (None::<String>, true);
-    loop {
-        let peers = cx.pool.peers();
-        let taken = there.clone().or_else(|| said(&peers));
-        let introduced = |peer: &PeerHandle| {
-            peer.connection().is_some_and(|connection| connection.welcome().minor >= INTRODUCED)
-        };
-        if let Some(why) = &taken {
-            if last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
-                tracing::error!("{why}");
-                last = Some(Instant::now());
-            }
-            begun = Instant::now();
-        } else if peers.iter().any(introduced) || begun.elapsed() >= PROBE_TIMEOUT {
-            break;
-        }
-        tokio::select! {
-            biased;
-            found = &mut is_there, if asking => (there, asking) = (found, false),
-            _ = changes.changed() => {}
-            () = sleep(if taken.is_some() { POLL_INTERVAL } else { PROBE_TIMEOUT / 10 }) => if taken.is_some() {
-                cx.pool.nudge_all();
-                is_there.set(is_at(cx, &own.addr, &own.name, addr));
-                asking = true;
-            },
-        }
-    }
-    begin(cx, true);
+/// Makes the directory remember that another process serves as its node.
+async fn remember(membership: &Membership) -> Result<(), DataError> {
+    let cx = &membership.cx;
+    let addr = cx.meta.map().node(cx.node).map(|own| own.addr.clone()).unwrap_or_default();
+    let path = cx.config.data.clone();
+    membership
+        .data
+        .run(move |data| Twin { addr }.save(&path).map_err(|error| data.failed(error)))
+        .await
 }
 
-/// Probes the node's old address. Returns the message if another process of the node runs there.
-async fn is_at(cx: &Context, old: &str, name: &str, new: &str) -> Option<String> {
-    let dialer = cx.pool.dialer();
-    match timeout(PROBE_TIMEOUT, dialer.dial_named(old, cx.node, Some(name))).await {
-        // This process does not serve yet, so another process has answered.
-        Ok(Ok(_)) => Some(text(name, old, new)),
-        Ok(Err(ConnectError::Taken { detail, .. })) => Some(detail),
-        Ok(Err(_)) | Err(_) => None,
-    }
-}
-
-/// Tracks whether peers refuse this process as a duplicate while it serves.
+/// Tracks whether peers refuse this process as a duplicate while it serves. A copy then starts again, to stay back.
 pub(crate) async fn watch(membership: Arc<Membership>) {
+    let duplicates = &membership.duplicates;
     let mut changes = membership.cx.pool.changes();
     loop {
-        if membership.duplicates.set_taken(said(&membership.cx.pool.peers())) {
-            begin(&membership.cx, !membership.duplicates.is_taken());
+        if duplicates.set_taken(said(&membership.cx.pool.peers())) {
+            begin(membership.cx.pool.dialer(), !duplicates.is_taken());
             membership.hold_elections();
+        }
+        if let Some(why) = duplicates.taken().filter(|_| duplicates.is_away()) {
+            tracing::error!("{why}");
+            match remember(&membership).await {
+                Ok(()) => {
+                    membership.outlived.send_replace(true);
+                }
+                Err(error) => tracing::error!(%error, "the twin was not written down"),
+            }
+            return;
         }
         if changes.changed().await.is_err() {
             return;

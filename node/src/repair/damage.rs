@@ -2,8 +2,9 @@
 //!
 //! Invariant: a loss stays in [`crate::losses::Losses`] until each shard that it may concern has a durable mark. If it is unknown what
 //! was lost, the mark covers everything that it may have been. Repair then compares more than necessary, and misses nothing.
+//! A loss is reported also while its mark cannot be written.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_protocol::{id::ShardId, message::Notice, text::counted};
 use tokio::time::sleep;
@@ -58,30 +59,14 @@ pub(crate) async fn keep_marks(repairs: Arc<Repairs>) {
 }
 
 async fn keep(repairs: &Repairs, who: Owner, shard: Option<ShardId>, range: Range) -> Kept {
-    let snapshot = repairs.cx.routing.current();
-    // A node that rebuilds its metadata sees maps from before it joined.
-    if snapshot.map.node(repairs.cx.node).is_none() {
-        return Kept::Unknown;
+    let Some(marks) = marks_for(repairs, who, shard, range) else { return Kept::Unknown };
+    // The files of a directory that is gone are not lost yet, and a mark would outlast their return.
+    if !marks.is_empty() && repairs.replicas.data.is_gone().await {
+        return Kept::Failed;
     }
-    let owner = match who {
-        Owner::Here => repairs.cx.node,
-        Owner::At(node) => node,
-    };
-    let shards = match shard {
-        Some(shard) if snapshot.shard(shard).is_some() => vec![shard],
-        Some(shard) if shard.0 >= snapshot.map.next.shard => return Kept::Unknown,
-        // The shard was dropped, so no owner lacks anything.
-        Some(_) => Vec::new(),
-        None => snapshot.map.shards().map(|place| place.shard.id).collect(),
-    };
-    let owned = shards.iter().filter_map(|shard| Some((*shard, snapshot.shard(*shard)?)));
-    for (shard, place) in owned.filter(|(_, place)| place.owners.contains(&owner)) {
-        let all = (place.start, place.end - 1);
-        // An invalid batch may claim any times.
-        let within = |(from, to): (i64, i64)| (from.max(all.0), to.min(all.1));
-        let (from, to) = range.map(within).filter(|(from, to)| from <= to).unwrap_or(all);
-        let mark = Mark { shard, owner, reason: MarkReason::Damaged, from, to };
+    for mark in marks {
         if let Err(error) = repairs.marks.add(mark).await {
+            let Mark { shard, owner, .. } = mark;
             tracing::warn!(%shard, %owner, %error, "what was lost could not be marked; trying again");
             return Kept::Failed;
         }
@@ -89,7 +74,56 @@ async fn keep(repairs: &Repairs, who: Owner, shard: Option<ShardId>, range: Rang
     Kept::Done
 }
 
+/// The marks that a loss needs. Returns `None` if the map cannot tell yet.
+fn marks_for(
+    repairs: &Repairs,
+    who: Owner,
+    shard: Option<ShardId>,
+    range: Range,
+) -> Option<Vec<Mark>> {
+    let snapshot = repairs.cx.routing.current();
+    // A node that rebuilds its metadata sees maps from before it joined.
+    snapshot.map.node(repairs.cx.node)?;
+    let owner = match who {
+        Owner::Here => repairs.cx.node,
+        Owner::At(node) => node,
+    };
+    let shards = match shard {
+        Some(shard) if snapshot.shard(shard).is_some() => vec![shard],
+        Some(shard) if shard.0 >= snapshot.map.next.shard => return None,
+        // The shard was dropped, so no owner lacks anything.
+        Some(_) => Vec::new(),
+        None => snapshot.map.shards().map(|place| place.shard.id).collect(),
+    };
+    let mut marks = Vec::new();
+    let owned = shards.iter().filter_map(|shard| Some((*shard, snapshot.shard(*shard)?)));
+    for (shard, place) in owned.filter(|(_, place)| place.owners.contains(&owner)) {
+        let all = (place.start, place.end - 1);
+        // An invalid batch may claim any times.
+        let within = |(from, to): (i64, i64)| (from.max(all.0), to.min(all.1));
+        let (from, to) = range.map(within).filter(|(from, to)| from <= to).unwrap_or(all);
+        marks.push(Mark { shard, owner, reason: MarkReason::Damaged, from, to });
+    }
+    Some(marks)
+}
+
 impl Repairs {
+    /// The marks of this node, including those that it could not write yet. Without its directory, it lacks all its shards.
+    pub(crate) fn marks_with_unwritten(&self) -> Vec<Mark> {
+        // A loss leaves this list only after its mark exists, so the list is read first.
+        let mut waiting = self.shards.losses().waiting().clone();
+        if self.replicas.data.was_gone() {
+            waiting.insert((Owner::Here, None), None);
+        }
+        let mut marks = self.marks.list();
+        let mut known: BTreeSet<_> = marks.iter().map(Mark::key).collect();
+        for ((who, shard), range) in waiting {
+            let needed = marks_for(self, who, shard, range).unwrap_or_default();
+            marks.extend(needed.into_iter().filter(|mark| known.insert(mark.key())));
+        }
+        marks
+    }
+
     /// Whether this node is known to have lost data of a shard between two times, of which the second is excluded.
     pub(crate) fn has_damage(&self, shard: ShardId, (from, to): (i64, i64)) -> bool {
         let overlaps = |(first, last): (i64, i64)| first < to && from <= last;
@@ -104,8 +138,12 @@ impl Repairs {
 
     /// Reports damaged or missing data, for as long as the affected nodes still own the shards.
     pub(crate) fn damage_notice(&self) -> Option<Notice> {
+        // A directory that is gone has its own notice, and may come back whole.
+        if self.replicas.data.was_gone() {
+            return None;
+        }
         let snapshot = self.cx.routing.current();
-        let mut marks = self.marks.list();
+        let mut marks = self.marks_with_unwritten();
         marks.retain(|mark| {
             let place = snapshot.shard(mark.shard);
             mark.reason == MarkReason::Damaged

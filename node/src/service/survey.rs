@@ -95,7 +95,7 @@ impl Core {
         for ((owner, shard), hints) in tally.unwrap_or_else(|| self.handoff.rough_tally()) {
             all.entry((shard, owner)).or_insert_with_key(|key| none(*key)).hints += hints;
         }
-        for mark in self.marks.list() {
+        for mark in self.repairs.marks_with_unwritten() {
             all.entry((mark.shard, mark.owner)).or_insert_with_key(|key| none(*key)).marks += 1;
         }
         all.into_values().chain(self.membership.lacking_here()).collect()

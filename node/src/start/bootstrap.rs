@@ -165,8 +165,9 @@ async fn look_for_cluster(
             _ if !members.had_others => return Ok(None),
             Found::Silence if path.exists() => tracing::warn!(
                 "this node waits for a member of its cluster ({asked}), and makes no second cluster: start the other \
-                 nodes, or mount this node's disk and restart it. To give that cluster up and start afresh, stop this \
-                 node and delete {file}; after 'quorate init' or in a container, run 'quorate reset' instead"
+                 nodes, or mount this node's disk and restart it. Only if the data of all its nodes is gone for good, \
+                 stop this node and delete {file}; after 'quorate init' or in a container, follow \"Starting afresh\" in the \
+                 manual instead"
             ),
             _ => {
                 tracing::warn!("nobody there is in a cluster: this node makes a new one");

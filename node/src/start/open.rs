@@ -47,7 +47,7 @@ use crate::{
 pub(super) async fn open(
     config: NodeConfig,
     world: NodeEnv,
-    data: DataDir,
+    mut data: DataDir,
     identity: &Identity,
     pool: Arc<Pool>,
     has_forgotten: bool,
@@ -175,6 +175,7 @@ pub(super) async fn open(
     if freshness.was_old {
         losses.note(Owner::Here, None, None);
     }
+    data.watch_presence()?;
     let (data, handoff, marks) = (data.share(executor), Arc::new(handoff), Arc::new(marks));
     let cx = Arc::new(Context {
         config,

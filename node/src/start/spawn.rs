@@ -25,7 +25,11 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(tasks::follow_format(Arc::clone(cx), shards.clone()));
     cx.spawn(ask_members(Arc::clone(core)));
     cx.spawn(stale_directory::keep_saved(Arc::clone(membership)));
-    cx.spawn(tasks::follow_space(Arc::clone(cx), Arc::clone(&core.data)));
+    cx.spawn(tasks::directory::watch(
+        Arc::clone(cx),
+        Arc::clone(&core.data),
+        Arc::clone(membership),
+    ));
     cx.spawn(tasks::save_trusted_time(Arc::clone(cx), Arc::clone(&core.data)));
     cx.spawn(tasks::follow_floor(Arc::clone(replicas)));
     cx.spawn(tasks::follow_subscriptions(Arc::clone(replicas)));

@@ -6,7 +6,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use quorate_certs::Credentials;
-use quorate_protocol::boxed;
+use quorate_protocol::{boxed, hello::Introduction};
 use quorate_transport::{config::TransportConfig, connection::Dialer, env::Env};
 
 use super::startup_service::StartupService;
@@ -20,6 +20,7 @@ pub struct StandIn {
     server: Server,
     endpoint: quinn::Endpoint,
     port: Port,
+    start: u128,
 }
 
 impl StandIn {
@@ -36,9 +37,18 @@ impl StandIn {
         let (endpoint, port) = endpoint::bind(env, listen, &credentials, &config)?;
         let dialer =
             Dialer::new(env.clone(), endpoint.clone(), credentials.clone(), config.clone())?;
+        let start = env.next_u128();
+        dialer.set_introduction(Introduction { start, ..Introduction::default() });
         let service = Arc::new(StartupService::new(Arc::new(dialer), true));
         let server = Server::start(endpoint.clone(), credentials, config, service);
-        Ok(Self { server, endpoint, port })
+        Ok(Self { server, endpoint, port, start })
+    }
+
+    /// The start id in its introduction, by which a dialler tells it from other processes of the same name.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn start_id(&self) -> u128 {
+        self.start
     }
 
     /// Returns when the port is free for the node.

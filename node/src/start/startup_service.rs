@@ -1,8 +1,8 @@
 //! Answers peers while the node starts, and passes everything to the service afterwards.
 //!
 //! Invariants: no peer takes this node for a member before it is one. A node without a cluster tells other such nodes
-//! so at once, so that a founder need not wait for them. Any other peer waits briefly for the node to open. A member
-//! that dials here is looking for a former member, and [`super::bootstrap`] gets its address.
+//! so at once, so that a founder need not wait for them. A process also answers its own probe at once. Any other peer waits
+//! briefly for the node to open. A member that dials here is looking for a former member, and [`super::bootstrap`] gets its address.
 
 use std::{
     net::SocketAddr,
@@ -90,12 +90,27 @@ impl StartupService {
             self.sought_by.send_replace(Some(addr));
             return Err("this node is in no cluster".to_owned());
         }
+        let is_namesake = who.is_node() && who.name() == self.dialer.identity().name();
+        if is_namesake && hello.cluster == ClusterId(0) {
+            // This may be the node's own probe, which only its introduction shows.
+            return Ok(());
+        }
         let mut open = self.open.subscribe();
         if timeout(OPEN_TIMEOUT, open.wait_for(|open| *open)).await.is_ok() {
             return Ok(());
         }
         Err(if outside { "this node waits to join a cluster" } else { "this node is starting" }
             .to_owned())
+    }
+
+    /// Refuses every other process while a member is not open, because the greeting would say that it is in no cluster.
+    fn admit_early(&self, peer: &Peer) -> Result<(), String> {
+        let own = self.dialer.introduction().start;
+        let is_own = peer.introduction.as_ref().is_some_and(|theirs| theirs.start == own);
+        if is_own || self.outside.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        Err("this node is starting".to_owned())
     }
 }
 
@@ -141,7 +156,7 @@ impl Service for StartupService {
     fn admit<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, Result<(), String>> {
         match self.node.get() {
             Some(node) => node.admit(peer),
-            None => Box::pin(std::future::ready(Ok(()))),
+            None => Box::pin(std::future::ready(self.admit_early(peer))),
         }
     }
 

@@ -33,7 +33,8 @@ use quorate_protocol::{
     id::NodeId,
     message::{
         Aggregate, CheckPassword, Compare, Deliver, Digest, Failure, Gather, Ingest, List,
-        ListDefinitions, Mark, Measure, Notice, Pull, Scan, Select, Span, Tokens, Vitals, Write,
+        ListDefinitions, Mark, Measure, Notice, Pull, ReadImage, Scan, Select, Span, Tokens,
+        Vitals, Write,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -58,6 +59,7 @@ const PROBATION: Duration = Duration::from_millis(1_500);
 const PROBATION_AFTER_FAULT: Duration = Duration::from_secs(5);
 /// The pause after which a caller that needs this node should ask again.
 const RETRY_MS: u32 = 200;
+const DATA_GONE: &str = "the data directory of this node was renamed or emptied";
 
 /// What this node has found out about its disk.
 pub(crate) struct Withdrawal {
@@ -101,14 +103,24 @@ impl Withdrawal {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         Vitals {
             meta_index: self.cx.routing.index(),
-            is_withdrawn: self.is_on() || self.has_failed() || self.cx.meta.is_stuck(),
+            is_withdrawn: self.is_on()
+                || self.has_failed()
+                || self.cx.meta.is_stuck()
+                || self.replicas.data.was_gone(),
             sync_ms: ms(times.sync),
             blocked_read_ms: ms(times.blocked_read),
         }
     }
 
-    /// Refuses a request that this node's disk would hold up, if the other nodes can serve it.
+    /// Refuses a request that this node's disk would hold up, if the other nodes can serve it. Without its data
+    /// directory, the node refuses all points in any case.
     pub(crate) fn refused_by_disk(&self, op: u16) -> Option<Failure> {
+        if self.replicas.data.was_gone()
+            && (stores_points(op) || reads_points(op) || op == ReadImage::OP)
+        {
+            let failure = self.cx.failure(Code::Io, DATA_GONE);
+            return Some(Failure { retry_after_ms: RETRY_MS, ..failure });
+        }
         let Verdict { symptoms, is_withdrawn } = *self.verdict.locked();
         let cause = symptoms.cause()?;
         // The verdict may be a round old, and the disk may have recovered since.
@@ -116,17 +128,8 @@ impl Withdrawal {
         let cannot_sync = self.has_failed() || symptoms.syncs_stall && times.small >= SUSPECT;
         let cannot_read = symptoms.reads_stall && times.read >= SUSPECT;
         let is_refused = match op {
-            Write::OP | Deliver::OP | Mark::OP | Ingest::OP => is_withdrawn && cannot_sync,
-            Scan::OP
-            | Select::OP
-            | List::OP
-            | Gather::OP
-            | Aggregate::OP
-            | Measure::OP
-            | Digest::OP
-            | Compare::OP
-            | Pull::OP
-            | Span::OP => is_withdrawn && cannot_read,
+            op if stores_points(op) => is_withdrawn && cannot_sync,
+            op if reads_points(op) => is_withdrawn && cannot_read,
             // A gateway that polls an old map would never hear of a revocation.
             Tokens::OP | ListDefinitions::OP | CheckPassword::OP => {
                 self.cx.meta.has_resigned() && (cannot_sync || cannot_read)
@@ -142,10 +145,19 @@ impl Withdrawal {
         })
     }
 
-    /// Reports a withdrawal, or a stall in spite of which the node serves. A failure has the notice of its store too.
+    /// Reports a directory that is gone, a withdrawal, or a stall in spite of which the node serves. A failure has the notice of
+    /// its store too.
     pub(crate) fn notice(&self) -> Option<Notice> {
         let Verdict { symptoms, is_withdrawn } = *self.verdict.locked();
         let path = self.cx.config.data.display();
+        if self.replicas.data.was_gone() {
+            let detail = format!(
+                "{DATA_GONE}, so the node stores and reads no points: move it back to {path}, and the node continues by itself. \
+                 If it is elsewhere or lost for good, restart the node with its new path or an empty directory; see \"A data \
+                 directory is gone\" in the manual"
+            );
+            return Some(notice("data_gone", true, detail));
+        }
         let Some(cause) = symptoms.cause() else {
             return self.cx.meta.has_resigned().then(|| {
                 let detail = format!(
@@ -172,6 +184,9 @@ impl Withdrawal {
 
     /// The cause for which this node is withdrawn, if it is.
     pub(crate) fn withdrawn_for(&self) -> Option<&'static str> {
+        if self.replicas.data.was_gone() {
+            return Some(DATA_GONE);
+        }
         let verdict = *self.verdict.locked();
         verdict.symptoms.cause().filter(|_| verdict.is_withdrawn)
     }
@@ -239,6 +254,26 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
         withdrawal.update_verdict(symptoms, stays_resigned, well);
         sleep(SICK_INTERVAL).await;
     }
+}
+
+const fn stores_points(op: u16) -> bool {
+    matches!(op, Write::OP | Deliver::OP | Mark::OP | Ingest::OP)
+}
+
+const fn reads_points(op: u16) -> bool {
+    matches!(
+        op,
+        Scan::OP
+            | Select::OP
+            | List::OP
+            | Gather::OP
+            | Aggregate::OP
+            | Measure::OP
+            | Digest::OP
+            | Compare::OP
+            | Pull::OP
+            | Span::OP
+    )
 }
 
 fn can_stand_in(other: &Vitals, needs_reads: bool) -> bool {

@@ -14,7 +14,10 @@ use quorate_segment::lock::{Lock, Sharing};
 
 use super::files::{Files, Owner, entries, final_name};
 use crate::{
-    data::{DataError, Identity, checksummed_json},
+    data::{
+        DataError, Identity, checksummed_json,
+        place::{PLACE_FILE, TWIN_FILE},
+    },
     disk::{Disk, Open, SystemDisk},
     handoff::{Stopped, is_slot},
     marks,
@@ -67,17 +70,12 @@ impl Inventory {
         let mut files = Files::sort(data, &rule).map_err(failed)?;
         let is_last = |path: &mut PathBuf| path.ends_with(LOCK) || path.ends_with(IDENTITY);
         let last = files.own.extract_if(.., is_last).collect();
-        let dangles = |name| data.join(name).is_symlink() && !data.join(name).exists();
         Ok(Self {
             files,
             last,
             was_used,
-            has_points: dangles("shards")
-                || dangles("journal")
-                || names_stored_rows(&data.join("stored")).unwrap_or(true)
-                || shards_have_rows(&data.join("shards")).unwrap_or(true)
-                || journal_has_records(&data.join("journal")).unwrap_or(true),
-            has_hints: dangles("handoff") || has_hints(&data.join("handoff")).unwrap_or(true),
+            has_points: may_have_points(data),
+            has_hints: may_have_hints(data),
             has_left: Self::left(data),
             _lock: lock,
         })
@@ -87,6 +85,12 @@ impl Inventory {
     #[must_use]
     pub const fn may_lose_writes(&self) -> bool {
         (self.has_points || self.has_hints) && !self.has_left
+    }
+
+    /// Like [`Self::may_lose_writes`], for a directory whose node may be running.
+    #[must_use]
+    pub fn may_hold_writes(data: &Path) -> bool {
+        (may_have_points(data) || may_have_hints(data)) && !Self::left(data)
     }
 
     /// Whether the node of a data directory has left its cluster.
@@ -107,7 +111,8 @@ impl Inventory {
 fn owner(path: &Path) -> Owner {
     match final_name(path) {
         LOCK | IDENTITY | "version" | "reset.key" | "running" | "restarted" | "compared"
-        | "members.json" | "time" | "bounds" | "queues.json" | "handover" => Owner::Quorate,
+        | "members.json" | "time" | "bounds" | "queues.json" | "handover" | PLACE_FILE
+        | TWIN_FILE => Owner::Quorate,
         "meta" | "meta.damaged" => Owner::Mixed(of_environment),
         "former" => Owner::Mixed(|it| match final_name(it).split_once('-') {
             Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {
@@ -168,6 +173,22 @@ fn is_of_a_shard(path: &Path) -> bool {
     let has_id = parts.next().is_some_and(|id| id.parse::<u64>().is_ok());
     let kinds = ["stored", "lacking", "damaged", "dropped", "incoming"];
     has_id && parts.next_back().is_none_or(|kind| kinds.iter().any(|it| kind.starts_with(it)))
+}
+
+fn dangles(path: &Path) -> bool {
+    path.is_symlink() && !path.exists()
+}
+
+fn may_have_points(data: &Path) -> bool {
+    dangles(&data.join("shards"))
+        || dangles(&data.join("journal"))
+        || names_stored_rows(&data.join("stored")).unwrap_or(true)
+        || shards_have_rows(&data.join("shards")).unwrap_or(true)
+        || journal_has_records(&data.join("journal")).unwrap_or(true)
+}
+
+fn may_have_hints(data: &Path) -> bool {
+    dangles(&data.join("handoff")) || has_hints(&data.join("handoff")).unwrap_or(true)
 }
 
 /// The markers outlive the shards' directories, which may be on a disk that is missing.

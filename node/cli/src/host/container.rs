@@ -27,10 +27,11 @@ use quorate_client::Env;
 pub(crate) use self::influxd::command_line;
 use self::variables::Variables;
 use super::{
-    DIR_VARIABLE, Host, Record,
+    DIALLED, DIR_VARIABLE, Host, Record,
     addresses::{Advertised, GATEWAY_PORT, are_families_apart, is_own},
     init,
     join::Invited,
+    pods::invitations::Patience,
     unusable,
 };
 use crate::{
@@ -43,6 +44,9 @@ use crate::{
     stop::{Stop, USUAL_LIMIT},
     tell,
 };
+
+/// How long a new node waits for the file of its invitation.
+const INVITATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 const EXAMPLES: &str = "\
 The first start creates what the variables of InfluxDB's image ask for, and runs the scripts:
@@ -127,6 +131,9 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
         return pod::prepare((args, dir), host, &variables, env).await;
     }
     let (_lock, earlier) = host.lock()?;
+    if let Some(file) = args.join.as_ref().filter(|_| !host.has_run()) {
+        wait_for_invitation(file).await?;
+    }
     let invited = match args.join.as_ref().map(|file| Invited::read(Some(file), env)).transpose() {
         // A member needs no invitation, so its file may be gone, empty or expired. Docker puts a directory in its place.
         Err(Fail::Failed(why)) if host.has_run() => {
@@ -162,6 +169,19 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
     configure(host, &advertised, &variables).map(|()| record)
 }
 
+/// Waits while the directory of an invitation is there, and the file is not. Another container may be about to write it.
+async fn wait_for_invitation(file: &Path) -> Result<(), Fail> {
+    let mut patience = Patience::new(INVITATION_TIMEOUT);
+    while file.parent().is_some_and(Path::is_dir) && matches!(file.try_exists(), Ok(false)) {
+        let file = file.display();
+        let why = format!(
+            "{file} does not exist; make it with 'quorate invite NAME --advertise HOST' on the first node"
+        );
+        patience.pause(&why).await?;
+    }
+    Ok(())
+}
+
 /// The address of a node that has no invitation. A node that others dial keeps its address unless it is given another.
 fn advertised(args: &Container, host: &Host) -> Result<Advertised, Fail> {
     let is_dialled = args.join.is_some() || !host.members().is_empty();
@@ -180,7 +200,9 @@ async fn found(
     // Once the node has a certificate, the commands beside it may be the ones that dial.
     if !host.has_run() && !host.certs().exists() && !advertised.is_loopback() {
         let time = Duration::from_secs(load(None)?.node.found_after_s);
-        earlier_cluster::listen(listen_address(host, advertised), time).await?;
+        // Outside a stack with shared invitations, the packet may be a stranger's, and must not block the volume for good.
+        let memory = args.invitations.as_ref().map(|_| host.dir.join(DIALLED));
+        earlier_cluster::listen(listen_address(host, advertised), time, memory.as_deref()).await?;
     }
     let record = init::founder(host, earlier, "n1")?;
     host.save(&record)?;

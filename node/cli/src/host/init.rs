@@ -188,7 +188,7 @@ fn report(args: &Init, host: &Host, token: Option<&str>) -> Result<(), Fail> {
     out.line(&format!("Node {} is running.\n\n{}", args.name, host.summary(&args.advertise)))?;
     out.line(&match token {
         Some(secret) => format!("  token     {secret}\n\nSave this token now. It has all rights, and cannot be shown again."),
-        None => "\nThis host was set up before. 'quorate token create NAME --role admin' makes another token,\nand 'quorate reset' starts the host afresh.".to_owned(),
+        None => "\nThis host was set up before. 'quorate token create NAME --role admin' makes another token.".to_owned(),
     })?;
     if pki.join(CA_KEY).exists() {
         out.line(&format!(

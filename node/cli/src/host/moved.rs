@@ -1,7 +1,7 @@
 //! Lets a directory that was copied or moved use its own files.
 //!
-//! `node.toml` and `run` have absolute paths, which after `cp -a` or `mv` lead into the *origin*. Releases have not recorded where
-//! they set a directory up, so the origin is read from those paths.
+//! `node.toml` and `run` have absolute paths, which after `cp -a` or `mv` lead into the *origin*. `host.json` records that directory.
+//! Releases up to 0.1.7 have not recorded it, so `run` and `cluster_file` name it too. The path of the data never does.
 //!
 //! Invariants: a directory never starts or deletes the data of another host's directory. Relative paths, variables and paths outside
 //! the origin stay as they are. Only the set-up and the start of a node rewrite files, because other commands may see the directory
@@ -14,11 +14,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_node::{disk, tools::CLUSTER_FILE};
+pub(super) use quorate_node::tools::is_same_file as is_same;
+use quorate_node::{
+    disk,
+    tools::{CLUSTER_FILE, copies, shared_store},
+};
 use serde_json::json;
 use toml::de::DeTable;
 
-use super::{Host, RECORD, script, unusable};
+use super::{Host, RECORD, Record, script, unusable};
 use crate::{fail::Fail, node::directories::IDENTITY, tell};
 
 const DATA: &str = "data";
@@ -49,12 +53,6 @@ fn absolute_paths(text: &str) -> Vec<Written> {
     PATHS.into_iter().filter_map(written).collect()
 }
 
-/// Whether both paths lead to one file, also through links and mounts.
-pub(super) fn is_same(one: &Path, other: &Path) -> bool {
-    let identity = |path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-    identity(one).is_some_and(|it| Some(it) == identity(other))
-}
-
 pub(super) fn is_host(dir: &Path) -> bool {
     dir.join(RECORD).exists()
 }
@@ -70,22 +68,36 @@ struct Move<'h> {
     /// The text of `node.toml`.
     text: String,
     paths: Vec<Written>,
-    /// There are several if `node.toml` and `run` were corrected at different times.
+    /// There are several if the files were corrected at different times.
     origins: Vec<PathBuf>,
+    /// Whether `host.json` has a place.
+    is_recorded: bool,
 }
 
 impl<'h> Move<'h> {
     fn of(host: &'h Host) -> Self {
         let text = fs::read_to_string(host.config()).unwrap_or_default();
-        let mut found =
-            Self { dir: &host.dir, paths: absolute_paths(&text), text, origins: Vec::new() };
-        if !host.is_system() && is_host(&host.dir) {
-            let of_script = script::directory(&host.script());
-            let defaults = [(DATA, "data"), (MEMBERS, CLUSTER_FILE), (CERTIFICATE, "certs")];
-            let named = defaults.map(|it| found.origin_in(it, of_script.is_some()));
-            let all = [of_script].into_iter().chain(named).flatten();
-            found.origins = all.filter(|origin| !is_same(origin, &host.dir)).collect();
+        let record = host.record().ok().flatten();
+        let recorded = record.and_then(|record| record.place).map(PathBuf::from);
+        let mut found = Self {
+            dir: &host.dir,
+            paths: absolute_paths(&text),
+            text,
+            origins: Vec::new(),
+            is_recorded: recorded.is_some(),
+        };
+        if host.is_system() || !is_host(&host.dir) {
+            return found;
         }
+        let of_script = script::directory(&host.script());
+        let mut named = vec![recorded.clone(), of_script.clone()];
+        // An earlier release may have moved the directory again, without changing the record.
+        if recorded.is_none_or(|place| !is_same(&place, &host.dir)) {
+            named.push(found.origin_of_cluster_file(of_script.is_some()));
+            named.push(found.origin_of_certificate());
+        }
+        let others = named.into_iter().flatten().filter(|origin| !is_same(origin, &host.dir));
+        found.origins = others.collect();
         found
     }
 
@@ -93,22 +105,24 @@ impl<'h> Move<'h> {
         self.paths.iter().find(|it| it.setting == setting).map(|it| &*it.path)
     }
 
-    /// The directory for which a setting has its default, unless the user has chosen that path.
-    fn origin_in(&self, (setting, default): (&str, &str), has_script: bool) -> Option<PathBuf> {
-        let path = self.path(setting).filter(|path| path.ends_with(default))?;
+    /// The directory for which `cluster_file` has its default, unless the user has chosen that path.
+    fn origin_of_cluster_file(&self, has_script: bool) -> Option<PathBuf> {
+        let path = self.path(MEMBERS).filter(|path| path.ends_with(CLUSTER_FILE))?;
         let origin = path.parent()?;
-        let is_in =
-            |setting: &str, dir: &Path| self.path(setting).is_some_and(|it| it.starts_with(dir));
-        let is_origin = if setting == CERTIFICATE {
-            // Two nodes on one machine may share a certificate for HTTPS.
-            self.path(DATA).is_some_and(|data| shares(origin, data))
-        } else {
-            // A chosen disk that is not mounted looks like a directory that has moved, but leaves the other paths here.
-            let is_gone = !is_there(setting, path) && is_there(setting, &self.dir.join(default));
-            let is_foreign = !is_in(DATA, self.dir) && !is_in(MEMBERS, self.dir);
-            is_host(origin) || is_gone && is_foreign && (!has_script || is_in(CERTIFICATE, origin))
+        let is_in = |setting: &str, dir: &Path| {
+            self.path(setting).is_some_and(|path| path.starts_with(dir))
         };
-        is_origin.then(|| origin.to_owned())
+        // A chosen disk that is not mounted looks like a directory that has moved, but leaves the other paths here.
+        let is_gone = !path.exists() && self.dir.join(CLUSTER_FILE).exists();
+        let is_foreign = !is_in(DATA, self.dir) && !is_in(MEMBERS, self.dir);
+        let has_moved = is_gone && is_foreign && (!has_script || is_in(CERTIFICATE, origin));
+        (is_host(origin) || has_moved).then(|| origin.to_owned())
+    }
+
+    /// The directory of the certificate for HTTPS, if it has the same data. Two nodes on one machine may share that certificate.
+    fn origin_of_certificate(&self) -> Option<PathBuf> {
+        let origin = self.path(CERTIFICATE).filter(|path| path.ends_with("certs"))?.parent()?;
+        shared_with(origin, self.path(DATA)?).map(|_| origin.to_owned())
     }
 
     /// The path in this directory that takes the place of one in an origin.
@@ -126,13 +140,22 @@ impl<'h> Move<'h> {
     }
 }
 
-/// Whether the directory is a host's, whose node has this data.
-fn shares(dir: &Path, data: &Path) -> bool {
-    let theirs = || {
-        let file: toml::Table = fs::read_to_string(dir.join("node.toml")).ok()?.parse().ok()?;
-        Some(dir.join(file.get(DATA)?.as_str()?))
-    };
-    is_host(dir) && theirs().is_some_and(|it| is_same(&it.join(IDENTITY), &data.join(IDENTITY)))
+/// The data directory of the host in `dir`.
+fn data_of(dir: &Path) -> Option<PathBuf> {
+    let file: toml::Table = fs::read_to_string(dir.join("node.toml")).ok()?.parse().ok()?;
+    Some(dir.join(file.get(DATA)?.as_str()?)).filter(|_| is_host(dir))
+}
+
+/// A store in `data` that the host in `dir` uses too.
+fn shared_with(dir: &Path, data: &Path) -> Option<PathBuf> {
+    shared_store(data, &data_of(dir)?)
+}
+
+/// Whether the operator has chosen between the data of a copy and the newer data of its origin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Choice {
+    Unmade,
+    OwnData,
 }
 
 impl Host {
@@ -147,26 +170,67 @@ impl Host {
         written.and_then(|it| found.own(it)).unwrap_or(path)
     }
 
-    /// Refuses a copy whose data is still that of the original.
+    /// The original of a copy whose node has never started. A directory with only settings and certificates is no such copy.
+    pub(super) fn original(&self) -> Option<String> {
+        let is_whole = ["run", CLUSTER_FILE].iter().any(|name| self.dir.join(name).exists());
+        let is_original = |dir: &PathBuf| {
+            is_host(dir) && self.has_authority_of(&Self { dir: dir.clone(), is_named: true })
+        };
+        let original = Move::of(self).origins.into_iter().find(is_original)?;
+        // An earlier release may run here without having rewritten the files.
+        (is_whole && !self.has_process()).then(|| original.display().to_string())
+    }
+
+    /// Refuses a copy that still shares a store with the original.
     pub(super) fn check_own(&self, data: &Path) -> Result<(), Fail> {
         let origins = Move::of(self).origins;
-        let Some(origin) = origins.iter().find(|origin| shares(origin, data)) else {
-            return Ok(());
+        let shared = origins.iter().find_map(|origin| Some((origin, shared_with(origin, data)?)));
+        let Some((origin, store)) = shared else { return Ok(()) };
+        let dir = self.dir.display();
+        let origin = origin.display();
+        let (store, remedy) = if store.ends_with(IDENTITY) {
+            (data, format!("copy that data too, and name the copy as 'data' in {dir}/node.toml"))
+        } else {
+            (store.as_path(), "put a copy of that store in its place".to_owned())
         };
-        let (dir, origin, data) = (self.dir.display(), origin.display(), data.display());
         Err(Fail::failed(format!(
-            "{dir} is a copy of {origin}, and both would use the data in {data}, so nothing was changed; copy that data too, and \
-             name the copy as 'data' in {dir}/node.toml; if {dir} takes the place of {origin}, rename {origin}"
+            "{dir} is a copy of {origin}, and both would use the data in {}, so nothing was changed; {remedy}; if {dir} takes \
+             the place of {origin}, rename {origin}",
+            store.display()
         )))
     }
 
-    /// Rewrites `node.toml` and `run` for this directory. `data` is the directory that the node is going to open.
-    pub(super) fn adopt(&self, data: &Path) -> Result<(), Fail> {
+    /// Refuses a copy whose origin has later writes. Under 0.1.6 or earlier, the copy's own node may have put them there.
+    fn check_newest(&self, found: &Move<'_>, data: &Path) -> Result<(), Fail> {
+        let of_origins =
+            found.origins.iter().flat_map(|origin| [data_of(origin), Some(origin.join(DATA))]);
+        let Some(newer) = of_origins.flatten().find(|other| copies::has_later_writes(other, data))
+        else {
+            return Ok(());
+        };
+        let dir = script::quoted(&self.dir);
+        let newer = script::quoted(&newer);
+        let data = script::quoted(data);
+        Err(Fail::failed(format!(
+            "{data} is a copy of {newer}, which has later writes, so nothing was changed. Up to 0.1.6, the node of a copy wrote \
+             into its original. To go on with the newer data, stop its node, and run 'mv -T {data} {data}.old && cp -aT {newer} \
+             {data}'. To go on without those writes, run 'quorate take-over --dir {dir}'"
+        )))
+    }
+
+    /// Rewrites `node.toml`, `run` and the recorded place for this directory. `data` is the directory that the node is going to open.
+    pub(super) fn adopt(&self, data: &Path, choice: Choice) -> Result<(), Fail> {
         if !is_host(&self.dir) {
             return Ok(());
         }
         self.check_own(data)?;
         let found = Move::of(self);
+        if !found.is_recorded && choice == Choice::Unmade {
+            self.check_newest(&found, data)?;
+        }
+        if let Some(original) = found.origins.iter().find_map(|origin| data_of(origin)) {
+            copies::note_original(data, &original).map_err(unusable(data))?;
+        }
         let mut edits = Vec::from_iter(
             found.paths.iter().filter_map(|it| Some((it.place.clone(), found.own(it)?))),
         );
@@ -177,13 +241,16 @@ impl Host {
             text.replace_range(place, &json!(own.to_string_lossy()).to_string());
         }
         let has_changed = rewrite(&self.config(), &found.text, &text)?;
-        // The script comes last, because it may be the only sign of the origin.
+        // The script and the record come last, because they may be the only signs of the origin.
         let script = self.script();
         let follow =
             |dir: &Path| rewrite(&self.dir.join("run"), &script, &script::moved(&script, dir));
         let Some(origin) = found.origins.first() else {
-            // The present form of the script serves only later copies, so the node also starts without it.
+            // The record and the present form of the script serve only later copies, so the node also starts without them.
             let _ = script::directory(&script).map(|dir| follow(&dir));
+            if !found.is_recorded {
+                let _ = self.record_place();
+            }
             return Ok(());
         };
         if follow(&self.dir)? || has_changed {
@@ -194,7 +261,13 @@ impl Host {
             let (dir, origin) = (self.dir.display(), origin.display());
             tell(&format!("note: {dir} was copied or moved from {origin}, and uses its own files"));
         }
-        Ok(())
+        self.record_place()
+    }
+
+    fn record_place(&self) -> Result<(), Fail> {
+        // The node itself needs no record, so a damaged one does not stop it.
+        let Ok(Some(record)) = self.record() else { return Ok(()) };
+        self.save(&Record { place: None, ..record })
     }
 
     pub(super) fn script(&self) -> String {
@@ -218,7 +291,7 @@ pub(crate) fn before_start(config: &Path, data: Option<&Path>) -> Result<(), Fai
         return Ok(());
     };
     let host = Host::at(Some(dir.to_owned()))?;
-    host.adopt(&data.map_or_else(|| host.data(), Path::to_owned))
+    host.adopt(&data.map_or_else(|| host.data(), Path::to_owned), Choice::Unmade)
 }
 
 #[cfg(test)]

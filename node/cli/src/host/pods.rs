@@ -1,13 +1,15 @@
 //! `quorate pods`: the two steps of an operator that make a cluster of the pods of a StatefulSet.
 //!
 //! `invite` makes the CA and the invitations before any pod runs. Each pod then waits in `container::pod` until a cluster exists,
-//! and `found` lets the first one create it. `invitations` has what all three know about the pods.
+//! and `found` lets the first one create it. `invitations` has what all three know about the pods, and `namespace` keeps
+//! the pods of two namespaces apart.
 //!
 //! Invariant: `found` orders a cluster only if every other invited pod has answered that it is in none. Only the first pod takes
 //! that order, so two commands at once make one cluster. The order lies in that pod's volume, and is lost with it.
 
 pub(super) mod invitations;
 mod invite;
+mod namespace;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -61,10 +63,12 @@ async fn found(args: Found, env: &Env) -> Result<String, Fail> {
     const EXISTS: &str =
         "The cluster exists, so nothing was changed. Empty pods join it by themselves.";
     let (host, all) = (Host::at(Some(args.dir))?, Invitations::read(&args.invitations, env)?);
+    host.check_namespace()?;
     if host.has_run() {
         return Ok(EXISTS.to_owned());
     }
-    if let Some(first) = all.first_if_other() {
+    let first = all.first_pod().map_err(Fail::failed)?;
+    if !all.is_own(first) {
         return Err(Fail::failed(format!(
             "only the first pod founds the cluster; run this in {first}"
         )));

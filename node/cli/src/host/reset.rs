@@ -19,8 +19,15 @@ use quorate_certs::{
 use quorate_node::tools::{CLUSTER_FILE, DataError, Files, Inventory, Owner, final_name};
 use quorate_protocol::name::shell_word;
 
-use super::{ADMIN, DIR_VARIABLE, Host, IMPORT_STATE, RECORD, Record, service::PUBLIC_CA};
-use crate::{confirm::confirm, fail::Fail, memory::Memory, node::settings, output::Output, tell};
+use super::{ADMIN, DIALLED, DIR_VARIABLE, Host, IMPORT_STATE, RECORD, Record, service::PUBLIC_CA};
+use crate::{
+    confirm::confirm,
+    fail::Fail,
+    memory::Memory,
+    node::{directories::has_identity, settings},
+    output::Output,
+    tell,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -150,8 +157,22 @@ fn warn(host: &Host, inventory: &Inventory, files: &Files, name: &str) {
 }
 
 impl Host {
-    /// The advice with which refusals end.
+    /// The advice with which refusals end. It names `reset` only if that cannot lose a point.
     pub(super) fn afresh(&self) -> String {
+        let data = self.data();
+        if Inventory::may_hold_writes(&data) {
+            return format!(
+                "{} has points that may exist nowhere else, so keep it; --dir sets up another node in a directory of its own",
+                data.display()
+            );
+        }
+        let was_started = self.record().ok().flatten().is_some_and(|record| record.is_finished);
+        if !has_identity(&data) && (was_started || self.cluster_file().exists()) {
+            return format!(
+                "if the disk of {} is only not mounted, mount it; if its data is gone for good, see \"Starting afresh\" in the manual",
+                data.display()
+            );
+        }
         let dir = format!(" --dir {}", shell_word(&self.dir.to_string_lossy()));
         let dir = if self.is_system() { "" } else { &dir };
         format!("to start this host afresh, stop its node and run 'quorate reset{dir}'")
@@ -243,7 +264,7 @@ impl Host {
             _ if path.is_symlink() => Owner::Other,
             "certs" | ADMIN => Owner::Mixed(of_holder),
             "pki" => Owner::Mixed(of_authority),
-            RECORD | "node.toml" | CLUSTER_FILE => Owner::Quorate,
+            RECORD | DIALLED | "node.toml" | CLUSTER_FILE => Owner::Quorate,
             "node.pid" | "node.log" => Owner::own_if(was_set_up),
             name if name.starts_with(IMPORT_STATE) => Owner::Quorate,
             "run" => Owner::own_if(has(path, " node --config ")),

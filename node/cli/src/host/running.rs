@@ -51,12 +51,26 @@ impl Running {
         }
     }
 
+    /// Whether a flag or a variable of the process overrides the data directory of its file.
+    fn is_told_its_data(&self) -> bool {
+        let has_word = |file: &str, start: &[u8]| {
+            let words = fs::read(self.process.join(file)).unwrap_or_default();
+            words.split(|byte| *byte == 0).any(|word| word.starts_with(start))
+        };
+        has_word("cmdline", b"--data") || has_word("environ", b"QUORATE__DATA=")
+    }
+
+    /// Whether the process is known not to have this file open.
+    fn lacks(&self, file: &Path) -> bool {
+        let descriptors = fs::read_dir(self.process.join("fd"));
+        descriptors.is_ok_and(|all| !all.flatten().any(|open| is_same(&open.path(), file)))
+    }
+
     /// Whether the commands of a host would take this node for their own, although it has other data.
     fn stands_in_for(&self, host: &Host) -> bool {
         let other = Host { dir: self.seen(), is_named: true };
-        let authority = |host: &Host| fs::read(host.certs().join(CA_CERT)).ok();
         is_same(&self.process.join("ns/net"), Path::new("/proc/self/ns/net"))
-            && authority(&other) == authority(host)
+            && other.has_authority_of(host)
             && other.setting("advertise") == host.setting("advertise")
             && has_identity(&host.data())
             && !is_same(&other.data(), &host.data())
@@ -64,9 +78,22 @@ impl Running {
 }
 
 impl Host {
+    /// Whether the nodes of both hosts trust the same CAs.
+    pub(super) fn has_authority_of(&self, other: &Self) -> bool {
+        let authority = |host: &Self| fs::read(host.certs().join(CA_CERT)).ok();
+        authority(self) == authority(other)
+    }
+
     /// Whether a node runs with the settings of this host.
     pub(super) fn has_process(&self) -> bool {
         Running::all().any(|node| node.is_of(self))
+    }
+
+    /// Whether the node of this host runs with other data, which a flag or a variable has given it.
+    pub(super) fn runs_without(&self, data: &Path) -> bool {
+        Running::all().any(|node| {
+            node.is_of(self) && node.is_told_its_data() && node.lacks(&data.join("LOCK"))
+        })
     }
 
     /// Refuses a command that is meant for a copy and would reach the original, or the other way round.

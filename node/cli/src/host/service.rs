@@ -118,7 +118,10 @@ impl Host {
                 "{} is not ready: {why}; see {log}, and then repeat this command",
                 record.name
             ))
-        })
+        })?;
+        // The process that has answered may be the original of this directory.
+        self.check_serves_here()?;
+        self.check_reached(client).await
     }
 
     /// Returns the process of `systemctl`, which ends when the node is ready or has failed.

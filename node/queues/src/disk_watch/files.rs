@@ -37,14 +37,25 @@ impl DiskWatch {
     }
 }
 
+impl WatchedDisk {
+    /// Times a call that changes a file by its name, if the precondition allows that.
+    fn change<T>(&self, call: Call, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        self.watch.time(call, || self.watch.check_precondition().and_then(|()| change()))
+    }
+}
+
 impl Disk for WatchedDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.watch.time(Call::File, || self.disk.open(path, how))?;
+        let open = || self.disk.open(path, how);
+        let file = match how {
+            Open::Read => self.watch.time(Call::File, open)?,
+            _ => self.change(Call::File, open)?,
+        };
         Ok(Arc::new(WatchedFile { file, watch: self.watch.clone(), unsynced_bytes: 0.into() }))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.watch.time(Call::File, || self.disk.create_directory(path))
+        self.change(Call::File, || self.disk.create_directory(path))
     }
 
     fn read_directory(&self, path: &Path) -> io::Result<Vec<Entry>> {
@@ -52,11 +63,11 @@ impl Disk for WatchedDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.watch.time(Call::Bulk, || self.disk.remove(path))
+        self.change(Call::Bulk, || self.disk.remove(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.watch.time(Call::File, || self.disk.rename(from, to))
+        self.change(Call::File, || self.disk.rename(from, to))
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {

@@ -113,6 +113,9 @@ impl Inner {
 
     /// Stops the shards whose file was removed. Reads of an open shard would never notice that.
     pub(crate) fn stop_removed(&self) {
+        if self.open.check_writable().is_err() {
+            return;
+        }
         let loss = |slot: &Slot| {
             (slot.stored().runs > 0).then(|| self.open.check_present(slot.id).err()).flatten()
         };
@@ -165,6 +168,7 @@ impl Inner {
     }
 
     fn reset_damaged(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
+        self.open.check_writable()?;
         let slot = self.slot(shard).filter(|slot| slot.is_damaged());
         let slot = slot.ok_or(ShardError::Gone(shard))?;
         // Wait for a running merge first, because it may need the write lock before it ends. No new merge can begin.

@@ -26,6 +26,7 @@ use super::{
 use crate::{
     config::Config,
     deletions::PurgeMarks,
+    disk_watch::DiskWatch,
     error::ShardError,
     format::{directory, markers, summary},
     verify,
@@ -44,6 +45,7 @@ pub(crate) struct OpenShards {
     root: PathBuf,
     /// The directory of the [`markers`].
     marker_directory: PathBuf,
+    disk: DiskWatch,
     config: Config,
     pub(crate) limits: Limits,
     caches: Caches,
@@ -59,6 +61,7 @@ impl OpenShards {
     pub(crate) fn new(
         root: &Path,
         marker_directory: &Path,
+        disk: DiskWatch,
         config: Config,
         cache_key: u64,
     ) -> Self {
@@ -68,7 +71,18 @@ impl OpenShards {
         let marks = PurgeMarks::default();
         let versions = VersionCache::new(config.version_bytes());
         let limits = Limits::of(&config);
-        Self { root, marker_directory, config, limits, caches, versions, marks, registry, released }
+        Self {
+            root,
+            marker_directory,
+            disk,
+            config,
+            limits,
+            caches,
+            versions,
+            marks,
+            registry,
+            released,
+        }
     }
 
     /// The directory of a shard.
@@ -165,6 +179,11 @@ impl OpenShards {
         Some(claim)
     }
 
+    /// Fails if the node's whole directory is gone. Its shards are not lost then, and nothing may take their place.
+    pub(crate) fn check_writable(&self) -> Result<(), ShardError> {
+        self.disk.check_precondition().map_err(directory::io_error("write to", &self.root))
+    }
+
     /// Fails if a shard is known to have no file. The caller knows that it had one.
     pub(crate) fn check_present(&self, id: ShardId) -> Result<(), ShardError> {
         let path = self.path(id);
@@ -176,6 +195,7 @@ impl OpenShards {
 
     /// Pins the shard, and creates it if it does not exist.
     pub(crate) fn pin_or_create(&self, id: ShardId) -> Result<Pin<'_>, ShardError> {
+        self.check_writable()?;
         match self.pin(id)? {
             // A file that was removed still takes writes while it is open.
             Some(pin) => self.check_present(id).map(|()| pin),

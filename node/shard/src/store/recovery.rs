@@ -142,7 +142,7 @@ impl ShardStore {
         ids.extend(named.keys());
         ids.cold_sort();
         ids.dedup();
-        let open = OpenShards::new(dir, names, config, key);
+        let open = OpenShards::new(dir, names, disk.clone(), config, key);
         let budget = Budget::new(config.fresh_bytes);
         let slots = Slots::default();
         let mut highest = Version(0);

@@ -5,14 +5,14 @@
 //!
 //! Invariant: a container that sees either sign founds no cluster, and leaves no file that would let its next start found one.
 
-use std::{net::SocketAddr, path::Path, time::Duration};
+use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use quorate_client::Env;
 use tokio::{net::UdpSocket, time::timeout};
 
 use crate::{
     fail::Fail,
-    host::{addresses::Advertised, join::Invited, pods::invitations::in_directory},
+    host::{addresses::Advertised, join::Invited, pods::invitations::in_directory, write},
     tell,
 };
 
@@ -51,20 +51,42 @@ pub(super) fn invitation(
 }
 
 /// Listens for as long as members take to dial a lost node, and refuses if anybody does.
-pub(super) async fn listen(listen: SocketAddr, time: Duration) -> Result<(), Fail> {
+///
+/// With `memory`, the refusal outlasts the members: the engine starts the container again and again, also while they are stopped.
+pub(super) async fn listen(
+    listen: SocketAddr,
+    time: Duration,
+    memory: Option<&Path>,
+) -> Result<(), Fail> {
     if time.is_zero() {
         return Ok(());
     }
+    let heard = match memory.and_then(|file| fs::read_to_string(file).ok()) {
+        Some(sender) => format!("{sender} has dialled it"),
+        None => {
+            let Some(sender) = first_sender(listen, time).await? else { return Ok(()) };
+            memory.map_or(Ok(()), |file| write(file, &sender))?;
+            format!("{sender} is dialling it")
+        }
+    };
+    let anew = match memory {
+        Some(_) => "delete the volumes of all nodes",
+        None => "stop the nodes and clients of the old one",
+    };
+    Err(Fail::failed(format!(
+        "this node has no data, but {heard} as a member of an existing cluster, so it founds no second one. {RETURN}. To found a \
+         new cluster, {anew}, or set QUORATE__FOUND_AFTER_S=0"
+    )))
+}
+
+/// The IP address from which the first packet arrives within this time.
+async fn first_sender(listen: SocketAddr, time: Duration) -> Result<Option<String>, Fail> {
     let socket = UdpSocket::bind(listen).await;
     let socket =
         socket.map_err(|error| Fail::failed(format!("cannot listen on {listen}: {error}")))?;
     tell(&format!("note: listening for {time:?} for an earlier cluster before founding one"));
     let Ok(Ok((_, sender))) = timeout(time, socket.recv_from(&mut [0; 1])).await else {
-        return Ok(());
+        return Ok(None);
     };
-    Err(Fail::failed(format!(
-        "this node has no data, but {} is dialling it as a member of an existing cluster, so it founds no second one. \
-         {RETURN}. To found a new cluster, stop the nodes and clients of the old one, or set QUORATE__FOUND_AFTER_S=0",
-        sender.ip().to_canonical()
-    )))
+    Ok(Some(sender.ip().to_canonical().to_string()))
 }

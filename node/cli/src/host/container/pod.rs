@@ -2,7 +2,8 @@
 //!
 //! Invariants: a pod founds a cluster only on the order of `quorate pods found`, and never again after its first start. It joins
 //! only when the founder's first start is over, so no gateway serves before the users and databases exist. A member reads no
-//! invitation. A waiting pod does not exit, because Kubernetes would start it again later and later.
+//! invitation. A pod never uses an identity of another namespace, and joins only under a name that leads to itself. A waiting
+//! pod does not exit, because Kubernetes would start it again later and later.
 
 use std::{path::Path, time::Duration};
 
@@ -37,8 +38,12 @@ pub(super) async fn prepare(
              new volume and a new invitation from 'quorate pods invite', the pod can join again",
         ));
     }
+    let mut patience = Patience::new(Duration::MAX);
+    while let Err(Fail::Failed(why)) = host.check_namespace() {
+        patience.pause(&why).await?;
+    }
     let (_lock, _) = host.lock()?;
-    let (mut patience, mut stand_in) = (Patience::new(Duration::MAX), None);
+    let mut stand_in = None;
     loop {
         match host.record()? {
             Some(record) if record.seeds.is_empty() && !record.is_finished => {
@@ -118,12 +123,16 @@ async fn try_to_join(
     if members.is_empty() {
         let silence = answers.iter().find_map(|(_, answer)| answer.silence());
         return Err(Fail::failed(format!(
-            "this pod has no data, and no other pod answers as a member{}. It joins when one does. If the cluster is new, run \
-             'quorate pods found' in {}",
+            "this pod has no data, and no other pod answers as a member{}. It joins when one does. {}",
             silence.map(|why| format!(" ({why})")).unwrap_or_default(),
-            all.first_if_other().unwrap_or("this pod")
+            all.first_pod().map_or_else(
+                |missing| format!("It founds none, because {missing}"),
+                |first| format!("If the cluster is new, run 'quorate pods found' in {first}")
+            )
         )));
     }
+    let own_start = stand_in.as_ref().map(|(stand_in, _)| stand_in.start_id());
+    all.check_own_name(own_start, env).await?;
     let client = Client::builder().seeds(members.clone()).credentials(credentials);
     let client = client.env(env.clone()).connect().await?;
     let chosen = async {

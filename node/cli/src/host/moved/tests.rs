@@ -6,18 +6,38 @@ use tempfile::TempDir;
 
 use super::*;
 
+/// The forms of a directory: whether it has a script, as after `init`, and whether its release has recorded its place.
+#[derive(Clone, Copy, Debug)]
+struct Form {
+    has_script: bool,
+    is_recorded: bool,
+}
+
+const FORMS: [Form; 4] = [
+    Form { has_script: false, is_recorded: false },
+    Form { has_script: false, is_recorded: true },
+    Form { has_script: true, is_recorded: false },
+    Form { has_script: true, is_recorded: true },
+];
+
 /// A directory with the host `a`, whose settings are those of `init`, or without a script those of a container.
-fn machine(has_script: bool) -> TempDir {
+fn machine(form: Form) -> TempDir {
     let root = tempfile::tempdir().unwrap();
-    sh(&root, "mkdir -p a/data a/certs; touch a/host.json a/cluster.json a/data/identity.json");
+    sh(
+        &root,
+        "mkdir -p a/data/shards/1 a/certs; echo {} > a/host.json; touch a/cluster.json a/data/identity.json",
+    );
     let dir = root.path().join("a");
     let mut settings =
         format!("data = \"{0}/data\" # Mine.\ncluster_file = '{0}/cluster.json'\n", dir.display());
-    if has_script {
+    if form.has_script {
         settings += &format!("[gateway_settings]\ntls_cert = \"{}/certs\"\n", dir.display());
         fs::write(dir.join("run"), script::text(Path::new("quorate"), &dir, &[])).unwrap();
     }
     fs::write(dir.join("node.toml"), settings).unwrap();
+    if form.is_recorded {
+        host(&root, "a").record_place().unwrap();
+    }
     root
 }
 
@@ -40,6 +60,8 @@ fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
     assert_eq!((read(host.config()), (host.data(), host.cluster_file())), (text.clone(), expected));
     assert!(text.contains(" # Mine.\n"), "{text}");
     assert!(script::directory(&host.script()).is_none_or(|dir| dir == host.dir));
+    let place = host.record().unwrap().unwrap().place.unwrap();
+    assert!(is_same(Path::new(&place), &host.dir), "{place}");
     let shown = |it: Written| it.path.strip_prefix(root).unwrap().display().to_string();
     Ok(absolute_paths(&text).into_iter().map(shown).collect())
 }
@@ -49,8 +71,9 @@ fn paths_follow_the_directory_unless_the_user_has_chosen_them() {
     let data = "mkdir disk; cp -a a/data disk; sed -i 's,/a/data,/disk/data,' a/node.toml";
     let both =
         format!("{data}; cp a/cluster.json disk; sed -i 's,/a/cluster,/disk/cluster,' a/node.toml");
+    let chosen = "sed -i 's,/a/data,/disk/data,' a/node.toml";
     let relative = "sed -i 's,\".*/a/data\",\"data\",' a/node.toml";
-    let cases: [(&str, &str, &str, &[&str]); 11] = [
+    let cases: [(&str, &str, &str, &[&str]); 13] = [
         ("", "cp -a a b", "b", &["b/data", "b/cluster.json"]),
         ("", "mv a b", "b", &["b/data", "b/cluster.json"]),
         ("", "mv a b; mkdir a", "b", &["b/data", "b/cluster.json"]),
@@ -62,31 +85,40 @@ fn paths_follow_the_directory_unless_the_user_has_chosen_them() {
         (data, "", "a", &["disk/data", "a/cluster.json"]),
         (data, "mv disk unmounted", "a", &["disk/data", "a/cluster.json"]),
         (data, "mv a b", "b", &["disk/data", "b/cluster.json"]),
+        // The chosen path lies in a whole copy of the directory.
+        (chosen, "cp -a a disk", "a", &["disk/data", "a/cluster.json"]),
+        ("cp -a a disk", chosen, "a", &["disk/data", "a/cluster.json"]),
         (&both, "mv a b", "b", &["disk/data", "disk/cluster.json"]),
     ];
-    for (has_script, (choice, change, name, expected)) in
-        [false, true].into_iter().flat_map(|it| cases.map(|case| (it, case)))
+    for (form, (choice, change, name, expected)) in
+        FORMS.into_iter().flat_map(|form| cases.map(|case| (form, case)))
     {
-        let root = machine(has_script);
+        let root = machine(form);
         sh(&root, &format!("{choice}\n{change}"));
         let mut expected = Vec::from_iter(expected.iter().map(|it| (*it).to_owned()));
-        expected.extend(has_script.then(|| format!("{name}/certs")));
-        assert_eq!(paths_after_start(&root, name).unwrap(), expected, "{choice}; {change}");
+        expected.extend(form.has_script.then(|| format!("{name}/certs")));
+        assert_eq!(
+            paths_after_start(&root, name).unwrap(),
+            expected,
+            "{form:?}: {choice}; {change}"
+        );
     }
 }
 
 #[test]
 fn a_copy_that_would_share_the_data_of_the_original_is_refused() {
-    for (has_script, change) in [false, true].into_iter().flat_map(|it| {
+    for (form, change) in FORMS.into_iter().flat_map(|form| {
         [
             "cp -a a b; rm -r b/data",
             "cp -al a b",
             "mv a/data disk; ln -s \"$PWD/disk\" a/data; cp -a a b",
             "mv a/data disk; sed -i 's,/a/data,/disk,' a/node.toml; cp -a a b",
+            "mv a/data/shards disk; ln -s \"$PWD/disk\" a/data/shards; cp -a a b",
+            "mv a/data/shards/1 disk; ln -s \"$PWD/disk\" a/data/shards/1; cp -a a b",
         ]
-        .map(|change| (it, change))
+        .map(|change| (form, change))
     }) {
-        let root = machine(has_script);
+        let root = machine(form);
         sh(&root, change);
         let Err(Fail::Failed(why)) = paths_after_start(&root, "b") else { panic!("{change}") };
         assert!(why.contains("both would use"), "{why}");
@@ -97,7 +129,7 @@ fn a_copy_that_would_share_the_data_of_the_original_is_refused() {
 
 #[test]
 fn another_name_of_the_same_directory_changes_nothing() {
-    let root = machine(false);
+    let root = machine(FORMS[0]);
     sh(&root, "ln -s a link");
     assert_eq!(paths_after_start(&root, "link").unwrap(), ["a/data", "a/cluster.json"]);
 }

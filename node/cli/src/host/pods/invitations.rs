@@ -16,6 +16,7 @@ use quorate_protocol::{
 use quorate_transport::{config::TransportConfig, connection::Dialer};
 use tokio::time::{Instant, sleep};
 
+use super::namespace;
 use crate::{
     fail::Fail,
     host::{join::Invited, unusable},
@@ -64,12 +65,17 @@ pub(in crate::host) struct Invitations {
     pub(in crate::host) certificates: Vec<Credentials>,
 }
 
+/// Whether this is the name of the first pod of a StatefulSet.
+pub(super) fn is_first(pod: &str) -> bool {
+    pod.ends_with("-0")
+}
+
 fn pod_of(invited: &Invited) -> &str {
     invited.advertised.host.split('.').next().unwrap_or_default()
 }
 
 impl Invitations {
-    /// Reads the directory. It must have an invitation for this pod.
+    /// Reads the directory. It must have an invitation for this pod, in this pod's namespace.
     pub(in crate::host) fn read(dir: &Path, env: &Env) -> Result<Self, Fail> {
         let host = fs::read_to_string(HOST_NAME).map_err(unusable(Path::new(HOST_NAME)))?;
         let pod = host.trim().split('.').next().unwrap_or_default().to_owned();
@@ -84,6 +90,7 @@ impl Invitations {
         });
         let read = Self { pod, nodes, certificates };
         read.oldest()?;
+        read.own().try_for_each(|own| namespace::check_invitation(&own.advertised.address()))?;
         Ok(read)
     }
 
@@ -126,9 +133,47 @@ impl Invitations {
         })
     }
 
-    /// The name of the first pod, unless that is this one.
-    pub(in crate::host) fn first_if_other(&self) -> Option<&str> {
-        self.nodes.first().map(pod_of).filter(|first| *first != self.pod)
+    /// The name of the first pod of the StatefulSet. The error says that it has no invitation.
+    pub(in crate::host) fn first_pod(&self) -> Result<&str, &'static str> {
+        self.nodes.iter().map(pod_of).find(|pod| is_first(pod)).ok_or(
+            "the invitations lack the first pod, so they were made without the cluster's directory 'secrets'; find that missing \
+             directory, run 'quorate pods invite' with it, and update the Secret",
+        )
+    }
+
+    /// Whether this pod has that name.
+    pub(in crate::host) fn is_own(&self, pod: &str) -> bool {
+        self.pod == pod
+    }
+
+    /// Refuses unless the process with this start id answers at this pod's address.
+    pub(in crate::host) async fn check_own_name(
+        &self,
+        start: Option<u128>,
+        env: &Env,
+    ) -> Result<(), Fail> {
+        let address = self.newest()?.advertised.address();
+        let dialer = self.dialer(env)?;
+        let dialled = dialer.dial(&address, NodeId(0)).await;
+        let found = dialled.map(|connection| connection.introduction().map(|theirs| theirs.start));
+        dialer.shutdown().await;
+        match found {
+            Ok(found) if found == start => Ok(()),
+            Ok(_) => Err(Fail::failed(format!(
+                "another process answers at {address}, so this pod joins nothing and replaces no member; if its invitations are \
+                 those of another cluster, run 'quorate pods invite' with a new directory, and replace the Secrets here"
+            ))),
+            Err(error) => Err(Fail::failed(format!(
+                "this pod joins once it reaches itself at its name, which DNS may not have yet ({error})"
+            ))),
+        }
+    }
+
+    fn dialer(&self, env: &Env) -> Result<Dialer, Fail> {
+        let credentials = self.newest()?.credentials(env)?;
+        let config = TransportConfig::default();
+        let endpoint = env.client_endpoint(&config).map_err(Fail::failed)?;
+        Dialer::new(env.clone(), endpoint, credentials, config).map_err(Fail::failed)
     }
 
     /// The addresses of all pods.
@@ -158,10 +203,7 @@ impl Invitations {
         addresses: Vec<String>,
         env: &Env,
     ) -> Result<Vec<(String, Answer)>, Fail> {
-        let (credentials, config) = (self.newest()?.credentials(env)?, TransportConfig::default());
-        let endpoint = env.client_endpoint(&config).map_err(Fail::failed)?;
-        let dialer =
-            Dialer::new(env.clone(), endpoint, credentials, config).map_err(Fail::failed)?;
+        let dialer = self.dialer(env)?;
         let asked = addresses.into_iter().map(async |address| {
             let answer = match dialer.dial(&address, NodeId(0)).await {
                 Ok(connection) => {

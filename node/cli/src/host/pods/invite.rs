@@ -1,7 +1,8 @@
 //! `quorate pods invite`: makes a CA and the invitations of pods, without a cluster.
 //!
-//! Invariants: no invitation is changed or deleted, and each has a name that no earlier one had. The directory of the
-//! invitations never has the CA's key. The addresses are those of the Services in `node/deploy/kubernetes`.
+//! Invariants: a CA is made only together with the first pod. No invitation is changed or deleted, and each has a name that no
+//! earlier one had. The directory of the invitations never has the CA's key. The addresses are those of the Services in
+//! `node/deploy/kubernetes`.
 
 use std::{
     fs::DirBuilder,
@@ -16,7 +17,7 @@ use quorate_certs::{
 use quorate_client::Env;
 use quorate_node::disk;
 
-use super::invitations::in_directory;
+use super::invitations::{in_directory, is_first};
 use crate::{
     fail::Fail,
     host::{ADMIN, addresses::Advertised, lasting, unusable},
@@ -27,8 +28,8 @@ Examples:
   quorate pods invite cluster --namespace default quorate-0 quorate-1 quorate-2
   quorate pods invite cluster --namespace default quorate-3 quorate-4
 
-The first run creates DIR/pki, which has the CA's key and stays with you. DIR/invitations becomes a Secret.
-It has a file for each pod, and the file 'admin' for backups and other commands.
+The first run must name the first pod. It creates DIR/pki, which has the CA's key and stays with you.
+DIR/invitations becomes a Secret. It has a file for each pod, and the file 'admin' for backups and other commands.
 
 A node that has left cannot return under its name. A pod that is invited again therefore gets a further
 name, such as quorate-3.2, which it takes only if its earlier one has left.";
@@ -93,8 +94,16 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
     seeds.sort();
     seeds.dedup();
 
+    let is_new = earlier.is_empty() && !pki.join(CA_CERT).exists();
+    if is_new && !args.pods.iter().any(|pod| is_first(pod)) {
+        return Err(Fail::failed(format!(
+            "the cluster's directory of secrets is missing: {} has no CA, so nothing was made; put the directory of the first \
+             'quorate pods invite' there. Only a new cluster gets a new CA, together with {set}-0",
+            args.dir.display()
+        )));
+    }
     DirBuilder::new().recursive(true).mode(0o700).create(&out).map_err(unusable(&out))?;
-    let ca = match earlier.is_empty() && !pki.join(CA_CERT).exists() {
+    let ca = match is_new {
         true => Authority::create(&pki, DEFAULT_CLUSTER, lasting(), now, Existing::Replace),
         false => Authority::open(&pki, lasting()),
     };

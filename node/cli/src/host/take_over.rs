@@ -1,0 +1,58 @@
+//! `quorate take-over`: lets a copy of a directory serve in the place of its original.
+//!
+//! Invariant: the command deletes no data, and overrides no living process. A copy whose original still answers steps back again.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use quorate_node::tools::copies;
+
+use super::{DIR_VARIABLE, Host, moved::Choice, unusable};
+use crate::{fail::Fail, node::directories::has_identity, output::Output};
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate take-over --dir /srv/copy
+  quorate take-over --data /srv/copy/data
+
+A copy that has met the running original serves nothing, even after the original has stopped. Run this only if
+the copy is to replace the original for good, and stop the original first. A waiting copy then starts by itself.
+It acts for the cluster from then on, and a single node lacks what was written since the copy was made.
+
+With --dir, the command also chooses the own data of a copy that has refused to start because its original has
+later writes.";
+
+/// Let a copied directory serve in the place of its original
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct TakeOver {
+    /// Directory that 'quorate init', 'join' or 'container' has set up [default: that of the systemd unit]
+    #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Data directory of the node, in place of --dir
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &TakeOver) -> Result<(), Fail> {
+    let host = Host::at(args.dir.clone())?;
+    let data = args.data.clone().unwrap_or_else(|| host.data());
+    if !has_identity(&data) {
+        return Err(Fail::failed(format!(
+            "{} has no data of a node that this user can see; name the copy with --dir or --data, or use sudo",
+            data.display()
+        )));
+    }
+    if args.data.is_none() {
+        host.adopt(&data, Choice::OwnData)?;
+    }
+    let had_twin = copies::forget_twin(&data).map_err(unusable(&data))?;
+    let mut out = Output::new();
+    let data = data.display();
+    out.line(&if had_twin {
+        format!("{data} may take over now. Its node serves unless the original still answers, so keep that one stopped.")
+    } else {
+        format!("Nothing holds {data} back. Its node serves unless another process of it answers.")
+    })?;
+    out.flush()
+}

@@ -1,0 +1,233 @@
+//! Records where a data directory has served, so that a copy of it knows that it is one.
+//!
+//! `place.json` has the place, and `twin.json` exists while a copy must not take over. `LOCK` names the last process.
+//!
+//! Invariants: the node records its place only after it has looked for another process of itself and found none. A directory that
+//! is away from that place is a copy or was moved, which by itself holds nothing back. Only an operator removes `twin.json`.
+
+use std::{
+    fs, io,
+    io::Write,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::UNIX_EPOCH,
+};
+
+use quorate_protocol::name::shell_word;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{DataDir, DataError, LOCK, checksummed_json};
+use crate::disk::{self, SystemDisk};
+
+pub(crate) const PLACE_FILE: &str = "place.json";
+pub(crate) const TWIN_FILE: &str = "twin.json";
+/// The start of the line of `LOCK` that has the start id. Every release empties that file when it takes the lock.
+const START: &str = "start ";
+/// The entries of a data directory that no other directory may share.
+const STORES: [&str; 6] = ["identity.json", "meta", "journal", "shards", "stored", "handoff"];
+/// The deepest file of a store is `shards/N/dense/data.mdb`.
+const STORE_DEPTH: usize = 3;
+
+/// Where a data directory is, and how its node is dialled there.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Place {
+    /// The canonical path.
+    pub(crate) path: String,
+    /// The volumes of containers all have one path, but each has its own inode and time of birth.
+    inode: u64,
+    created_ns: Option<u64>,
+    advertise: String,
+    /// Whether the advertised address was known to be another host's or port's. Only this changes in the clone of a machine.
+    is_advertised_elsewhere: bool,
+}
+
+impl Place {
+    /// The present place of a directory, without the addresses.
+    pub(crate) fn of(data: &Path) -> io::Result<Self> {
+        let found = fs::metadata(data)?;
+        let created = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        Ok(Self {
+            inode: found.ino(),
+            created_ns: created.and_then(|age| u64::try_from(age.as_nanos()).ok()),
+            ..Self::named(&data.canonicalize()?)
+        })
+    }
+
+    /// A place of which only the path is known. No directory is there.
+    pub(crate) fn named(path: &Path) -> Self {
+        Self { path: path.to_string_lossy().into_owned(), ..Self::default() }
+    }
+
+    /// This place with the node's advertised address.
+    pub(crate) fn advertising(self, advertise: &str, is_elsewhere: bool) -> Self {
+        Self { advertise: advertise.to_owned(), is_advertised_elsewhere: is_elsewhere, ..self }
+    }
+
+    /// The recorded place. An earlier release has recorded none, and a damaged record counts as none.
+    pub(crate) fn recorded(data: &Path) -> Option<Self> {
+        read(&data.join(PLACE_FILE)).ok()
+    }
+
+    pub(crate) fn save(&self, data: &Path) -> io::Result<()> {
+        write(&data.join(PLACE_FILE), self)
+    }
+
+    /// Whether both places are one directory, under whichever path.
+    pub(crate) fn is_same_directory(&self, other: &Self) -> bool {
+        let births = self.created_ns.zip(other.created_ns);
+        self.inode == other.inode && births.is_none_or(|(own, theirs)| own == theirs)
+    }
+
+    /// Whether this place is not the recorded one. A name that fails to resolve makes no difference.
+    pub(crate) fn is_away_from(&self, recorded: &Self) -> bool {
+        !self.is_same_directory(recorded)
+            || self.path != recorded.path
+            || self.advertise != recorded.advertise
+            || self.is_advertised_elsewhere && !recorded.is_advertised_elsewhere
+    }
+}
+
+/// The other process of its node that a copy has met.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Twin {
+    /// The address at which that process is expected.
+    pub(crate) addr: String,
+}
+
+impl Twin {
+    /// The twin that a directory remembers. A damaged file still counts.
+    pub(crate) fn remembered(data: &Path) -> Option<Self> {
+        let file = data.join(TWIN_FILE);
+        file.exists().then(|| read(&file).unwrap_or_default())
+    }
+
+    pub(crate) fn save(&self, data: &Path) -> io::Result<()> {
+        write(&data.join(TWIN_FILE), self)
+    }
+
+    /// Forgets the twin of a directory, and returns whether it had one.
+    pub(crate) fn forget(data: &Path) -> io::Result<bool> {
+        match fs::remove_file(data.join(TWIN_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            removed => removed.map(|()| true),
+        }
+    }
+
+    /// Says why the directory serves nothing, and what to do.
+    pub(crate) fn advice(data: &Path) -> String {
+        let path = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
+        let path = path.to_string_lossy();
+        format!(
+            "{path} is a copy of a node that was running elsewhere, so it serves nothing, even after that process has ended. To \
+             try something, stop this copy, and follow \"Trying something on a copy\" in the manual. If this directory is to \
+             replace the other one for good, stop the other process, and run 'quorate take-over --data {}'",
+            shell_word(&path)
+        )
+    }
+}
+
+fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
+    Ok(checksummed_json::decode(&fs::read(file)?)?)
+}
+
+/// These files describe the real directory, so they bypass a simulated disk, as `LOCK` does.
+fn write(file: &Path, value: &impl Serialize) -> io::Result<()> {
+    disk::replace(&SystemDisk, file, &checksummed_json::encode(value)?)
+}
+
+/// The start id of the last process of a directory, unless an earlier release or a tool has locked it since.
+pub(crate) fn last_start(data: &Path) -> Option<u128> {
+    let text = fs::read_to_string(data.join(LOCK)).ok()?;
+    let digits = text.lines().find_map(|line| line.strip_prefix(START))?;
+    u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)
+}
+
+/// Whether both paths lead to one file, also through links and mounts.
+pub fn is_same_file(one: &Path, other: &Path) -> bool {
+    let file_id = |path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    file_id(one).is_some_and(|found| Some(found) == file_id(other))
+}
+
+/// A store of `data`, or a part of one, that is also that of the data directory `other`.
+pub fn shared_store(data: &Path, other: &Path) -> Option<PathBuf> {
+    STORES.iter().find_map(|name| shared_file(&data.join(name), &other.join(name), STORE_DEPTH))
+}
+
+fn shared_file(own: &Path, other: &Path, depth: usize) -> Option<PathBuf> {
+    if is_same_file(own, other) {
+        return Some(own.to_owned());
+    }
+    let depth = depth.checked_sub(1).filter(|_| other.is_dir())?;
+    let mut entries = fs::read_dir(own).ok()?.flatten();
+    entries.find_map(|entry| shared_file(&entry.path(), &other.join(entry.file_name()), depth))
+}
+
+impl DataDir {
+    /// Refuses a copy that would write into the directory at its recorded place.
+    pub(crate) fn check_unshared(&self) -> Result<(), DataError> {
+        let Some(recorded) = Place::recorded(&self.path) else { return Ok(()) };
+        let original = PathBuf::from(recorded.path);
+        if is_same_file(&self.path, &original) || !original.join("identity.json").exists() {
+            return Ok(());
+        }
+        match shared_store(&self.path, &original) {
+            Some(store) => Err(DataError::Shared { path: self.path.clone(), original, store }),
+            None => Ok(()),
+        }
+    }
+
+    /// Leaves the start id of this process in `LOCK`, so that commands can tell it from a twin. A full disk must not stop the start.
+    pub(crate) fn note_start(&self, start: u128) {
+        let _ = self.lock.file().write_all(format!("{START}{start:032x}\n").as_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{os::unix::fs::symlink, sync::Arc};
+
+    use super::*;
+
+    #[test]
+    fn only_a_changed_directory_or_address_is_away() {
+        let root = tempfile::tempdir().unwrap();
+        let data = root.path().join("data");
+        fs::create_dir(&data).unwrap();
+        let place = |addr, is_elsewhere| Place::of(&data).unwrap().advertising(addr, is_elsewhere);
+        place("n1:1", false).save(&data).unwrap();
+        let recorded = Place::recorded(&data).unwrap();
+        assert!(!place("n1:1", false).is_away_from(&recorded));
+        assert!(place("n1:2", false).is_away_from(&recorded));
+        assert!(place("n1:1", true).is_away_from(&recorded), "the clone of a machine");
+        assert!(!recorded.is_away_from(&place("n1:1", true)), "a name that does not resolve");
+
+        fs::rename(&data, root.path().join("old")).unwrap();
+        fs::create_dir(&data).unwrap();
+        assert!(place("n1:1", false).is_away_from(&recorded), "another volume at the same path");
+        assert!(Place::of(&root.path().join("old")).unwrap().is_same_directory(&recorded));
+    }
+
+    #[test]
+    fn a_copy_with_a_link_into_its_original_is_refused() {
+        for shared in ["journal", "shards", "shards/7", "shards/7/dense/data.mdb"] {
+            let root = tempfile::tempdir().unwrap();
+            let [original, copy] = ["original", "copy"].map(|name| root.path().join(name));
+            for data in [&original, &copy] {
+                fs::create_dir_all(data.join("shards/7/dense")).unwrap();
+                for file in ["identity.json", "journal", "shards/7/dense/data.mdb"] {
+                    fs::write(data.join(file), "").unwrap();
+                }
+                Place::of(&original).unwrap().save(data).unwrap();
+            }
+            let check = |data| DataDir::open(data, Arc::new(SystemDisk)).unwrap().check_unshared();
+            check(&copy).unwrap();
+            fs::rename(copy.join(shared), root.path().join("away")).unwrap();
+            symlink(original.join(shared), copy.join(shared)).unwrap();
+            let Err(DataError::Shared { store, .. }) = check(&copy) else { panic!("{shared}") };
+            assert_eq!(store, copy.join(shared));
+            check(&original).unwrap();
+        }
+    }
+}

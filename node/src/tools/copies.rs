@@ -1,0 +1,93 @@
+//! What commands learn from a data directory about its being a copy, and how an operator lets a copy take over.
+//!
+//! Invariant: nothing here locks a directory or opens its stores for writing, so its node may be running. A file that cannot be
+//! read is no evidence.
+
+use std::{fs, io, path::Path};
+
+use quorate_protocol::id::NodeId;
+
+use crate::{
+    data::{
+        Identity, checksummed_json,
+        place::{self, Place, Twin},
+    },
+    disk::{Disk, Open, SystemDisk},
+    segment::{
+        Found, Reader,
+        header::{Header, Parsed},
+        name,
+    },
+};
+
+fn identity(data: &Path) -> Option<Identity> {
+    checksummed_json::decode(&fs::read(data.join("identity.json")).ok()?).ok()
+}
+
+/// The last process that has started with a data directory.
+#[derive(Clone, Copy, Debug)]
+pub struct LastProcess {
+    /// The id of its node.
+    pub node: NodeId,
+    /// The start id in its introduction.
+    pub start: u128,
+}
+
+/// The last process of a member's directory, if that is known.
+#[must_use]
+pub fn last_process(data: &Path) -> Option<LastProcess> {
+    let node = identity(data)?.node;
+    Some(LastProcess { node, start: place::last_start(data)? }).filter(|_| node != NodeId(0))
+}
+
+/// The path of the directory from which this one was copied, unless its node has served here since.
+#[must_use]
+pub fn copied_from(data: &Path) -> Option<String> {
+    let recorded = Place::recorded(data).filter(|_| identity(data).is_some())?;
+    let is_copy = !Place::of(data).ok()?.is_same_directory(&recorded);
+    is_copy.then_some(recorded.path)
+}
+
+/// Records the original of a copy whose release has recorded no place.
+pub fn note_original(data: &Path, original: &Path) -> io::Result<()> {
+    if identity(data).is_none() || Place::recorded(data).is_some() {
+        return Ok(());
+    }
+    Place::named(original).save(data)
+}
+
+/// Why the node of a directory serves nothing and what to do, if it remembers a twin.
+#[must_use]
+pub fn held_back(data: &Path) -> Option<String> {
+    Twin::remembered(data).map(|_| Twin::advice(data))
+}
+
+/// Lets a directory forget its twin. Returns whether it had one.
+pub fn forget_twin(data: &Path) -> io::Result<bool> {
+    Twin::forget(data)
+}
+
+/// Whether `other` is a directory of the same node whose journal has gone further than that of `data`.
+#[must_use]
+pub fn has_later_writes(other: &Path, data: &Path) -> bool {
+    let instance = |data| identity(data).map(|identity| identity.instance());
+    let is_same_node = instance(data).is_some_and(|own| Some(own) == instance(other));
+    is_same_node
+        && matches!((journal_end(data), journal_end(other)), (Ok(own), Ok(theirs)) if own < theirs)
+}
+
+/// The sequence that follows the last record of the journal.
+fn journal_end(data: &Path) -> io::Result<u64> {
+    let directory = data.join("journal");
+    let entries = SystemDisk.read_directory(&directory)?;
+    // The names are sorted, and have the same length.
+    for entry in entries.iter().rev().filter(|entry| name::parse(&entry.name).is_some()) {
+        let file = SystemDisk.open(&directory.join(&entry.name), Open::Read)?;
+        if let Parsed::Header(header) = Header::read(&*file)? {
+            let mut reader = Reader::new(&*file, &header)?;
+            while !matches!(reader.next_found()?, Found::End { .. }) {}
+            return Ok(reader.next_sequence());
+        }
+    }
+    Ok(0)
+}

@@ -1,0 +1,190 @@
+//! Two processes of one node. The younger serves nothing, and a copy stays back until an operator lets it take over. Nothing but
+//! the other process holds a node back.
+
+use std::{
+    net::Ipv4Addr,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_client::Client;
+use quorate_node::tools::copies;
+use quorate_protocol::id::NodeId;
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan, host},
+    history::Ledger,
+    limit::simulated,
+    load::write_some,
+    observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_for, wait_healthy},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+const ONE: NodeId = NodeId(1);
+const THREE: NodeId = NodeId(3);
+/// The host of the copy.
+const AWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 4, 1);
+const NAMED: &str = "db:7100";
+/// How long a process is watched to see that it waits.
+const WHILE: Duration = Duration::from_secs(15);
+
+fn data_of_copy(cluster: &Cluster, node: NodeId) -> PathBuf {
+    cluster.data(node).with_file_name(format!("copy-{node}-{AWAY}"))
+}
+
+/// Waits for a notice of two processes, and returns its text.
+async fn two_processes(client: &Client) -> String {
+    wait_for("the notice", TIME_LIMIT, async || {
+        let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+        let reports = report.members.into_iter().filter_map(|(_, report)| report.ok());
+        let mut notices = reports.flat_map(|report| report.notices.unwrap_or_default());
+        let found = notices.find(|notice| notice.kind == "two_processes");
+        found.map(|notice| notice.detail).ok_or_else(|| "there is none".to_owned())
+    })
+    .await
+}
+
+/// Starts a copy of the last node beside it. With `keeps_address`, the copy advertises the address of its original.
+async fn a_copy_stays_back(nodes: u64, keeps_address: bool) {
+    let plan = Plan::of(nodes).configured(move |node, config| {
+        config.advertise = keeps_address.then(|| format!("{}:7100", host(node)));
+    });
+    let mut cluster = Cluster::simulated_with(plan, 910 + nodes).await;
+    let client = cluster.client().await;
+    create_database(&client, "db", u32::try_from(nodes).unwrap()).await;
+    let ledger = Ledger::new();
+    write_some(&client, 1, &ledger).await;
+    let node = NodeId(nodes);
+    let data = data_of_copy(&cluster, node);
+    let mut copy = cluster.duplicate(node, AWAY);
+    assert!(timeout(WHILE * 2, &mut copy).await.is_err(), "it does not wait");
+    let home = format!("{}:7100", host(node));
+    let notice = two_processes(&client).await;
+    assert!(notice.contains(&home) && notice.contains(&AWAY.to_string()), "{notice}");
+
+    // The command overrides no living process.
+    assert!(copies::forget_twin(&data).unwrap());
+    assert!(timeout(WHILE, &mut copy).await.is_err(), "it serves beside its original");
+    for member in cluster.ids() {
+        cluster.stop(member).await;
+        sleep(Duration::from_secs(5)).await;
+        cluster.restart(member).await;
+        wait_healthy(&client, &cluster.ids()).await;
+    }
+    write_some(&client, 2, &ledger).await;
+    wait_drained(&client, &cluster.ids()).await;
+    ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
+    assert_eq!(client.map().node(node).unwrap().addr, home);
+    assert_eq!(copies::held_back(cluster.data(node)), None);
+
+    cluster.stop(node).await;
+    assert!(timeout(WHILE, &mut copy).await.is_err(), "it takes over by itself");
+    assert!(copies::held_back(&data).unwrap().contains("quorate take-over"));
+    assert!(copies::forget_twin(&data).unwrap());
+    let copy = timeout(WHILE, copy).await.unwrap().unwrap().unwrap();
+    assert_eq!(copy.id(), node);
+    assert_eq!(copies::copied_from(&data), None);
+    copy.shutdown().await;
+    cluster.finish().await;
+}
+
+#[test]
+fn a_copy_of_a_single_node_stays_back_until_it_may_take_over() {
+    for keeps_address in [false, true] {
+        simulated(a_copy_stays_back(1, keeps_address));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_copy_of_a_member_stays_back_until_it_may_take_over() {
+    for keeps_address in [false, true] {
+        simulated(a_copy_stays_back(3, keeps_address));
+    }
+}
+
+#[test]
+fn a_copy_that_only_the_members_expose_steps_back() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 914).await;
+        let client = cluster.client().await;
+        wait_healthy(&client, &cluster.ids()).await;
+        for node in cluster.ids() {
+            cluster.net().partition(AWAY, host(node));
+        }
+        let copy = cluster.duplicate(THREE, AWAY).await.unwrap().unwrap();
+        cluster.net().heal(AWAY, host(ONE));
+        timeout(TIME_LIMIT, copy.superseded()).await.unwrap();
+        timeout(TIME_LIMIT, copy.outlived()).await.unwrap();
+        assert!(copies::held_back(&data_of_copy(&cluster, THREE)).is_some());
+        copy.shutdown().await;
+        wait_healthy(&client, &cluster.ids()).await;
+        cluster.finish().await;
+    });
+}
+
+/// A cluster whose last node advertises the name `db`, which leads to `target`.
+async fn with_a_name(nodes: u64, target: Ipv4Addr) -> Cluster {
+    let last = NodeId(nodes);
+    let has_name = Arc::new(AtomicBool::new(false));
+    let uses_name = Arc::clone(&has_name);
+    let plan = Plan::of(nodes).configured(move |node, config| {
+        if node == last && uses_name.load(Ordering::Relaxed) {
+            config.advertise = Some(NAMED.to_owned());
+        }
+    });
+    let mut cluster = Cluster::simulated_with(plan, 915 + nodes).await;
+    cluster.net().set_name("db", target);
+    has_name.store(true, Ordering::Relaxed);
+    cluster.stop(last).await;
+    cluster.restart(last).await;
+    wait_for("the name in the map", TIME_LIMIT, async || {
+        let addr = cluster.node(last).map().node(last).unwrap().addr.clone();
+        if addr == NAMED { Ok(()) } else { Err(addr) }
+    })
+    .await;
+    cluster
+}
+
+#[test]
+fn an_original_waits_for_an_unrecognised_copy_and_does_not_remember_it() {
+    simulated(async {
+        // The name is that of a load balancer, which now leads to the copy.
+        let mut cluster = with_a_name(1, AWAY).await;
+        cluster.stop(ONE).await;
+        let copy = cluster.duplicate(ONE, AWAY).await.unwrap().unwrap();
+        let begun = Instant::now();
+        let stop_copy = async {
+            sleep(WHILE).await;
+            copy.shutdown().await;
+        };
+        let waited = async {
+            cluster.restart(ONE).await;
+            begun.elapsed()
+        };
+        let (waited, ()) = tokio::join!(waited, stop_copy);
+        assert!(waited >= WHILE, "{waited:?}");
+        assert_eq!(copies::held_back(cluster.data(ONE)), None);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn no_name_and_no_silence_holds_a_node_back() {
+    simulated(async {
+        let mut cluster = with_a_name(3, host(THREE)).await;
+        // The name leads to the node itself, to another member, and to nobody. The times are simulated ones.
+        for (target, most_ms) in [(host(THREE), 20), (host(ONE), 100), (AWAY, 520)] {
+            cluster.stop(THREE).await;
+            cluster.net().set_name("db", target);
+            let begun = Instant::now();
+            cluster.restart(THREE).await;
+            let took = begun.elapsed();
+            assert!(took <= Duration::from_millis(most_ms), "{target}: {took:?}");
+        }
+        cluster.finish().await;
+    });
+}
