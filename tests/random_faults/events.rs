@@ -46,7 +46,7 @@ use crate::random_faults::{
 /// How soon a cluster whose nodes are all up must be healthy.
 const HEALTHY: Duration = Duration::from_secs(30);
 /// Seeds of sequences that have found faults. They run every time.
-const TELLING: [u64; 2] = [3_000_760, 4_000_256];
+const TELLING: [u64; 3] = [32, 3_000_760, 4_000_256];
 /// Seeds are grouped in parts of a million. The sequences of this part include a lost disk.
 const WIPES: u64 = 5;
 /// The sequences of this part have sick disks and links.

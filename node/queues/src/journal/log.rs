@@ -344,9 +344,16 @@ impl JournalLog {
         (self.home.directory.join(name::of(number)), header)
     }
 
+    /// The segments that may go once their records are folded, oldest first.
+    fn releasable(&self) -> impl Iterator<Item = &Sealed> {
+        // A start on a full disk opens no segment. The newest one then stays, or the next start would find the journal gone.
+        let spared = usize::from(self.active.is_none());
+        self.sealed.iter().take(self.sealed.len().saturating_sub(spared))
+    }
+
     /// Gives back the segments whose records are all at or before `upto`, and forgets records that were lost before the others.
     fn release(&mut self, upto: Sequence) {
-        let released = self.sealed.iter().take_while(|segment| segment.last <= upto.0).count();
+        let released = self.releasable().take_while(|segment| segment.last <= upto.0).count();
         let gone = self.before_segment(released);
         let is_new = released > 0 || self.bounds.released < gone;
         if is_new && self.announce_release(upto.0.max(gone)) {
@@ -382,7 +389,7 @@ impl JournalLog {
         stats.segments = self.sealed.len() as u64 + u64::from(active > 0);
         stats.spare_segments = spare;
         stats.last_sequence = Sequence(self.next_sequence - 1);
-        stats.oldest_end = self.sealed.front().map(|segment| Sequence(segment.last));
+        stats.oldest_end = self.releasable().next().map(|segment| Sequence(segment.last));
         stats.bound = Sequence(self.bounds_file.as_ref().map_or(0, BoundsFile::synced));
         gauge!("quorate_journal_size_bytes").set(stats.bytes as f64);
         gauge!("quorate_journal_segments").set(stats.segments as f64);

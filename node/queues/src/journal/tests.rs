@@ -330,6 +330,27 @@ async fn a_full_disk_is_definite_and_passes() {
 }
 
 #[tokio::test]
+async fn a_journal_that_was_opened_on_a_full_disk_keeps_a_segment() {
+    let memory = MemoryDisk::new();
+    let first = open(&memory);
+    for index in 1..=30 {
+        append(&first.journal, index).await.unwrap();
+    }
+
+    let memory = memory.crash(Keep::All);
+    let disk = FaultDisk::new(Arc::new(memory.clone()));
+    disk.set_room(Some(0));
+    let full = try_open(Arc::new(disk), home()).unwrap();
+    assert!(full.journal.stats().segments > 1);
+    full.journal.release(Sequence(30)).await.unwrap();
+    assert_eq!(full.journal.stats().segments, 1);
+
+    let again = open(&memory.crash(Keep::All));
+    assert_eq!((again.recovery.segments, again.recovery.damaged_records), (1, 0));
+    assert_eq!(append(&again.journal, 31).await.unwrap(), Sequence(31));
+}
+
+#[tokio::test]
 async fn released_segments_are_reused_and_never_served_again() {
     let disk = MemoryDisk::new();
     let first = open(&disk);
