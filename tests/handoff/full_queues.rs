@@ -20,14 +20,8 @@ const THREE: NodeId = NodeId(3);
 /// Longer than any answer takes, and shorter than the pauses of a client that keeps trying.
 const AT_ONCE: Duration = Duration::from_millis(500);
 
-/// Starts three nodes whose queues have room for a few hints, and stops the third.
-async fn outage(max_bytes: u64, seed: u64, ledger: &Ledger) -> (Cluster, Client) {
-    let plan = Plan::of(3).configured(move |_, config| {
-        config.handoff.segment_bytes = 4 << 10;
-        config.handoff.max_bytes = max_bytes;
-        // Only the marks can bring the node what it lacks.
-        config.compare_s = 0;
-    });
+/// Starts three nodes, and stops the third.
+async fn outage(plan: Plan, seed: u64, ledger: &Ledger) -> (Cluster, Client) {
     let mut cluster = Cluster::simulated_with(plan, seed).await;
     let client = cluster.client().await;
     create_database(&client, "db", 3).await;
@@ -58,7 +52,13 @@ async fn notices(client: &Client) -> Vec<String> {
 fn full_queues_cost_no_upload_and_repair_brings_the_points() {
     simulated(async {
         let ledger = Ledger::new();
-        let (mut cluster, client) = outage(8 << 10, 10_801, &ledger).await;
+        let plan = Plan::of(3).configured(|_, config| {
+            config.handoff.segment_bytes = 4 << 10;
+            config.handoff.max_bytes = 8 << 10;
+            // Only the marks can bring the node what it lacks.
+            config.compare_s = 0;
+        });
+        let (mut cluster, client) = outage(plan, 10_801, &ledger).await;
         let options = WriteOptions::default().with_history();
         let mut last = write(&client, "db", &[large(1, 1_500)], &options, &ledger).await.unwrap();
         assert_eq!(notices(&client).await, Vec::<String>::new(), "the queues have room");
@@ -89,6 +89,31 @@ fn full_queues_cost_no_upload_and_repair_brings_the_points() {
             Ok(())
         })
         .await;
+        assert_eq!(notices(&client).await, Vec::<String>::new());
+        ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn hints_that_fill_the_total_still_move_to_the_successor_of_their_target() {
+    simulated(async {
+        let ledger = Ledger::new();
+        let plan = Plan::of(3).configured(|_, config| {
+            config.handoff.segment_bytes = 4 << 10;
+            config.handoff.max_total_bytes = 16 << 10;
+        });
+        let (mut cluster, client) = outage(plan, 10_804, &ledger).await;
+        for n in 1..40 {
+            write(&client, "db", &[large(n, 1_500)], &WriteOptions::default(), &ledger)
+                .await
+                .unwrap();
+        }
+        let full = notices(&client).await;
+        assert!(full.len() == 2 && full[0].contains("handoff.max_total_bytes"), "{full:?}");
+
+        cluster.replace(THREE).await;
+        wait_for("a compared cluster", CONVERGENCE, async || compared(&client).await).await;
         assert_eq!(notices(&client).await, Vec::<String>::new());
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
         cluster.finish().await;

@@ -189,12 +189,34 @@ impl Handoff {
         if bytes > limit {
             return Err(HandoffError::TooLarge { bytes, limit });
         }
-        let item = Item::Append { target, shard, batch, any_ack, now_ns };
+        let item = Item::Append { target, shard, batch, any_ack, now_ns, is_moved: false };
         match self.committer.submit_unless(item, bytes, unwanted).await {
             Ok(output) => output.map(|outcome| outcome.sequence),
             Err(TrySubmitError::Full) => Err(HandoffError::Unwanted),
             Err(TrySubmitError::Submit(error)) => Err(unanswered(error)),
         }
+    }
+
+    /// Keeps a hint of another queue for `target` too, with its age. A queue without pending hints takes it beyond the limits.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn append_moved(
+        &self,
+        target: NodeId,
+        hint: &HintRecord,
+    ) -> Result<(), HandoffError> {
+        let item = Item::Append {
+            target,
+            shard: hint.shard,
+            batch: hint.bytes.clone(),
+            any_ack: hint.any_ack,
+            now_ns: hint.appended_at,
+            is_moved: true,
+        };
+        self.submit(item, hint.bytes.len()).await.map(drop)
     }
 
     /// Hands out the next hints for `target` in order: up to `max_records` and `max_bytes`, at

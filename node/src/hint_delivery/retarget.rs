@@ -137,11 +137,7 @@ async fn retarget(
     // The hint moves between queues, which the answer to a truncation may be reading just now.
     let note = deliveries.replicas.accepted.note(shard, batch.header().max_time);
     for owner in owners.iter().filter(|owner| **owner != deliveries.cx.node) {
-        let bytes = record.bytes.clone();
-        // The hint keeps its age.
-        let kept =
-            deliveries.handoff.append(*owner, shard, bytes, record.any_ack, record.appended_at);
-        if let Err(error) = kept.await {
+        if let Err(error) = deliveries.handoff.append_moved(*owner, record).await {
             failed(*owner, &error);
             return None;
         }

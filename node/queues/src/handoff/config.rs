@@ -16,7 +16,8 @@ pub struct HandoffConfig {
     /// down. Default 10 GiB. When they are used up, the node keeps repair marks instead, and the target gets
     /// those writes by repair. A write at level `any` fails then if none of its owners is up.
     pub max_bytes: u64,
-    /// Bytes of disk for the hints of all targets together. Default 20 GiB.
+    /// Bytes of disk for the hints of all targets together. Default 20 GiB. Hints that move to the new owners of
+    /// their shard may exceed it by one segment for each owner.
     pub max_total_bytes: u64,
     /// Age at which the node gives a hint up, in seconds. Default 604,800 (a week). A repair mark then says what
     /// the target lacks, and the nodes repair it. A hint that may be the only copy of a write at level `any`

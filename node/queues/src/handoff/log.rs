@@ -40,6 +40,8 @@ pub(super) enum Item {
         batch: Bytes,
         any_ack: bool,
         now_ns: u64,
+        /// Whether the hint comes from another queue of this node.
+        is_moved: bool,
     },
     Complete {
         target: NodeId,
@@ -138,10 +140,13 @@ impl Log for HandoffLog {
         let mut later = Vec::new();
         for (index, item) in group.into_iter().enumerate() {
             match item {
-                Item::Append { target, shard, batch, any_ack, now_ns } => {
+                Item::Append { target, shard, batch, any_ack, now_ns, is_moved } => {
                     let flags = if any_ack { ANY_ACK } else { 0 };
                     let meta = RecordMeta { sequence: 0, shard: shard.0, stamp: now_ns, flags };
-                    match self.push(target, meta, &batch, index, &mut outputs) {
+                    let ready =
+                        if is_moved { self.admit_moved(target, batch.len()) } else { Ok(()) };
+                    match ready.and_then(|()| self.push(target, meta, &batch, index, &mut outputs))
+                    {
                         Ok(()) => drop(touched.insert(target)),
                         Err(error) => answer(&mut outputs, index, Err(error)),
                     }
@@ -311,11 +316,26 @@ impl HandoffLog {
         self.tails.insert(target, tail);
     }
 
+    /// Gives an empty queue a segment for a hint that moves here, whatever the limits say. The hints that have to move may
+    /// be the ones that fill the total, and could then never free it.
+    fn admit_moved(&mut self, target: NodeId, length: usize) -> Result<(), HandoffError> {
+        self.create(target)?;
+        let tail = self.tail(target)?;
+        let is_empty = tail.pushed.is_empty() && tail.queue.state().accounts.pending() == 0;
+        if is_empty && !tail.writer.as_ref().is_some_and(|writer| writer.fits(length)) {
+            self.open_segment(target, self.segment_bytes_for(length))?;
+        }
+        Ok(())
+    }
+
+    fn segment_bytes_for(&self, length: usize) -> u64 {
+        let config = &self.config;
+        capacity_for(config.segment_bytes.min(config.max_bytes).min(config.max_total_bytes), length)
+    }
+
     /// Opens the next segment of a queue, within the limits.
     fn rotate(&mut self, target: NodeId, length: usize) -> Result<(), HandoffError> {
-        let (limit, total_limit) = (self.config.max_bytes, self.config.max_total_bytes);
-        let usual = self.config.segment_bytes.min(limit).min(total_limit);
-        let capacity = capacity_for(usual, length);
+        let capacity = self.segment_bytes_for(length);
         let mut space = self.shared.check_space(&self.config, target, capacity);
         if space.is_err() {
             // Queues without pending hints free their space before a hint is refused.
@@ -324,7 +344,12 @@ impl HandoffLog {
         }
         self.tail(target)?.queue.state().refused_segment = space.is_err().then_some(capacity);
         space?;
-        let (disk, salt) = (Arc::clone(&self.disk), self.salt);
+        self.open_segment(target, capacity)
+    }
+
+    fn open_segment(&mut self, target: NodeId, capacity: u64) -> Result<(), HandoffError> {
+        let disk = Arc::clone(&self.disk);
+        let salt = self.salt;
         let result = self.tail(target)?.open_segment(&*disk, capacity, salt);
         match result {
             Ok(()) => self.collect(target),

@@ -106,8 +106,14 @@ fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
     };
     log.recover().unwrap();
     let shard = ShardId(1);
-    let to =
-        |target| Item::Append { target, shard, batch: batch(1), any_ack: false, now_ns: SECOND };
+    let to = |target| Item::Append {
+        target,
+        shard,
+        batch: batch(1),
+        any_ack: false,
+        now_ns: SECOND,
+        is_moved: false,
+    };
     let dropped = Item::Discard { target: second, hints: vec![(Sequence(1), shard)] };
     assert!(log.commit(vec![to(second), dropped]).iter().all(Result::is_ok));
     // The first is not synced yet when the second needs a segment.
