@@ -19,6 +19,7 @@
 mod apply;
 mod checks;
 mod convert;
+mod feeders;
 mod follow_up;
 mod followers;
 mod job;

@@ -41,7 +41,7 @@ async fn put_in_both(scene: &Scene, lines: &str) {
 fn forget_new_fields(scene: &Scene) {
     let path = scene.latest().join("state.json");
     let mut state: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    for field in ["began", "again", "decisions", "undo_from"] {
+    for field in ["began", "queries", "again", "decisions", "undo_from"] {
         state.as_object_mut().unwrap().remove(field).unwrap();
     }
     state["job"].as_object_mut().unwrap().remove("knows_metrics").unwrap();
@@ -213,6 +213,90 @@ fn a_scaling_stops_at_the_results_that_a_query_has_recomputed_also_in_another_da
         scene.mend(&results_of("b"), none).await.unwrap();
         let results = ql(client, "SELECT v FROM long.autogen.m GROUP BY *").await;
         assert_eq!(results, "a 0 10.0\na 3600 20.0\nb 3600 30.0");
+    });
+}
+
+/// Computes the results of the only query for the first four hours.
+async fn compute_results(scene: &Scene) {
+    let known = scene.client.admin().definitions().await.unwrap();
+    let query = known.queries().next().unwrap();
+    let work = Overwrite::new(&scene.client, &known, query, 0..4 * 3_600 * SECOND);
+    work.await.unwrap().run(true, |_| {}).await.unwrap();
+}
+
+/// Scales the point of the first hour, and computes its result again. Returns the job that scales all results.
+async fn scale_the_first_hour(scene: &Scene) -> Job {
+    let select = "SELECT max(v) AS top INTO b.m FROM a.m GROUP BY time(1h), *";
+    ql(&scene.client, &format!("CREATE CONTINUOUS QUERY c ON metrics BEGIN {select} END")).await;
+    scene.put("m v=1 1\nm v=2 7201").await;
+    compute_results(scene).await;
+    sleep(Duration::from_secs(2)).await;
+    let times = 0..3_600 * SECOND;
+    let first_hour = Job { typed_times: times.clone(), times, ..tenfold() };
+    scene.mend(&first_hour, Choices::default()).await.unwrap();
+    compute_results(scene).await;
+    sleep(Duration::from_secs(2)).await;
+    Job { field: Some("top".into()), ..tenfold() }
+}
+
+#[test]
+fn the_backfill_of_a_refusal_has_only_the_windows_of_scaled_points() {
+    on_one_node(async |scene, _| {
+        let results = scale_the_first_hour(scene).await;
+        let preview = scene.dry_run(&results).await;
+        let [rest] = &preview.advice.backfills[..] else { panic!("{preview:?}") };
+        assert_eq!(rest.windows, 0..3_600 * SECOND);
+        let obstacles = preview.obstacles.join("\n");
+        assert!(obstacles.contains("did not come from scaled points"), "{obstacles}");
+    });
+}
+
+#[test]
+fn a_recomputed_result_is_known_without_its_query() {
+    on_one_node(async |scene, none| {
+        let client = &scene.client;
+        let results = scale_the_first_hour(scene).await;
+        let directory = TempDir::new().unwrap();
+        backup(client, directory.path(), &BackupOptions::default()).await.unwrap();
+        let options = RestoreOptions {
+            database: Some("metrics".to_owned()),
+            rename: Some("copy".to_owned()),
+            ..Default::default()
+        };
+        Restore::prepare(client, directory.path(), options).await.unwrap().run().await.unwrap();
+        let of_copy = Job { database: "copy".to_owned(), ..results.clone() };
+        stops(scene.mend(&of_copy, none).await, "1 value came from a continuous query");
+
+        ql(client, "DROP CONTINUOUS QUERY c ON metrics").await;
+        stops(scene.mend(&results, none).await, "1 value came from a continuous query");
+        assert!(scene.dry_run(&results).await.advice.backfills.is_empty());
+    });
+}
+
+#[test]
+fn a_recomputed_result_is_followed_through_renames() {
+    on_one_node(async |scene, none| {
+        scale_the_first_hour(scene).await;
+        let to_peak = rewrite(Some("top"), |change| change.field = Some("peak".into()));
+        scene.mend(&to_peak, none).await.unwrap();
+        let peaks = Job { field: Some("peak".into()), ..tenfold() };
+        stops(scene.mend(&peaks, none).await, "1 value may be scaled already");
+        scene.mend(&to_n(), none).await.unwrap();
+        let renamed = Job { measurement: Some("n".into()), ..peaks };
+        stops(scene.mend(&renamed, none).await, "1 value may be scaled already");
+    });
+}
+
+#[test]
+fn a_recomputed_result_outlasts_the_undo_of_a_scaling_until_its_backfill() {
+    on_one_node(async |scene, none| {
+        let results = scale_the_first_hour(scene).await;
+        scene.undo(&|_, _, _| {}).await.unwrap();
+        stops(scene.mend(&results, none).await, "1 value came from a continuous query");
+        sleep(Duration::from_secs(2)).await;
+        compute_results(scene).await;
+        scene.mend(&results, none).await.unwrap();
+        assert_eq!(scene.lines("b").await, "m top=10 0\nm top=20 7200\n");
     });
 }
 

@@ -25,7 +25,11 @@ impl Mend<'_> {
         if self.state.stage == Stage::New {
             // The user may have taken long to answer.
             self.check_cluster().await?;
-            self.state.began = Some(self.client.admin().definitions().await?.now_ns.cast_signed());
+            let known = self.client.admin().definitions().await?;
+            self.state.began = Some(known.now_ns.cast_signed());
+            if self.job().scale().is_some() {
+                self.state.queries = known.queries().map(|query| query.text.clone()).collect();
+            }
         }
         self.journal.seal(&self.state.pieces)?;
         self.store(Stage::Applying)

@@ -53,6 +53,7 @@ pub struct Backfill {
 /// A continuous query of the cluster.
 pub(super) struct Defined {
     pub(super) name: String,
+    pub(super) text: String,
     pub(super) query: Query,
 }
 
@@ -65,13 +66,24 @@ impl Defined {
     }
 }
 
+/// Puts each query after those that feed it, unless they form a circle.
+pub(super) fn in_feeding_order<T>(mut open: Vec<T>, query: fn(&T) -> &Query) -> Vec<T> {
+    let mut ordered = Vec::new();
+    while !open.is_empty() {
+        let is_ready = |own: &T| !open.iter().any(|other| query(other).feeds(query(own)));
+        let next = open.iter().position(is_ready).unwrap_or(0);
+        ordered.push(open.remove(next));
+    }
+    ordered
+}
+
 /// Ranges that include the times of these values.
 pub(super) fn spans(values: &[Timed]) -> impl Iterator<Item = Range<i64>> {
     values.chunks(if values.len() <= SCATTERED { 1 } else { usize::MAX }).map(span)
 }
 
 /// Some series of one policy, each with the times at which it is concerned.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Footprint {
     pub(super) series: BTreeMap<Bytes, Ranges>,
 }
@@ -172,21 +184,15 @@ impl Mend<'_> {
         (self.job().database.clone(), policy.to_owned())
     }
 
-    /// The continuous queries of the cluster. Each comes after those that feed it, unless they form a circle.
+    /// The continuous queries of the cluster, in the order in which they feed each other.
     pub(super) async fn queries(&self) -> Result<Vec<Arc<Defined>>> {
         let known = self.client.admin().definitions().await?;
         let parsed = known.queries().filter_map(|definition| {
             let query = Query::parse(&definition.text).ok()?;
-            Some(Defined { name: definition.name.clone(), query })
+            let text = definition.text.clone();
+            Some(Arc::new(Defined { name: definition.name.clone(), text, query }))
         });
-        let mut open: Vec<Defined> = parsed.collect();
-        let mut ordered = Vec::new();
-        while !open.is_empty() {
-            let is_ready = |own: &Defined| !open.iter().any(|other| other.query.feeds(&own.query));
-            let next = open.iter().position(is_ready).unwrap_or(0);
-            ordered.push(Arc::new(open.remove(next)));
-        }
-        Ok(ordered)
+        Ok(in_feeding_order(parsed.collect(), |defined| &defined.query))
     }
 
     fn touched(&self) -> Vec<Touched<'_>> {

@@ -88,7 +88,7 @@ impl Trouble {
         match self {
             Self::Scaled => "came from an earlier command that has scaled them",
             Self::Unclear => {
-                "may be scaled already, because an earlier command has scaled their series and times before a rename or a restore"
+                "may be scaled already, because an earlier command has scaled them or their source before a rename or a restore"
             }
             Self::Recomputed => {
                 "came from a continuous query after an earlier command had scaled its source"

@@ -1,10 +1,12 @@
 //! Finds the selected results that a continuous query has computed after an earlier run scaled its source, and the way around them.
 //!
 //! Invariant: a result counts as recomputed if its source may include a scaled value, and it may have been written since that
-//! scaling began. Either answer may be a false yes, but is never a false no.
+//! scaling began, and before its undo. Either answer may be a false yes, but is never a false no. A move gives all results new
+//! versions, so those that it has moved are unclear.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
 };
 
@@ -13,13 +15,14 @@ use quorate_influxql::continuous::Place;
 use quorate_protocol::{message::TagMatch, point::key::SeriesName};
 
 use super::{
-    Advice, Job, MINUTE, Mend, Rerun, Result, SECOND,
+    Job, MINUTE, Mend, Preview, Rerun, Result, SECOND,
+    feeders::Feeder,
     followers::{Defined, Footprint},
     points::{Points, span},
     preview::Trouble,
-    runs::SavedRun,
-    scaled::Suspects,
+    scaled::{Scaling, Suspects},
     side::{KEY_BYTES, Side},
+    state::{Stage, State},
 };
 
 /// A field of a measurement in a database and policy.
@@ -50,10 +53,38 @@ pub(super) struct Derived {
     defined: Arc<Defined>,
     policy: String,
     results: Footprint,
-    /// The lowest version that such a result has, unless it lies at `pending` or later.
-    since: u64,
+    /// The versions that such a result has, unless it lies at `pending` or later.
+    versions: Range<u64>,
     /// The start of the windows whose runs may have been under way when the scaling began.
     pending: i64,
+    trouble: Trouble,
+    /// Whether a backfill can compute the results again.
+    has_backfill: bool,
+}
+
+impl Derived {
+    fn new(state: &State, feeder: &Feeder, column: &Column, results: &Footprint) -> Self {
+        let defined = Arc::clone(&feeder.defined);
+        let mut projected = Footprint::default();
+        for (series, times) in &results.series {
+            projected.add(defined.project(series), times.as_slice().iter().cloned());
+        }
+        // A run of 0.1.7 does not say when it began, so every result in its windows counts.
+        let since = state.began.map_or(0, |began| (began - SECOND).max(0).cast_unsigned());
+        let (until, pending) = match state.stage {
+            Stage::Undone => (state.at.max(0).cast_unsigned(), i64::MAX),
+            _ => (u64::MAX, defined.query.schedule.pending_after(state.moment() - MINUTE)),
+        };
+        Self {
+            defined,
+            policy: column.policy().to_owned(),
+            results: projected,
+            versions: since..until,
+            pending,
+            trouble: Trouble::Recomputed,
+            has_backfill: feeder.is_present,
+        }
+    }
 }
 
 /// What the survey has met in one policy.
@@ -62,6 +93,8 @@ struct Met {
     /// The times of the first selected value, and of the first one that may be scaled.
     first: Option<i64>,
     first_suspect: Option<i64>,
+    /// The time of the last selected value that has nothing to do with a scaling.
+    last_unrelated: Option<i64>,
     /// The selected values that a query computes from scaled ones, by the position of its [`Derived`].
     derived: BTreeMap<usize, Footprint>,
 }
@@ -77,42 +110,18 @@ impl Mend<'_> {
     /// Follows the values of a scaling through chains of queries, to the results in the job's field.
     pub(super) fn derive(
         &self,
-        run: &SavedRun,
+        scaling: &Scaling,
         mut footprints: BTreeMap<Column, Footprint>,
-        queries: &[Arc<Defined>],
+        feeders: &[Feeder],
     ) -> Vec<Derived> {
         let job = self.job();
-        let map = self.client.map();
+        let state = &scaling.run.state;
         let mut derived = Vec::new();
         // The senders of a scaling that has reached the present have been corrected since, or will be.
-        let is_open = run.state.job.times.end >= run.state.moment();
-        for defined in queries {
-            let query = &defined.query;
-            let (database, policy) = query.target();
-            let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
-            let mut results = BTreeMap::<Column, Footprint>::new();
-            for (source, footprint) in &footprints {
-                let measurement = query.result_measurement(&source.measurement);
-                for field in schema
-                    .measurement(measurement.as_bytes())
-                    .iter()
-                    .flat_map(|known| &known.fields)
-                {
-                    let field = String::from_utf8_lossy(&field.name).into_owned();
-                    if query.derives(&source.place, &source.measurement, &source.field, &field) {
-                        let column = Column {
-                            place: query.target().clone(),
-                            measurement: measurement.to_owned(),
-                            field,
-                        };
-                        let own = results.entry(column).or_default();
-                        own.add_results(query, footprint, &source.place, Some(&source.field));
-                    }
-                }
-            }
-            for (column, mut results) in results {
-                let is_selected = column.is_selected_by(job);
-                let known = footprints.entry(column).or_default();
+        let is_open = state.job.times.end >= state.moment() && state.stage != Stage::Undone;
+        for feeder in feeders {
+            for (column, mut results) in self.results_of(scaling, feeder, &footprints) {
+                let known = footprints.entry(column.clone()).or_default();
                 for (series, times) in &mut results.series {
                     known.add(series.clone(), times.as_slice().iter().cloned());
                     if let Some(last) =
@@ -121,29 +130,68 @@ impl Mend<'_> {
                         times.add(last..i64::MAX);
                     }
                 }
-                if is_selected {
-                    // A run of 0.1.7 does not say when it began, so every result in its windows counts.
-                    let since =
-                        run.state.began.map_or(0, |began| (began - SECOND).max(0).cast_unsigned());
-                    let pending = query.schedule.pending_after(run.state.moment() - MINUTE);
-                    derived.push(Derived {
-                        defined: Arc::clone(defined),
-                        policy: policy.clone(),
-                        results,
-                        since,
-                        pending,
-                    });
+                if column.is_selected_by(job) {
+                    derived.push(Derived::new(state, feeder, &column, &results));
+                }
+                // After an undo, the backfills for a move have replaced these results or will.
+                if state.stage == Stage::Undone {
+                    continue;
+                }
+                for (column, moved) in moved_results(scaling, &column, &results) {
+                    if column.is_selected_by(job) {
+                        derived.push(Derived {
+                            trouble: Trouble::Unclear,
+                            has_backfill: false,
+                            ..Derived::new(state, feeder, &column, &moved)
+                        });
+                    }
                 }
             }
         }
         derived
     }
 
-    /// The commands that take the place of a scaling which has met recomputed results: the same one for the times before those,
-    /// and the backfills for the rest.
-    pub(super) async fn way_around(&self, results: &Results) -> Result<Advice> {
+    /// The results that one query computes from these values.
+    fn results_of(
+        &self,
+        scaling: &Scaling,
+        feeder: &Feeder,
+        footprints: &BTreeMap<Column, Footprint>,
+    ) -> BTreeMap<Column, Footprint> {
+        let query = &feeder.defined.query;
+        let place = feeder.target();
+        let (database, policy) = &place;
+        let map = self.client.map();
+        let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
+        // A move may have taken a field out of the schema.
+        let jobs = scaling.moves.iter().map(|later| &later.run.state.job).chain([self.job()]);
+        let named: BTreeSet<String> = jobs.filter_map(|job| job.field.clone()).collect();
+        let mut results = BTreeMap::<Column, Footprint>::new();
+        for (source, footprint) in footprints {
+            let written = feeder.as_written(&source.place);
+            let measurement = query.result_measurement(&source.measurement);
+            let known = schema.measurement(measurement.as_bytes());
+            let mut fields = named.clone();
+            for field in known.iter().flat_map(|known| &known.fields) {
+                fields.insert(String::from_utf8_lossy(&field.name).into_owned());
+            }
+            for field in fields {
+                if query.derives(&written, &source.measurement, &source.field, &field) {
+                    let measurement = measurement.to_owned();
+                    let column = Column { place: place.clone(), measurement, field };
+                    let own = results.entry(column).or_default();
+                    own.add_results(query, footprint, &written, Some(&source.field));
+                }
+            }
+        }
+        results
+    }
+
+    /// Adds the commands that take the place of a scaling which has met recomputed results: the same one for the times before
+    /// those, and the backfills for the later results that depend on scaled values.
+    pub(super) async fn way_around(&self, results: &Results, preview: &mut Preview) -> Result<()> {
         let times = &self.job().times;
-        let mut advice = Advice::default();
+        let advice = &mut preview.advice;
         let mut rests = BTreeMap::<(&str, &str), (&Defined, Footprint)>::new();
         for (policy, met) in &results.met {
             let end = met.first_suspect.unwrap_or(times.end);
@@ -158,8 +206,18 @@ impl Mend<'_> {
                 let position = if met.derived.is_empty() { advice.reruns.len() } else { 0 };
                 advice.reruns.insert(position, rerun);
             }
+            if met.last_unrelated.is_some_and(|last| last >= end) {
+                preview.obstacles.push(format!(
+                    "policy {policy:?} has later values that did not come from scaled points, and that the printed commands \
+                     leave as they are; if they need scaling too, select them with --tag, --from and --to, or add --skip-scaled"
+                ));
+            }
             for (index, selected) in &met.derived {
-                let defined = &*results.derived[*index].defined;
+                let derived = &results.derived[*index];
+                if !derived.has_backfill {
+                    continue;
+                }
+                let defined = &*derived.defined;
                 let schedule = &defined.query.schedule;
                 let name = (defined.query.database(), defined.name.as_str());
                 let (_, rest) =
@@ -168,16 +226,45 @@ impl Mend<'_> {
                     let Some(last) = times.as_slice().last().filter(|last| last.end > end) else {
                         continue;
                     };
-                    let windows = schedule.window(end).start..schedule.window(last.end - 1).end;
-                    rest.add(series.clone(), std::iter::once(windows));
+                    let later = schedule.window(end).start..schedule.window(last.end - 1).end;
+                    if let Some(windows) = derived.results.series.get(series) {
+                        rest.add(series.clone(), windows.within(later));
+                    }
                 }
             }
         }
         for (defined, rest) in rests.into_values() {
             advice.backfills.extend(self.backfills_of(defined, &rest).await?);
         }
-        Ok(advice)
+        Ok(())
     }
+}
+
+/// All places to which the later moves have taken some of these results.
+fn moved_results(
+    scaling: &Scaling,
+    column: &Column,
+    results: &Footprint,
+) -> BTreeMap<Column, Footprint> {
+    let (database, _) = &column.place;
+    let mut all = BTreeMap::<Column, Footprint>::new();
+    for later in &scaling.moves {
+        // The scaled database may be a restored copy, whose moves were made under another name.
+        let is_here = *database == later.run.state.job.database || *database == scaling.database;
+        if !is_here || later.run.state.stage == Stage::Undone {
+            continue;
+        }
+        let places = all.iter().chain([(column, results)]);
+        let moved: Vec<(Column, Footprint)> =
+            places.filter_map(|(column, results)| later.follow_results(column, results)).collect();
+        for (column, results) in moved {
+            let known = all.entry(column).or_default();
+            for (series, times) in results.series {
+                known.add(series, times.as_slice().iter().cloned());
+            }
+        }
+    }
+    all
 }
 
 impl Results {
@@ -191,12 +278,31 @@ impl Results {
         if self.derived.iter().any(|derived| derived.policy == source.policy) {
             self.find(source, points, suspects).await?;
         }
+        let unrelated = self.last_unrelated(source.policy, points, suspects);
         let met = self.met.entry(source.policy.to_owned()).or_default();
+        met.last_unrelated = met.last_unrelated.max(unrelated);
         let all = suspects.verdicts.values().flatten();
         let suspect_times = all.filter(|(_, verdict)| verdict.is_some()).map(|(time, _)| *time);
         met.first_suspect = suspect_times.chain(met.first_suspect).min();
         met.first = met.first.into_iter().chain([points.times().start]).min();
         Ok(())
+    }
+
+    /// The time of the last value that is no suspect, and that no backfill for a scaling would replace.
+    fn last_unrelated(&self, policy: &str, points: &Points, suspects: &Suspects) -> Option<i64> {
+        let mut last = None;
+        for (track, values) in &points.tracks {
+            let own = self.derived.iter().filter(|own| own.policy == policy && own.has_backfill);
+            let windows: Vec<_> = own
+                .filter_map(|own| own.results.series.get(&own.defined.project(&track.series)))
+                .collect();
+            let is_unrelated = |time: &i64| {
+                suspects.of(track, *time).is_none()
+                    && !windows.iter().any(|windows| windows.overlaps(&(*time..time + 1)))
+            };
+            last = last.max(values.iter().map(|timed| timed.time).rfind(is_unrelated));
+        }
+        last
     }
 
     /// Marks the results that were written since a scaling of their source. Their versions are read after their values, so a
@@ -219,11 +325,16 @@ impl Results {
                 let verdicts = suspects.verdicts.entry(track.clone()).or_default();
                 for time in values.iter().map(|timed| timed.time) {
                     let version = versions.get(&track.series).and_then(|all| all.get(&time));
-                    let is_later =
-                        time >= derived.pending || version.is_none_or(|own| *own >= derived.since);
-                    let is_old_again = verdicts.get(&time) == Some(&None);
-                    if is_later && !is_old_again && windows.overlaps(&(time..time + 1)) {
-                        verdicts.insert(time, Some(Trouble::Recomputed));
+                    let is_later = time >= derived.pending
+                        || version.is_none_or(|own| derived.versions.contains(own));
+                    let is_judged = match verdicts.get(&time) {
+                        // The value is the old one of a run again.
+                        Some(None) => true,
+                        Some(Some(_)) => derived.trouble == Trouble::Unclear,
+                        None => false,
+                    };
+                    if is_later && !is_judged && windows.overlaps(&(time..time + 1)) {
+                        verdicts.insert(time, Some(derived.trouble));
                     }
                 }
             }

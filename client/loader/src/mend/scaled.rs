@@ -18,7 +18,8 @@ use quorate_protocol::select::{Condition, Matcher};
 use super::{
     Error, Mend, Result,
     convert::is_close,
-    followers::{Defined, Footprint},
+    feeders::Feeder,
+    followers::Footprint,
     overlap, owner,
     points::{Outline, Points, Track, measurement_name, span},
     preview::Trouble,
@@ -40,8 +41,8 @@ enum Link {
 }
 
 /// A later run that has moved values.
-struct Move {
-    run: Arc<SavedRun>,
+pub(super) struct Move {
+    pub(super) run: Arc<SavedRun>,
     tags: Matcher,
     link: Link,
 }
@@ -63,12 +64,12 @@ struct Trace {
 }
 
 /// An earlier run that has scaled values.
-struct Scaling {
-    run: Arc<SavedRun>,
+pub(super) struct Scaling {
+    pub(super) run: Arc<SavedRun>,
     /// The database in which its values are looked for.
-    database: String,
+    pub(super) database: String,
     link: Link,
-    moves: Vec<Move>,
+    pub(super) moves: Vec<Move>,
     /// For each piece, where it has values in the field of the present job.
     outlines: Vec<Outline>,
 }
@@ -154,6 +155,35 @@ impl Move {
         let track = job.target(&alias.track).ok()?;
         Some(Alias { policy, track, times, link: alias.link.max(self.link) })
     }
+
+    /// The column to which this run has moved some of these results, with their new series.
+    pub(super) fn follow_results(
+        &self,
+        column: &Column,
+        results: &Footprint,
+    ) -> Option<(Column, Footprint)> {
+        let job = &self.run.state.job;
+        let (database, policy) = &column.place;
+        let is_selected = job.policy.as_ref().is_none_or(|own| own == policy)
+            && self.selects(&column.measurement, column.field.as_bytes());
+        if !is_selected {
+            return None;
+        }
+        let mut moved = Footprint::default();
+        for (series, times) in &results.series {
+            if self.tags.decide(series) == Some(true)
+                && let Ok(target) = job.target_series(series)
+            {
+                moved.add(target, times.within(job.times.clone()));
+            }
+        }
+        let target = Column {
+            place: (database.clone(), job.target_policy(policy).to_owned()),
+            measurement: job.target_measurement(&column.measurement).to_owned(),
+            field: job.target_field().unwrap_or(&column.field).to_owned(),
+        };
+        Some((target, moved))
+    }
 }
 
 impl Scaling {
@@ -176,13 +206,14 @@ impl Scaling {
         names
     }
 
-    fn may_be_read_by(&self, defined: &Defined) -> bool {
+    fn may_be_read_by(&self, feeder: &Feeder) -> bool {
         let names = self.names();
-        let mut sources =
-            defined.query.sources().filter(|(database, _)| *database == self.database);
+        let query = &feeder.defined.query;
+        let (scaled, _) = feeder.as_written(&(self.database.clone(), String::new()));
+        let mut sources = query.sources().filter(|(database, _)| *database == scaled);
         sources.any(|(database, policy)| {
             names.iter().any(|(measurement, field)| {
-                defined.query.reads((database, policy), measurement, Some(field))
+                query.reads((database, policy), measurement, Some(field))
             })
         })
     }
@@ -241,24 +272,27 @@ impl Mend<'_> {
         let Some((measurement, field)) = names.filter(|_| job.scale().is_some()) else {
             return Ok(scalings);
         };
-        let mut queries = self.queries().await?;
+        let queries = self.queries().await?;
         let places: Vec<Place> = self.policies()?.iter().map(|policy| self.place(policy)).collect();
-        let is_writer = |defined: &Arc<Defined>| {
-            places.iter().any(|place| defined.query.writes(place, measurement, Some(field)))
+        let is_writer = |feeder: &Feeder| {
+            let query = &feeder.defined.query;
+            let mut written = places.iter().map(|place| feeder.as_written(place));
+            written.any(|place| query.writes(&place, measurement, Some(field)))
         };
-        if !queries.iter().any(is_writer) {
-            queries.clear();
-        }
         for mut scaling in self.candidates()? {
+            let mut feeders = Feeder::all(&scaling.run, &scaling.database, &queries);
+            if scaling.moves.is_empty() && !feeders.iter().any(is_writer) {
+                feeders.clear();
+            }
             let counts = &scaling.run.state.counts;
             let is_selected = scaling.database == job.database
                 && scaling.names().contains(&(measurement, field))
                 && counts.iter().any(|counts| counts.times.overlaps(&job.times));
-            if !is_selected && !queries.iter().any(|defined| scaling.may_be_read_by(defined)) {
+            if !is_selected && !feeders.iter().any(|feeder| scaling.may_be_read_by(feeder)) {
                 continue;
             }
             if let Some(footprints) = self.outline(&mut scaling).await? {
-                scalings.results.derived.extend(self.derive(&scaling.run, footprints, &queries));
+                scalings.results.derived.extend(self.derive(&scaling, footprints, &feeders));
                 scalings.runs.push(scaling);
             }
         }
@@ -316,9 +350,11 @@ impl Mend<'_> {
             scaling.outlines.push(outline);
         }
         // The values of an earlier database with this name may all have expired, or have been computed again.
-        let may_be_restored =
-            scaling.link == Link::Indirect && run.state.job.database == scaling.database;
-        Ok((evidence.has_new || may_be_restored && !evidence.has_old).then_some(footprints))
+        let is_same_name = run.state.job.database == scaling.database;
+        let may_be_restored = is_same_name && scaling.link == Link::Indirect && !evidence.has_old;
+        // An undo leaves the results that were computed meanwhile.
+        let was_undone = is_same_name && run.state.stage == Stage::Undone;
+        Ok((evidence.has_new || may_be_restored || was_undone).then_some(footprints))
     }
 
     async fn look_for(

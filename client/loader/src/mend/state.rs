@@ -27,6 +27,9 @@ pub(super) struct State {
     pub(super) at: i64,
     /// The cluster's time before the first change.
     pub(super) began: Option<i64>,
+    /// For a scaling, the texts of the continuous queries at that time.
+    #[serde(default)]
+    pub(super) queries: Vec<String>,
     /// The number that `--again` has given the run, or zero.
     #[serde(default)]
     pub(super) again: u32,
@@ -51,6 +54,7 @@ impl State {
             stage: Stage::New,
             at: 0,
             began: None,
+            queries: Vec::new(),
             again: choices.again.unwrap_or(0),
             decisions: Some(Decisions::new()),
             done: 0,

@@ -121,7 +121,7 @@ impl Mend<'_> {
             && !self.is_decided(Trouble::Recomputed)
             && !matches!(procedure, Procedure::Retype(_))
         {
-            preview.advice = self.way_around(&scalings.results).await?;
+            self.way_around(&scalings.results, &mut preview).await?;
         }
         self.check_room(&mut preview).await?;
         Ok(preview)

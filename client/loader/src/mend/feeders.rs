@@ -1,0 +1,62 @@
+//! The continuous queries that may have computed results from the values of a scaling.
+//!
+//! Invariant: a query counts if the cluster has it now, or had it when the scaling began. Its results outlast a dropped query,
+//! and a database that is restored under another name has results without queries.
+
+use std::sync::Arc;
+
+use quorate_influxql::continuous::{Place, Query};
+
+use super::{
+    followers::{Defined, in_feeding_order},
+    runs::SavedRun,
+};
+
+/// A query, and the database to whose results it has contributed.
+pub(super) struct Feeder {
+    pub(super) defined: Arc<Defined>,
+    /// Whether the query still writes those results, so that a backfill can compute them again.
+    pub(super) is_present: bool,
+    /// The name of the scaled database in the query's text, and its name now.
+    written_name: String,
+    present_name: String,
+}
+
+fn renamed(place: &Place, from: &str, to: &str) -> Place {
+    let (database, policy) = place;
+    let database = if database == from { to } else { database };
+    (database.to_owned(), policy.clone())
+}
+
+impl Feeder {
+    /// The feeders of a run whose values are looked for in `database`. Each comes after those that feed it.
+    pub(super) fn all(run: &SavedRun, database: &str, present: &[Arc<Defined>]) -> Vec<Self> {
+        let scaled = &run.state.job.database;
+        let feeder = |defined, is_present, written_name: &str| Self {
+            defined,
+            is_present,
+            written_name: written_name.to_owned(),
+            present_name: database.to_owned(),
+        };
+        let mut all: Vec<Self> =
+            present.iter().map(|defined| feeder(Arc::clone(defined), true, database)).collect();
+        for text in &run.state.queries {
+            let is_listed = scaled == database && present.iter().any(|own| own.text == *text);
+            if !is_listed && let Ok(query) = Query::parse(text) {
+                let defined = Defined { name: String::new(), text: text.clone(), query };
+                all.push(feeder(Arc::new(defined), false, scaled));
+            }
+        }
+        in_feeding_order(all, |feeder| &feeder.defined.query)
+    }
+
+    /// The name of a place in the query's text.
+    pub(super) fn as_written(&self, place: &Place) -> Place {
+        renamed(place, &self.present_name, &self.written_name)
+    }
+
+    /// The place in which the results are now, unless a run has moved them.
+    pub(super) fn target(&self) -> Place {
+        renamed(self.defined.query.target(), &self.written_name, &self.present_name)
+    }
+}
