@@ -154,3 +154,17 @@ fn a_cluster_is_measured_however_it_is_named_and_keeps_no_database() {
         client.close().await;
     });
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_named_cluster_is_measured_while_a_member_is_down() {
+    real(async {
+        let mut cluster = Processes::start(BINARY, 3).await;
+        cluster.kill(cluster.ids()[2]).await;
+        let load = ["bench", "write", "--hosts", "10", "--rows", "500", "--json"];
+        let ended = cluster.quorate(&load).await;
+        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        let figures: Value = serde_json::from_str(&ended.stdout).unwrap();
+        assert_eq!((&figures["nodes"], &figures["verified_rows"]), (&3.into(), &500.into()));
+    });
+}

@@ -73,6 +73,34 @@ fn a_large_body_is_stored_in_order_however_far_the_cluster_is() {
     });
 }
 
+#[test]
+fn a_refusal_says_whether_its_points_may_be_stored() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 3503).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 3).await;
+        let config = GatewayConfig { timeout_ms: 60_000, ..GatewayConfig::default() };
+        let gateway = gateway(&client, config).await;
+        let write = async |line: &str| {
+            let request = Request::new("POST /write?db=metrics&consistency=all");
+            ask(gateway.addr(), &request.body(line.to_owned())).await.unwrap()
+        };
+        assert_eq!(write("m v=1 1").await.status, 204);
+
+        // The client does not know yet that the node is gone, so the other owners store the point.
+        cluster.isolate(NodeId(3));
+        let stored = write("m v=2 2").await;
+        assert!(stored.status == 503 && stored.text().contains("may be stored"), "{stored:?}");
+        let unsent = write("m v=3 3").await;
+        assert!(unsent.status == 503 && !unsent.text().contains("may be stored"), "{unsent:?}");
+        cluster.rejoin(NodeId(3));
+        cluster.wait_up(&client, &[NodeId(3)]).await;
+        let lines = export(&client, "metrics", Some(NodeId(1))).await.unwrap();
+        assert_eq!(lines, "m v=1 1\nm v=2 2\n");
+        cluster.finish().await;
+    });
+}
+
 /// Each point of OTLP repeats its resource, so 12 KB become a batch of 500 KB.
 #[test]
 fn batches_that_wait_for_the_cluster_count_against_the_buffer() {

@@ -144,6 +144,7 @@ fn a_mark_counts_towards_no_level() {
         let any = WriteOptions::at(Level::Any);
         let error = write(&client, "single", &points, &any, &Ledger::new()).await.unwrap_err();
         assert_eq!((error.code(), error.kind()), (Code::Unavailable, WriteErrorKind::Partial));
+        assert!(error.to_string().contains("hint queues of the other nodes are full"), "{error}");
         wait_until("both notices", async || notices(&client).await.len() == 2).await;
 
         cluster.rejoin(THREE);

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Error, Level, Point, Receipt, Sent, Version, WriteError,
-    WriteOptions, error::RowId,
+    WriteOptions,
+    error::{RowId, WriteErrorKind},
 };
 use quorate_protocol::cold::ColdSort;
 use tokio::time::{Instant, timeout_at};
@@ -328,11 +329,22 @@ fn refused(error: &Error) -> Refusal {
 
 /// An error if any of the rows that failed may still succeed.
 pub(crate) fn passing(error: &WriteError) -> Result<(), Refusal> {
-    match error.failed.iter().find(|failed| !stays(failed.code)) {
-        Some(failed) if failed.detail.is_empty() => Err(Refusal::passing(failed.code.to_string())),
-        Some(failed) => Err(Refusal::passing(format!("{}: {}", failed.code, failed.detail))),
-        None => Ok(()),
+    let Some(failed) = error.failed.iter().find(|failed| !stays(failed.code)) else {
+        return Ok(());
+    };
+    let text = match failed.detail.as_str() {
+        "" => failed.code.to_string(),
+        detail => format!("{}: {detail}", failed.code),
+    };
+    Err(unavailable(text, error.kind() != WriteErrorKind::Definite))
+}
+
+/// The refusal of points that may still succeed.
+fn unavailable(mut text: String, may_be_stored: bool) -> Refusal {
+    if may_be_stored {
+        text.push_str("; points of this request may be stored all the same");
     }
+    Refusal::passing(text)
 }
 
 fn late() -> Refusal {

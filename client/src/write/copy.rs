@@ -324,7 +324,10 @@ impl CopyTask {
             if wanted == 0 || (candidates.is_empty() && !holders.is_empty()) {
                 return;
             }
-            let (mut placed, mut closing, mut too_early) = (false, false, None);
+            let mut placed = false;
+            let mut closing = false;
+            let mut is_full = false;
+            let mut too_early = None;
             // The first candidates may be full, so keep asking until there are enough holders.
             for node in candidates {
                 if holders.len() >= self.goal.hint_copies || self.core.cancel.is_cancelled() {
@@ -347,6 +350,7 @@ impl CopyTask {
                         if self.mark_instead_of_hint(full).await {
                             return;
                         }
+                        is_full = true;
                     }
                     // A truncation is in progress, and will soon decide whether the part is still in its group.
                     Ok(Placed::Refused { code: Code::GroupClosing, .. }) => closing = true,
@@ -370,7 +374,7 @@ impl CopyTask {
                 None => {}
             }
             if !closing {
-                self.send(Event::NoHolder { owner: self.index }).await;
+                self.send(Event::NoHolder { owner: self.index, is_full }).await;
             }
             if self.part.gate.closed() || self.is_owner_gone() {
                 return;

@@ -180,6 +180,7 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
         outdated: false,
         unanimous: None,
         hopeless: BTreeSet::new(),
+        has_met_full_queue: false,
         failure: None,
         decided: CancellationToken::new(),
         caller: Some(caller),
@@ -215,6 +216,7 @@ struct Collector {
     by_hint: BTreeMap<usize, Code>,
     /// Owners for whom no live node takes a hint at the moment.
     hopeless: BTreeSet<usize>,
+    has_met_full_queue: bool,
     failure: Option<(Code, String)>,
     /// The refusal of an owner in `alone`. It is the reported reason if the part fails definitely.
     refusal: Option<(Code, String)>,
@@ -444,7 +446,8 @@ impl Collector {
             Event::LetGo { owner } => {
                 self.tracker.copy(owner, Copy::Lost);
             }
-            Event::NoHolder { owner } => {
+            Event::NoHolder { owner, is_full } => {
+                self.has_met_full_queue |= is_full;
                 self.hopeless.insert(owner);
             }
             Event::Ended { owner } if self.by_hint.contains_key(&owner) => {}
@@ -533,7 +536,11 @@ impl Collector {
         let failure = (!reached).then(|| {
             let of_all = self.refusal.take().filter(|_| certainty == Certainty::Definite);
             let failure = of_all.or_else(|| self.failure.clone());
-            let (code, detail) = failure.unwrap_or((Code::Unavailable, String::new()));
+            let (code, mut detail) = failure.unwrap_or((Code::Unavailable, String::new()));
+            if self.goal.level == Level::Any && code == Code::Unavailable && self.has_met_full_queue
+            {
+                detail.push_str(", and the hint queues of the other nodes are full");
+            }
             let moved = self.moved.filter(|_| certainty == Certainty::Definite);
             let refused = self.part.refused(code, self.goal.level);
             PartFailure { code, certainty, detail, moved, refused }

@@ -4,11 +4,11 @@
 
 use std::{collections::HashMap, pin::pin, sync::Mutex};
 
-use quorate_client::{Batch, Client, Point, Pushed, Writer, WriterConfig};
+use quorate_client::{Batch, Client, Point, Pushed, Writer, WriterConfig, error::Certainty};
 use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{Destination, Written, late, reason, series_cache_memory::UNUSED_FOR};
+use super::{Destination, Written, late, reason, series_cache_memory::UNUSED_FOR, unavailable};
 use crate::{
     config::GatewayConfig,
     http::{
@@ -71,6 +71,7 @@ pub(super) async fn push(
     let pending = timeout_at(deadline, writer.push_together(&points)).await.map_err(|_| late())?;
     let pending = pending.map_err(|error| Refusal::passing(error.to_string()))?;
     let (mut result, mut over) = (Ok(()), pin!(sleep_until(deadline)));
+    let mut is_in_doubt = false;
     // One late point does not end this loop: later points may be stored, and must be counted.
     for (point, pushed) in points.iter().zip(pending) {
         let outcome = tokio::select! {
@@ -86,7 +87,10 @@ pub(super) async fn push(
                 written.rejected.note_certainty(error.code, error.certainty);
                 written.rejected.refuse(Cause::of_code(error.code), 1, reason);
             }
-            Some(Err(error)) => result = Err(Refusal::passing(error.to_string())),
+            Some(Err(error)) => {
+                is_in_doubt |= error.certainty != Certainty::Definite;
+                result = Err(unavailable(error.to_string(), is_in_doubt));
+            }
             None => result = Err(late()),
         }
     }

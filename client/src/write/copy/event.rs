@@ -47,6 +47,8 @@ pub(crate) enum Event {
     /// No live node takes a hint at the moment.
     NoHolder {
         owner: usize,
+        /// Whether a node has refused the hint for lack of space.
+        is_full: bool,
     },
     /// The copy has finished, and sends no more events.
     Ended {
@@ -64,7 +66,7 @@ impl Event {
             | Self::Hinted { owner, .. }
             | Self::Marked { owner, .. }
             | Self::LetGo { owner }
-            | Self::NoHolder { owner }
+            | Self::NoHolder { owner, .. }
             | Self::Ended { owner } => *owner,
         }
     }

@@ -315,8 +315,7 @@ async fn measure(
         tokio::time::sleep(Duration::from_nanos(rest)).await;
     }
     bar.set_message("reading back");
-    let are_all_up = scene.client.admin().connected_nodes().len() == scene.nodes();
-    let most = [if are_all_up { Level::All } else { Level::Quorum }];
+    let most = [if scene.are_all_up() { Level::All } else { Level::Quorum }];
     let levels = if args.read_consistency.is_empty() { &most } else { &args.read_consistency[..] };
     let checked =
         verify::verify(&scene.client, &scene.database, &table, &plan, &driven, levels, bar).await?;

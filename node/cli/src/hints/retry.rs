@@ -1,7 +1,7 @@
 //! `quorate hints retry`: puts quarantined hints back into their queue.
 
 use clap::Args;
-use quorate_client::{Client, Env};
+use quorate_client::{Client, Code, Env};
 use quorate_protocol::message::HintAction;
 use serde_json::json;
 
@@ -68,8 +68,15 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
         out.table(&table)?;
     }
     out.flush()?;
-    if let Some(error) = failed {
-        return Err(error.into());
+    match failed {
+        Some(error) if error.code() == Code::QueueFull => {
+            return Err(Fail::failed(format!(
+                "{error}; the hints that have fitted are pending again; repeat this command when {} has taken them",
+                args.target
+            )));
+        }
+        Some(error) => return Err(error.into()),
+        None => {}
     }
     if damaged > 0 {
         let damaged = count(usize::try_from(damaged).unwrap_or(usize::MAX), "hint is", "hints are");

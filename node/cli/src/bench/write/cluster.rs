@@ -192,6 +192,10 @@ impl Scene {
         self.client.map().active_nodes().count()
     }
 
+    pub(super) fn are_all_up(&self) -> bool {
+        self.client.admin().connected_nodes().len() == self.nodes()
+    }
+
     /// The number of copies of every row.
     pub(super) const fn copies(&self) -> usize {
         self.copies

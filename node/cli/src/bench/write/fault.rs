@@ -1,6 +1,6 @@
 //! Causes a fault during the load, and repairs it.
 //!
-//! Invariant: at the end all nodes run and nothing is in progress, so that everything can be read back.
+//! Invariant: at the end the nodes that the fault has hit run again, and nothing is in progress, so that everything can be read back.
 
 use std::time::Duration;
 
@@ -118,6 +118,10 @@ pub(super) async fn after(
     }
     if !scene.client.settle(DELIVERY_TIMEOUT).await {
         return Err(Fail::failed("copies are still under way after the load"));
+    }
+    // The hints for a member that was down from the start would never arrive.
+    if fault == Fault::None && !scene.are_all_up() {
+        return Ok(Drained { hints: Hints::default(), rows_per_s: None });
     }
     let mut took = None;
     let mut first = None;
