@@ -11,7 +11,7 @@ use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
     net::Link,
-    observe::{create_database, export},
+    observe::{create_database, export, wait_until},
 };
 use tokio::{task::JoinSet, time::Instant};
 
@@ -79,8 +79,7 @@ fn a_refusal_says_whether_its_points_may_be_stored() {
         let mut cluster = Cluster::simulated(3, 3503).await;
         let client = cluster.client().await;
         create_database(&client, "metrics", 3).await;
-        let config = GatewayConfig { timeout_ms: 60_000, ..GatewayConfig::default() };
-        let gateway = gateway(&client, config).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
         let write = async |line: &str| {
             let request = Request::new("POST /write?db=metrics&consistency=all");
             ask(gateway.addr(), &request.body(line.to_owned())).await.unwrap()
@@ -91,10 +90,12 @@ fn a_refusal_says_whether_its_points_may_be_stored() {
         cluster.isolate(NodeId(3));
         let stored = write("m v=2 2").await;
         assert!(stored.status == 503 && stored.text().contains("may be stored"), "{stored:?}");
+        wait_until("the loss is noticed", async || client.admin().connected_nodes().len() == 2)
+            .await;
         let unsent = write("m v=3 3").await;
         assert!(unsent.status == 503 && !unsent.text().contains("may be stored"), "{unsent:?}");
         cluster.rejoin(NodeId(3));
-        cluster.wait_up(&client, &[NodeId(3)]).await;
+        cluster.wait_up(&client, &cluster.ids()).await;
         let lines = export(&client, "metrics", Some(NodeId(1))).await.unwrap();
         assert_eq!(lines, "m v=1 1\nm v=2 2\n");
         cluster.finish().await;
