@@ -32,7 +32,7 @@ Examples:
   quorate status --all | less                    every database, shard and queue
   quorate status --wait healthy --members 3      after starting three nodes
   quorate status --wait replicated --timeout 6h  after adding nodes, before stopping one
-  quorate status --wait drained                  after a drain, or when hints must have arrived
+  quorate status --wait drained                  after a drain, or to wait for hints
   quorate status --watch --every 500ms
   quorate status --json | jq .hints.pending
 
