@@ -266,7 +266,9 @@ pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
     };
     bar.finish_and_clear();
     let ended = scene.end().await;
-    if let (Err(_), Err(Fail::Failed(left_behind))) = (&measured, &ended) {
+    if measured.is_err()
+        && let Err(Fail::Failed(left_behind)) = &ended
+    {
         tell(&format!("warning: {left_behind}"));
     }
     let figures = measured?;
