@@ -51,4 +51,5 @@ mod stored_text;
 mod strangers;
 mod subscriptions;
 mod turns;
+mod unencoded_urls;
 mod users;

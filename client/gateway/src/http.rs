@@ -3,7 +3,7 @@
 //! `head` reads long heads, `parameters` reads URLs and forms, and `body` reads bodies. `endpoint` names what a request is
 //! for. `answer` makes responses, `content` streams large ones, and `refusal` has all error answers. `memory_budget` bounds
 //! the memory of requests, `connection_memory` bounds that of connections, and `timeouts` limits how slow a client may be.
-//! `causes` sorts what a write has lost, for its operator.
+//! `causes` sorts what a write has lost, for its operator. `unencoded` finds the URLs that hyper would reject for a character.
 //!
 //! Invariant: nothing here sends a request to the cluster.
 
@@ -18,3 +18,4 @@ pub(crate) mod memory_budget;
 pub(crate) mod parameters;
 pub(crate) mod refusal;
 pub(crate) mod timeouts;
+pub(crate) mod unencoded;

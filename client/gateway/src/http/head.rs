@@ -1,5 +1,5 @@
-//! Reads a head that is too long for hyper, and takes the query string out of it. Grafana sends queries by GET, and
-//! hyper refuses a URL of more than 64 KiB.
+//! Reads a head whose URL hyper would refuse, and takes the query string out of it. Grafana sends queries by GET, and
+//! hyper refuses a URL of more than 64 KiB. `unencoded` finds the URLs that it would refuse for a character.
 //!
 //! Invariants: the head is counted as the text of a query while it arrives, and each byte is searched once. Nothing
 //! but the query string is changed or judged here.
@@ -24,7 +24,7 @@ pub(crate) const STEP: usize = 8 << 10;
 const MAX_LINE: usize = 60 << 10;
 
 /// A head in its parts.
-pub(crate) struct LongHead {
+pub(crate) struct SplitHead {
     /// The head without its query string.
     pub(crate) short: Bytes,
     pub(crate) query: Parameters,
@@ -42,7 +42,7 @@ pub(crate) async fn read(
     mut stream: impl AsyncRead + Unpin,
     memory_budget: MemoryBudget,
     config: &GatewayConfig,
-) -> Result<LongHead, Refusal> {
+) -> Result<SplitHead, Refusal> {
     let (mut buffer, mut piece) = (Buffer::new(&memory_budget, 0, usize::MAX), vec![0; STEP]);
     let (mut scan, most) = (Scan::default(), max_bytes(config));
     let end = loop {
@@ -69,10 +69,9 @@ pub(crate) async fn read(
         let query = std::str::from_utf8(&bytes[cut.clone()]).ok();
         let query = query.filter(|query| !query.bytes().any(|byte| byte.is_ascii_control()));
         let query = query.ok_or_else(|| Refusal::invalid("the URL has an invalid character"))?;
-        let query = query.split_once('#').map_or(query, |(query, _)| query);
         let mut parameters = Parameters::default();
         parameters.add_counted(query, &memory_budget, Parameters::add)?;
-        Ok(LongHead {
+        Ok(SplitHead {
             short: [&bytes[..cut.start], &bytes[cut.end..end]].concat().into(),
             query: parameters,
             rest: Bytes::copy_from_slice(&bytes[end..]),

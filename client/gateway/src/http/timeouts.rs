@@ -129,6 +129,11 @@ impl Pace {
         ended
     }
 
+    /// Whether a request is under way whose body may still be read.
+    pub(crate) fn may_read_body(&self) -> bool {
+        self.get().0 == Phase::Request
+    }
+
     /// Whether a query waits until its client reads.
     pub(crate) fn is_unread(&self) -> bool {
         self.get().0 == Phase::Unread

@@ -1,8 +1,8 @@
 //! Serves the requests of one connection.
 //!
 //! Hyper serves a connection only while it is in use, because hyper never frees its buffers. It also hands the
-//! connection back at a head that it refuses: a long one is then read by `http::head`, and a bad one gets an answer with a
-//! body. `http::connection_memory` counts what each state takes, and `places` bounds the number of connections.
+//! connection back at a head that it cannot read. `http::head` then reads a long or unencoded URL, and a bad head gets an
+//! answer with a body. `http::connection_memory` counts what each state takes, and `places` bounds the number of connections.
 //!
 //! Invariants: only hyper decides where a request ends. A connection changes hands only between two requests, together
 //! with the bytes that were read and not used.
@@ -12,7 +12,10 @@ use std::{
     future::poll_fn,
     net::SocketAddr,
     pin::{Pin, pin},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::Poll,
     time::Duration,
 };
@@ -28,10 +31,11 @@ use super::{exchange, reject};
 use crate::{
     http::{
         connection_memory::Buffers,
-        head::{self, LongHead},
+        head::{self, SplitHead},
         parameters::Parameters,
         refusal::Refusal,
         timeouts::{Pace, Watched},
+        unencoded::PausingReader,
     },
     shared::Shared,
 };
@@ -49,8 +53,8 @@ const REST_AFTER: Duration = Duration::from_secs(2);
 enum End {
     /// No request is under way.
     Idle,
-    /// The next head does not fit into hyper's buffer.
-    LongHead,
+    /// The next head does not fit into hyper's buffer, or its query string has unencoded characters.
+    HeadToSplit,
     Refused(Refusal),
     Closed,
 }
@@ -115,17 +119,19 @@ impl Connection<'_> {
     {
         let Shared { connections, memory_budget, config, .. } = &**self.shared;
         let (mut buffers, mut parameters) = (connections.buffers(memory_budget)?, None);
+        let mut head_bytes = 0;
         loop {
-            match self.run_hyper(stream, pace, &buffers, parameters.take()).await {
+            match self.run_hyper(stream, pace, &buffers, parameters.take(), head_bytes).await {
                 End::Idle => return Ok(true),
                 End::Closed => return Ok(false),
                 End::Refused(refusal) => return Err(refusal),
-                End::LongHead => {}
+                End::HeadToSplit => {}
             }
             let reading = head::read(stream.clone(), memory_budget.for_query(), config);
             let Some(head) = self.stop.run_until_cancelled(reading).await else { return Ok(false) };
-            let LongHead { short, query, rest } = head?;
-            buffers.widen(short.len(), memory_budget)?;
+            let SplitHead { short, query, rest } = head?;
+            head_bytes = short.len();
+            buffers.widen(head_bytes, memory_budget)?;
             stream.unread(rest);
             stream.unread(short);
             parameters = Some(query);
@@ -133,12 +139,14 @@ impl Connection<'_> {
     }
 
     /// Lets hyper serve the connection. `first` are the parameters of the first request, if they were cut from its URL.
+    /// `first_bytes` is then the length of its remaining head.
     async fn run_hyper<S>(
         &self,
         stream: &Watched<S>,
         pace: &Pace,
         buffers: &Buffers,
         first: Option<Parameters>,
+        first_bytes: usize,
     ) -> End
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -151,6 +159,8 @@ impl Connection<'_> {
             answer.map(|it| Ok::<_, Infallible>(it.map(|body| body.for_sending(answering)))).boxed()
         });
         let step = buffers.step();
+        let is_paused = AtomicBool::new(false);
+        let reader = PausingReader::new(stream.in_steps(step), pace, &is_paused, first_bytes);
         let mut connection = http1::Builder::new()
             // `timeouts` enforces this timeout itself, and keeps idle connections open.
             .header_read_timeout(None)
@@ -159,7 +169,7 @@ impl Connection<'_> {
             // Some clients of InfluxDB look for its headers in exactly this spelling.
             .title_case_headers(true)
             .max_buf_size(buffers.head_bytes())
-            .serve_connection(TokioIo::new(stream.in_steps(step)), service);
+            .serve_connection(TokioIo::new(tokio::io::join(reader, stream.clone())), service);
         let mut idle = pin!(pace.idle_for(REST_AFTER));
         let (mut stop, mut is_stopping) = (pin!(self.stop.cancelled()), false);
         let ended = poll_fn(|context| {
@@ -171,22 +181,30 @@ impl Connection<'_> {
             }
             match served {
                 Poll::Ready(result) => Poll::Ready(Some(result)),
+                Poll::Pending if is_paused.load(Relaxed) && pace.is_between_requests() => {
+                    Poll::Ready(None)
+                }
                 Poll::Pending if buffers.is_wide() => idle.as_mut().poll(context).map(|()| None),
                 Poll::Pending if pace.is_idle() => Poll::Ready(None),
                 Poll::Pending => Poll::Pending,
             }
         });
         let ended = ended.await;
-        let unused = connection.into_parts().read_buf;
+        let http1::Parts { io, read_buf: unused, .. } = connection.into_parts();
+        let (reader, _) = io.into_inner().into_inner();
+        stream.unread(reader.into_held());
         // A head that hyper has consumed leaves less than a step, so what follows it is never taken for a head.
         let is_long = unused.len() >= step;
-        stream.unread(unused);
+        // Some senders put a line break behind a body, which is no part of the next head.
+        let line_breaks = unused.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
+        stream.unread(unused.slice(line_breaks..));
         match ended {
+            None if is_paused.load(Relaxed) => End::HeadToSplit,
             None => End::Idle,
             // Hyper's own refusal has left behind another answer, and cannot be replaced.
             Some(Err(_)) if !pace.is_between_requests() => End::Closed,
             Some(Err(error)) if error.is_parse_too_large() => match take_first() {
-                None if is_long => End::LongHead,
+                None if is_long => End::HeadToSplit,
                 _ => End::Refused(head::too_many_headers()),
             },
             Some(Err(error)) if error.is_parse() => {

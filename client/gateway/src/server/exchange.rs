@@ -39,7 +39,7 @@ const FORM: &str = "application/x-www-form-urlencoded";
 const MULTIPART: &str = "multipart/form-data";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Answers any HTTP request. `cut` are the parameters of its URL, if that was too long for hyper.
+/// Answers any HTTP request. `cut` are the parameters of its URL, if hyper could not have read them.
 pub(crate) async fn answer(
     shared: Arc<Shared>,
     (peer, pace): (SocketAddr, Pace),

@@ -80,6 +80,39 @@ async fn long_urls_are_read_between_other_requests_of_a_connection() {
 }
 
 #[tokio::test]
+async fn every_printable_byte_may_stand_in_the_query_string_of_every_request() {
+    let (gateway, _silent) = start(GatewayConfig { max_connections: 40, ..open() }).await;
+    let mut others = Vec::new();
+    for _ in ["large buffers", "small buffers"] {
+        let mut sender = send(&gateway, "").await;
+        for byte in '!'..='~' {
+            sender.write_all(ping(1, &format!("{byte}&verbose=true")).as_bytes()).await.unwrap();
+            assert_eq!(answer(&mut sender).await.unwrap().0, 200, "{byte}");
+        }
+        for bytes in [1, 8_160, 70_000] {
+            let verbose = ping(bytes, "<\"#>&verbose=true");
+            // The bodies and the header look like requests, and must get no answer.
+            let length = verbose.len();
+            let sized =
+                format!("POST /none?> HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{verbose}\r\n");
+            let chunked = format!(
+                "POST /none HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{length:x}\r\n{verbose}\r\n0\r\n\r\n"
+            );
+            let header =
+                ping(1, "").replace("Host", "X-Line: GET /?verbose=true&> HTTP/1.1\r\nHost");
+            let all = [&*verbose, &sized, &verbose, &chunked, &verbose, &header, &verbose];
+            let mut sender = send(&gateway, &all.concat()).await;
+            assert_eq!(statuses(&mut sender).await, [200, 404, 200, 404, 200, 204, 200], "{bytes}");
+
+            // No endpoint reads this body, so hyper skips it or ends the connection.
+            let mut sender = send(&gateway, &sized.replace("POST /none", "GET /ping")).await;
+            assert!(!statuses(&mut sender).await.contains(&200), "{bytes}");
+        }
+        others.extend(use_up_large_buffers(&gateway).await);
+    }
+}
+
+#[tokio::test]
 async fn a_body_is_never_taken_for_a_request() {
     let (gateway, _silent) = start(GatewayConfig { max_connections: 40, ..open() }).await;
     let _others = use_up_large_buffers(&gateway).await;
