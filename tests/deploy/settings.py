@@ -127,6 +127,25 @@ class Settings(unittest.TestCase):
             host.start(["prometheus", f"--config.file={port}.yml", f"--storage.tsdb.path={port}", f"--web.listen-address=127.0.0.1:{port}"])
         wait_until("the samples", lambda: '"job":"own"' in host.attempt("sleep 1; curl -s 127.0.0.1:9002/api/v1/query?query=up").stdout)
 
+    def test_the_page_of_an_open_gateway_behind_nginx(self) -> None:
+        """The refusal names the manual's line. With that line the gateway's own page can read, and other pages cannot."""
+        host = Host(self, "n1")
+        admin = start_node(host, 'gateway = "127.0.0.1:8086"\n[gateway_settings]\nopen = true\nallowed_hosts = ["metrics.lan"]\n')
+        host.run("quorate db create rows; echo 'm v=42.5 1' | quorate write rows", **admin)
+        line = inline("docs/operating/access.md", "Browsers without a token", "proxy_set_header")
+        (host.home / "nginx.conf").write_text(NGINX.format(line=line))
+        host.start(["nginx", "-p", str(host.home), "-e", "stderr", "-c", "nginx.conf"])
+
+        def query(address: str, page: str) -> str:
+            browser = f"curl -s --resolve {address}:127.0.0.1 -A Mozilla/5.0 -H 'Origin: http://{page}' -e http://{page}/"
+            return host.attempt(f"{browser} 'http://{address}/query?db=rows' -d 'q=SELECT v FROM m'").stdout
+
+        wait_until("the page's query", lambda: "42.5" in query("metrics.lan:8001", "metrics.lan:8001"))
+        self.assertIn(line, query("metrics.lan:8002", "metrics.lan:8002"))
+        for page in ["other.lan:8001", "metrics.lan:3000"]:
+            self.assertIn("authorization failed", query("metrics.lan:8001", page))
+        self.assertIn("authorization failed", query("other.lan:8001", "other.lan:8001"))
+
     def test_the_limits_of_socket_buffers(self) -> None:
         """These limits hold for the whole machine, so sysctl writes to a copy of the kernel's names."""
         host = Host(self, "n1")

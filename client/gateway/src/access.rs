@@ -55,7 +55,9 @@ const FOREIGN_HOST: &str = "authorization failed: the cluster has no tokens yet,
 
 const FOREIGN_PAGE: &str = "authorization failed: without a token, a browser may do this only from the gateway's own \
                             page, opened as localhost, 127.0.0.1 or a name in the gateway's setting allowed_hosts; \
-                            other pages need a token, and a gateway without --open";
+                            a reverse proxy must pass the browser's Host header on with its port, in nginx with \
+                            'proxy_set_header Host $http_host'; other pages need a token, and a gateway without \
+                            --open";
 
 /// Judges requests.
 pub(crate) struct Access {
