@@ -16,6 +16,7 @@ mod continuous_functions;
 mod continuous_jumps;
 mod continuous_sparse;
 mod contract;
+mod converted_integers;
 mod definitions;
 mod destinations;
 mod distance;

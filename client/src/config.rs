@@ -206,6 +206,10 @@ pub struct WriteOptions {
     /// message and its answer. The default, 0, keeps no history and costs nothing. 64 KiB hold about 800 steps, which
     /// is enough for most writes.
     pub history_bytes: usize,
+    /// Whether an integer takes the type of its existing field, if that type holds it exactly. The gateway and the loader set
+    /// this for line protocol.
+    #[doc(hidden)]
+    pub convert_integers: bool,
 }
 
 setters!(WriteOptions {
@@ -227,6 +231,7 @@ impl Default for WriteOptions {
             hint_copies: 0,
             version: None,
             history_bytes: 0,
+            convert_integers: false,
         }
     }
 }

@@ -12,6 +12,7 @@ mod values;
 mod builder;
 pub mod codec;
 mod column;
+mod convert;
 mod decode;
 mod encode;
 mod fill;
@@ -27,11 +28,15 @@ mod store;
 
 pub use builder::Batch;
 pub use column::Column;
+#[doc(hidden)]
+pub use convert::Conversions;
 pub use decode::{
     DecodedBatch, DecodedKeys, DecodedMeasurement, DecodedSeries, EncodedBatch, EncodedColumn,
     EncodedMeasurement, EncodedSeries, Excerpt, Home, KnownSeries, LazyMeasurement,
     ListedMeasurement, Outline, PartError, Sample, SampledField, Samples, SeriesList, SeriesTags,
 };
+#[doc(hidden)]
+pub use encode::encode_converted_part;
 pub use encode::{EncodeError, FieldIds, Selection, encode_part};
 pub use fill::{Cell, CellSlice, Cells, FillError, Filler};
 pub use header::{BatchHeader, DecodeError, HEADER_LEN, PartHeader};

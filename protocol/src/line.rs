@@ -256,6 +256,8 @@ struct Parser<'b, 't> {
     /// The fields of the line that is being read.
     cells: Vec<Cell<'t>>,
     plain: Vec<plain::PlainCell<'t>>,
+    /// A scratch buffer for finding a field that the line repeats.
+    field_numbers: Vec<u32>,
     /// Fields that the batch did not have before.
     new_fields: usize,
 }
@@ -272,6 +274,7 @@ impl<'b, 't> Parser<'b, 't> {
             measurement: None,
             cells: Vec::new(),
             plain: Vec::new(),
+            field_numbers: Vec::new(),
             new_fields: 0,
         }
     }

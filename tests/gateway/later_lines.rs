@@ -43,20 +43,22 @@ const WEEK: i64 = 7 * DAY;
 const SERIES: u64 = 4;
 /// The last minor version whose nodes do not name the rows that they refuse.
 const OLD: u16 = 5;
+/// An integer that no float is equal to.
+pub(super) const INEXACT: &str = "9007199254740993i";
 
-fn batch(lines: &str) -> Batch {
+pub(super) fn batch(lines: &str) -> Batch {
     let mut batch = Batch::new();
     let read = line::parse_into(&mut batch, lines.as_bytes(), line::Options::default());
     assert!(read.errors.is_empty(), "{:?}", read.errors);
     batch
 }
 
-async fn post(gateway: &Gateway, lines: &str) -> Answer {
+pub(super) async fn post(gateway: &Gateway, lines: &str) -> Answer {
     ask(gateway.addr(), &Request::new("POST /write?db=metrics").body(lines).gzip()).await.unwrap()
 }
 
 /// Posts lines while another small request waits for the leader, which refuses a group in the year 2200.
-async fn post_in_company(gateway: &Gateway, lines: &str) -> Answer {
+pub(super) async fn post_in_company(gateway: &Gateway, lines: &str) -> Answer {
     let other = post(gateway, "m,__name__=m,h=0 v=1 7258118400000000000");
     tokio::join!(biased; other, post(gateway, lines)).1
 }
@@ -197,7 +199,7 @@ impl Scene {
             2 => time = self.start + 9 * WEEK,
             3..6 => {
                 (series, time) = (0, self.start);
-                extra = if is_mixed() { ",v=1i,t=1" } else { ",v=true,t=1" };
+                extra = if is_mixed() { ",v=9007199254740993i,t=1" } else { ",v=true,t=1" };
             }
             // These lines need a new group.
             6..10 => (series, time) = (0, round * WEEK),
@@ -210,18 +212,28 @@ impl Scene {
         let mut types = BTreeMap::new();
         for _ in 0..contested {
             let name = format!("t{round}_{}", dice.below(choices));
-            let (of, suffix) = if may_differ && is_mixed() {
-                (FieldType::Integer, "i")
+            let (of, text) = if may_differ && is_mixed() {
+                let is_exact = dice.below(2) == 0;
+                (FieldType::Integer, if is_exact { value() + "i" } else { INEXACT.to_owned() })
             } else {
-                (FieldType::Float, "")
+                (FieldType::Float, value())
             };
-            fields.insert(name.clone(), value() + suffix);
+            fields.insert(name.clone(), text);
             types.insert(name, of);
         }
         let tags = dice
             .one(&[format!("__name__=m,h={series}"), format!("h={series},__name__=m")])
             .unwrap();
         let line = format!("m,{tags} {}{extra} {time}\n", field_set(&fields));
+        // Only the gateway converts integers.
+        if matches!(way, Way::Large | Way::Listener) {
+            for (name, text) in &mut fields {
+                if self.types.get(name) == Some(&FieldType::Float) && text != INEXACT {
+                    *text = text.trim_end_matches('i').to_owned();
+                    types.remove(name);
+                }
+            }
+        }
         let is_good = kind >= 6
             && types.iter().all(|(name, of)| self.types.get(name).is_none_or(|it| it == of));
         if is_good {
@@ -435,7 +447,9 @@ fn a_small_request_gets_the_same_report_alone_and_in_company() {
         let (cluster, client) = one_node(7460).await;
         let gateway = gateway(&client, GatewayConfig::default()).await;
         assert_eq!(post(&gateway, "m,__name__=m,h=0 v=1,a=1,b=1 1").await.status, 204);
-        let lines = "m b=1i 2\nm v=2 7258118500000000000\nm v=2 3\nm a=1i 4\nm b=2i 5";
+        let lines = &format!(
+            "m b={INEXACT} 2\nm v=2 7258118500000000000\nm v=2 3\nm a={INEXACT} 4\nm b=-{INEXACT} 5"
+        );
         let (alone, shared) = (post(&gateway, lines).await, post_in_company(&gateway, lines).await);
         assert_eq!((dropped(&alone), alone.error()), (4, shared.error()));
         cluster.finish().await;

@@ -118,8 +118,12 @@ impl Listener {
             |address: ListenAddress, format, database: &String, policy: &Option<String>| {
                 // InfluxDB's files have an empty name for the default policy.
                 let policy = policy.clone().filter(|name| !name.is_empty());
-                let to =
-                    Destination { database: database.clone(), policy, level: config.consistency };
+                let to = Destination {
+                    database: database.clone(),
+                    policy,
+                    level: config.consistency,
+                    convert_integers: matches!(format, Format::Lines(_)),
+                };
                 all.push(Self { addrs: address.resolve()?, address, format, to });
                 Ok::<_, GatewayError>(())
             };

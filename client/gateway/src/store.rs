@@ -53,13 +53,15 @@ const PUSH_BYTES: usize = 384;
 /// InfluxDB's name for the policy that a new database has.
 pub(crate) const FIRST_POLICY: &str = "autogen";
 
-/// Where points go.
+/// Where points go, and how they are written.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Destination {
     pub(crate) database: String,
     /// None for the default policy.
     pub(crate) policy: Option<String>,
     pub(crate) level: Level,
+    /// Whether a field accepts the integers that its type holds exactly, as it does for line protocol.
+    pub(crate) convert_integers: bool,
 }
 
 impl Destination {
@@ -69,6 +71,7 @@ impl Destination {
             timeout: time,
             retry_for: time,
             retention_policy: self.policy.clone(),
+            convert_integers: self.convert_integers,
             ..WriteOptions::at(self.level)
         }
     }
@@ -259,10 +262,12 @@ fn reason(
 ) -> String {
     let map = client.map();
     let known = map.schema_named(&to.database, to.policy.as_deref());
-    point.and_then(|point| reasons::of(code, point, known)).unwrap_or_else(|| match detail {
-        "" => code.to_string(),
-        detail => format!("{code}: {detail}"),
-    })
+    point.and_then(|point| reasons::of(code, point, known, to.convert_integers)).unwrap_or_else(
+        || match detail {
+            "" => code.to_string(),
+            detail => format!("{code}: {detail}"),
+        },
+    )
 }
 
 /// Looks up a destination in a map. `autogen` means the default policy, unless a policy has that name.
@@ -385,7 +390,7 @@ mod tests {
 
     fn to(database: &str, policy: Option<&str>) -> Destination {
         let (database, policy) = (database.to_owned(), policy.map(str::to_owned));
-        Destination { database, policy, level: Level::Quorum }
+        Destination { database, policy, level: Level::Quorum, convert_integers: true }
     }
 
     #[test]

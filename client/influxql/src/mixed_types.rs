@@ -73,13 +73,10 @@ impl Targets {
     #[must_use]
     #[inline]
     pub fn place(&self, value: Value) -> Option<(usize, Value)> {
-        let whole = match value {
-            Value::Integer(number) => Some(i128::from(number)),
-            Value::Unsigned(number) => Some(i128::from(number)),
-            _ => None,
+        let value = match value.as_ref().convert_to(FieldType::Float) {
+            Some(float) if self.converts => float.to_value(),
+            _ => value,
         };
-        let exact = whole.filter(|it| self.converts && *it as f64 as i128 == *it);
-        let value = exact.map_or(value, |it| Value::Float(it as f64));
         Some((self.all.iter().position(|target| target.0 == value.field_type())?, value))
     }
 }

@@ -69,6 +69,11 @@ impl ParsedBatch {
         self.chunks.push(chunk);
     }
 
+    /// Whether the points come from line protocol, whose integers take the type of their field. CSV has rules of its own.
+    pub(crate) fn is_line_protocol(&self) -> bool {
+        !self.chunks.iter().any(|chunk| matches!(chunk.form, Form::Rows(_)))
+    }
+
     /// Counts the rows of CSV that replace an earlier row.
     fn count_repeats(&mut self, repeats: &mut Repeats) {
         let tables = self.chunks.iter().filter_map(|chunk| match &chunk.form {

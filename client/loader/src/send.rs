@@ -19,6 +19,7 @@ use tokio::{
 pub(crate) use self::in_flight::InFlight;
 use self::retry::{RetryPolicy, Sent};
 use crate::{
+    MixedTypes,
     error::Error,
     event::{Event, Observer, Progress},
     input::Checkpoint,
@@ -87,7 +88,8 @@ impl Sender {
         rejects: Rejects,
         in_flight: InFlight,
     ) -> Self {
-        let write = options.write.clone();
+        let convert_integers = options.reading.mixed_types != Some(MixedTypes::Split);
+        let write = WriteOptions { convert_integers, ..options.write.clone() };
         let mut batch_size = BatchSize::new(options.batch);
         if let Some(rate) = options.rate {
             let lines = lines_at(rate, batch_size.get());
@@ -191,6 +193,9 @@ impl Sender {
         let (database, mut options) = (self.database.clone(), Arc::clone(&self.options));
         if let Some(policy) = &parsed.policy {
             Arc::make_mut(&mut options).retention_policy = Some(policy.clone());
+        }
+        if !parsed.is_line_protocol() {
+            Arc::make_mut(&mut options).convert_integers = false;
         }
         let retry = self.retry.clone();
         let mut write = Box::pin(async move {

@@ -33,9 +33,18 @@ use crate::{
 /// By the policy if the input names it, the measurement, and the field.
 type ByField<T> = BTreeMap<(Option<String>, Bytes), BTreeMap<Bytes, T>>;
 
-/// The types of the fields of an input, each with its latest time.
+/// The types of the fields of an input.
 #[derive(Default)]
-pub(crate) struct Survey(ByField<Vec<(FieldType, i64)>>);
+pub(crate) struct Survey(ByField<FieldTypes>);
+
+/// The types that one field has in an input.
+#[derive(Default)]
+struct FieldTypes {
+    /// The types in the order in which they first appear, each with its latest time.
+    kinds: Vec<(FieldType, i64)>,
+    /// Whether a field of the first type would reject a value.
+    has_conflict: bool,
+}
 
 impl Survey {
     pub(crate) fn add(&mut self, parsed: &ParsedBatch) {
@@ -47,7 +56,14 @@ impl Survey {
                 let Some(&time) = column.rows().filter_map(|row| times.get(row)).max() else {
                     continue;
                 };
-                let kinds = fields.entry(column.name().clone()).or_default();
+                let FieldTypes { kinds, has_conflict } =
+                    fields.entry(column.name().clone()).or_default();
+                if let Some(&(first, _)) = kinds.first()
+                    && first != column.kind()
+                {
+                    *has_conflict |= !parsed.is_line_protocol()
+                        || column.values().any(|(_, value)| value.convert_to(first).is_none());
+                }
                 match kinds.iter_mut().find(|it| it.0 == column.kind()) {
                     Some((_, latest)) => *latest = time.max(*latest),
                     None => kinds.push((column.kind(), time)),
@@ -56,7 +72,8 @@ impl Survey {
         }
     }
 
-    /// Chooses the targets of each field with several types, and describes those fields.
+    /// Chooses the targets of each field with several types, and describes those fields. Without `--mixed-types`, a field
+    /// counts only if a load would reject some of its values.
     pub(crate) fn plan(
         self,
         options: &LoadOptions,
@@ -80,7 +97,10 @@ impl Survey {
                 }
                 name
             };
-            for (field, mut kinds) in fields {
+            for (field, FieldTypes { mut kinds, has_conflict }) in fields {
+                if way.is_none() && !has_conflict {
+                    continue;
+                }
                 kinds.cold_sort_by_key(|it| Reverse(it.1));
                 let kinds = Vec::from_iter(kinds.iter().map(|it| it.0));
                 let known = stored.and_then(|it| it.field(&field)).map(|it| it.kind);

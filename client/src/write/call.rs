@@ -32,7 +32,7 @@ use super::{
     part::Goal,
     report::Report,
     retry::Retries,
-    route::{Routed, Selection, route},
+    route::{FieldRules, Routed, Selection, route},
     rows::{all_rows, row_ids, selection},
 };
 use crate::{
@@ -112,6 +112,7 @@ pub(super) struct Call<'a> {
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
+    convert_integers: bool,
     /// The new fields of the rows that are being sent.
     pub(super) claim: Option<Claim<'a>>,
     pub(super) notes: Notes,
@@ -149,6 +150,7 @@ impl<'a> Call<'a> {
             ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
             drops: Drops::default(),
+            convert_integers: options.convert_integers,
             claim: None,
             notes: Notes::new(options.history_bytes, database, level, || {
                 (count_rows(batch, only), core.topology.map())
@@ -332,12 +334,21 @@ impl<'a> Call<'a> {
                 routed = self.stamp_and_route(map, database, policy, only).await;
             }
         }
-        let Routed { shards, waiting, held, new_fields, new_times, refused, dropped } = routed;
+        let Routed {
+            shards,
+            has_conversions,
+            waiting,
+            held,
+            new_fields,
+            new_times,
+            refused,
+            dropped,
+        } = routed;
         // Rows that waited for metadata can be dropped too, because the retention may have been shortened meanwhile.
         if let Some(dropped) = dropped {
             Dropped::join(&mut self.outcomes.dropped, dropped);
         }
-        self.send(map, database, policy, shards).await;
+        self.send(map, database, policy, shards, has_conversions).await;
         (Rest::new((waiting, held), (database, policy), new_fields, new_times), refused)
     }
 
@@ -404,8 +415,8 @@ impl<'a> Call<'a> {
             return Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() };
         };
         let schema = map.schema(database, policy.id);
-        let routed =
-            route((database, schema), policy, self.batch, self.latest_time, &self.drops, only);
+        let rules = FieldRules { drops: &self.drops, convert_integers: self.convert_integers };
+        let routed = route((database, schema), policy, self.batch, self.latest_time, rules, only);
         if !routed.new_fields.is_empty() && self.claim.is_none() {
             self.claim_fields(schema, policy.id);
         }

@@ -5,7 +5,9 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    batch::{self, Batch, EncodeError, EncodedBatch, PartHeader, encode_part},
+    batch::{
+        self, Batch, Conversions, EncodeError, EncodedBatch, PartHeader, encode_converted_part,
+    },
     code::Code,
     frame::MAX_PAYLOAD,
     id::{DatabaseId, PolicyId},
@@ -37,8 +39,14 @@ impl Call<'_> {
         database: DatabaseId,
         policy: PolicyId,
         shards: Vec<ShardRows>,
+        has_conversions: bool,
     ) {
         let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
+        let conversions = if has_conversions {
+            Conversions::new(self.batch, schema)
+        } else {
+            Conversions::default()
+        };
         for shard in shards {
             let (mut version, mut goal) = (self.version, self.goal);
             match &self.outcomes.resend {
@@ -62,7 +70,9 @@ impl Call<'_> {
                     epoch: shard.epoch,
                 };
                 let rows: usize = selection.iter().map(Vec::len).sum();
-                let bytes = match encode(self.batch, &header, &selection, schema, &self.drops) {
+                let encoded =
+                    encode(self.batch, &conversions, &header, &selection, schema, &self.drops);
+                let bytes = match encoded {
                     Ok(bytes) if bytes.len() <= MAX_PAYLOAD => bytes,
                     Ok(_) | Err(EncodeError::TooLarge { .. }) if rows > 1 => {
                         let pieces = split(self.batch, selection.clone(), rows / 2);
@@ -97,6 +107,10 @@ impl Call<'_> {
                     self.fail(row_ids(&selection), Code::Busy, detail.to_owned());
                     continue;
                 };
+                if has_conversions {
+                    metrics::counter!("quorate_client_converted_values_total")
+                        .increment(conversions.count(&selection));
+                }
                 let (from, to) = time_range(&bytes);
                 let part = Part {
                     batch: header.batch,
@@ -127,12 +141,14 @@ impl Call<'_> {
 
 fn encode(
     batch: &Batch,
+    conversions: &Conversions,
     header: &PartHeader,
     selection: &Selection,
     schema: Schema<'_>,
     drops: &Drops,
 ) -> Result<Bytes, EncodeError> {
-    encode_part(batch, header, batch::Selection::Rows(selection), &|measurement, field, kind| {
+    let selection = batch::Selection::Rows(selection);
+    encode_converted_part(batch, conversions, header, selection, &|measurement, field, kind| {
         let known = schema.field(measurement, field)?;
         (known.kind == kind && !drops.has(measurement, field)).then_some(known.id)
     })

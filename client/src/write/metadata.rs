@@ -152,6 +152,14 @@ impl Call<'_> {
                 lacked = left;
                 let map = core.topology.map();
                 let unsent = self.send_known(&map, database, policy, Some(&rest.rows)).await;
+                if is_outdated && unsent.count() > 0 {
+                    // Another write has fixed a type, so the remaining rows have chosen their fields anew.
+                    *rest = unsent;
+                    step = Step::default();
+                    lacked = rest.lacks.len();
+                    heard = usize::MAX;
+                    continue;
+                }
                 if is_outdated || left == 0 {
                     *rest = unsent;
                     return not_created;

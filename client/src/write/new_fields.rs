@@ -6,7 +6,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap, HashSet},
+    collections::{BTreeMap, BinaryHeap, HashMap, HashSet},
 };
 
 use quorate_protocol::{
@@ -50,15 +50,18 @@ pub(super) struct Choice {
 }
 
 /// Chooses among the `new` columns of a measurement that has `known` fields in the map. Only the rows for which `counts`
-/// holds take part. Each of those has a value in a new column.
+/// holds take part. Each of those has a value in a new column. With `convert_integers`, an integer agrees with the type
+/// that an earlier row has chosen, if that type holds it exactly.
 pub(super) fn choose(
     measurement: &MeasurementBuilder,
     new: &[&FieldColumn],
     known: usize,
     mut counts: Vec<bool>,
+    convert_integers: bool,
 ) -> Choice {
     let (mut choice, room) = (Choice::default(), MAX_FIELDS.saturating_sub(known));
-    for (row, bytes) in string_bytes(measurement).into_iter().enumerate() {
+    let row_refs: Vec<RowRef> = measurement.rows().map(|(row, ..)| row).collect();
+    for (row, bytes) in string_bytes(measurement, &row_refs).into_iter().enumerate() {
         if counts[row] && bytes > MAX_PAYLOAD {
             counts[row] = false;
             choice.refused.entry(Fault::TooLarge).or_default().push(row);
@@ -71,7 +74,7 @@ pub(super) fn choose(
     for (column, rows) in rows.iter_mut().enumerate() {
         next.extend(rows.next().map(|row| Reverse((row, column))));
     }
-    let mut chosen = HashSet::<&[u8]>::new();
+    let mut chosen = HashMap::<&[u8], FieldType>::new();
     while let Some(Reverse((row, first))) = next.pop() {
         let mut own = vec![first];
         while let Some(Reverse((same, column))) = next.peek().copied()
@@ -80,13 +83,26 @@ pub(super) fn choose(
             own.push(column);
             next.pop();
         }
+        if convert_integers {
+            let is_converted = |column: &mut usize| {
+                let kind = chosen.get(&new[*column].name()[..]);
+                let value = new[*column].get(row_refs[row]);
+                value.zip(kind).is_some_and(|(value, kind)| value.convert_to(*kind).is_some())
+            };
+            for column in own.extract_if(.., is_converted) {
+                next.extend(rows[column].next().map(|row| Reverse((row, column))));
+            }
+        }
         let names: HashSet<&[u8]> = own.iter().map(|column| &new[*column].name()[..]).collect();
+        let has_conflict = names.iter().any(|name| chosen.contains_key(name));
         if names.len() < own.len() {
             choice.refused.entry(Fault::TwoTypes).or_default().push(row);
         } else if own.len() > room {
             choice.refused.entry(Fault::TooManyFields).or_default().push(row);
-        } else if names.is_disjoint(&chosen) && chosen.len() + own.len() <= room {
-            chosen.extend(names);
+        } else if !has_conflict && chosen.len() + own.len() <= room {
+            for column in &own {
+                chosen.insert(new[*column].name(), new[*column].kind());
+            }
             choice.fields.extend(own.iter().map(|column| NewField {
                 measurement: measurement.name().clone(),
                 field: new[*column].name().clone(),
@@ -102,8 +118,7 @@ pub(super) fn choose(
 }
 
 /// The length of each row's strings. A part has them as they are.
-fn string_bytes(measurement: &MeasurementBuilder) -> Vec<usize> {
-    let rows: Vec<RowRef> = measurement.rows().map(|(row, ..)| row).collect();
+fn string_bytes(measurement: &MeasurementBuilder, rows: &[RowRef]) -> Vec<usize> {
     let mut bytes = vec![0; rows.len()];
     for column in measurement.columns().iter().filter(|it| it.kind() == FieldType::String) {
         for row in column.rows() {
@@ -137,7 +152,7 @@ mod tests {
         let measurement = &batch.measurements()[0];
         let new = Vec::from_iter(measurement.columns());
         let Choice { fields, refused } =
-            choose(measurement, &new, MAX_FIELDS - room, vec![true; measurement.len()]);
+            choose(measurement, &new, MAX_FIELDS - room, vec![true; measurement.len()], false);
         let text =
             |it: &NewField| format!("{} {}", String::from_utf8_lossy(&it.field), it.kind.name());
         (Vec::from_iter(fields.iter().map(text)).join(", "), Vec::from_iter(refused))

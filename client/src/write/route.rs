@@ -43,6 +43,8 @@ pub(crate) struct ShardRows {
 #[derive(Debug, Default)]
 pub(crate) struct Routed {
     pub(crate) shards: Vec<ShardRows>,
+    /// Whether some integers must be converted to the types of their fields.
+    pub(crate) has_conversions: bool,
     /// Rows that need fields or groups the map does not have.
     pub(crate) waiting: Selection,
     /// Rows that lack no field, but have the series and time of a row that does or is refused, ascending.
@@ -61,13 +63,22 @@ enum Fate {
     Refused,
 }
 
-/// Routes all rows of `batch`, or only those in `only`, as if they had no values of the fields in `drops`.
+/// How a write treats the values of its fields.
+#[derive(Clone, Copy)]
+pub(crate) struct FieldRules<'a> {
+    /// Rows are routed as if they had no values of these fields.
+    pub(crate) drops: &'a Drops,
+    /// Whether a field accepts the integers that its type holds exactly.
+    pub(crate) convert_integers: bool,
+}
+
+/// Routes all rows of `batch`, or only those in `only`.
 pub(crate) fn route(
     (database, schema): (&Database, Schema<'_>),
     policy: &Policy,
     batch: &Batch,
     now_ns: u64,
-    drops: &Drops,
+    rules: FieldRules<'_>,
     only: Option<&Selection>,
 ) -> Routed {
     let measurements = batch.measurements().len();
@@ -86,7 +97,7 @@ pub(crate) fn route(
     for (index, measurement) in
         batch.measurements().iter().enumerate().filter(|it| !it.1.is_empty())
     {
-        let fates = fates((database, policy, schema), measurement, index, drops, only, &mut router);
+        let fates = fates((database, policy, schema), measurement, index, rules, only, &mut router);
         if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -111,7 +122,7 @@ fn fates(
     (database, policy, schema): (&Database, &Policy, Schema<'_>),
     measurement: &MeasurementBuilder,
     index: usize,
-    drops: &Drops,
+    rules: FieldRules<'_>,
     only: Option<&Selection>,
     router: &mut Router<'_>,
 ) -> Option<Vec<Fate>> {
@@ -128,16 +139,21 @@ fn fates(
     let mut new = Vec::new();
     let mut fates: Option<Vec<Fate>> = None;
     let columns = measurement.columns().iter().filter(|column| !column.is_empty());
-    for column in columns.filter(|column| !drops.has(measurement.name(), column.name())) {
+    for column in columns.filter(|column| !rules.drops.has(measurement.name(), column.name())) {
         let field = known.and_then(|known| known.field(column.name()));
         let fate = match field {
             Some(field) if field.kind == column.kind() => continue,
             Some(_) => Fate::Refused,
             None => Fate::Wait,
         };
-        let fates = fates.get_or_insert_with(|| vec![Fate::Go; measurement.len()]);
+        let target = field.filter(|_| rules.convert_integers).map(|field| field.kind);
         let mut rows = Vec::new();
-        for row in column.rows() {
+        for (row, value) in column.values() {
+            if target.is_some_and(|kind| value.convert_to(kind).is_some()) {
+                router.out.has_conversions = true;
+                continue;
+            }
+            let fates = fates.get_or_insert_with(|| vec![Fate::Go; measurement.len()]);
             if fates[row] == Fate::Refused {
                 continue;
             }
@@ -149,7 +165,8 @@ fn fates(
         match field {
             Some(field) if !rows.is_empty() => {
                 let of = (database, policy, is_shared());
-                let detail = conflict(of, measurement, field, column.kind());
+                let detail =
+                    conflict(of, measurement, field, column.kind(), rules.convert_integers);
                 router.refuse(rows, (Code::TypeConflict, detail));
             }
             Some(_) => {}
@@ -162,7 +179,7 @@ fn fates(
             fates[row] == Fate::Wait && is_wanted(row) && !router.is_dropped(time)
         });
         let known = known.map_or(0, |known| known.fields.len());
-        let choice = choose(measurement, &new, known, waits.collect());
+        let choice = choose(measurement, &new, known, waits.collect(), rules.convert_integers);
         router.out.new_fields.extend(choice.fields);
         for (fault, rows) in choice.refused {
             rows.iter().for_each(|row| fates[*row] = Fate::Refused);
@@ -187,6 +204,7 @@ fn conflict(
     measurement: &MeasurementBuilder,
     field: &Field,
     given: FieldType,
+    convert_integers: bool,
 ) -> String {
     let [of, name] = [measurement.name(), &field.name].map(|name| String::from_utf8_lossy(name));
     // People paste the command into a shell, so it has only names that mean nothing special there.
@@ -201,14 +219,25 @@ fn conflict(
         (&*of, "MEASUREMENT"),
         (&*name, "FIELD"),
     ];
-    let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other)).join(" ");
-    let advice = if (field.kind, given) == (FieldType::Integer, FieldType::Unsigned) {
+    let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other));
+    let is_integer = |kind| matches!(kind, FieldType::Integer | FieldType::Unsigned);
+    let is_numeric = is_integer(field.kind) || field.kind == FieldType::Float;
+    let advice = if convert_integers && is_integer(given) && is_numeric {
+        "the field's type cannot hold this integer exactly, so write it to another field".to_owned()
+    } else if (field.kind, given) == (FieldType::Integer, FieldType::Unsigned) {
         "write it as signed: with the suffix i in line protocol, and as an i64 or with #[point(signed)] in Rust".to_owned()
     } else if (field.kind, given) == (FieldType::Unsigned, FieldType::Integer) {
         "write it as unsigned: with the suffix u in line protocol, and as a u64 in Rust".to_owned()
     } else if is_shared {
         "the policies of this database share their types until an upgrade of all nodes has separated them".to_owned()
+    } else if convert_integers && is_integer(field.kind) && given == FieldType::Float {
+        let [policy, database, measurement, field] = words;
+        format!(
+            "after 'quorate rewrite --as float --rp {policy} --measurement {measurement} --field {field} {database}', it accepts both; \
+             'quorate drop-field --rp {policy} {database} {measurement} {field}' deletes its values in this policy instead"
+        )
     } else {
+        let words = words.join(" ");
         format!(
             "'quorate drop-field --rp {words}' deletes its values in this policy, and frees its type; 'quorate rewrite --as TYPE' converts them"
         )
@@ -326,233 +355,4 @@ impl Router<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use quorate_protocol::{
-        id::{DatabaseId, FieldId, PolicyId},
-        map::{Measurement, Shard},
-        point::{Point, Value},
-    };
-
-    use super::*;
-
-    const HOUR: i64 = 3_600_000_000_000;
-
-    fn database(duration: u64) -> Database {
-        let shard = |id| Shard { id: ShardId(id), epoch: Epoch(1), owners: vec![NodeId(id)] };
-        let group = |id: u64, start: i64| Group {
-            id: GroupId(id),
-            start,
-            end: start + HOUR,
-            shards: vec![shard(id * 10), shard(id * 10 + 1)],
-            truncation: None,
-        };
-        Database {
-            id: DatabaseId(1),
-            name: "db".into(),
-            default_policy: PolicyId(1),
-            policies: vec![Arc::new(Policy {
-                id: PolicyId(1),
-                name: "default".into(),
-                duration,
-                group_duration: HOUR as u64,
-                replication: 1,
-                groups: vec![group(1, 0).into(), group(2, 2 * HOUR).into()],
-                deleted: Vec::new(),
-            })],
-            measurements: vec![Arc::new(Measurement {
-                name: "m".into(),
-                fields: vec![Field { id: FieldId(1), name: "f".into(), kind: FieldType::Float }],
-            })],
-        }
-    }
-
-    fn batch(points: &[(&str, &str, Value, i64)]) -> Batch {
-        let mut batch = Batch::new();
-        for (host, field, value, time) in points {
-            let point = Point::builder("m").tag("host", *host).field(*field, value.clone());
-            batch.push(&point.at(*time).unwrap());
-        }
-        batch
-    }
-
-    fn run(database: &Database, batch: &Batch, now_ns: u64) -> Routed {
-        route(
-            (database, database.schema()),
-            &database.policies[0],
-            batch,
-            now_ns,
-            &Drops::default(),
-            None,
-        )
-    }
-
-    #[test]
-    fn rows_that_are_routed_at_once_go_where_each_would_go() {
-        let mut database = database(HOUR as u64);
-        let groups = &mut Arc::make_mut(&mut database.policies[0]).groups;
-        Arc::make_mut(&mut groups[0]).shards.truncate(1);
-        let times = [-1, 0, 9, 10, HOUR - 1, HOUR, 2 * HOUR, 2 * HOUR + 1];
-        for (first, second) in times.iter().flat_map(|first| times.map(|second| (*first, second))) {
-            let value = || Value::Float(1.0);
-            let batch = batch(&[("a", "f", value(), first), ("b", "f", value(), second)]);
-            let routed = |only: Option<&Selection>| {
-                let now_ns = HOUR as u64 + 10;
-                format!(
-                    "{:?}",
-                    route(
-                        (&database, database.schema()),
-                        &database.policies[0],
-                        &batch,
-                        now_ns,
-                        &Drops::default(),
-                        only
-                    )
-                )
-            };
-            let each = vec![vec![0, 1]];
-            assert_eq!(routed(None), routed(Some(&each)));
-        }
-    }
-
-    #[test]
-    fn every_row_has_one_fate() {
-        let database = database(0);
-        let batch = batch(&[
-            ("a", "f", Value::Float(1.0), 5),
-            ("b", "f", Value::Integer(1), 5),
-            ("c", "g", Value::Float(1.0), 5),
-            ("d", "f", Value::Float(1.0), HOUR),
-            ("e", "f", Value::Float(1.0), 2 * HOUR),
-        ]);
-        let routed = run(&database, &batch, 10);
-        let sent: usize = routed.shards.iter().map(|s| s.selection[0].len()).sum();
-        assert_eq!(sent, 2);
-        assert_eq!(routed.waiting, vec![vec![2, 3]]);
-        assert_eq!(routed.new_times, vec![HOUR]);
-        assert_eq!(routed.new_fields.len(), 1);
-        assert_eq!(routed.refused.len(), 1);
-        assert_eq!(routed.refused[0].code, Code::TypeConflict);
-        assert_eq!(routed.refused[0].rows, vec![RowId { measurement: 0, row: 1 }]);
-        assert!(routed.dropped.is_none());
-    }
-
-    #[test]
-    fn a_row_that_is_refused_dropped_or_not_selected_asks_for_no_field() {
-        let database = database(100);
-        let mut batch = batch(&[("a", "g", Value::Integer(1), 49)]);
-        let point = |value: Value| Point::builder("m").field("f", value);
-        batch.push(&point(Value::Integer(1)).field("g", true).field("h", true).at(50).unwrap());
-        batch.push(&point(Value::Float(1.0)).field("i", true).at(51).unwrap());
-        batch.push(&point(Value::Float(1.0)).field("g", 1.0).at(52).unwrap());
-        let (of, only) = ((&database, database.schema()), vec![vec![0, 1, 3]]);
-        let routed = route(of, &database.policies[0], &batch, 150, &Drops::default(), Some(&only));
-        let new = NewField { measurement: "m".into(), field: "g".into(), kind: FieldType::Float };
-        assert_eq!((routed.new_fields, routed.waiting), (vec![new], vec![vec![3]]));
-    }
-
-    #[test]
-    fn a_row_waits_for_a_refused_one_of_its_series_and_time() {
-        let batch = batch(&[("a", "f", Value::Integer(1), 5), ("a", "f", Value::Float(1.0), 5)]);
-        let routed = run(&database(0), &batch, 10);
-        assert_eq!((routed.shards.len(), routed.waiting), (0, vec![vec![1]]));
-    }
-
-    #[test]
-    fn a_conflict_names_a_command_that_is_safe_to_paste() {
-        let (mut database, batch) = (database(0), batch(&[("a", "f", Value::Integer(1), 5)]));
-        assert!(
-            run(&database, &batch, 1).refused[0]
-                .detail
-                .contains("'quorate drop-field --rp default db m f'")
-        );
-        database.name = "-db".to_owned();
-        let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Float };
-        let text = conflict(
-            (&database, &database.policies[0], false),
-            &batch.measurements()[0],
-            &field,
-            FieldType::Integer,
-        );
-        assert!(text.contains("'quorate drop-field --rp default DB m FIELD'"), "{text}");
-        database.policies.push(Arc::clone(&database.policies[0]));
-        let text = &run(&database, &batch, 1).refused[0].detail;
-        assert!(text.contains("upgrade") && !text.contains("drop-field"), "{text}");
-    }
-
-    #[test]
-    fn each_gap_between_groups_needs_a_group_of_its_own() {
-        let mut database = database(0);
-        let policy = Arc::make_mut(&mut database.policies[0]);
-        // Two groups remain from a time when groups were one hour long. They lie within one new day, with a gap between
-        // them.
-        policy.group_duration = 24 * HOUR as u64;
-        let times = [HOUR, HOUR + 1, 5 * HOUR, 30 * HOUR, 2 * HOUR, 6 * HOUR];
-        let points = times.map(|time| ("a", "f", Value::Float(1.0), time));
-        let routed = run(&database, &batch(&points), 1);
-        assert_eq!(routed.new_times, vec![HOUR, 5 * HOUR, 30 * HOUR]);
-        assert_eq!(routed.waiting, vec![vec![0, 1, 2, 3, 5]]);
-    }
-
-    /// A group may extend beyond the latest accepted time. It is still created for the times before that limit.
-    #[test]
-    fn a_missing_group_is_asked_for_by_its_earliest_row() {
-        let times = [HOUR + 9, HOUR + 5, 3 * HOUR + 1, HOUR + 3, HOUR + 7];
-        let points = times.map(|time| ("a", "f", Value::Float(1.0), time));
-        assert_eq!(run(&database(0), &batch(&points), 1).new_times, vec![HOUR + 3, 3 * HOUR + 1]);
-    }
-
-    #[test]
-    fn a_series_lands_on_the_shard_of_its_hash() {
-        let database = database(0);
-        let hosts: Vec<String> = (0..50).map(|host| format!("h{host}")).collect();
-        let points: Vec<_> =
-            hosts.iter().map(|host| (host.as_str(), "f", Value::Float(0.0), 1)).collect();
-        let batch = batch(&points);
-        for shard in run(&database, &batch, 1).shards {
-            for row in &shard.selection[0] {
-                let (_, _, hash, _) = batch.rows_iter().nth(*row as usize).unwrap();
-                assert_eq!(shard.shard, ShardId(10 + hash % 2));
-            }
-        }
-    }
-
-    #[test]
-    fn dropping_depends_on_the_times_and_the_policy_alone() {
-        let database = database(100);
-        let batch = batch(&[
-            ("a", "f", Value::Float(1.0), 49),
-            ("a", "f", Value::Float(1.0), 50),
-            ("b", "f", Value::Float(1.0), 48),
-        ]);
-        let routed = run(&database, &batch, 150);
-        let dropped = routed.dropped.unwrap();
-        assert_eq!((dropped.points, dropped.min_time, dropped.max_time), (2, 48, 49));
-        let sent: usize = routed.shards.iter().map(|s| s.selection[0].len()).sum();
-        assert_eq!(sent, 1);
-    }
-
-    #[test]
-    fn a_second_pass_routes_only_what_waited() {
-        let database = database(0);
-        let batch = batch(&[
-            ("a", "f", Value::Float(1.0), 5),
-            ("b", "f", Value::Integer(1), 5),
-            ("c", "f", Value::Float(1.0), 6),
-        ]);
-        let only = vec![vec![2]];
-        let policy = &database.policies[0];
-        let routed = route(
-            (&database, database.schema()),
-            policy,
-            &batch,
-            1,
-            &Drops::default(),
-            Some(&only),
-        );
-        let sent: Vec<u32> = routed.shards.iter().flat_map(|s| s.selection[0].clone()).collect();
-        assert_eq!(sent, vec![2]);
-        assert!(routed.refused.is_empty(), "reported by the first pass");
-    }
-}
+mod tests;

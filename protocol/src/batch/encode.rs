@@ -8,7 +8,7 @@ use bytes::Bytes;
 pub(super) use self::tags::EncodedTags;
 use self::{plan::Plan, write::Scratch};
 use super::{
-    Batch, BatchHeader, FieldColumn, HEADER_LEN, MAX_CELLS, MAX_KEY_BYTES, MAX_ROWS,
+    Batch, BatchHeader, Conversions, FieldColumn, HEADER_LEN, MAX_CELLS, MAX_KEY_BYTES, MAX_ROWS,
     MeasurementBuilder, PartHeader, header::CHECKED_FROM,
 };
 use crate::{id::FieldId, schema::FieldType};
@@ -69,6 +69,20 @@ pub fn encode_part(
     selection: Selection<'_>,
     field_id: &FieldIds<'_>,
 ) -> Result<Bytes, EncodeError> {
+    encode_converted_part(batch, &Conversions::default(), header, selection, field_id)
+}
+
+/// Like [`encode_part`], with conversions that were made for this batch.
+///
+/// # Errors
+/// Nothing to write, or too much.
+pub fn encode_converted_part(
+    batch: &Batch,
+    conversions: &Conversions,
+    header: &PartHeader,
+    selection: Selection<'_>,
+    field_id: &FieldIds<'_>,
+) -> Result<Bytes, EncodeError> {
     let mut out = vec![0; HEADER_LEN];
     // A batch of Prometheus has hundreds of measurements with a row each, so they all use the same buffers.
     let (mut scratch, mut plan, mut columns) = (Scratch::default(), Plan::default(), Vec::new());
@@ -81,7 +95,7 @@ pub fn encode_part(
         if selected.is_some_and(<[u32]>::is_empty) {
             continue;
         }
-        find_columns(measurement, selected, field_id, &mut columns);
+        find_columns(measurement, conversions.columns(at), selected, field_id, &mut columns);
         if !plan.make(measurement, selected, &columns, &mut scratch.places)? {
             continue;
         }
@@ -113,6 +127,7 @@ pub fn encode_part(
 /// Finds the columns that have an id, in the order of their ids. Of many columns, those that only other rows use are left out.
 fn find_columns<'a>(
     measurement: &'a MeasurementBuilder,
+    converted: &'a [FieldColumn],
     selected: Option<&[u32]>,
     field_id: &FieldIds<'_>,
     columns: &mut Vec<(FieldId, &'a FieldColumn)>,
@@ -125,9 +140,9 @@ fn find_columns<'a>(
         }
         flags
     });
-    let found = measurement
-        .columns()
+    let found = converted
         .iter()
+        .chain(measurement.columns())
         .filter(|column| match &is_selected {
             Some(flags) => column.rows().any(|row| flags[row]),
             None => !column.is_empty(),
@@ -138,6 +153,7 @@ fn find_columns<'a>(
         });
     columns.clear();
     columns.extend(found);
+    // The sort is stable, so a converted column replaces the batch's own column of its field.
     columns.sort_by_key(|(id, _)| *id);
     columns.dedup_by_key(|(id, _)| *id);
 }

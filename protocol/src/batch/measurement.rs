@@ -69,6 +69,8 @@ pub(super) struct Row {
 #[derive(Clone, Debug)]
 pub struct FieldColumn {
     name: Bytes,
+    /// The number of the name within its measurement, which the columns of one field share.
+    field: u32,
     kind: FieldType,
     /// The name needs no escaping.
     plain: bool,
@@ -115,6 +117,18 @@ impl FieldColumn {
     pub fn rows(&self) -> impl Iterator<Item = usize> {
         let named = self.store.rows();
         (0..self.len()).map(move |at| named.map_or(at, |rows| rows[at] as usize))
+    }
+
+    /// The values with their rows, which ascend.
+    #[doc(hidden)]
+    pub fn values(&self) -> impl Iterator<Item = (usize, ValueRef<'_>)> {
+        let values = self.store.values();
+        self.rows().enumerate().filter_map(move |(at, row)| Some((row, values.get(at)?)))
+    }
+
+    /// An empty column of the same field.
+    pub(super) fn empty_with_type(&self, kind: FieldType) -> Self {
+        Self { name: self.name.clone(), kind, store: Store::new(kind), ..*self }
     }
 }
 
@@ -208,6 +222,26 @@ impl MeasurementBuilder {
         columns[kind as usize].checked_sub(1).map(ColumnRef)
     }
 
+    /// The column of the same field that has this type, which may be `column` itself.
+    #[inline]
+    pub(crate) fn column_with_type(&self, column: ColumnRef, kind: FieldType) -> Option<ColumnRef> {
+        let known = &self.columns[column.0 as usize];
+        if known.kind == kind {
+            return Some(column);
+        }
+        self.field_columns[known.field as usize][kind as usize].checked_sub(1).map(ColumnRef)
+    }
+
+    /// For each field, its columns.
+    pub(super) fn columns_by_field(
+        &self,
+    ) -> impl Iterator<Item = impl Iterator<Item = &FieldColumn> + Clone> {
+        self.field_columns.iter().map(move |numbers| {
+            let indices = numbers.iter().filter_map(|number| number.checked_sub(1));
+            indices.map(move |index| &self.columns[index as usize])
+        })
+    }
+
     /// The column, if it is of this field and type.
     pub(super) fn guess_column(
         &self,
@@ -227,7 +261,7 @@ impl MeasurementBuilder {
         }
         let plain = !name.iter().any(|byte| matches!(byte, b',' | b'=' | b' ' | b'"' | b'\\'));
         let name = Bytes::copy_from_slice(name);
-        self.columns.push(FieldColumn { name, kind, plain, store: Store::new(kind) });
+        self.columns.push(FieldColumn { name, field: id, kind, plain, store: Store::new(kind) });
         let count = u32::try_from(self.columns.len()).unwrap_or(u32::MAX);
         self.field_columns[id as usize][kind as usize] = count;
         ColumnRef(count - 1)
@@ -284,9 +318,10 @@ impl MeasurementBuilder {
         .map_err(|given| column.wrong(given))
     }
 
+    /// A number that only the columns of one field share.
     #[inline]
-    pub(crate) fn kind(&self, column: ColumnRef) -> FieldType {
-        self.columns[column.0 as usize].kind
+    pub(crate) fn field_number(&self, column: ColumnRef) -> u32 {
+        self.columns[column.0 as usize].field
     }
 
     /// What adding a row by handles changes, and what it looks at.

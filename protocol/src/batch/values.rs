@@ -79,6 +79,7 @@ impl Values {
 
     /// The slot of a row.
     #[must_use]
+    #[inline]
     pub fn get(&self, row: usize) -> Option<ValueRef<'_>> {
         Some(match self {
             Self::Float(slots) => ValueRef::Float(*slots.get(row)?),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{Cell, Parser, number, strict};
 use crate::{
-    batch::{ColumnRef, SeriesRef},
+    batch::{ColumnRef, MeasurementBuilder, SeriesRef},
     find::find,
     point::{MAX_STRING_LEN, Value},
     schema::FieldType,
@@ -80,7 +80,7 @@ impl Parser<'_, '_> {
         let builder = self.batch.measurement_mut(measurement);
         let known = builder.columns().len();
         for cell in &mut self.plain {
-            let guess = cell.column.filter(|guess| builder.kind(*guess) == cell.kind);
+            let guess = cell.column.and_then(|guess| builder.column_with_type(guess, cell.kind));
             cell.column = Some(
                 guess
                     .or_else(|| builder.find_column(cell.name, cell.kind))
@@ -88,7 +88,9 @@ impl Parser<'_, '_> {
             );
         }
         self.new_fields += builder.columns().len() - known;
-        if builder.has_mixed_fields() {
+        if builder.has_mixed_fields()
+            && repeats_a_field(&self.plain, builder, &mut self.field_numbers)
+        {
             self.cells.clear();
             self.cells.extend(self.plain.iter().map(PlainCell::cell));
             return self.commit(measurement, series, time);
@@ -104,6 +106,20 @@ impl Parser<'_, '_> {
             debug_assert!(set.is_ok());
         }
     }
+}
+
+/// Whether two cells of a line have the same name. `numbers` is a scratch buffer.
+#[inline(never)]
+fn repeats_a_field(
+    cells: &[PlainCell<'_>],
+    builder: &MeasurementBuilder,
+    numbers: &mut Vec<u32>,
+) -> bool {
+    let columns = cells.iter().filter_map(|cell| cell.column);
+    numbers.clear();
+    numbers.extend(columns.map(|column| builder.field_number(column)));
+    numbers.sort_unstable();
+    numbers.windows(2).any(|pair| pair[0] == pair[1])
 }
 
 /// The bytes of a string up to its closing quote, with their escapes.

@@ -164,6 +164,31 @@ impl<'a> ValueRef<'a> {
         }
     }
 
+    /// The value that a field of this type stores for this value of line protocol, or `None` for a type conflict.
+    ///
+    /// Only integers change their type, and only if the result is exactly equal. A float never becomes an integer, because
+    /// accepting only its whole values would bias a series.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn convert_to(self, kind: FieldType) -> Option<Self> {
+        let magnitude = match self {
+            Self::Integer(value) => value.unsigned_abs(),
+            Self::Unsigned(value) => value,
+            _ => return (self.field_type() == kind).then_some(self),
+        };
+        match kind {
+            FieldType::Float => {
+                let zeros = magnitude.leading_zeros() + magnitude.trailing_zeros();
+                let is_exact = zeros + f64::MANTISSA_DIGITS >= u64::BITS;
+                self.as_f64().filter(|_| is_exact).map(Self::Float)
+            }
+            FieldType::Integer => self.as_i64().map(Self::Integer),
+            FieldType::Unsigned => self.as_u64().map(Self::Unsigned),
+            FieldType::Boolean | FieldType::String => None,
+        }
+    }
+
     /// A boolean.
     #[must_use]
     pub const fn as_bool(self) -> Option<bool> {

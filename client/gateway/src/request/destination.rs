@@ -45,7 +45,12 @@ pub(crate) fn of_lines(
             (database, parameters.get("rp"))
         }
     };
-    Ok(Destination { database: database.to_owned(), policy: policy.map(str::to_owned), level })
+    Ok(Destination {
+        database: database.to_owned(),
+        policy: policy.map(str::to_owned),
+        level,
+        convert_integers: true,
+    })
 }
 
 /// The destination of a Prometheus or OTLP request. `needed` is the right that the request needs there.
@@ -67,7 +72,7 @@ pub(crate) fn of_metrics(
         )));
     };
     let policy = parameters.get("rp").map(str::to_owned);
-    Ok(Destination { database: database.into_owned(), policy, level })
+    Ok(Destination { database: database.into_owned(), policy, level, convert_integers: false })
 }
 
 fn database_of_metrics<'a>(

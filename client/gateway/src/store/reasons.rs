@@ -25,6 +25,7 @@ const OLD: &str = "points beyond retention policy";
 const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
 const DOUBT_HINT: &str = "; some of these points may be stored all the same, because a node may have taken them before they were refused";
 const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type; 'quorate rewrite --as TYPE' converts them";
+const FLOAT_HINT: &str = "; after 'quorate rewrite --as float --rp POLICY --measurement MEASUREMENT --field FIELD DB', the field accepts both floats and integers; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes its values in that policy instead";
 
 /// A line of a request.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +62,7 @@ impl<'a> FieldTypes<'a> {
     /// Takes the new fields of the point of a line, or else returns its conflict.
     pub(crate) fn take(&mut self, point: &Point, line: Line<'a>) -> Option<Conflict> {
         let measurement = SeriesName::parse(point.key()).measurement;
-        let stored = stored_conflict(self.schema, &measurement, point).map(Conflict::Stored);
+        let stored = stored_conflict(self.schema, &measurement, point, true).map(Conflict::Stored);
         if let Some(conflict) = stored.or_else(|| self.disagreement(&measurement, point, line)) {
             return Some(conflict);
         }
@@ -81,7 +82,7 @@ impl<'a> FieldTypes<'a> {
         let new = self.new.get(measurement)?;
         let (field, given, (known, first)) = point.fields().iter().find_map(|(field, value)| {
             let (given, earlier) = (value.field_type(), *new.get(&field[..])?);
-            (given != earlier.0).then_some((field, given, earlier))
+            value.as_ref().convert_to(earlier.0).is_none().then_some((field, given, earlier))
         })?;
         let what = format!(
             "the new field \"{}\" on measurement \"{}\"",
@@ -101,10 +102,16 @@ impl<'a> FieldTypes<'a> {
 }
 
 /// The field of a point that the policy has with another type, as InfluxDB says it.
-fn stored_conflict(schema: Schema<'_>, measurement: &[u8], point: &Point) -> Option<String> {
+fn stored_conflict(
+    schema: Schema<'_>,
+    measurement: &[u8],
+    point: &Point,
+    convert_integers: bool,
+) -> Option<String> {
     point.fields().iter().find_map(|(field, value)| {
         let (known, given) = (schema.field(measurement, field)?.kind, value.field_type());
-        (known != given).then(|| {
+        let is_converted = convert_integers && value.as_ref().convert_to(known).is_some();
+        (known != given && !is_converted).then(|| {
             format!(
                 "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
                 String::from_utf8_lossy(field),
@@ -114,6 +121,16 @@ fn stored_conflict(schema: Schema<'_>, measurement: &[u8], point: &Point) -> Opt
             )
         })
     })
+}
+
+/// The advice for a reason that is a type conflict.
+fn type_hint(reason: &str) -> Option<&'static str> {
+    let conflict = reason.strip_prefix(Code::TypeConflict.text())?;
+    let stored_type = conflict.rsplit_once(" is type float, already exists as type ");
+    match stored_type {
+        Some((_, "integer" | "unsigned")) => Some(FLOAT_HINT),
+        _ => Some(TYPE_HINT),
+    }
 }
 
 /// Points that the cluster will never take.
@@ -217,8 +234,8 @@ impl Rejected {
         for tally in &mut losses.0 {
             match tally.cause {
                 Cause::Expired if self.old_is_early => tally.why.push_str(UNIT_HINT),
-                Cause::TypeConflict if tally.why.starts_with(Code::TypeConflict.text()) => {
-                    tally.why.push_str(TYPE_HINT);
+                Cause::TypeConflict => {
+                    tally.why.push_str(type_hint(&tally.why).unwrap_or_default())
                 }
                 _ => {}
             }
@@ -244,8 +261,10 @@ impl Rejected {
         if self.old > 0 && self.old_is_early {
             hint.push_str(UNIT_HINT);
         }
-        if self.reasons.iter().any(|reason| reason.starts_with(Code::TypeConflict.text())) {
-            hint.push_str(TYPE_HINT);
+        for advice in [FLOAT_HINT, TYPE_HINT] {
+            if self.reasons.iter().any(|reason| type_hint(reason) == Some(advice)) {
+                hint.push_str(advice);
+            }
         }
         if self.may_be_stored() {
             hint.push_str(DOUBT_HINT);
@@ -264,12 +283,20 @@ pub(crate) fn quoted(name: &[u8]) -> String {
 }
 
 /// Why a point was refused, where the point itself says more than the node that refused it: which one it is.
-pub(super) fn of(code: Code, point: &Point, known: Option<Schema<'_>>) -> Option<String> {
+pub(super) fn of(
+    code: Code,
+    point: &Point,
+    known: Option<Schema<'_>>,
+    convert_integers: bool,
+) -> Option<String> {
     let series = || quoted(point.key());
     match code {
-        Code::TypeConflict => {
-            stored_conflict(known?, &SeriesName::parse(point.key()).measurement, point)
-        }
+        Code::TypeConflict => stored_conflict(
+            known?,
+            &SeriesName::parse(point.key()).measurement,
+            point,
+            convert_integers,
+        ),
         Code::SeriesLimit => Some(format!("{code} (max_series_per_database): '{}'", series())),
         Code::Deleted => Some(format!(
             "{code}: '{}' at {} ns was written before a deletion of it; send it again if it is wanted",
@@ -326,9 +353,9 @@ mod tests {
                 "time too far in the future: 'cpu,host=h5' at 7 ns; check the precision of the times",
             ),
         ] {
-            assert_eq!(of(code, &point, None).as_deref(), Some(reason));
+            assert_eq!(of(code, &point, None, true).as_deref(), Some(reason));
         }
-        assert_eq!(of(Code::LimitExceeded, &point, None), None);
+        assert_eq!(of(Code::LimitExceeded, &point, None, true), None);
     }
 
     #[test]

@@ -58,6 +58,7 @@ mod tests {
             database: database.to_owned(),
             policy: None,
             level: Level::Quorum,
+            convert_integers: true,
         });
         let writes = SmallWrites::default();
         let (first, second) = (writes.begin(&one), writes.begin(&one));

@@ -139,7 +139,11 @@ impl Insert {
             .or(context.database.as_ref())
             .ok_or_else(|| Fail::usage(NAME_A_DATABASE))?;
         let retention_policy = self.policy.clone().or_else(|| context.policy.clone());
-        let options = WriteOptions { retention_policy, ..WriteOptions::at(context.level) };
+        let options = WriteOptions {
+            retention_policy,
+            convert_integers: true,
+            ..WriteOptions::at(context.level)
+        };
         client
             .write(database, &self.batch(context.now)?, &options)
             .await

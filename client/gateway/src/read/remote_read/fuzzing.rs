@@ -11,7 +11,12 @@ use super::{Destination, Reader, decode};
 /// Returns whether a request is accepted.
 #[must_use]
 pub fn remote_read(body: &[u8]) -> bool {
-    let from = Destination { database: "db".to_owned(), policy: None, level: Level::Quorum };
+    let from = Destination {
+        database: "db".to_owned(),
+        policy: None,
+        level: Level::Quorum,
+        convert_integers: false,
+    };
     let held = Governor::new(Limits::default()).budget().hold();
     decode(body, &from, Reader::Current, held, &CancellationToken::new()).is_ok()
 }

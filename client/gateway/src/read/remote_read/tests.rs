@@ -74,7 +74,12 @@ fn open(
     request: &ReadRequest,
     reader: Reader,
 ) -> Result<Items<Bytes>, Refusal> {
-    let from = Destination { database: "db".to_owned(), policy: None, level: Level::Quorum };
+    let from = Destination {
+        database: "db".to_owned(),
+        policy: None,
+        level: Level::Quorum,
+        convert_integers: false,
+    };
     let held = governor.budget().hold();
     match decode(&request.encode_to_vec(), &from, reader, held, &CancellationToken::new()) {
         Ok(asked) => Ok(respond(governor, asked.form, asked.selectors, source, Arc::new(|| true))),

@@ -29,6 +29,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Parts of writes that found the budget full, by whether they got room in time.",
     ),
     (
+        "quorate_client_converted_values_total",
+        Counter,
+        "Integers of line protocol that were sent with the type of their field. A value that is sent again counts again.",
+    ),
+    (
         "quorate_client_copies_abandoned_total",
         Counter,
         "Copies that were given up: no node took the copy, a hint or a repair mark.",
