@@ -126,7 +126,7 @@ pub(crate) struct CaFiles {
 pub(crate) fn authority(dir: &Path) -> Result<CaFiles, LoadError> {
     let [cert_file, key_file] = [CA_CERT, CA_KEY].map(|name| dir.join(name));
     let missing = || match (cert_file.exists(), key_file.exists()) {
-        (false, false) => format!("run 'quorate certs ca --dir {}'", dir.display()),
+        (false, false) => format!("run 'quorate certs ca {}'", option("--dir", dir.display())),
         (true, _) => "certificates are made where the CA's key is: run this there".to_owned(),
         (false, true) => "restore it: any node's ca.crt is a copy".to_owned(),
     };
@@ -266,8 +266,21 @@ fn dir_and_name(dir: &Path) -> String {
         _ => Path::new("."),
     };
     match dir.file_name() {
-        Some(name) => format!("--dir {} --name {}", parent.display(), name.display()),
+        Some(name) => {
+            format!("{} {}", option("--dir", parent.display()), option("--name", name.display()))
+        }
         None => "--dir DIR --name NAME".to_owned(),
+    }
+}
+
+/// An option of a suggested command, in the form that a shell passes on unchanged.
+fn option(flag: &str, value: impl ToString) -> String {
+    let value = value.to_string();
+    let is_plain = |c: char| c.is_alphanumeric() || "._-/@+:,".contains(c);
+    if value.chars().all(is_plain) && !value.starts_with('-') {
+        format!("{flag} {value}")
+    } else {
+        format!("{flag}='{}'", value.replace('\'', r"'\''"))
     }
 }
 
@@ -295,7 +308,8 @@ fn remake_hint(dir: &Path, identity: &Identity) -> String {
     // A directory that is not named after its holder is not the one that the CA has made.
     if !dir.ends_with(name) {
         return format!(
-            "get a new one from the CA, with 'quorate invite' or 'quorate certs renew --dir DIR --name {name}'"
+            "get a new one from the CA, with 'quorate invite' or 'quorate certs renew --dir DIR {}'",
+            option("--name", name)
         );
     }
     match &identity.kind {

@@ -25,6 +25,8 @@ pub mod definition;
 pub mod deletion;
 mod find;
 pub mod frame;
+#[doc(hidden)]
+pub mod future_points;
 pub mod grant;
 #[doc(hidden)]
 pub mod growth;
@@ -44,6 +46,8 @@ pub mod restore;
 pub mod rows;
 pub mod schema;
 pub mod select;
+#[doc(hidden)]
+pub mod shell;
 pub mod succession;
 pub mod text;
 pub mod token;

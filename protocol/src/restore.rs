@@ -18,7 +18,7 @@ use crate::{
     grant::ClientGrants,
     id::{ClusterId, DatabaseId, Epoch, FieldId, MetaIndex, NodeId, PolicyId, ShardId},
     map::{ClusterMap, Database, Field, PolicySchema, Shard},
-    name::shell_word,
+    shell,
     token::Token,
 };
 
@@ -126,7 +126,7 @@ impl<'a> Unfinished<'a> {
             "database {} is being restored; if that was interrupted, run the same 'quorate restore' again, or give it \
              up with 'quorate db drop {}'",
             self.name,
-            shell_word(&self.working_name())
+            shell::operand(&self.working_name())
         )
     }
 }

@@ -123,7 +123,9 @@ async fn wait_held(client: &Client) {
         held(client).await.contains(&format!("m,id=wrong at {from}"))
     })
     .await;
-    let deletion = format!("'quorate delete metrics --rp autogen --from {from} --to {to}'");
+    let deletion = format!(
+        "'quorate delete metrics --rp autogen --series \"m,id=wrong\" --from {from} --to {to}'"
+    );
     assert!(held(client).await.contains(&deletion));
 }
 

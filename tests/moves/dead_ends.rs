@@ -279,3 +279,25 @@ fn neither_votes_nor_the_removal_of_another_node_end_a_drain_silently() {
         operator.cluster.finish().await;
     });
 }
+
+#[test]
+fn the_advice_for_a_dead_sole_owner_spares_groups_that_lost_nothing() {
+    const WEEK: i64 = 7 * 86_400_000_000_000;
+    simulated(async {
+        let mut operator = Operator::start(4, 2).await;
+        operator.must("db create scratch --replication 1 --shard-duration 7d").await;
+        for week in 0..9 {
+            operator.put("scratch", "v", EPOCH - week * WEEK).await.unwrap();
+        }
+        operator.cluster.stop(NodeId(4)).await;
+        operator.must("node-ctl drain n4").await;
+        operator.put("scratch", "v", EPOCH - 20 * WEEK).await.unwrap();
+        let refusal = operator.type_in("node-ctl remove n4 --yes").await.unwrap_err();
+        // The last command is the alternative, which starts the node again.
+        for command in commands(&refusal).split_last().unwrap().1 {
+            operator.must(command).await;
+        }
+        assert_eq!(lines(&operator, "scratch").await.lines().count(), 16);
+        operator.cluster.finish().await;
+    });
+}

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_protocol::{id::ShardId, name::shell_word};
+use quorate_protocol::{id::ShardId, shell};
 
 use crate::snapshot::Snapshot;
 
@@ -90,7 +90,7 @@ pub enum Error {
     /// An unfinished restore of other data has reserved the name of a database.
     #[error(
         "database {name:?} is being restored from another snapshot; continue with that --snapshot, or give it up with \
-         'quorate db drop {}'", shell_word(.working_name)
+         'quorate db drop {}'", shell::operand(.working_name)
     )]
     Reserved {
         /// The name that is reserved.

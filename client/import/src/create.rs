@@ -11,8 +11,8 @@ use quorate_protocol::{
     growth::{WEEK, is_left_to_grow, most_weeks},
     id::PolicyId,
     map::{self, ClusterMap},
-    name::shell_word,
     placement::default_group_duration,
+    shell,
 };
 
 use crate::{
@@ -71,10 +71,9 @@ pub(crate) fn overstay(
         format!(
             "in database {database:?}, points of policy {:?} may outlive its retention by up to {weeks} weeks, which is longer than \
              in InfluxDB, because small shard groups grow; to limit that to one week, {first}run \
-             'quorate rp alter {} {} --shard-duration 7d' before the points are copied",
+             'quorate rp alter {}' before the points are copied",
             spec.name,
-            shell_word(database),
-            shell_word(&spec.name)
+            shell::arguments(&[database, &spec.name], "--shard-duration 7d")
         )
     })
 }

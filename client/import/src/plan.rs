@@ -22,7 +22,7 @@ use quorate_influxql::mixed_types::{REMEDY as MIXED_TYPES, conflict};
 use quorate_protocol::{
     change::{NewField, PolicySpec},
     map::{self, ClusterMap},
-    name::shell_word,
+    shell,
 };
 
 use self::names::{Names, fix_field, fix_label, fix_measurement};
@@ -276,9 +276,8 @@ impl Planner<'_> {
             let (database, default, wanted) = (&known.name, &default.name, &wanted.name);
             self.plan.warnings.push(format!(
                 "the default policy of database {database:?} is {default:?} in Quorate, but \
-                 {wanted:?} in InfluxDB; 'quorate rp alter {} {} --default' changes it",
-                shell_word(database),
-                shell_word(wanted)
+                 {wanted:?} in InfluxDB; 'quorate rp alter {}' changes it",
+                shell::arguments(&[database, wanted], "--default")
             ));
         }
     }

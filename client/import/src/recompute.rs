@@ -12,7 +12,7 @@ use std::ops::Range;
 use chrono::{DateTime, SecondsFormat};
 use futures_util::{StreamExt, TryStreamExt};
 use quorate_influxql::continuous::{Outcome, Overwrite, find};
-use quorate_protocol::{definition::Tally, name::shell_word};
+use quorate_protocol::{definition::Tally, shell};
 
 use crate::{
     error::Error,
@@ -224,8 +224,8 @@ fn unrepeatable(query: &Query, why: &str, times: &Range<i64>) -> String {
 fn backfill(query: &Query, times: &Range<i64>) -> String {
     let (from, to) = (date(times.start), date(times.end));
     let (database, name) = (&query.statement.database, &query.statement.name);
-    let (database, name) = (shell_word(database), shell_word(name));
-    format!("'quorate cq backfill {database} {name} --overwrite --from {from} --to {to}'")
+    let options = format!("--overwrite --from {from} --to {to}");
+    format!("'quorate cq backfill {}'", shell::arguments(&[database, name], &options))
 }
 
 fn date(time: i64) -> String {

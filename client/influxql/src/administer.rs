@@ -8,7 +8,7 @@ mod statistics;
 mod users;
 
 use quorate_client::{Client, Code, admin::Change};
-use quorate_protocol::{boxed, definition::Edit, id::ShardId, name::shell_word};
+use quorate_protocol::{boxed, definition::Edit, id::ShardId, shell};
 
 pub use self::statistics::Statistic;
 use crate::{
@@ -128,8 +128,8 @@ async fn drop_shard(client: &Client, shard: ShardId) -> Result<(), Error> {
     if shards > 1 {
         return Err(Error::statement(format!(
             "shard {shard} is one of {shards} in group {group}, which can only be deleted together; \
-             'quorate rp delete-group {} {group}' does that",
-            shell_word(&place.database.name)
+             'quorate rp delete-group {}' does that",
+            shell::arguments(&[&place.database.name, &group.to_string()], "")
         )));
     }
     Ok(client.admin().change_metadata(Change::DeleteGroup { group }).await.map(drop)?)

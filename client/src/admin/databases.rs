@@ -12,7 +12,7 @@ use quorate_protocol::{
     code::Code,
     cold::ColdSort,
     map::{ClusterMap, Policy},
-    name::shell_word,
+    shell,
 };
 use tokio::time::Instant;
 
@@ -305,7 +305,7 @@ impl Admin<'_> {
 
 fn mismatch(database: &str, policy: &Policy, differs: &str) -> Error {
     let name = &policy.name;
-    let words = [database, name].map(shell_word).join(" ");
+    let words = shell::arguments(&[database, name], "");
     let detail = format!(
         "in policy {name:?} of database {database:?} {differs}; 'quorate rp alter {words}' changes it, or \
          Admin::alter_policy"

@@ -21,9 +21,9 @@ use quorate_protocol::{
     id::{DatabaseId, FieldId, NodeId, PolicyId, ShardId},
     map::{ClusterMap, Database, Field, Policy, Schema, Shard, ShardPlace},
     message::{ListDefinitions, MovePlan, PlannedMove},
-    name::shell_word,
     restore::{Metadata, RestoreStep, RestoredGroup, Unfinished, is_loaded},
     schema::{MAX_FIELDS, MAX_FIELDS_AT_FIRST},
+    shell,
     token::Token,
 };
 use serde::Serialize;
@@ -252,7 +252,7 @@ impl Admin<'_> {
                     1 => "run the restore again".to_owned(),
                     _ => format!(
                         "run 'quorate db drop {}', and restore again",
-                        shell_word(&database.name)
+                        shell::operand(&database.name)
                     ),
                 };
                 let detail = format!("shard {} has lost its only copy; {advice}", shard.id);
@@ -264,7 +264,7 @@ impl Admin<'_> {
             if grows || !is_filled(shard, lacking, &up) {
                 count += 1;
                 let why = hold_up(&map, shard, (lacking, &up), next.get(&shard.id).copied());
-                waiting.extend(why.map(|why| (shard.id, why, shell_word(&database.name))));
+                waiting.extend(why.map(|why| (shard.id, why, shell::operand(&database.name))));
             }
         }
         match waiting.first().filter(|_| waiting.len() == count) {

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use quorate_protocol::{
     boxed,
     code::Code,
-    name::shell_word,
     pattern,
     select::{Condition, Listed},
+    shell,
 };
 
 use super::Query;
@@ -79,8 +79,10 @@ impl DeleteQuery {
         let map = client.current_map(client.core.config.connect_timeout).await?;
         let database = lookup::database(&map, &self.database)?;
         let refuse = |text: String| Err(Error::refused(Code::Invalid, text));
-        let advice =
-            format!("'quorate ql {} \"SHOW TAG KEYS\"' lists the tags", shell_word(&self.database));
+        let advice = format!(
+            "'quorate ql {}' lists the tags",
+            shell::arguments(&[&self.database, "SHOW TAG KEYS"], "")
+        );
         for (key, selects_absent) in keys {
             let is_tag = async |measurement: Option<&Bytes>| {
                 let all = Self { measurement: measurement.cloned(), ..Self::all(&self.database) };

@@ -6,7 +6,7 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Instant};
 
-use quorate_protocol::{code::Code, name::shell_word};
+use quorate_protocol::{code::Code, shell};
 use quorate_segment::{
     FlushError, Header, Kind, RecordMeta, Writer, commit::Log, disk::is_full, header, lock::Lock,
     name, proof, record,
@@ -302,10 +302,11 @@ impl SpoolLog {
         self.next_refused += 1;
         let path = self.directory.keep_refused(number, text).map_err(|error| self.failed(error))?;
         self.catalog.kept(text.len() as u64);
-        let (file, database) = (path.display(), shell_word(&self.directory.database));
+        let file = path.to_string_lossy();
+        let arguments = shell::arguments(&[&self.directory.database, &file], "");
         tracing::warn!(
             "the cluster refuses points of a spool; they are in {file} with the reasons: once those are mended, \
-             'quorate write {database} {file}' writes them"
+             'quorate write {arguments}' writes them"
         );
         Ok(())
     }

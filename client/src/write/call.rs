@@ -20,7 +20,7 @@ use quorate_protocol::{
     code::Code,
     id::{DatabaseId, MetaIndex, PolicyId, Version},
     map::{ClusterMap, Database, Policy},
-    name::shell_word,
+    shell,
 };
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -469,8 +469,10 @@ fn find_policy(
     policy: Option<&str>,
 ) -> Result<(DatabaseId, PolicyId), Error> {
     let found: &Database = map.database_named(database).ok_or_else(|| {
-        let detail =
-            format!("{database:?}; create it with 'quorate db create {}'", shell_word(database));
+        let detail = format!(
+            "{database:?}; create it with 'quorate db create {}'",
+            shell::operand(database)
+        );
         Error::refused(Code::DatabaseNotFound, detail)
     })?;
     crate::lookup::check_changeable(found)?;

@@ -21,8 +21,8 @@ use quorate_protocol::{
     id::{DatabaseId, PolicyId},
     map::{ClusterMap, Schema},
     message::Proposed,
-    name::shell_word,
     schema::FieldType,
+    shell,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -368,11 +368,11 @@ impl Missing {
     fn many_groups(&self, map: &ClusterMap) -> Option<String> {
         let groups = Some(self.times.len()).filter(|groups| *groups > MAX_NEW_GROUPS)?;
         let database = map.database(self.database)?;
-        let (name, policy) =
-            (shell_word(&database.name), shell_word(&database.policy(self.policy)?.name));
+        let policy = database.policy(self.policy)?;
+        let arguments = shell::arguments(&[&database.name, &policy.name], "--shard-duration D");
         Some(format!(
             "the times of this write need {groups} new shard groups. If the times are right, send it again, or first \
-             make groups longer with 'quorate rp alter {name} {policy} --shard-duration D'"
+             make groups longer with 'quorate rp alter {arguments}'"
         ))
     }
 

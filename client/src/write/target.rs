@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap, name::shell_word};
+use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap, shell};
 
 use super::{Call, Full, route::Selection};
 use crate::{
@@ -72,7 +72,7 @@ impl Call<'_> {
             Err(error) => {
                 let detail = format!(
                     "{name:?}, and this writer cannot create it ({error}); create it with 'quorate db create {}'",
-                    shell_word(name)
+                    shell::operand(name)
                 );
                 return Err(Error::refused(Code::DatabaseNotFound, detail));
             }

@@ -6,7 +6,7 @@ use quorate_protocol::{
     id::NodeId,
     map::{ClusterMap, MoveReason, MoveStep},
     message::{MovePlan, NodeForecast, PlannedMove},
-    name::shell_word,
+    shell,
 };
 use serde_json::{Value, json};
 
@@ -53,10 +53,9 @@ impl Snapshot {
             let remedy = if map.active_nodes().count() < wanted as usize {
                 format!("{database}.{policy} needs {wanted} nodes")
             } else {
-                let (database, policy) = (shell_word(database), shell_word(policy));
-                format!(
-                    "'quorate rp alter {database} {policy} --replication {wanted} --existing' asks for them"
-                )
+                let options = format!("--replication {wanted} --existing");
+                let arguments = shell::arguments(&[database, policy], &options);
+                format!("'quorate rp alter {arguments}' asks for them")
             };
             let shards = count(short().count(), "shard has", "shards have");
             all.push(format!("{shards} fewer copies than the policy wants ({remedy})"));

@@ -6,7 +6,7 @@
 use quorate_client::admin::{DatabaseUsage, Figure, MeasurementUsage};
 use serde_json::{Value, json};
 
-use quorate_protocol::name::shell_word;
+use quorate_protocol::shell;
 
 use crate::words::{count, first_few, grouped};
 
@@ -54,17 +54,11 @@ fn advise(database: &str, measurement: &MeasurementUsage) -> Option<Advice> {
 
 /// The dry run of the command that deletes the series of a measurement that have a tag.
 fn deletion(database: &str, measurement: &[u8], tag: &[u8]) -> Option<String> {
-    // Text that a terminal shows in another form would name something else when it is pasted.
-    let is_plain =
-        |text: &&str| text.chars().all(|c| c.escape_debug().len() == 1 || "'\"\\".contains(c));
-    let [measurement, tag] =
-        [measurement, tag].map(|name| str::from_utf8(name).ok().filter(is_plain));
-    let option = |flag: &str, value: &str| {
-        format!("{flag}{}{}", if value.starts_with('-') { '=' } else { ' ' }, shell_word(value))
-    };
-    let tag = option("--tag", &format!("{}=~.", tag.filter(|tag| !tag.contains('='))?));
-    let measurement = option("--measurement", measurement?);
-    Some(format!("quorate delete {} {measurement} {tag} --dry-run", shell_word(database)))
+    let measurement = shell::option("--measurement", shell::pasteable(measurement)?);
+    let key = shell::pasteable(tag).filter(|key| !key.contains('='))?;
+    let tag = shell::option("--tag", &format!("{key}=~."));
+    let options = format!("{measurement} {tag} --dry-run");
+    Some(format!("quorate delete {}", shell::arguments(&[database], &options)))
 }
 
 /// Says which parts of the database the figures leave out.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use quorate_certs::{Authority, Config, Credentials, Existing, Role, Roles, UnixTime};
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{id::NodeId, shell};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::{
@@ -129,7 +129,9 @@ impl Cluster {
     pub(crate) fn command(&self, member: &Member) -> String {
         let dir = self.dir.display();
         let Member { name, addr, .. } = member;
-        format!("quorate node --data {dir}/{name} --listen {addr} --certs {dir}/{PKI}/{name}")
+        let data = shell::option("--data", &format!("{dir}/{name}"));
+        let certs = shell::option("--certs", &format!("{dir}/{PKI}/{name}"));
+        format!("quorate node {data} --listen {addr} {certs}")
     }
 
     /// The member with this id.

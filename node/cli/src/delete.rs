@@ -10,6 +10,7 @@ mod drop;
 mod list;
 mod mend;
 mod rewrite;
+mod series;
 
 use std::io::IsTerminal;
 
@@ -21,7 +22,7 @@ use quorate_client::{
 };
 use quorate_influxql::field_condition;
 use quorate_loader::mend::Choices;
-use quorate_protocol::{map::ClusterMap, name::shell_word};
+use quorate_protocol::{map::ClusterMap, point::key::SeriesName, shell};
 use serde_json::{Value, json};
 
 pub(crate) use self::{
@@ -67,6 +68,10 @@ pub(crate) struct Delete {
     database: String,
     #[command(flatten)]
     selectors: Selectors,
+    /// Only the series with exactly this key, such as cpu,host=a
+    #[arg(long, value_name = "KEY", value_parser = series::parse_key)]
+    #[arg(conflicts_with_all = ["measurement", "field", "tag", "not_tag", "filter"])]
+    series: Option<SeriesName>,
     #[command(flatten)]
     procedure: Procedure,
     #[command(flatten, next_help_heading = "With --where")]
@@ -130,7 +135,7 @@ impl Selectors {
 }
 
 pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
-    let Delete { database, selectors, procedure, saving } = &args;
+    let Delete { database, selectors, series, procedure, saving } = &args;
     if selectors.filter.is_some() {
         let command = mend::Command::new(&env, procedure, saving, Choices::default());
         return command.run(database, selectors, None).await;
@@ -140,9 +145,14 @@ pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
             "--save-in, --again and --keep-changed need --where; other deletions save nothing",
         ));
     }
-    let (query, start) =
-        (selectors.query(database, env.clock.wall_ns())?, selectors.numeric_start());
-    procedure.check_not_everything(selectors, "delete")?;
+    let mut query = selectors.query(database, env.clock.wall_ns())?;
+    let start = selectors.numeric_start();
+    if let Some(series) = series {
+        let narrow = async |client: &Client| series::narrow(client, query, series).await;
+        query = procedure.connect.with(&env, narrow).await?;
+    } else {
+        procedure.check_not_everything(selectors, "delete")?;
+    }
     let work = async |client: &Client| client.admin().delete(&query).await;
     procedure.run(&env, &query, Removal::Values { start }, work).await
 }
@@ -239,7 +249,7 @@ impl Procedure {
             out.line(&format!("deleted {what}"))?;
             out.line(&format!(
                 "'quorate usage {}' shows the space that is still to be freed",
-                shell_word(database)
+                shell::operand(database)
             ))?;
         }
         out.flush()
@@ -255,7 +265,7 @@ fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
         Some(field) => Err(Fail::failed(format!(
             "measurement {name:?} has no field {:?}; 'quorate schema {}' lists what there is",
             String::from_utf8_lossy(field),
-            shell_word(database)
+            shell::operand(database)
         ))),
     }
 }

@@ -4,7 +4,7 @@
 //! makes a command fail.
 
 use quorate_client::{Client, Query};
-use quorate_protocol::name::shell_word;
+use quorate_protocol::shell;
 
 /// Prints a note for every other policy in which `query` finds a row.
 pub(crate) async fn note(client: &Client, query: &Query) {
@@ -17,8 +17,8 @@ pub(crate) async fn note(client: &Client, query: &Query) {
         if matches!(rows.next().await, Some(Ok(_))) {
             let (read, other) = (&read.name, &other.name);
             crate::tell(&format!(
-                "note: only policy '{read}' was read; '{other}' has matching points: use --rp {}",
-                shell_word(other)
+                "note: only policy '{read}' was read; '{other}' has matching points: use {}",
+                shell::option("--rp", other)
             ));
         }
     }

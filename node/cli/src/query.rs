@@ -21,7 +21,7 @@ use quorate_client::{
 };
 use quorate_protocol::{
     map::{ClusterMap, Measurement},
-    name::shell_word,
+    shell,
 };
 
 use super::{
@@ -169,7 +169,7 @@ fn wanted_fields(args: &QueryArgs, measurement: &Measurement) -> Result<Vec<Byte
             Fail::failed(format!(
                 "measurement {:?} has no field {name:?}; 'quorate schema {}' lists what there is",
                 args.measurement,
-                shell_word(&args.database)
+                shell::operand(&args.database)
             ))
         })?;
         if args.agg.is_some_and(|aggregate| aggregate.result(field.kind).is_none()) {

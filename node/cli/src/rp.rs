@@ -18,7 +18,7 @@ use quorate_protocol::{
     change::Change,
     id::PolicyId,
     map::{ClusterMap, Database, Policy},
-    name::shell_word,
+    shell,
 };
 use serde_json::{Value, json};
 
@@ -115,7 +115,7 @@ fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result
         let name = name.unwrap_or("the default one");
         Fail::failed(format!(
             "database {database:?} has no policy {name:?}; 'quorate rp ls {}' lists them",
-            shell_word(database)
+            shell::operand(database)
         ))
     })
 }

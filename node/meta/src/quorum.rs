@@ -10,6 +10,7 @@ use quorate_protocol::{
     change::Change,
     id::NodeId,
     map::{ClusterMap, Node, NodeState},
+    shell,
 };
 
 /// Whether more than half of these voters are up.
@@ -66,8 +67,9 @@ pub(super) fn refusal(
     let (names, are) = (down.join(" and "), if down.len() == 1 { "is" } else { "are" });
     Some(format!(
         "{names} {are} down, and without {} too few voters would be up to agree on metadata; start \
-         {first} or remove it first: quorate node-ctl remove {first} --yes",
-        asked.name
+         {first} or remove it first: quorate node-ctl remove {}",
+        asked.name,
+        shell::arguments(&[first], "--yes")
     ))
 }
 

@@ -9,11 +9,12 @@ use quorate_protocol::{
     change::Change,
     id::{NodeId, PolicyId},
     map::{ClusterMap, ShardPlace},
-    name::shell_word,
     restore::Unfinished,
+    shell,
 };
 
-/// The advice names the groups of a policy one by one up to this number, and the whole policy beyond it.
+/// The advice names the groups of a policy one by one up to this number. Beyond it, it names the whole policy if
+/// every group has lost a shard.
 const NAMED_GROUPS: usize = 8;
 /// The most commands that the advice names.
 const NAMED_COMMANDS: usize = 12;
@@ -21,7 +22,7 @@ const NAMED_COMMANDS: usize = 12;
 /// What to do about a member that will not return, as a sentence without its full stop.
 pub fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
     let name = map.name_of(node);
-    let remove = format!("'quorate node-ctl remove {name} --yes'");
+    let remove = format!("'quorate node-ctl remove {}'", shell::arguments(&[&name], "--yes"));
     let start_empty = format!("run 'quorate node' as {name} with an empty data directory");
     let is_needed = |place: &ShardPlace<'_>| {
         place.shard.owners.contains(&node) && !map.can_spare(place.shard, node)
@@ -45,7 +46,7 @@ pub fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
     // Writers create a deleted group again at once, and the node must get no shard of that one.
     let has_taker = map.active_nodes().any(|it| it.id != node && !map.is_draining(it.id));
     let keep_off = if has_taker && !map.is_draining(node) {
-        format!("keep new shards off it with 'quorate node-ctl drain {name}', ")
+        format!("keep new shards off it with 'quorate node-ctl drain {}', ", shell::operand(&name))
     } else {
         String::new()
     };
@@ -68,9 +69,9 @@ pub(super) fn last_taker(map: &ClusterMap, change: &Change) -> Option<String> {
     let drained = map.wishes.draining.first().filter(|_| takers.all(|it| it.id == *node))?;
     Some(format!(
         "all members but {} are being drained, so none could take shards: add a node, or end a drain with 'quorate \
-         node-ctl drain {} --stop'",
+         node-ctl drain {}'",
         map.name_of(*node),
-        map.name_of(drained.node)
+        shell::arguments(&[&map.name_of(drained.node)], "--stop")
     ))
 }
 
@@ -82,15 +83,18 @@ fn deletions(places: &[ShardPlace<'_>]) -> Vec<String> {
     for mut places in by_policy.into_values() {
         places.dedup_by_key(|place| place.group.id);
         let Some(&ShardPlace { database, policy, .. }) = places.first() else { continue };
-        let (name, is_many) = (shell_word(&database.name), places.len() > NAMED_GROUPS);
-        if Unfinished::of(database).is_some() || is_many && database.policies.len() == 1 {
-            commands.push(format!("'quorate db drop {name}'"));
-        } else if is_many && policy.id != database.default_policy {
-            commands.push(format!("'quorate rp drop {name} {} --yes'", shell_word(&policy.name)));
+        let name = database.name.as_str();
+        let is_whole = places.len() > NAMED_GROUPS && places.len() == policy.groups.len();
+        if Unfinished::of(database).is_some() || is_whole && database.policies.len() == 1 {
+            commands.push(format!("'quorate db drop {}'", shell::operand(name)));
+        } else if is_whole && policy.id != database.default_policy {
+            let arguments = shell::arguments(&[name, &policy.name], "--yes");
+            commands.push(format!("'quorate rp drop {arguments}'"));
         } else {
-            let groups = places.iter().map(|place| place.group.id);
-            commands
-                .extend(groups.map(|id| format!("'quorate rp delete-group {name} {id} --yes'")));
+            for place in places {
+                let arguments = shell::arguments(&[name, &place.group.id.to_string()], "--yes");
+                commands.push(format!("'quorate rp delete-group {arguments}'"));
+            }
         }
     }
     commands.dedup();

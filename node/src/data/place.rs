@@ -13,7 +13,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use quorate_protocol::name::shell_word;
+use quorate_protocol::shell;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{DataDir, DataError, LOCK, checksummed_json};
@@ -122,8 +122,8 @@ impl Twin {
         format!(
             "{path} is a copy of a node that was running elsewhere, so it serves nothing, even after that process has ended. To \
              try something, stop this copy, and follow \"Trying something on a copy\" in the manual. If this directory is to \
-             replace the other one for good, stop the other process, and run 'quorate take-over --data {}'",
-            shell_word(&path)
+             replace the other one for good, stop the other process, and run 'quorate take-over {}'",
+            shell::option("--data", &path)
         )
     }
 }

@@ -14,6 +14,7 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{Failure, Notice, Propose},
+    shell,
 };
 use quorate_transport::{
     backoff::Backoff,
@@ -195,8 +196,8 @@ impl Membership {
         {
             let detail = format!(
                 "the other members refuse the certificate of this node ({why}): renew it with 'quorate invite' and \
-                 'quorate join', or stop this node and run 'quorate node-ctl remove {} --yes' on another",
-                self.cx.name_of(self.cx.node)
+                 'quorate join', or stop this node and run 'quorate node-ctl remove {}' on another",
+                shell::arguments(&[&self.cx.name_of(self.cx.node)], "--yes")
             );
             return Some(notice("alone", false, detail));
         }

@@ -14,8 +14,8 @@ use quorate_protocol::{
     id::{ClusterId, NodeId},
     map::{ClusterMap, Policy},
     message::Notice,
-    name::shell_word,
     placement::default_group_duration,
+    shell,
     succession::Kin,
 };
 
@@ -105,22 +105,24 @@ impl Membership {
 fn carry_over(map: &ClusterMap, from: &str, to: &str) -> Vec<String> {
     let mut commands = Vec::new();
     for database in &map.databases {
-        let name = shell_word(&database.name);
+        let name = database.name.as_str();
         for policy in database.policies.iter().filter(|policy| !policy.groups.is_empty()) {
             let is_default = policy.id == database.default_policy;
-            let (make, rp) = if is_default {
-                (format!("db create {name}"), String::new())
+            let options = format!("{} --connect {to}", settings(policy));
+            let mut rp = String::new();
+            if is_default {
+                commands.push(format!("quorate db create {}", shell::arguments(&[name], &options)));
             } else {
-                let policy = shell_word(&policy.name);
-                (format!("rp create {name} {policy}"), format!(" --rp {policy}"))
-            };
+                let arguments = shell::arguments(&[name, &policy.name], &options);
+                commands.push(format!("quorate rp create {arguments}"));
+                rp = shell::option("--rp", &policy.name);
+            }
             // One of two owners may be this very node, which the other cluster has lost.
             let level = if policy.replication < 3 { " --consistency any" } else { "" };
-            let settings = settings(policy);
-            commands.push(format!("quorate {make}{settings} --connect {to}"));
-            commands.push(format!(
-                "quorate export {name}{rp} --connect {from} | quorate write {name}{rp}{level} --encoding bytes --connect {to}"
-            ));
+            let export = shell::arguments(&[name], &format!("{rp} --connect {from}"));
+            let write =
+                shell::arguments(&[name], &format!("{rp}{level} --encoding bytes --connect {to}"));
+            commands.push(format!("quorate export {export} | quorate write {write}"));
         }
     }
     commands

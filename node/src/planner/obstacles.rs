@@ -10,7 +10,7 @@ use quorate_protocol::{
     cold::ColdSort,
     id::{NodeId, ShardId},
     map::{NodeState, Wish},
-    name::shell_word,
+    shell,
 };
 
 use super::{Obstacle, Plan, Planned, admit};
@@ -38,8 +38,8 @@ impl Plan<'_> {
             let text = self.explain(obstacle, &shards);
             let Some(node) = obstacle.drained() else { return text };
             format!(
-                "{text}. 'quorate node-ctl drain {} --stop' ends the drain",
-                self.map.name_of(node)
+                "{text}. 'quorate node-ctl drain {}' ends the drain",
+                shell::arguments(&[&self.map.name_of(node)], "--stop")
             )
         };
         all.into_iter().map(line).chain(failing).collect()
@@ -97,14 +97,11 @@ impl Plan<'_> {
         let restore = first.and_then(|place| unfinished_restore(map, place.database.id));
         let takers = || map.active_nodes().filter(|node| !map.is_draining(node.id));
         let fewer_copies = |copies: usize| {
-            let policy = first.map(|it| {
-                format!("{} {}", shell_word(&it.database.name), shell_word(&it.policy.name))
-            });
-            format!(
-                "keep fewer copies of the whole policy with 'quorate rp alter {} --replication {} --existing'",
-                policy.unwrap_or_default(),
-                copies.min(takers().count())
-            )
+            let names =
+                first.map_or(["DB", "POLICY"], |place| [&place.database.name, &place.policy.name]);
+            let options = format!("--replication {} --existing", copies.min(takers().count()));
+            let arguments = shell::arguments(&names, &options);
+            format!("keep fewer copies of the whole policy with 'quorate rp alter {arguments}'")
         };
         let more_room = || {
             let others =
@@ -163,7 +160,7 @@ impl Plan<'_> {
             Obstacle::LastVoter(node) => format!(
                 "node {} cannot leave, because no other node may vote: run 'quorate node-ctl promote {}'",
                 map.name_of(node),
-                takers().next().map_or("NODE", |other| &other.name)
+                shell::operand(takers().next().map_or("NODE", |other| &other.name))
             ),
         }
     }

@@ -17,6 +17,7 @@ use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId, Version},
     message::Repaired,
+    shell,
 };
 use tokio::{
     sync::watch,
@@ -123,7 +124,8 @@ impl Repairs {
                 let (name, shard) = (map.name_of(node), shard.id);
                 format!(
                     "{name} may be the only node that has some points of shard {shard}: {why}. Start its other owners \
-                     ('quorate status') and ask again, or let the node leave anyway with 'quorate node-ctl leave {name} --yes'"
+                     ('quorate status') and ask again, or let the node leave anyway with 'quorate node-ctl leave {}'",
+                    shell::arguments(&[&name], "--yes")
                 )
             })?;
             progress.send_modify(|it| it.shards_done += 1);

@@ -17,6 +17,7 @@ use quorate_protocol::{
         Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, List, Mark, Measure,
         Propose, Recheck, Scan, Select, Write,
     },
+    shell,
 };
 
 use super::Core;
@@ -90,8 +91,8 @@ impl Core {
         let (verb, role) = if access.write { ("write to", "write") } else { ("read", "read") };
         let name = peer.identity.name();
         let detail = format!(
-            "client '{name}' is not granted to {verb} {place}; an admin allows it with `quorate grant \
-             {name} DATABASE --role {role}`"
+            "client '{name}' is not granted to {verb} {place}; an admin allows it with `quorate grant {}`",
+            shell::arguments(&[name, "DATABASE"], &format!("--role {role}"))
         );
         Some(self.cx.failure(Code::Unauthorised, detail))
     }

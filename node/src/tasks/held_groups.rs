@@ -1,17 +1,19 @@
 //! Finds the points in the future that keep a group from ending, and decides when its end is worth another attempt.
 //!
 //! Invariants: nothing is proposed while an owner is known to store a point at the end of the group. The deletion in a notice
-//! covers only the seconds from the first of those points to the last, so it spares the present even if it is run much later.
+//! covers only the series and the times that the notice names.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use quorate_certs::validity::Moment;
 use quorate_protocol::{
+    future_points::{Finder, FuturePoints},
     id::{GroupId, ShardId},
     map::{ClusterMap, Group, ShardPlace, Truncation, TruncationState},
     message::Span,
     name::shell_word,
+    shell,
 };
 use tokio::time::Instant;
 
@@ -30,8 +32,6 @@ const SEARCH_PAUSE: Duration = Duration::from_secs(60);
 /// The timeout and the largest size of an owner's answer.
 const ANSWER: Duration = Duration::from_secs(2);
 const ANSWER_BYTES: usize = 1024;
-/// The characters of a series key that a notice shows.
-const KEY_CHARS: usize = 200;
 
 /// The last truncation of a group, if it has found points up to the end.
 fn kept(group: &Group) -> Option<&Truncation> {
@@ -81,19 +81,12 @@ pub(super) async fn is_still_held(cx: &Context, shards: &ShardStore, group: &Gro
     false
 }
 
-/// The points of a shard that lie well after the wanted end.
-struct Points {
-    times: RangeInclusive<i64>,
-    /// The series of the last one.
-    series: String,
-}
-
 /// The last search of a shard, with the shard's latest time and deletion as they were then.
 struct Search {
     at: Instant,
     latest: Option<i64>,
     deleted: Option<u64>,
-    found: Option<Points>,
+    found: Option<FuturePoints>,
 }
 
 /// Keeps the notice current for the groups that should end for one cause.
@@ -145,21 +138,27 @@ impl Watch {
     }
 
     fn describe(&self, map: &ClusterMap, group: &Group, from: i64) -> Option<String> {
-        let date = |time: i64| Moment(time.div_euclid(SECOND));
-        let found =
-            || group.shards.iter().filter_map(|it| self.searches.get(&it.id)?.found.as_ref());
-        let (last, holder, advice) = match found().max_by_key(|it| it.times.end()) {
-            Some(Points { times, series }) => {
-                (*times.end(), format!("it has a point of {series}"), "")
-            }
-            None => (
-                kept(group)?.highest.filter(|time| *time >= from)?,
-                "a member has reported a point or a hint".to_owned(),
-                " (a member with 0.1.6 or earlier also needs a restart)",
-            ),
-        };
-        let first = found().map(|it| *it.times.start()).min().unwrap_or(last);
         let ShardPlace { database, policy, .. } = map.shard(group.shards.first()?.id)?;
+        let date = |time: i64| Moment(time.div_euclid(SECOND)).to_string();
+        let found =
+            group.shards.iter().filter_map(|shard| self.searches.get(&shard.id)?.found.as_ref());
+        let holder;
+        let advice;
+        if let Some(points) = found.max_by_key(|points| points.times.end()) {
+            holder = format!("it has {}", points.describe(date));
+            let deletion = points.deletion(&database.name, &policy.name, date);
+            advice = format!("if that data is a mistake, {deletion} lets the group end sooner");
+        } else {
+            // This node does not know the series, so any deletion that it named could cover others.
+            let last = kept(group)?.highest.filter(|time| *time >= from)?;
+            holder = format!("a member has reported a point or a hint at {}", date(last));
+            let options = format!("{} --from {}", shell::option("--rp", &policy.name), date(last));
+            advice = format!(
+                "'quorate export {}' shows what to delete if that is a mistake \
+                 (a member with 0.1.6 or earlier also needs a restart)",
+                shell::arguments(&[&database.name], &options)
+            );
+        }
         let why = match self.cause {
             Cause::Outdated => "its policy or the cluster has changed",
             Cause::Large => "it is large",
@@ -172,33 +171,26 @@ impl Watch {
             ),
         };
         let (database, policy) = (shell_word(&database.name), shell_word(&policy.name));
-        let (from, to, last) = (date(first), date(last.saturating_add(SECOND)), date(last));
         Some(format!(
-            "group {} of {database}.{policy} should end because {why}, but {holder} at {last}{expiry}; \
-             after 'quorate delete {database} --rp {policy} --from {from} --to {to}' the group ends by itself{advice}",
+            "group {} of {database}.{policy} should end because {why}, but {holder}{expiry}; {advice}",
             group.id
         ))
     }
 }
 
-/// The points of a shard at or after `from` that are not deleted, as far as they can be read.
-async fn search(shards: &ShardStore, shard: ShardId, from: i64) -> Option<Points> {
+/// The last points of a shard at or after `from` that are not deleted, as far as they can be read.
+async fn search(shards: &ShardStore, shard: ShardId, from: i64) -> Option<FuturePoints> {
     let filter = ScanFilter { from, takes_bundles: true, ..ScanFilter::default() };
     let mut scan = shards.scan_begin(shard, filter).await.ok()?;
-    let (mut first, mut latest) = (i64::MAX, None);
+    let mut finder = Finder::default();
     loop {
         let page;
         (scan, page) = shards.scan_page(scan).await.ok()?;
         if page.is_empty() {
-            break;
+            return finder.finish();
         }
         for item in page.into_iter().flatten() {
-            let Some((start, end)) = item.rows.time_range() else { continue };
-            (first, latest) = (first.min(start), latest.max(Some((end, item.key))));
+            finder.add(&item.key, &item.rows.times);
         }
     }
-    let (last, key) = latest?;
-    let key = String::from_utf8_lossy(&key);
-    let series = key.chars().filter(|it| !it.is_control()).take(KEY_CHARS).collect();
-    Some(Points { times: first..=last, series })
 }

@@ -12,7 +12,7 @@ use std::{
 
 use hyper::StatusCode;
 use quorate_client::{Batch, Point};
-use quorate_protocol::{name::shell_word, point::Value};
+use quorate_protocol::{point::Value, shell};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -145,16 +145,16 @@ impl Delivery {
     fn explain(&self, failure: &Refusal) -> String {
         let Destination { database, policy, .. } = &self.to;
         let has_database = self.shared.store.client().map().database_named(database).is_some();
-        let (why, database) = (&failure.text, shell_word(database));
+        let why = &failure.text;
         match policy {
             _ if failure.status != StatusCode::NOT_FOUND => why.clone(),
             Some(policy) if has_database => {
                 format!(
-                    "{why}; create it with: quorate rp create {database} {}",
-                    shell_word(policy)
+                    "{why}; create it with: quorate rp create {}",
+                    shell::arguments(&[database, policy], "")
                 )
             }
-            _ => format!("{why}; create it with: quorate db create {database}"),
+            _ => format!("{why}; create it with: quorate db create {}", shell::operand(database)),
         }
     }
 

@@ -13,7 +13,10 @@ use quorate_certs::{
     Authority, Config, Serial, UnixTime, files::LEAF_CERT, revocation::IsAuthority, show,
 };
 use quorate_client::{Client, Env};
-use quorate_protocol::definition::{Certificate, Edit};
+use quorate_protocol::{
+    definition::{Certificate, Edit},
+    shell,
+};
 use serde_json::json;
 
 use crate::{connect::Connect, fail::Fail, host::Host, output::Output, tell};
@@ -125,7 +128,8 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
     for node in client.map().active_nodes().filter(|node| args.name.contains(&node.name)) {
         let name = &node.name;
         tell(&format!(
-            "note: {name} is still a member; invite it again, or run 'quorate node-ctl remove {name}'"
+            "note: {name} is still a member; invite it again, or run 'quorate node-ctl remove {}'",
+            shell::operand(name)
         ));
     }
     let others = known

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_certs::{Authority, Config, UnixTime};
+use quorate_protocol::shell;
 use serde_json::json;
 
 use crate::{fail::Fail, output::Output};
@@ -52,7 +53,8 @@ pub(super) fn run(args: &Rollover, now: UnixTime) -> Result<(), Fail> {
         )?;
     } else {
         out.line("there is a new CA; copy the ca.crt of every directory to the machine that uses it, then")?;
-        out.line(&format!("  quorate certs renew --dir {} --all", args.dir.display()))?;
+        let dir = shell::option("--dir", &args.dir.to_string_lossy());
+        out.line(&format!("  quorate certs renew {dir} --all"))?;
     }
     out.flush()
 }

@@ -14,6 +14,7 @@ use quorate_protocol::{
     definition::{ContinuousQuery, Edit, QueryState, Tally},
     message::TagMatch,
     name::shell_word,
+    shell,
 };
 use serde_json::json;
 
@@ -176,10 +177,9 @@ impl Backfill {
             }
         }
         if incomplete + deleted + foreign > 0 {
-            let (database, name) = (shell_word(&self.database), shell_word(&self.name));
-            tell(&format!(
-                "to write them all the same: quorate cq backfill {database} {name} --overwrite --from T --to T"
-            ));
+            let arguments =
+                shell::arguments(&[&self.database, &self.name], "--overwrite --from T --to T");
+            tell(&format!("to write them all the same: quorate cq backfill {arguments}"));
         }
     }
 
@@ -206,12 +206,7 @@ pub(crate) fn overwrite_command(
     }
     flags += &tag_options(&selection.tags);
     flags += connection;
-    let names = format!("{} {}", shell_word(database), shell_word(name));
-    if database.starts_with('-') || name.starts_with('-') {
-        format!("quorate cq backfill {flags} -- {names}")
-    } else {
-        format!("quorate cq backfill {names} {flags}")
-    }
+    format!("quorate cq backfill {}", shell::arguments(&[database, name], &flags))
 }
 
 /// The results of a query that a backfill corrects.

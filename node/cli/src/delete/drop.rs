@@ -4,7 +4,7 @@
 
 use clap::{Args, builder::NonEmptyStringValueParser};
 use quorate_client::{Client, Env, admin::DeleteQuery};
-use quorate_protocol::{map::ClusterMap, name::shell_word};
+use quorate_protocol::{map::ClusterMap, shell};
 
 use super::{Procedure, Removal};
 use crate::fail::Fail;
@@ -69,17 +69,18 @@ pub(super) fn check_policy(map: &ClusterMap, query: &DeleteQuery) -> Result<(), 
     else {
         return Ok(());
     };
-    let database = shell_word(&query.database);
+    let database = &query.database;
     match map.schema_named(&query.database, Some(policy)) {
         Some(schema) if schema.field(measurement, field).is_some() => Ok(()),
         Some(_) => Err(Fail::failed(format!(
-            "measurement {:?} has no field {:?} in policy {policy:?}; 'quorate schema {database} --rp {}' lists what there is",
+            "measurement {:?} has no field {:?} in policy {policy:?}; 'quorate schema {}' lists what there is",
             String::from_utf8_lossy(measurement),
             String::from_utf8_lossy(field),
-            shell_word(policy)
+            shell::arguments(&[database], &shell::option("--rp", policy))
         ))),
         None => Err(Fail::failed(format!(
-            "there is no policy {policy:?}; 'quorate rp ls {database}' lists the policies"
+            "there is no policy {policy:?}; 'quorate rp ls {}' lists the policies",
+            shell::operand(database)
         ))),
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use quorate_client::{Client, Code, Env};
-use quorate_protocol::message::HintAction;
+use quorate_protocol::{message::HintAction, shell};
 use serde_json::json;
 
 use super::holders::Holders;
@@ -81,9 +81,8 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
     if damaged > 0 {
         let damaged = count(usize::try_from(damaged).unwrap_or(usize::MAX), "hint is", "hints are");
         return Err(Fail::failed(format!(
-            "{damaged} damaged and stay in quarantine; 'quorate hints drop {} --quarantined' \
-             removes them",
-            args.target
+            "{damaged} damaged and stay in quarantine; 'quorate hints drop {}' removes them",
+            shell::arguments(&[&args.target], "--quarantined")
         )));
     }
     holders.complete()

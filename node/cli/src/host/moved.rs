@@ -19,6 +19,7 @@ use quorate_node::{
     disk,
     tools::{CLUSTER_FILE, copies, shared_store},
 };
+use quorate_protocol::shell;
 use serde_json::json;
 use toml::de::DeTable;
 
@@ -208,13 +209,13 @@ impl Host {
         else {
             return Ok(());
         };
-        let dir = script::quoted(&self.dir);
+        let dir = shell::option("--dir", &self.dir.to_string_lossy());
         let newer = script::quoted(&newer);
         let data = script::quoted(data);
         Err(Fail::failed(format!(
             "{data} is a copy of {newer}, which has later writes, so nothing was changed. Up to 0.1.6, the node of a copy wrote \
              into its original. To go on with the newer data, stop its node, and run 'mv -T {data} {data}.old && cp -aT {newer} \
-             {data}'. To go on without those writes, run 'quorate take-over --dir {dir}'"
+             {data}'. To go on without those writes, run 'quorate take-over {dir}'"
         )))
     }
 

@@ -17,7 +17,7 @@ use quorate_certs::{
     revocation::CRL,
 };
 use quorate_node::tools::{CLUSTER_FILE, DataError, Files, Inventory, Owner, final_name};
-use quorate_protocol::name::shell_word;
+use quorate_protocol::{name::shell_word, shell};
 
 use super::{ADMIN, DIALLED, DIR_VARIABLE, Host, IMPORT_STATE, RECORD, Record, service::PUBLIC_CA};
 use crate::{
@@ -141,8 +141,9 @@ fn warn(host: &Host, inventory: &Inventory, files: &Files, name: &str) {
             "if the others are then left without a majority, run 'quorate node-ctl recover' on one of their hosts"
         };
         tell(&format!(
-            "warning: this node may still be a member of its cluster, and {first}. Then run 'quorate node-ctl remove {name} \
-             --yes' there, or return with 'quorate join FILE --replace'"
+            "warning: this node may still be a member of its cluster, and {first}. Then run 'quorate node-ctl remove {}' \
+             there, or return with 'quorate join FILE --replace'",
+            shell::arguments(&[name], "--yes")
         ));
     }
     let key = host.pki().join(CA_KEY);
@@ -173,7 +174,7 @@ impl Host {
                 data.display()
             );
         }
-        let dir = format!(" --dir {}", shell_word(&self.dir.to_string_lossy()));
+        let dir = format!(" {}", shell::option("--dir", &self.dir.to_string_lossy()));
         let dir = if self.is_system() { "" } else { &dir };
         format!("to start this host afresh, stop its node and run 'quorate reset{dir}'")
     }
@@ -206,7 +207,8 @@ impl Host {
     ) -> Vec<String> {
         let (data, mut losses) = (self.data(), Vec::new());
         let data = data.display();
-        let leave = format!("start the node and run 'quorate node-ctl leave {name}'");
+        let leave =
+            format!("start the node and run 'quorate node-ctl leave {}'", shell::operand(name));
         // The cluster file may be on the missing disk too.
         let certificate = self.certs().join(LEAF_CERT);
         let was_started = record.is_some_and(|it| it.is_finished || !it.seeds.is_empty())

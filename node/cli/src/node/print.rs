@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 
 use quorate_gateway::GatewayConfig;
+use quorate_protocol::shell;
 use toml::{Table, Value};
 
 use super::{reference::sections, settings::Settings};
@@ -214,7 +215,8 @@ fn literal(value: &Value) -> String {
 /// Words as comments.
 fn text(out: &mut String, docs: &str) {
     let mut column = usize::MAX / 2;
-    for word in docs.replace('`', "").split_whitespace() {
+    for word in shell::unbreakable_pieces(&docs.replace('\n', " ")) {
+        let word = &word.replace('`', "");
         if column + word.len() >= WIDTH {
             out.push_str(if column > WIDTH * 2 { "#" } else { "\n#" });
             column = 1;

@@ -16,6 +16,7 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     id::{NodeId, ShardId},
+    shell,
 };
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::json;
@@ -103,9 +104,10 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     if only > 0 {
         let only = count(only, "shard", "shards");
         return Err(Fail::failed(format!(
-            "node {0} is the only owner of {only}; 'quorate node-ctl drain {0} --leave' moves \
+            "node {0} is the only owner of {only}; 'quorate node-ctl drain {1}' moves \
              them, and 'quorate rp alter DB POLICY --replication 2 --existing' copies them",
-            args.node
+            args.node,
+            shell::arguments(&[&args.node], "--leave")
         )));
     }
     let compare = !args.yes && !spread_on_released_nodes(client, node, &args.node).await?;
@@ -151,7 +153,8 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
         plan = client.admin().moves(PLAN_TIMEOUT).await.unwrap_or(plan);
     };
     bar.finish_and_clear();
-    let stop = format!("'quorate node-ctl drain {} --stop'", map.name_of(node));
+    let stop =
+        format!("'quorate node-ctl drain {}'", shell::arguments(&[&map.name_of(node)], "--stop"));
     left.map_or(Ok(()), |why| Err(format!("{why}; if it stays, its drain goes on until {stop}")))
 }
 

@@ -6,6 +6,7 @@ use quorate_client::admin::{MovePlan, PlannedMove};
 use quorate_protocol::{
     id::NodeId,
     map::{ClusterMap, MoveStep},
+    shell,
 };
 use quorate_status::describe_moves;
 
@@ -93,7 +94,10 @@ fn wishes(plan: &MovePlan, map: &ClusterMap) -> Vec<String> {
         if draining.leave {
             format!("node {name} leaves once it is empty")
         } else {
-            format!("node {name} gets no shards until 'quorate node-ctl drain {name} --stop'")
+            format!(
+                "node {name} gets no shards until 'quorate node-ctl drain {}'",
+                shell::arguments(&[&name], "--stop")
+            )
         }
     });
     draining.chain(plan.rebalance.then(|| "a rebalance is under way".to_owned())).collect()

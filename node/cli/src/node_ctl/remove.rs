@@ -4,7 +4,7 @@
 
 use clap::Args;
 use quorate_client::{Client, Env};
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{id::NodeId, shell};
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::json;
 
@@ -63,8 +63,9 @@ async fn remove(client: &Client, args: &Remove) -> Result<NodeId, Fail> {
     let node = node_id(&client.map(), &args.node)?;
     if client.admin().node_status(node, STATUS_TIMEOUT).await.is_ok() {
         return Err(Fail::failed(format!(
-            "node {0} answers; 'quorate node-ctl leave {0}' has it hand its hints on first",
-            args.node
+            "node {0} answers; 'quorate node-ctl leave {1}' has it hand its hints on first",
+            args.node,
+            shell::operand(&args.node)
         )));
     }
     super::leave::take_out(client, node, false).await?;

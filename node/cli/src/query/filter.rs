@@ -9,7 +9,7 @@ use quorate_protocol::{
     consistency::Level,
     map::{ClusterMap, Measurement, Schema},
     message::TagMatch,
-    name::shell_word,
+    shell,
 };
 
 use super::tags::parse_tag;
@@ -126,7 +126,7 @@ pub(crate) fn measurement<'m>(
 ) -> Result<&'m Measurement, Fail> {
     schema.measurement(name.as_bytes()).ok_or_else(|| {
         Fail::failed(format!(
-            "nothing was ever written to measurement {name:?}, or it was dropped; 'quorate schema {}' lists what there is", shell_word(db)
+            "nothing was ever written to measurement {name:?}, or it was dropped; 'quorate schema {}' lists what there is", shell::operand(db)
         ))
     })
 }

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_client::query::pattern::compile;
-use quorate_protocol::{message::TagMatch, name::shell_word};
+use quorate_protocol::{message::TagMatch, shell};
 
 /// Reads `K=V`, `K=A|B` or `K=~RE`. A backslash before `|` makes it part of the value.
 pub(crate) fn parse_tag(text: &str) -> Result<TagMatch, String> {
@@ -27,8 +27,7 @@ pub(crate) fn parse_tag(text: &str) -> Result<TagMatch, String> {
 
 /// A flag with its value as a shell needs them, after a space.
 pub(crate) fn option(flag: &str, value: &str) -> String {
-    let separator = if value.starts_with('-') { '=' } else { ' ' };
-    format!(" {flag}{separator}{}", shell_word(value))
+    format!(" {}", shell::option(flag, value))
 }
 
 /// One `--tag` for each condition, each after a space.

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use quorate_client::{Client, Env};
-use quorate_protocol::{change::Change, id::GroupId, name::shell_word};
+use quorate_protocol::{change::Change, id::GroupId, shell};
 use serde_json::json;
 
 use super::make;
@@ -55,7 +55,7 @@ async fn delete(args: &DeleteGroup, client: &Client) -> Result<(), Fail> {
         return Err(Fail::failed(format!(
             "database {:?} has no shard group {group}; 'quorate rp groups {}' lists them",
             args.database,
-            shell_word(&args.database)
+            shell::operand(&args.database)
         )));
     };
     let effect = format!("this deletes {}", Sizes::ask(client).await.describe([found]));

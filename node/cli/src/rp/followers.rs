@@ -13,7 +13,7 @@ use quorate_influxql::{
 use quorate_protocol::{
     definition::Subscription,
     map::{Database, Policy},
-    name::shell_word,
+    shell,
 };
 
 use crate::tell;
@@ -78,7 +78,7 @@ struct Move<'a> {
 
 impl Move<'_> {
     fn command(&self, statements: &str) -> String {
-        format!("\n  quorate ql {} {}", shell_word(&self.database.name), shell_word(statements))
+        format!("\n  quorate ql {}", shell::arguments(&[&self.database.name, statements], ""))
     }
 
     /// The warning for a stored query, if that reads or writes the old policy.
@@ -114,12 +114,12 @@ impl Move<'_> {
             format!(", where it has your rights instead of those of user '{}'", it.name())
         });
         let command = self.command(&format!("{drop}; {moved}"));
-        let [database, name] = [database, name].map(|it| shell_word(it));
+        let backfill = shell::arguments(&[database, name], "--overwrite --from TIME --to TIME");
         Some(format!(
             "{subject}; to move it to '{new}'{}:{command}\n\
              That makes a new query, and late points change none of the old one's results. \
              To take those over, for times whose source still has all points:\n  \
-             quorate cq backfill {database} {name} --overwrite --from TIME --to TIME",
+             quorate cq backfill {backfill}",
             owner.unwrap_or_default()
         ))
     }

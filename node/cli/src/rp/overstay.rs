@@ -4,11 +4,13 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Query};
+use quorate_client::{Client, Error, Query, read::Condition};
 use quorate_protocol::{
+    future_points::{Finder, FuturePoints},
     growth::{WEEK, allowed_end, most_weeks},
     map::Policy,
-    name::shell_word,
+    point::key::SeriesName,
+    shell,
 };
 
 use crate::{table::counted, tell, time::format_time};
@@ -25,9 +27,8 @@ pub(crate) async fn tell_of_growth(client: &Client, database: &str, name: &str) 
     if policy.duration > 0 && weeks > 1 && super::grows(policy, &client.admin().growth().await) {
         tell(&format!(
             "note: small shard groups grow and expire whole, so points may outlive the retention by up to {weeks} weeks; \
-             'quorate rp alter {} {} --shard-duration 7d' limits that to one week for new points, as in InfluxDB",
-            shell_word(database),
-            shell_word(name)
+             'quorate rp alter {}' limits that to one week for new points, as in InfluxDB",
+            shell::arguments(&[database, name], "--shard-duration 7d")
         ));
     }
 }
@@ -47,24 +48,21 @@ pub(super) async fn end_groups(
         if wanted == group.end {
             continue;
         }
-        let Some(points) =
-            points_within(&client, database, &settings.name, wanted..group.end).await
+        let Ok(points) = last_points(&client, database, &settings.name, wanted..group.end).await
         else {
             said += &format!("; group {id} may end sooner once its owners answer");
             continue;
         };
-        Arc::make_mut(group).end = points.end.max(wanted);
+        let end = points.as_ref().map_or(wanted, |points| points.times.end() + 1);
+        Arc::make_mut(group).end = end;
         is_any_cut = true;
-        if !points.is_empty() {
+        if let Some(points) = points {
             said += &format!(
-                "; group {id} cannot end before its point at {}, so its points, also new ones, stay until {}, unless \
-                 'quorate delete {} --rp {} --from {} --to {}' frees it",
-                format_time(points.end - 1),
-                format_time(whole_seconds(points.end.saturating_add_unsigned(settings.duration))),
-                shell_word(database),
-                shell_word(&settings.name),
-                format_time(points.start),
-                format_time(whole_seconds(points.end - 1).saturating_add(SECOND)),
+                "; group {id} has {}, so its points, also new ones, stay until {}; \
+                 if that data is a mistake, {} lets the group end sooner",
+                points.describe(format_time),
+                format_time(whole_seconds(end.saturating_add_unsigned(settings.duration))),
+                points.deletion(database, &settings.name, format_time),
             );
         }
     }
@@ -76,24 +74,36 @@ pub(super) async fn end_groups(
     said
 }
 
-/// The part of a range that has points, or `None` if it cannot be read.
-async fn points_within(
+/// The last points within a range, if it has any.
+async fn last_points(
     client: &Client,
     database: &str,
     policy: &str,
     times: Range<i64>,
-) -> Option<Range<i64>> {
-    let query = || Query::builder(database).policy(policy).range(times.clone()).limit_per_series(1);
-    let mut found = times.end..times.start;
-    for query in [query(), query().newest_first()] {
-        let mut series = client.query(query.build().ok()?).await.ok()?;
-        while let Some(item) = series.next().await {
-            if let Some((first, last)) = item.ok()?.1.time_range() {
-                found = found.start.min(first)..found.end.max(last + 1);
-            }
+) -> Result<Option<FuturePoints>, Error> {
+    let find = async |query: Query| {
+        let mut finder = Finder::default();
+        let mut series = client.query(query).await?;
+        while let Some((key, rows)) = series.next().await.transpose()? {
+            finder.add(&key, &rows.times);
         }
-    }
-    Some(found)
+        Ok::<_, Error>(finder.finish())
+    };
+    let all = Query {
+        policy: Some(policy.to_owned()),
+        from: times.start,
+        to: times.end,
+        ..Query::all(database)
+    };
+    // One row of each series shows which series is worth reading whole.
+    let last_rows = Query { newest_first: true, limit_per_series: Some(1), ..all.clone() };
+    let Some(latest) = find(last_rows).await? else {
+        return Ok(None);
+    };
+    let name = SeriesName::parse(&latest.series);
+    let tags = name.tags.iter().map(|(key, value)| Condition::tag(key, value));
+    let condition = tags.reduce(Condition::and);
+    find(Query { measurement: Some(name.measurement.into()), condition, ..all }).await
 }
 
 /// If a group keeps points for longer than a weekly one would, this says until when, and how to remove them sooner.
@@ -105,11 +115,11 @@ pub(super) fn describe(database: &str, policy: &Policy, now: i64) -> String {
     let days = longest.div_ceil(WEEK / 7);
     let until = format_time(whole_seconds(oldest.end.saturating_add_unsigned(policy.duration)));
     let (to, days) = (format_time(whole_seconds(horizon)), counted(days, "day"));
+    let options = format!("{} --to {to}", shell::option("--rp", &policy.name));
     format!(
         "; grown groups expire whole, so points stay up to {days} longer, and the oldest until {until}; \
-         'quorate delete {} --rp {} --to {to}' removes those beyond the retention now",
-        shell_word(database),
-        shell_word(&policy.name)
+         'quorate delete {}' removes those beyond the retention now",
+        shell::arguments(&[database], &options)
     )
 }
 

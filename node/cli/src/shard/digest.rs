@@ -11,7 +11,7 @@ use quorate_protocol::{
     id::{NodeId, PolicyId, ShardId, Version},
     map::ClusterMap,
     message::Lacking,
-    name::shell_word,
+    shell,
 };
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::{Value, json};
@@ -139,7 +139,7 @@ async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> Stri
         return "hints are pending: 'quorate status --wait drained' waits for them, 'quorate hints ls' shows them"
             .to_owned();
     }
-    format!("'quorate repair {}' makes them equal", shell_word(&args.target))
+    format!("'quorate repair {}' makes them equal", shell::operand(&args.target))
 }
 
 /// The selected policy of a database: the one that `--rp` names, or the default. None if the target is a shard.
@@ -151,7 +151,7 @@ fn policy(map: &ClusterMap, args: &DigestArgs) -> Result<Option<PolicyId>, Fail>
             "database {:?} has no policy {:?}; 'quorate rp ls {}' lists them",
             args.target,
             args.rp.as_deref().unwrap_or_default(),
-            shell_word(&args.target)
+            shell::operand(&args.target)
         ))),
     }
 }

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use anstyle::Style;
-use quorate_protocol::map::Node;
+use quorate_protocol::{map::Node, shell};
 use quorate_status::{PolicyTotals, Severity, Snapshot, problems};
 
 use super::tables::{
@@ -86,32 +86,56 @@ pub(super) fn overview(status: &Snapshot, size: Size) -> Vec<Line> {
     ];
     let mut footer = footer(status, size.columns);
     sections.iter_mut().for_each(|section| section.shown = section.entries.len());
-    if let Some(lines) = size.lines.filter(|lines| 1 + height(&sections) + footer.len() > *lines) {
+    let needed = 1 + height(&sections, size.columns) + rows(&footer, size.columns);
+    if let Some(lines) = size.lines.filter(|lines| needed > *lines) {
         footer.push((PLAIN, "'quorate status --all' shows everything".to_owned()));
-        share_lines(&mut sections, lines.saturating_sub(1 + footer.len()));
+        let room = lines.saturating_sub(1 + rows(&footer, size.columns));
+        share_lines(&mut sections, room, size.columns);
     }
     let body = sections.iter().flat_map(Section::lines);
     let all = [headline(status, &problems)].into_iter().chain(body).chain(footer);
+    let all = all.map(|(style, text)| (style, printable(&text).into_owned()));
     // Without a limit on lines, nothing is cut: the terminal wraps long lines.
-    let fit = |text: &str| cut(text, size.lines.map_or(usize::MAX, |_| size.columns));
-    let visible = all.take(size.lines.unwrap_or(usize::MAX));
-    visible.map(|(style, text)| (style, fit(&printable(&text)))).collect()
+    let Some(mut room) = size.lines else { return all.collect() };
+    let visible = all.map_while(|(style, text)| {
+        let rows = rows_of_line(&text, size.columns);
+        room = room.checked_sub(rows)?;
+        let mut text = cut(&text, rows * size.columns);
+        if rows > 1 {
+            // A redraw clears only the first row of a line, so spaces overwrite the rest of its last row.
+            text += &" ".repeat((rows * size.columns).saturating_sub(text.chars().count()));
+        }
+        Some((style, text))
+    });
+    visible.collect()
 }
 
-fn height(sections: &[Section]) -> usize {
-    sections.iter().map(|section| section.lines().len()).sum()
+/// The rows of the screen that a line takes. A line is cut to one row, unless it is a command: a part of a command could
+/// do more than the whole.
+fn rows_of_line(text: &str, columns: usize) -> usize {
+    let is_command = text.trim_start().starts_with("quorate ")
+        || shell::unbreakable_pieces(text).next().is_some_and(|piece| piece.contains(' '));
+    if is_command { text.chars().count().div_ceil(columns.max(1)) } else { 1 }
+}
+
+fn rows(lines: &[Line], columns: usize) -> usize {
+    lines.iter().map(|(_, text)| rows_of_line(text, columns)).sum()
+}
+
+fn height(sections: &[Section], columns: usize) -> usize {
+    sections.iter().map(|section| rows(&section.lines(), columns)).sum()
 }
 
 /// Decides how many entries of each section are shown: first the problems, then the nodes and the information, then the
 /// others in turn.
-fn share_lines(sections: &mut [Section; 6], room: usize) {
+fn share_lines(sections: &mut [Section; 6], room: usize, columns: usize) {
     sections.iter_mut().for_each(|section| section.shown = 0);
     // The worst problem is shown even on a tiny screen, where it pushes the footer out.
     sections[0].shown = sections[0].entries.len().min(1);
     let mut grow = |index: usize| {
         sections[index].shown += 1;
         let is_valid = sections[index].shown <= sections[index].entries.len();
-        let fits = is_valid && height(sections) <= room;
+        let fits = is_valid && height(sections, columns) <= room;
         sections[index].shown -= usize::from(!fits);
         fits
     };

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::name::shell_word;
+use quorate_protocol::shell;
 use quorate_status::Snapshot;
 
 use super::tables::{
@@ -72,10 +72,10 @@ fn missing_copies(status: &Snapshot) -> String {
         let remedy = if map.active_nodes().count() < wanted as usize {
             format!("add nodes until there are {wanted} ('quorate invite', then 'quorate join')")
         } else {
-            let (database, policy) = (shell_word(database), shell_word(policy));
+            let options = format!("--replication {wanted} --existing");
+            let arguments = shell::arguments(&[database, policy], &options);
             format!(
-                "if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {database} \
-                 {policy} --replication {wanted} --existing'"
+                "if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {arguments}'"
             )
         };
         let shards = count(shards, "shard", "shards");

@@ -4,7 +4,7 @@
 
 use quorate_certs::validity::Validity;
 use quorate_memory::format_size;
-use quorate_protocol::{id::NodeId, map::Node, message::QueueStatus};
+use quorate_protocol::{id::NodeId, map::Node, message::QueueStatus, shell};
 use quorate_status::{PolicyName, PolicyTotals, Snapshot};
 
 use crate::{
@@ -157,10 +157,10 @@ pub(super) fn policy_table(policies: &[(PolicyName<'_>, PolicyTotals)]) -> Table
     table
 }
 
-/// Breaks text into indented lines of at most `width` columns. Text that ends with a command must not be cut.
+/// Breaks text into indented lines of at most `width` columns. A command stays on one line, however long it is.
 pub(super) fn wrap(text: &str, width: usize) -> String {
     let (mut out, mut column) = (String::from(" "), 1);
-    for word in text.split_whitespace() {
+    for word in shell::unbreakable_pieces(text) {
         let length = word.chars().count();
         if column + 1 + length > width && column > 4 {
             out.push_str("\n   ");

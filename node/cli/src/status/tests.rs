@@ -455,3 +455,23 @@ fn an_unfinished_upgrade_names_the_nodes_that_are_left() {
         status.survey.unfinished_upgrade().unwrap().ends_with("storage-1, storage-3, storage-4")
     );
 }
+
+#[test]
+fn a_command_is_shown_whole_or_not_at_all() {
+    let command = format!("'quorate delete home --series \"a  b\" --rp {} --to 5'", "p".repeat(70));
+    let mut status = example();
+    let notice =
+        Notice { kind: "disk".to_owned(), detail: format!("run {command} now"), stops: true };
+    status.survey.notices.insert(NodeId(2), vec![notice]);
+    assert!(report(&status).contains(&command));
+    for columns in [40, 80, 120] {
+        assert!(screen(&status, Some(200), columns).join("\n").contains(&command));
+        for height in 1..30 {
+            let lines = screen(&status, Some(height), columns);
+            let rows = lines.iter().map(|line| line.chars().count().div_ceil(columns).max(1));
+            let text = lines.join("\n");
+            assert!(rows.sum::<usize>() <= height, "{text}");
+            assert_eq!(text.contains("quorate delete"), text.contains(&command), "{text}");
+        }
+    }
+}

@@ -13,8 +13,8 @@ use quorate_protocol::{
     deletion::{Deletion, DeletionError, DeletionRequest, weight_of},
     id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, Version},
     map::{ClusterMap, Database, Policy},
-    name::shell_word,
     restore::is_restoring,
+    shell,
 };
 
 use super::{Refusal, refuse, schemas};
@@ -230,7 +230,7 @@ pub(super) fn way_out(map: &ClusterMap) -> String {
     format!(
         "'quorate deletions {}' lists them, and a wider deletion, such as of a job's condition for all its past times, \
          replaces those that it includes",
-        shell_word(name)
+        shell::operand(name)
     )
 }
 

@@ -13,6 +13,7 @@ use quorate_protocol::{
     code::Code,
     id::{NodeId, PolicyId},
     map::{ClusterMap, Group, NodeState, Policy, ShardPlace},
+    shell,
     text::counted,
 };
 
@@ -117,9 +118,10 @@ fn sole_owner(map: &ClusterMap, id: NodeId, only: &[String]) -> String {
     let named: Vec<&str> = only.iter().take(NAMED).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {name} is the only owner of {}: {}{more}. While it runs, 'quorate node-ctl drain {name}' moves them. {}",
+        "node {name} is the only owner of {}: {}{more}. While it runs, 'quorate node-ctl drain {}' moves them. {}",
         counted(only.len(), "shard"),
         named.join(", "),
+        shell::operand(&name),
         if_gone_for_good(map, id)
     )
 }

@@ -8,6 +8,7 @@ use quorate_protocol::{
     code::Code,
     id::NodeId,
     map::{ClusterMap, Node, NodeState},
+    shell,
 };
 
 use super::{Refusal, check_name, refuse, take_id, truncate};
@@ -90,8 +91,9 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Refusa
         return Err(refuse(
             Code::Invalid,
             format!(
-                "node {0} owns shards: 'quorate node-ctl drain {0}' moves them",
-                map.name_of(id)
+                "node {0} owns shards: 'quorate node-ctl drain {1}' moves them",
+                map.name_of(id),
+                shell::operand(&map.name_of(id))
             ),
         ));
     }

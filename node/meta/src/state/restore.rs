@@ -14,8 +14,8 @@ use quorate_protocol::{
     code::Code,
     id::{DatabaseId, FieldId, PolicyId, ShardId},
     map::{ClusterMap, Database, Field, NextIds, Shard, ShardPlace},
-    name::shell_word,
     restore::{RestoreStep, RestoredGroup, Unfinished, is_loaded, is_new, is_restoring},
+    shell,
 };
 
 use super::{
@@ -76,7 +76,7 @@ pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), Refus
     let Some(restore) = restores.find(|restore| restore.name == name) else { return Ok(()) };
     let detail = format!(
         "database {name} is being restored: finish that restore, or give it up with 'quorate db drop {}'",
-        shell_word(&restore.working_name())
+        shell::operand(&restore.working_name())
     );
     Err(refuse(Code::AlreadyExists, detail))
 }

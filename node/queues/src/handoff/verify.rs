@@ -250,7 +250,10 @@ fn quarantined(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io
             continue;
         };
         if unread.is_some() {
-            let advice = format!("'quorate hints drop {} --quarantined' removes it", queue.target);
+            let advice = format!(
+                "'quorate hints drop {} --quarantined' removes it, with all other quarantined hints for that node",
+                queue.target
+            );
             problem(
                 report,
                 format!("segment {number} could not be read, and is in quarantine; {advice}"),

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use quorate_certs::{Credentials, UnixTime};
-use quorate_protocol::message::Notice;
+use quorate_protocol::{message::Notice, shell};
 
 use crate::{notice::notice, service::Core};
 
@@ -20,8 +20,9 @@ impl Core {
 fn ending(credentials: &Credentials, now: UnixTime, warn_before: Duration) -> Option<Notice> {
     let (ends, name) = (credentials.not_after(), credentials.identity().name());
     let renew = format!(
-        "renew it with 'quorate certs renew --name {name}' where the CA is, and bring it here: no restart is \
-         needed"
+        "renew it with 'quorate certs renew {}' where the CA is, and bring it here: no restart is \
+         needed",
+        shell::option("--name", name)
     );
     if credentials.expires_soon(now, Duration::ZERO).is_some() {
         let detail = format!("others refuse this node, its certificate ended on {ends}: {renew}");

@@ -3,7 +3,7 @@
 //! Invariant: every owner in the map counts, even if it is down, because such a node comes back. An owner that has left
 //! does not count.
 
-use quorate_protocol::{map::ShardPlace, message::Notice, name::shell_word};
+use quorate_protocol::{map::ShardPlace, message::Notice, shell};
 
 use crate::{notice::notice, service::Core};
 
@@ -31,10 +31,10 @@ impl Core {
                 "and the cluster adds copies once there are {wanted} nodes ('quorate invite', then 'quorate join')"
             )
         } else {
-            let (database, policy) = (shell_word(&first.database.name), shell_word(&policy.name));
+            let options = format!("--replication {wanted} --existing");
+            let arguments = shell::arguments(&[&first.database.name, &policy.name], &options);
             format!(
-                "and if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {database} \
-                 {policy} --replication {wanted} --existing'"
+                "and if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {arguments}'"
             )
         };
         let detail = format!(

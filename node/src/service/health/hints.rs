@@ -3,7 +3,7 @@
 //! Invariant: a full queue is reported only while its target still needs hints, so the notice ends by itself when the target
 //! has taken some of them, or has left.
 
-use quorate_protocol::{id::NodeId, message::Notice, name::shell_word, text::counted};
+use quorate_protocol::{id::NodeId, message::Notice, shell, text::counted};
 
 use crate::{handoff::HandoffError, notice::notice, service::Core};
 
@@ -36,8 +36,10 @@ impl Core {
         let target = self.word_for_target(*target);
         let detail = format!(
             "{hints} for node {target} may be the only copy of points that were acknowledged at level any: 'quorate hints \
-             show {target} --quarantined' gives the reasons, and 'quorate hints retry {target}' delivers the points once \
-             those are removed"
+             show {}' gives the reasons, and 'quorate hints retry {}' delivers the points once \
+             those are removed",
+            shell::arguments(&[&target], "--quarantined"),
+            shell::operand(&target)
         );
         Some(notice("hints_quarantined", false, detail))
     }
@@ -45,7 +47,7 @@ impl Core {
     /// The word by which commands select the queue of a target. The name of a node that was replaced means its successor.
     fn word_for_target(&self, target: NodeId) -> String {
         match self.cx.meta.map().node(target) {
-            Some(node) if node.is_member() => shell_word(&node.name).to_string(),
+            Some(node) if node.is_member() => node.name.clone(),
             _ => target.to_string(),
         }
     }

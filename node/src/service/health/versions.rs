@@ -3,7 +3,7 @@
 //! Invariant: neither notice makes the node unhealthy, because it goes on taking writes and may last for years.
 
 use quorate_certs::validity::Moment;
-use quorate_protocol::message::Notice;
+use quorate_protocol::{message::Notice, shell};
 
 use crate::{notice::notice, service::Core};
 
@@ -33,7 +33,8 @@ impl Core {
             let detail = format!(
                 "some values were written under a wrong clock that no majority confirms, so they cannot be overwritten, \
                  deleted or repaired before {until}; upgrade all nodes, and if this stays, run 'quorate node-ctl \
-                 accept-versions {name}'"
+                 accept-versions {}'",
+                shell::operand(&name)
             );
             notice("versions_disputed", false, detail)
         })

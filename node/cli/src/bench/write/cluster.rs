@@ -15,6 +15,7 @@ use quorate_protocol::{
     change::{Change, PolicySpec},
     id::NodeId,
     message::QueueStatus,
+    shell,
 };
 use tokio::time::{Instant, sleep};
 
@@ -252,7 +253,8 @@ impl Scene {
             // The database does not exist if its creation has failed.
             Err(error) if self.client.map().database_named(name).is_some() => {
                 Err(Fail::failed(format!(
-                    "the database {name} was not dropped: {error}; run 'quorate db drop {name}'"
+                    "the database {name} was not dropped: {error}; run 'quorate db drop {}'",
+                    shell::operand(name)
                 )))
             }
             _ => Ok(()),

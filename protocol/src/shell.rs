@@ -1,0 +1,104 @@
+//! Builds the command lines that messages suggest, and finds them again in a message that is to be wrapped.
+//!
+//! Invariant: a pasted command gets each name as that name, and never as an option or as several words.
+
+use crate::name::shell_word;
+
+/// All arguments of a command: its positional `names`, and `options` that are already quoted.
+///
+/// Nothing may follow the result, because names that begin with a dash come last, after `--`.
+#[must_use]
+pub fn arguments(names: &[&str], options: &str) -> String {
+    let words: Vec<_> = names.iter().map(|name| shell_word(name)).collect();
+    let words = words.join(" ");
+    let options = options.trim();
+    let line = if names.iter().any(|name| name.starts_with('-')) {
+        format!("{options} -- {words}")
+    } else {
+        format!("{words} {options}")
+    };
+    line.trim().to_owned()
+}
+
+/// The [`arguments`] of a command that has one name and no options.
+#[must_use]
+pub fn operand(name: &str) -> String {
+    arguments(&[name], "")
+}
+
+/// An option with its value.
+#[must_use]
+pub fn option(flag: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!("{flag}{separator}{}", shell_word(value))
+}
+
+/// A stored name, if a terminal shows it as it is. Any other name would mean something else when it is pasted.
+#[must_use]
+pub fn pasteable(name: &[u8]) -> Option<&str> {
+    let is_shown = |c: char| c.escape_debug().len() == 1 || "'\"\\".contains(c);
+    str::from_utf8(name).ok().filter(|text| text.chars().all(is_shown))
+}
+
+/// Splits a message at the spaces where a line may end.
+///
+/// Text in single quotes or backticks stays whole, because messages write commands that way. A command after a colon
+/// needs no quotes, and then takes the rest of the message.
+pub fn unbreakable_pieces(message: &str) -> impl Iterator<Item = &str> {
+    let mut rest = message.trim();
+    let mut follows_colon = false;
+    std::iter::from_fn(move || {
+        let is_command = follows_colon && rest.starts_with("quorate ");
+        let kept = if is_command { rest.len() } else { quotation_length(rest) };
+        let end = rest[kept..].find(char::is_whitespace).map_or(rest.len(), |at| kept + at);
+        let (piece, after) = rest.split_at(end);
+        rest = after.trim_start();
+        follows_colon = piece.ends_with(':');
+        Some(piece).filter(|piece| !piece.is_empty())
+    })
+}
+
+/// The length of the quotation with which a text begins, or zero. A shell's quotes within it do not end it.
+fn quotation_length(text: &str) -> usize {
+    let mut characters = text.char_indices().skip_while(|(_, c)| *c == '(');
+    let Some((_, outer @ ('\'' | '`'))) = characters.next() else { return 0 };
+    let mut inner = None;
+    while let Some((at, character)) = characters.next() {
+        match (inner, character) {
+            // This is how `shell_word` writes an apostrophe within single quotes.
+            (Some('\''), '\'') if text[at..].starts_with(r"'\''") => _ = characters.nth(2),
+            (Some(quote), _) if quote == character => inner = None,
+            (None, '"' | '\'') if text[..at].ends_with([' ', '=']) => inner = Some(character),
+            (None, _) if character == outer => return at + 1,
+            _ => {}
+        }
+    }
+    0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_with_a_dash_is_never_an_option() {
+        assert_eq!(arguments(&["a b", "c"], "--yes"), r#""a b" c --yes"#);
+        assert_eq!(arguments(&["a", "--yes"], &option("--rp", "-p")), "--rp=-p -- a --yes");
+        assert_eq!(["a", "-h"].map(operand), ["a", "-- -h"]);
+    }
+
+    #[test]
+    fn a_command_is_one_piece_whatever_its_names_are() {
+        for name in ["db", "two  spaces", "boys' room", "-$x' y", "\" `a` ", r"a\ b=", r"$\", "$'"]
+        {
+            let command = format!("quorate delete {}", arguments(&[name], &option("--rp", name)));
+            for quoted in
+                [format!("'{command}',"), format!("('{command}')"), format!("`{command}`")]
+            {
+                let message = format!("it's  late; {quoted} or: {command}");
+                let pieces: Vec<&str> = unbreakable_pieces(&message).collect();
+                assert_eq!(pieces, ["it's", "late;", &quoted, "or:", &command]);
+            }
+        }
+    }
+}
