@@ -17,6 +17,7 @@ mod continuous_jumps;
 mod continuous_sparse;
 mod contract;
 mod converted_integers;
+mod csv_round_trip;
 mod definitions;
 mod destinations;
 mod distance;

@@ -22,6 +22,7 @@ mod access {
 
 /// The command `quorate`, and the pages of the manual that use it.
 mod command {
+    mod advice;
     mod bench;
     mod deploy_guide;
     mod dev;

@@ -65,6 +65,7 @@ fn no_format_passes_control_characters_to_a_terminal() {
             &["ql", "metrics", "--format", "csv", "SELECT * FROM m"],
             &["ql", "metrics", "--format", "json", "SELECT * FROM m"],
             &["export", "metrics"],
+            &["write", "metrics", file.to_str().unwrap(), "--dry-run"],
         ] {
             let (shown, piped) = (on_terminal(&cluster, args).await, cluster.quorate(args).await);
             assert!(

@@ -20,7 +20,8 @@ pub enum Event<'a> {
     /// One or more batches have their results.
     Progress(Progress),
     /// Something in the input is suspicious, or was skipped without being rejected. Each warning is reported once. After
-    /// ten warnings, a last one says that there are more. Those about fields with several types have no such limit.
+    /// ten warnings, a last one says that there are more. Those about fields that have several types or hide a tag
+    /// have no such limit.
     Warning(&'a str),
     /// A line could not be parsed, or its point was refused or failed.
     Rejected(RejectedLine<'a>),

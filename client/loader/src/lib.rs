@@ -33,7 +33,8 @@
 // Reading order: `loader` runs a load. `input` decompresses and decodes, `parse` turns text into points, and `read` runs
 // both on threads. `send` writes the batches and counts the results, `rejects` keeps the lines that were not written,
 // and `state` saves checkpoints. `create` creates the database and policies of an export. `types` moves the values of
-// fields with several types, and `foreign` recognises the files that no load reads.
+// fields with several types, and `foreign` recognises the files that no load reads. `tags` looks up the tags that
+// the database has.
 mod blocks;
 mod create;
 mod dry_run;
@@ -53,6 +54,7 @@ mod rejects;
 mod report;
 mod send;
 mod state;
+mod tags;
 mod types;
 
 #[doc(inline)]

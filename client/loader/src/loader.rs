@@ -21,6 +21,7 @@ use crate::{
     report::Report,
     send::{InFlight, Sender},
     state::{Checkpointer, Opened},
+    tags::{HiddenTags, StoredTags},
     types::Moves,
 };
 
@@ -140,7 +141,9 @@ impl Loader {
                 ..Database::clone(&database)
             };
             let typed = Arc::new(typed);
+            let tags = StoredTags::new(client, &database, &options);
             let aim = |input: &mut Input| {
+                input.content.set_tags(tags.for_parser());
                 input.content.set_database(Some(&typed));
                 input.content.set_destination(destination(&options, &database));
             };
@@ -168,7 +171,7 @@ impl Loader {
                     return Err(Error::Interrupted { line: sender.next_line() });
                 }
             };
-            run(&mut sender, input, &moves, &interrupter.0).await
+            run(&mut sender, input, &moves, HiddenTags::new(tags, &options), &interrupter.0).await
         };
         let ended = ended.await.and(sender.rejects.finish());
         let report = sender.report(guesses_times);
@@ -216,6 +219,7 @@ async fn run(
     sender: &mut Sender,
     input: Input,
     moves: &Moves,
+    mut hidden_tags: HiddenTags,
     interrupts: &Notify,
 ) -> Result<(), Error> {
     let mut batches = read::start(input, sender.batch_size.clone(), sender.parsing)?;
@@ -237,8 +241,12 @@ async fn run(
             }
             None => break,
         };
+        let send = async {
+            hidden_tags.check(&parsed).await;
+            sender.send(parsed).await
+        };
         tokio::select! {
-            sent = sender.send(parsed) => sent?,
+            sent = send => sent?,
             () = interrupts.notified() => interrupted = true,
         }
     }

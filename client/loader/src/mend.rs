@@ -51,7 +51,7 @@ use std::{
 
 use chrono::{DateTime, SecondsFormat};
 use quorate_client::Client;
-use quorate_protocol::{boxed, map::ClusterMap, name::shell_word};
+use quorate_protocol::{boxed, map::ClusterMap, shell};
 
 pub use self::{
     convert::Scale,
@@ -239,7 +239,7 @@ fn owner(map: &ClusterMap, database: &str) -> Result<String> {
 }
 
 fn undo_command(directory: &Path) -> String {
-    format!("quorate rewrite --undo {}", shell_word(&directory.to_string_lossy()))
+    format!("quorate rewrite {}", shell::option("--undo", &directory.to_string_lossy()))
 }
 
 fn date(ns: i64) -> String {

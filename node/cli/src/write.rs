@@ -7,7 +7,7 @@ mod progress;
 mod report;
 
 use std::{
-    io::{self, BufWriter},
+    io::{self, IsTerminal},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -29,6 +29,7 @@ use super::{
     fail::Fail,
     output::Output,
     signals::Signals,
+    table::printable_lines,
     tell,
     time::{parse_duration, parse_positive},
 };
@@ -54,12 +55,13 @@ Text from Windows and text in UTF-16 need no flags. Lines that are not UTF-8 are
 --encoding latin1 says how to read them. If the first line ends in a single carriage return, all do.
 
 CSV: the header is the first row with a column for the time. Columns are fields, except those in
---tags. A field that the database has keeps its type. A new one is a float if its first cells are
+--tags and those that the measurement already has as tags and not as fields; '--columns id=field' overrides
+that. A field that the database has keeps its type. A new one is a float if its first cells are
 numbers, otherwise a boolean or a string; '--columns count=integer,id=string' decides it. Empty cells
 are left out. If the first rows can be read in more than one way, nothing is written, and the error
 says what to type. A later row that does not fit, or whose number would lose digits, is rejected. Tables
 from InfluxDB (annotated CSV) need no flags; #constant, #concat and #timezone are refused. --dry-run asks
-no cluster, so it shows all fields as new ones.
+no cluster, so it shows all fields as new ones, and tags as fields unless the file or --tags declares them.
 
 Times in CSV: a pattern is that of strftime. %f is the decimals of a second, 24:00 is the end of a day, and
 a year, month or week stands for its beginning. An abbreviation such as CEST needs its --timezone.
@@ -190,11 +192,29 @@ impl Write {
     }
 }
 
+/// The output of a dry run, which writes whole batches of lines. Only a terminal gets their control characters as text.
+struct Preview(io::Stdout);
+
+impl io::Write for Preview {
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        if self.0.is_terminal() {
+            self.0.write_all(printable_lines(&String::from_utf8_lossy(lines)).as_bytes())?;
+        } else {
+            self.0.write_all(lines)?;
+        }
+        Ok(lines.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
     let console = Console::new(args.rejects.as_deref(), args.state.as_deref());
     let options = console.follow(args.options(&env));
     if args.dry_run {
-        let out = BufWriter::with_capacity(64 << 10, io::stdout());
+        let out = Preview(io::stdout());
         return args.conclude(&dry_run(args.source(), &options, out).await?);
     }
     let loader = Loader::open(args.source(), &options)?;

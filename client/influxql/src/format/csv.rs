@@ -109,7 +109,8 @@ fn tags(series: &Series) -> String {
 /// Writes a field, in quotes if it needs them.
 fn write_text(out: &mut Vec<u8>, text: &str, guards: bool) {
     let text = if guards { guard(text) } else { text.into() };
-    if text.starts_with(char::is_whitespace) || text.contains([',', '"', '\n', '\r']) {
+    // Readers such as `quorate write` trim a field that has no quotes.
+    if text.trim().len() < text.len() || text.contains([',', '"', '\n', '\r']) {
         out.push(b'"');
         out.extend_from_slice(text.replace('"', "\"\"").as_bytes());
         out.push(b'"');

@@ -10,8 +10,8 @@ use quorate_protocol::{
     deletion::Deletion,
     id::ShardId,
     map::{ClusterMap, Field},
-    name::shell_word,
     point::{check_key_len, key::check_new_field},
+    shell,
 };
 
 use super::{Mend, Preview, Result, points::Points, side::Side, stop};
@@ -33,7 +33,7 @@ impl Mend<'_> {
             if !all.iter().any(|known| known == name) {
                 stop!(
                     "there is no policy {name:?}; 'quorate rp ls {}' lists the policies",
-                    shell_word(&job.database)
+                    shell::operand(&job.database)
                 );
             }
         }
@@ -156,7 +156,7 @@ impl Mend<'_> {
              'quorate deletions {}' lists by a wider deletion",
             needed.div_ceil(1024),
             room / 1024,
-            shell_word(&self.job().database)
+            shell::operand(&self.job().database)
         )
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     chunk::{Chunk, Form},
     contexts::{Contexts, Destination, Position},
-    csv::{TableContext, Tables},
+    csv::{TableContext, Tables, TagLookup},
     cutter::Cutter,
     scan::Scan,
 };
@@ -62,6 +62,13 @@ impl Content {
     pub(crate) fn set_database(&mut self, database: Option<&Arc<Database>>) {
         if let Self::Rows(tables) = self {
             tables.set_database(database);
+        }
+    }
+
+    /// Sets the tags of the target database, whose columns stay tags.
+    pub(crate) fn set_tags(&mut self, tags: TagLookup) {
+        if let Self::Rows(tables) = self {
+            tables.set_tags(tags);
         }
     }
 

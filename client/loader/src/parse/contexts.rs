@@ -4,6 +4,7 @@
 //! its own, the points of the first wanted context are loaded, and the load ends at the first point of another one.
 
 use memchr::memmem;
+use quorate_protocol::shell;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -206,7 +207,7 @@ impl Contexts {
         if !wanted {
             let (name, line) = (now.name(), now.line);
             if !others.contains(&name) && others.len() < MAX_NAMED {
-                let how = format!("--context {name} loads them");
+                let how = format!("{} loads them", shell::option("--context", &name));
                 notes.push(format!("the points of {name} (line {line}) are passed over; {how}"));
                 others.push(name);
             }
@@ -247,8 +248,10 @@ fn mixed(now: &Context, other: &str) -> String {
     let (name, line) = (now.name(), now.line);
     let or_create = if now.has_database_of(other) { ", or use --create without --rp" } else { "" };
     format!(
-        "the points from line {line} on are of {name}, those before it of {other}; load --context \
-         {other} and --context {name} one by one, each into its own database or --rp{or_create}"
+        "the points from line {line} on are of {name}, those before it of {other}; load {} \
+         and {} one by one, each into its own database or --rp{or_create}",
+        shell::option("--context", other),
+        shell::option("--context", &name)
     )
 }
 

@@ -6,7 +6,7 @@
 //!
 //! Reading order: `tables` finds headers, `header` and `annotations` give columns their roles, `guess` infers their
 //! types, and `rows` turns `cells` into points with the help of `number` and `time`. `query_output` is the dialect that
-//! `quorate query` writes.
+//! `quorate query` writes, and `stored` matches columns with the fields and tags of the database.
 
 mod annotations;
 mod cells;
@@ -19,6 +19,7 @@ mod pattern;
 pub mod query_output;
 mod rows;
 mod settings;
+mod stored;
 mod tables;
 mod time;
 mod value;
@@ -27,4 +28,5 @@ mod zone;
 pub use options::{CsvOptions, RepeatedHour};
 pub(crate) use rows::Rows;
 pub(crate) use settings::Settings;
+pub(crate) use stored::TagLookup;
 pub(crate) use tables::{TableContext, Tables};

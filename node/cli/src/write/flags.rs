@@ -72,7 +72,7 @@ struct CsvFlags {
     /// Measurement of all rows [default: the column 'measurement']
     #[arg(long, value_name = "NAME", help_heading = "CSV")]
     measurement: Option<String>,
-    /// Columns that are tags; others are fields
+    /// Columns that are tags, besides those that the measurement already has as tags
     #[arg(long, value_name = "COLUMN,...", value_delimiter = ',', help_heading = "CSV")]
     tags: Vec<String>,
     /// Column with the time, or several with its parts, in the order of --time-format [default: time, timestamp, date or alike]
@@ -91,7 +91,7 @@ struct CsvFlags {
     /// Names of the columns, for a table without a header
     #[arg(long, value_name = "COLUMN,...", value_delimiter = ',', help_heading = "CSV")]
     header: Vec<String>,
-    /// What columns are: float, integer, unsigned, boolean, string, tag, measurement or ignore
+    /// What columns are: float, integer, unsigned, boolean, string, field, tag, measurement or ignore
     #[arg(long, value_name = "COLUMN=KIND,...", value_delimiter = ',', help_heading = "CSV")]
     columns: Vec<String>,
     /// Character between cells [default: comma, semicolon or tab, as the header shows]
@@ -100,7 +100,7 @@ struct CsvFlags {
     /// Decimal mark: '.' or ','; the other one may stand between thousands [default: '.', or ',' where the numbers show it]
     #[arg(long, value_name = "CHAR", help_heading = "CSV")]
     decimal: Option<String>,
-    /// Remove the apostrophe that 'quorate query --spreadsheet' puts before formulas
+    /// Remove the apostrophe that the web page and 'quorate query --spreadsheet' put before formulas
     #[arg(long, help_heading = "CSV")]
     spreadsheet: bool,
 }

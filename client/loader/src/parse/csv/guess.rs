@@ -5,14 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{line::Precision, schema::FieldType};
+use quorate_protocol::{line::Precision, schema::FieldType, shell};
 
 use super::{
     cells::cells,
     header::{Column, Role, TIMES},
-    number::{DecimalMark, Number, has_leading_zero, is_too_long, number, shows_comma},
+    number::{
+        DecimalMark, Number, has_leading_zero, is_decorated, is_too_long, number, shows_comma,
+    },
     rows::{Entry, RowError, Rows, Table},
-    settings::Settings,
+    settings::{Settings, declare},
+    stored::Stored,
     time::is_plain_date,
     value::{ambiguity, is_boolean},
 };
@@ -28,6 +31,10 @@ struct ColumnSamples {
     ambiguous: Option<(String, usize)>,
     /// A cell with digits that a float would lose.
     long: Option<(String, usize)>,
+    /// The first number that is text because of a sign such as `$`, and the counts of such cells and of other text.
+    decorated: Option<String>,
+    decorated_cells: usize,
+    word_cells: usize,
     /// Whether some number is not a valid signed integer, and whether some number is not a valid unsigned integer.
     not_integer: bool,
     not_unsigned: bool,
@@ -36,7 +43,13 @@ struct ColumnSamples {
 }
 
 /// Returns the table with what the rows of `chunk` show about it; none if there is nothing to infer.
-pub(super) fn complete(rows: &Rows, chunk: &Chunk) -> Result<Option<Table>, String> {
+///
+/// Unless `warning` already has a text, it gets one about the columns of numbers that become strings.
+pub(super) fn complete(
+    rows: &Rows,
+    chunk: &Chunk,
+    warning: &mut Option<String>,
+) -> Result<Option<Table>, String> {
     let Rows { table, settings, .. } = rows;
     let open: Vec<usize> = table
         .columns
@@ -71,20 +84,46 @@ pub(super) fn complete(rows: &Rows, chunk: &Chunk) -> Result<Option<Table>, Stri
         let _ = rows.with_entries(row, |entries| {
             let measurement = rows.measurement(entries).unwrap_or_default();
             for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
-                match settings.type_of_field(measurement, &entry.column.name) {
-                    Some(kind) => seen.known = Some(kind),
-                    None => seen.note(entry, line, marks),
+                match rows.stored(measurement, entries, entry) {
+                    Stored::Field(kind) => seen.known = Some(kind),
+                    Stored::New => seen.note(entry, line, marks),
+                    Stored::Tag(_) | Stored::RepeatedTag => {}
                 }
             }
             Ok(())
         });
     }
+    let mut decorated = Vec::new();
     for (at, seen) in open.into_iter().zip(seen) {
         if let Some(column) = table.columns.get_mut(at) {
             column.guess = seen.kind(&column.name, marks, table.is_query_output)?.or(seen.known);
+            if let Some(example) =
+                seen.decorated.filter(|_| seen.decorated_cells >= seen.word_cells)
+            {
+                decorated.push((column.name.clone(), example));
+            }
         }
     }
+    if warning.is_none() && !table.is_query_output {
+        *warning = describe_decorated(&decorated);
+    }
     Ok(Some(table))
+}
+
+/// The warning about these columns of numbers that become strings. Each has its name and an example.
+fn describe_decorated(columns: &[(String, String)]) -> Option<String> {
+    let ((name, example), others) = columns.split_first()?;
+    let others: Vec<String> = others.iter().map(|(name, _)| format!("{name:?}")).collect();
+    let also = if others.is_empty() {
+        String::new()
+    } else {
+        format!(" (likewise {})", others.join(", "))
+    };
+    Some(format!(
+        "warning: column {name:?} has numbers such as {example:?}, and is stored as text{also}; to compute with them, \
+         write them as plain numbers such as -87.5, or confirm text with {}",
+        declare(name, "string")
+    ))
 }
 
 /// Whether the type of a field column is still unknown.
@@ -111,9 +150,8 @@ fn check_times(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
         [a, b] if rows.settings.times().is_empty() => {
             Some(format!("; it joins {:?} and {:?}, and --time takes one of them", a.name, b.name))
         }
-        _ => {
-            other_time_column(rows, all).map(|name| format!("; or --time {name} takes that column"))
-        }
+        _ => other_time_column(rows, all)
+            .map(|name| format!("; or {} takes that column", shell::option("--time", name))),
     };
     first.map_or(Ok(()), |message| Err(message + &hint.unwrap_or_default()))
 }
@@ -124,7 +162,11 @@ fn check_numbers(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
     let Rows { table, settings, .. } = rows;
     let mut times = table.columns.iter().enumerate().filter(|(_, c)| c.role == Role::Time);
     let (Some((at, column)), None) = (times.next(), times.next()) else { return Ok(()) };
-    if table.is_query_output || settings.times.has_format() || !column.format.is_empty() {
+    if table.is_query_output
+        || table.is_influxql
+        || settings.times.has_format()
+        || !column.format.is_empty()
+    {
         return Ok(());
     }
     let read =
@@ -134,7 +176,7 @@ fn check_numbers(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
     let year = (YEAR / settings.precision.nanoseconds()) as f64;
     let Some(first) = numbers.first().filter(|_| are(-year, year)) else { return Ok(()) };
     let advice = match other_time_column(rows, all) {
-        Some(name) => format!("--time {name} takes the time from that column"),
+        Some(name) => format!("{} takes the time from that column", shell::option("--time", name)),
         None if settings.precision != Precision::Nanoseconds => return Ok(()),
         None if are(1678.0, 2262.0) => "--time-format '%Y' reads years".to_owned(),
         None if are(190_001.0, 210_013.0) => "--time-format '%Y%m' reads months".to_owned(),
@@ -221,6 +263,12 @@ impl ColumnSamples {
             self.not_integer |= has_leading_zero(text) || text.parse::<i64>().is_err();
             self.not_unsigned |= has_leading_zero(text) || text.parse::<u64>().is_err();
         }
+        if number == Number::Not && is_decorated(text, marks) {
+            self.decorated.get_or_insert_with(|| text.to_owned());
+            self.decorated_cells += 1;
+        } else if number == Number::Not {
+            self.word_cells += 1;
+        }
         let sample = match number {
             Number::Missing => return,
             Number::Is(_) if is_spaced() => &mut self.text,
@@ -249,8 +297,9 @@ impl ColumnSamples {
         match (numbers, others) {
             (Some((number, line)), Some((text, other))) => Err(format!(
                 "column {name:?} has {number:?} in line {line} and {text:?} in line {other}; \
-                 --columns {name}=string takes both as text, --columns {name}=float refuses rows \
-                 without a number"
+                 {} takes both as text, {} refuses rows without a number",
+                declare(name, "string"),
+                declare(name, "float")
             )),
             (None, Some(_)) if self.text.is_some() => Ok(Some(FieldType::String)),
             (None, Some(_)) => Ok(Some(FieldType::Boolean)),
@@ -269,7 +318,9 @@ impl ColumnSamples {
                 }
                 (None, Some((text, line))) => Err(format!(
                     "column {name:?} has {text:?} in line {line}, and as a float it would lose \
-                     digits; --columns {name}=string or --columns {name}=integer keeps them"
+                     digits; {} or {} keeps them",
+                    declare(name, "string"),
+                    declare(name, "integer")
                 )),
                 (None, None) => Ok(Some(FieldType::Float)),
             },

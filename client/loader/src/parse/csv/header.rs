@@ -12,7 +12,7 @@ use super::{
     annotations::{Annotations, ColumnType, HeaderCell},
     cells::{cells, quote},
     query_output,
-    settings::Settings,
+    settings::{Settings, declare},
     time::is_plain_date,
 };
 
@@ -54,6 +54,14 @@ pub(super) struct Column {
     /// The index of this column among the time columns.
     #[serde(default)]
     pub(super) part: usize,
+    /// Whether the column is a field only because nothing says what it is. A tag of the database then overrides that.
+    #[serde(default)]
+    pub(super) is_undeclared: bool,
+}
+
+/// Whether a header begins like a result of InfluxQL. Its further columns are tags and fields, whatever their names are.
+pub(super) fn is_influxql<'n>(names: impl Iterator<Item = &'n str>) -> bool {
+    names.take(3).eq(["name", "tags", "time"])
 }
 
 /// The columns that a row names; none if the row is not a header.
@@ -64,21 +72,27 @@ pub(super) fn columns(
     settings: &Settings,
 ) -> Result<Option<Vec<Column>>, String> {
     let heads = heads(row, separator, annotations, settings);
-    let is_query_output = query_output::is_header(row);
-    let times = times(&heads, is_query_output, settings);
+    // The results of queries have their time at a fixed place among the first three columns.
+    let fixed_time = if query_output::is_header(row) {
+        Some(0)
+    } else {
+        is_influxql(heads.iter().map(|head| head.name.as_str())).then_some(2)
+    };
+    let is_result = fixed_time.is_some();
+    let times = times(&heads, fixed_time, settings);
     if times.is_empty() {
         return Ok(None);
     }
     let has = |name: &str| heads.iter().any(|head| head.name == name);
-    let long = has("_field") && has("_value");
-    let influx = !is_query_output && has("_time") && (long || has("_measurement") || has("_start"));
+    let long = !is_result && has("_field") && has("_value");
+    let influx = !is_result && has("_time") && (long || has("_measurement") || has("_start"));
     let mut columns = Vec::with_capacity(heads.len());
     for (at, HeaderCell { name, kind, default }) in heads.iter().enumerate() {
         let annotated = annotations.types.get(at).filter(|text| !text.is_empty());
         if let (None, Some(text)) = (kind, annotated) {
             return Err(format!(
-                "#datatype gives column {name:?} the unknown type {text:?}; --columns {name}=KIND \
-                 says what it is"
+                "#datatype gives column {name:?} the unknown type {text:?}; {} says what it is",
+                declare(name, "KIND")
             ));
         }
         let part = times.iter().position(|time| *time == at);
@@ -90,7 +104,7 @@ pub(super) fn columns(
             _ if influx => influx_role(name, declared, long, is_group),
             None | Some(Role::Field(_)) if is_group => Role::Tag,
             Some(role) => role,
-            None if is_query_output && at > 2 && !name.is_empty() => Role::Field(None),
+            None if is_result && at > 2 && !name.is_empty() => Role::Field(None),
             None => usual_role(name, at, &heads, settings),
         };
         // A further time column is not part of the point's time, and is stored as a string.
@@ -104,6 +118,7 @@ pub(super) fn columns(
             default: default.clone().unwrap_or_default(),
             format: kind.as_ref().filter(fits).map(|kind| kind.format.clone()).unwrap_or_default(),
             part: part.unwrap_or_default(),
+            is_undeclared: declared.is_none() && role == Role::Field(None),
         });
     }
     check(&columns, settings)?;
@@ -118,10 +133,16 @@ fn heads(
     settings: &Settings,
 ) -> Vec<HeaderCell> {
     let cells = cells(row, separator).unwrap_or_default();
+    let is_influxql = is_influxql(cells.iter().map(|cell| &*cell.text));
     let heads = cells.iter().enumerate().map(|(at, cell)| {
         // Some programs write a number sign before the first name.
         let text = if at == 0 { cell.text.trim_start_matches(['#', ' ']) } else { &cell.text };
-        let HeaderCell { name, kind, default } = HeaderCell::read(text);
+        let mut head = HeaderCell::read(text);
+        // InfluxQL writes the name of a field as it is, even if it looks like a name with a type.
+        if is_influxql && head.name != text && settings.has_field(settings.unguarded(text)) {
+            head = HeaderCell { name: text.to_owned(), kind: None, default: None };
+        }
+        let HeaderCell { name, kind, default } = head;
         let name = settings.unguarded(&name).to_owned();
         let written = kind.or_else(|| ColumnType::read(annotations.types.get(at)?));
         let asked = settings.kind(&name).filter(|asked| {
@@ -135,7 +156,7 @@ fn heads(
 }
 
 /// The indexes of the time columns, in the order in which they are joined.
-fn times(heads: &[HeaderCell], is_query_output: bool, settings: &Settings) -> Vec<usize> {
+fn times(heads: &[HeaderCell], fixed_time: Option<usize>, settings: &Settings) -> Vec<usize> {
     let named = |wanted: &str| heads.iter().position(|head| head.name.eq_ignore_ascii_case(wanted));
     let asked = settings.times();
     if !asked.is_empty() {
@@ -143,9 +164,11 @@ fn times(heads: &[HeaderCell], is_query_output: bool, settings: &Settings) -> Ve
     }
     let is_time = |at: &usize| heads[*at].kind.as_ref().is_some_and(|kind| kind.role == Role::Time);
     let declared: Vec<usize> = (0..heads.len()).filter(is_time).collect();
+    if let Some(at) = fixed_time.filter(|at| declared.iter().all(|other| other == at)) {
+        return vec![at];
+    }
     let usual = TIMES.iter().find_map(|name| named(name));
     match usual {
-        _ if is_query_output && declared.is_empty() => vec![0],
         // InfluxDB also annotates `_start` and `_stop` as times.
         Some(at) if heads[at].name == "_time" => vec![at],
         _ if !declared.is_empty() => declared,
@@ -181,12 +204,17 @@ fn usual_role(name: &str, at: usize, heads: &[HeaderCell], settings: &Settings) 
     // The client of InfluxDB 1 and `quorate query` write such headers.
     let from_query = is(0, "name") && (is(1, "tags") || is(1, "time"));
     let has_measurement = (0..heads.len()).any(|at| is(at, "measurement"));
-    let named = settings.measurement().is_some();
+    let has_tags = (0..heads.len()).any(|at| is(at, "tags"));
+    // With `--measurement`, one such name alone is more likely to be an ordinary column.
+    let is_key = settings.measurement().is_none()
+        || from_query && is(1, "tags")
+        || has_measurement && has_tags;
+    let has_name = from_query && (!has_measurement || is(1, "tags") && is(2, "time"));
     match name.to_ascii_lowercase().as_str() {
         "" => Role::Ignored,
-        "measurement" if !named => Role::Measurement,
-        "name" if !named && at == 0 && from_query && !has_measurement => Role::Measurement,
-        "tags" if !named && (from_query || has_measurement) => Role::Tags,
+        "measurement" if is_key => Role::Measurement,
+        "name" if is_key && at == 0 && has_name => Role::Measurement,
+        "tags" if is_key && (from_query || has_measurement) => Role::Tags,
         _ => Role::Field(None),
     }
 }
@@ -244,6 +272,13 @@ pub(super) fn describe(columns: &[Column], separator: u8) -> String {
             Role::Time => "time",
             Role::Measurement => "measurement",
             Role::Tag => "tag",
+            // The database decides again whether this column is a tag.
+            Role::Field(_) if column.is_undeclared && column.guess.is_none() => {
+                if column.default.is_empty() {
+                    return quote(&column.name, separator);
+                }
+                ""
+            }
             Role::Field(declared) | Role::Value(declared) => kind(declared),
             Role::Tags | Role::Name => return quote(&column.name, separator),
         };

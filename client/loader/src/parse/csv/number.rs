@@ -108,6 +108,14 @@ pub(super) fn shows_comma(text: &str) -> bool {
     digits(&whole) && digits(decimals) && (decimals.len() != 3 || whole == "0" || whole.len() > 3)
 }
 
+/// Whether a text is a number with a currency, a percent sign or the parentheses of accountants, such as `($1,250)`.
+pub(super) fn is_decorated(text: &str, marks: DecimalMark) -> bool {
+    let is_decoration = |c: char| "$¢£¥%‰°()".contains(c) || ('\u{20a0}'..='\u{20c0}').contains(&c);
+    let bare =
+        text.trim_matches(|c: char| is_decoration(c) || c.is_whitespace() || SIGNS.contains(&c));
+    text.contains(is_decoration) && matches!(number(bare, marks), Number::Is(_) | Number::Ambiguous)
+}
+
 /// Whether a number is a code such as `00042`, whose zeros a float would not keep.
 pub(super) fn has_leading_zero(text: &str) -> bool {
     let digits = text.strip_prefix('-').unwrap_or(text);

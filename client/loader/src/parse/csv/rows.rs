@@ -25,7 +25,9 @@ use super::{
     number::{DecimalMark, has_leading_zero, is_too_long},
     options::RepeatedHour,
     order::MAX_SERIES,
-    settings::Settings,
+    query_output::unguard,
+    settings::{Settings, declare},
+    stored::Stored,
     value::{by_format, type_of, value},
 };
 use crate::parse::{
@@ -44,6 +46,9 @@ pub(crate) struct Table {
     /// Whether the table has the header that `quorate query` writes.
     #[serde(default, rename = "is_own")]
     pub(super) is_query_output: bool,
+    /// Whether the table has the header of a result of InfluxQL.
+    #[serde(default)]
+    pub(super) is_influxql: bool,
 }
 
 /// Describes how the rows of a chunk are parsed. The table has no columns until `Tables` has seen the chunk.
@@ -81,6 +86,8 @@ struct RowWarnings {
     empty: bool,
     /// The first row with a quoted cell whose lines look like rows.
     swallowing: Option<usize>,
+    /// Whether a result seems to be written for a spreadsheet, and is not read that way.
+    guarded: bool,
 }
 
 impl RowWarnings {
@@ -99,7 +106,11 @@ impl RowWarnings {
                  rows; if they are rows, remove the quote and load the file again"
             )
         });
-        unnamed.chain(empty).chain(swallowing)
+        let guarded = self.guarded.then(|| {
+"warning: some text has an apostrophe before =, +, - or @, which is stored with it; CSV from the web page \
+             or for a spreadsheet needs --spreadsheet".to_owned()
+});
+        unnamed.chain(empty).chain(swallowing).chain(guarded)
     }
 }
 
@@ -187,6 +198,13 @@ impl Rows {
             && row.split_once('\n').is_some_and(|(_, later)| later.split('\n').any(is_row))
     }
 
+    /// Whether a row of a result keeps an apostrophe that `--spreadsheet` would remove.
+    fn has_guards(&self, entries: &[Entry<'_>]) -> bool {
+        let is_kept = |text: &str| unguard(text).len() < self.settings.unguarded(text).len();
+        self.table.is_influxql
+            && entries.iter().any(|entry| is_kept(entry.text) || is_kept(&entry.column.name))
+    }
+
     /// The point of a row; none if it has no value.
     fn point(
         &self,
@@ -202,11 +220,24 @@ impl Rows {
             let measurement = self.measurement(entries)?;
             let mut builder = Point::builder(measurement);
             let mut fields = 0;
+            warnings.guarded |= self.has_guards(entries);
             for (at, entry) in entries.iter().enumerate() {
-                let (name, declared) = match entry.column.role {
+                let (name, declared, known) = match entry.column.role {
                     _ if entry.text.is_empty() && !entry.is_text => continue,
-                    Role::Field(declared) => (entry.column.name.as_str(), declared),
-                    Role::Value(declared) => (named(entries, Role::Name, "field")?, declared),
+                    Role::Field(None) => match self.stored(measurement, entries, entry) {
+                        Stored::Field(kind) => (entry.column.name.as_str(), None, Some(kind)),
+                        Stored::New => (entry.column.name.as_str(), None, None),
+                        Stored::Tag(key) if !entry.text.is_empty() => {
+                            builder = builder.tag(key, entry.text);
+                            continue;
+                        }
+                        Stored::Tag(_) | Stored::RepeatedTag => continue,
+                    },
+                    Role::Field(declared) => (entry.column.name.as_str(), declared, None),
+                    Role::Value(declared) => {
+                        let name = named(entries, Role::Name, "field")?;
+                        (name, declared, self.settings.type_of_field(measurement, name))
+                    }
                     Role::Tag => {
                         builder = builder.tag(&entry.column.name, entry.text);
                         continue;
@@ -221,8 +252,7 @@ impl Rows {
                     }
                     Role::Ignored | Role::Time | Role::Measurement | Role::Name => continue,
                 };
-                let known = || self.settings.type_of_field(measurement, name);
-                if let Some(value) = self.value(entry, declared, declared.or_else(known))? {
+                if let Some(value) = self.value(entry, declared, declared.or(known))? {
                     builder = builder.field(name, value);
                     fields += 1;
                 }
@@ -268,8 +298,10 @@ impl Rows {
         let name = &column.name;
         let reason = match read {
             Ok(Some(Value::Float(value))) if loses_digits(value) => format!(
-                "would lose digits as a float; --columns {name}=float accepts that, and in a new \
-                 field --columns {name}=string or --columns {name}=integer keeps them"
+                "would lose digits as a float; {} accepts that, and in a new field {} or {} keeps them",
+                declare(name, "float"),
+                declare(name, "string"),
+                declare(name, "integer")
             ),
             Ok(value) => return Ok(value),
             Err(reason) => reason,
@@ -285,8 +317,12 @@ impl Rows {
     /// A hash of the cells that identify a row's series, and the two instants that its time may mean.
     pub(super) fn series_and_time(&self, row: &str) -> Option<(u64, [i64; 2])> {
         let read = self.with_entries(row, |entries| {
-            let key = entries.iter().filter(|entry| {
-                matches!(entry.column.role, Role::Measurement | Role::Tag | Role::Tags | Role::Name)
+            let measurement = self.measurement(entries).unwrap_or_default();
+            let key = entries.iter().filter(|entry| match entry.column.role {
+                Role::Field(None) => {
+                    matches!(self.stored(measurement, entries, entry), Stored::Tag(_))
+                }
+                role => matches!(role, Role::Measurement | Role::Tag | Role::Tags | Role::Name),
             });
             let hash = key.fold(0, |hash, entry| xxh3_64_with_seed(entry.text.as_bytes(), hash));
             Ok((hash, self.instants(entries, self.settings.precision)?))
@@ -390,27 +426,33 @@ fn named<'r>(entries: &[Entry<'r>], role: Role, what: &str) -> Result<&'r str, R
 
 /// Adds the tags of a cell that is written like a series key. InfluxDB writes absent tags with an empty value.
 fn with_tags(mut builder: PointBuilder, entry: &Entry<'_>) -> Result<PointBuilder, RowError> {
-    let mut rest = entry.text;
-    while !rest.is_empty() {
-        let (pair, behind) = split_unescaped(rest, ',').unwrap_or((rest, ""));
+    for pair in tag_pairs(entry.text) {
         let (key, value) = split_unescaped(pair, '=').ok_or_else(|| {
             let name = &entry.column.name;
             let reason = format!(
-                "{pair:?} in column {name:?} is not KEY=VALUE; --columns {name}=string takes the \
-                 column as text"
+                "{pair:?} in column {name:?} is not KEY=VALUE; {} takes the column as text",
+                declare(name, "string")
             );
             RowError { at: entry.at, reason }
         })?;
         if !value.is_empty() {
             builder = builder.tag(unescape_tag(key.as_bytes()), unescape_tag(value.as_bytes()));
         }
-        rest = behind;
     }
     Ok(builder)
 }
 
+/// Splits a cell that is written like a series key into its tags.
+pub(super) fn tag_pairs(mut rest: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let (pair, behind) = split_unescaped(rest, ',').unwrap_or((rest, ""));
+        rest = behind;
+        Some(pair).filter(|pair| !pair.is_empty())
+    })
+}
+
 /// Splits at the first `mark` that is neither the first character nor escaped by a backslash.
-fn split_unescaped(text: &str, mark: char) -> Option<(&str, &str)> {
+pub(super) fn split_unescaped(text: &str, mark: char) -> Option<(&str, &str)> {
     let mut marks = text.match_indices(mark).map(|(at, _)| (&text[..at], &text[at + 1..]));
     marks.find(|(before, _)| !before.is_empty() && !before.ends_with('\\'))
 }

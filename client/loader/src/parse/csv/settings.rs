@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::{line::Precision, map::Database, schema::FieldType};
+use quorate_protocol::{line::Precision, map::Database, schema::FieldType, shell};
 
 use super::{
     annotations::ColumnType,
@@ -12,6 +12,7 @@ use super::{
     number::DecimalMark,
     options::{CsvOptions, RepeatedHour},
     query_output::unguard,
+    stored::TagLookup,
     time::Times,
 };
 
@@ -28,6 +29,7 @@ pub(crate) struct Settings {
     pub(super) comma: Option<bool>,
     /// The target database, whose existing fields keep their types.
     pub(super) database: Option<Arc<Database>>,
+    pub(super) tags: TagLookup,
 }
 
 impl Settings {
@@ -85,12 +87,23 @@ impl Settings {
         field.map(|field| field.kind)
     }
 
+    /// Whether any measurement of the database has a field with this name.
+    pub(super) fn has_field(&self, name: &str) -> bool {
+        let mut measurements = self.database.iter().flat_map(|database| &database.measurements);
+        measurements.any(|measurement| measurement.field(name.as_bytes()).is_some())
+    }
+
     /// The name of a column that the options mention and the table lacks.
     pub(super) fn unknown(&self, columns: &[Column]) -> Option<&str> {
         let is_there =
             |name: &str| columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
         self.roles.iter().map(|(name, _)| name.as_str()).find(|name| !is_there(name))
     }
+}
+
+/// The option that declares a column, for a message.
+pub(super) fn declare(column: &str, kind: &str) -> String {
+    shell::option("--columns", column) + "=" + kind
 }
 
 /// Reads `COLUMN=KIND`.

@@ -13,12 +13,13 @@ use super::{
     annotations::{Annotations, HeaderCell},
     cells::{cells, quote},
     guess::complete,
-    header::{Role, columns},
+    header::{Role, columns, is_influxql},
     options::RepeatedHour,
     order::Order,
     query_output,
     rows::{Rows, Table},
     settings::Settings,
+    stored::TagLookup,
     time::is_plain_date,
 };
 use crate::parse::{
@@ -62,6 +63,8 @@ pub(crate) struct Tables {
     first: Option<String>,
     /// The first of those rows that begins with a date, until a warning has named it.
     dated: Option<String>,
+    /// The warning about numbers that become text. An input gets only one.
+    decorated: Option<String>,
 }
 
 impl Tables {
@@ -72,6 +75,11 @@ impl Tables {
     /// Fields that the database has keep their types.
     pub(crate) fn set_database(&mut self, database: Option<&Arc<Database>>) {
         Arc::make_mut(&mut self.settings).database = database.cloned();
+    }
+
+    /// Columns that the database has as tags stay tags.
+    pub(crate) fn set_tags(&mut self, tags: TagLookup) {
+        Arc::make_mut(&mut self.settings).tags = tags;
     }
 
     /// The unit of times that are numbers.
@@ -115,7 +123,11 @@ impl Tables {
                 let dated = self.dated.take_if(|_| self.heading.table.is_some());
                 let note =
                     |row| format!("warning: {row:?} stands above the header, and is left out");
-                Selection { chunks, notes: dated.into_iter().map(note).collect(), stop: None }
+                let mut notes: Vec<String> = dated.into_iter().map(note).collect();
+                if before.decorated.is_none() {
+                    notes.extend(self.decorated.clone());
+                }
+                Selection { chunks, notes, stop: None }
             }
             Err(reason) => {
                 *self = before;
@@ -172,10 +184,10 @@ impl Tables {
     }
 
     /// Assigns a chunk to this table, and infers the table's unknown types from its rows.
-    fn complete(&self, table: Arc<Table>, chunk: &mut Chunk) -> Result<Arc<Table>, String> {
+    fn complete(&mut self, table: Arc<Table>, chunk: &mut Chunk) -> Result<Arc<Table>, String> {
         let mut rows = Rows::new(table, &self.settings);
         chunk.form = Form::Rows(rows.clone());
-        if let Some(table) = complete(&rows, chunk)? {
+        if let Some(table) = complete(&rows, chunk, &mut self.decorated)? {
             rows.table = Arc::new(table);
             chunk.form = Form::Rows(rows.clone());
         }
@@ -249,6 +261,7 @@ impl Tables {
         if !self.heading.table.as_ref().is_some_and(|table| table.has_same(separator, &columns)) {
             let table = Table {
                 separator,
+                is_influxql: is_influxql(columns.iter().map(|column| column.name.as_str())),
                 columns,
                 comma: None,
                 is_query_output: query_output::is_header(row),

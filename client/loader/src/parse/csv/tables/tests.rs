@@ -208,10 +208,6 @@ fn what_is_in_doubt_ends_the_load_before_its_first_row() {
         let stopped = stopped(words, text);
         assert!(stopped.contains(message), "{text}: {stopped}");
     }
-    let select = |tables: &mut Tables, text: &[u8]| {
-        let form = tables.form();
-        tables.select(Chunk { text: text.to_vec(), first_line: 1, form, source: None })
-    };
     let mut none = tables(m);
     assert!(select(&mut none, b"a,b\n1,2\n").chunks.is_empty());
     assert!(none.missing().unwrap().contains("--time COLUMN"));
@@ -266,4 +262,50 @@ fn rejected_rows_can_be_written_again_with_their_header() {
     assert_eq!(rows.header(), "time|time,floor|tag,temp|float");
     let again = format!("{}\n# line 3 column 5: no float\n2,2,21\n", rows.header());
     assert_eq!(points(&["--measurement", "room", "--time-format", "s"], &again), ROOMS[1..]);
+}
+
+/// Selects the rows of the next chunk.
+fn select(tables: &mut Tables, text: impl AsRef<[u8]>) -> Selection {
+    tables.select(Chunk {
+        text: text.as_ref().to_vec(),
+        first_line: 1,
+        form: tables.form(),
+        source: None,
+    })
+}
+
+#[test]
+fn the_option_replaces_only_the_measurement() {
+    for (text, expected) in [
+        ("time,measurement,tags,v\n5,m,k=a,1\n", "new,k=a v=1 5"),
+        ("name,tags,time,v\nm,k=a,5,1\n", "new,k=a v=1 5"),
+        ("time,measurement\n5,1\n", "new measurement=1 5"),
+        ("name,time\nAnn,5\n", "new name=\"Ann\" 5"),
+    ] {
+        assert_eq!(points(&["--measurement", "new"], text), [expected]);
+    }
+}
+
+#[test]
+fn a_stored_tag_stays_a_tag_in_the_rejects_file() {
+    let mut tables = tables(&["--measurement", "m"]);
+    tables.set_tags(TagLookup::new(|_, key| key == "id"));
+    let selection = select(&mut tables.clone(), "time,id,v\n1,007,1\n2,x,2\n");
+    let Form::Rows(rows) = &selection.chunks[0].form else { panic!("{selection:?}") };
+    let (points, ..) = read_in(&tables, &format!("{}\n1,007,1\n", rows.header()), 1);
+    assert_eq!(points, ["m,id=007 v=1 1"]);
+}
+
+#[test]
+fn numbers_that_become_text_get_one_warning() {
+    let mut tables = tables(&["--measurement", "m", "--columns", "code=string"]);
+    let text = "time,code,phone,unit price,gain,late\n1,$1,(030) 123,$252,(87.5),\n";
+    let notes = select(&mut tables, text).notes.concat();
+    let expected =
+        r#""unit price" has numbers such as "$252", and is stored as text (likewise "gain");"#;
+    assert!(
+        notes.contains(expected) && notes.ends_with(r#"--columns "unit price"=string"#),
+        "{notes}"
+    );
+    assert!(select(&mut tables, "2,$2,,$3,(4),5 %\n").notes.is_empty());
 }

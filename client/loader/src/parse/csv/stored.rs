@@ -1,0 +1,111 @@
+//! Finds out what the database already has under the name of a column.
+//!
+//! Invariants: a field wins over a tag, and a column whose kind was declared never becomes a tag. With `--measurement`, a
+//! column that the new measurement lacks is what it is in the measurement that the row names.
+
+use std::{fmt, sync::Arc};
+
+use quorate_protocol::{point::key::unescaped_tag, schema::FieldType};
+
+use super::{
+    header::{Column, Role},
+    rows::{Entry, Rows, split_unescaped, tag_pairs},
+};
+
+type HasTag = dyn Fn(&str, &str) -> bool + Send + Sync;
+
+/// Says whether a measurement has a tag with some key. The default knows no tags.
+#[derive(Clone, Default)]
+pub(crate) struct TagLookup(Option<Arc<HasTag>>);
+
+impl TagLookup {
+    pub(crate) fn new(has_tag: impl Fn(&str, &str) -> bool + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(has_tag)))
+    }
+
+    fn has(&self, measurement: &str, key: &str) -> bool {
+        self.0.as_ref().is_some_and(|has_tag| has_tag(measurement, key))
+    }
+}
+
+impl fmt::Debug for TagLookup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TagLookup").finish_non_exhaustive()
+    }
+}
+
+impl PartialEq for TagLookup {
+    fn eq(&self, other: &Self) -> bool {
+        match (&self.0, &other.0) {
+            (Some(own), Some(other)) => Arc::ptr_eq(own, other),
+            (own, other) => own.is_none() && other.is_none(),
+        }
+    }
+}
+
+/// What a cell is in the database, if its column is a field without a declared type.
+pub(super) enum Stored<'r> {
+    Field(FieldType),
+    /// A value of the tag with this key.
+    Tag(&'r str),
+    /// The value of a tag that another cell of the row has too.
+    RepeatedTag,
+    New,
+}
+
+impl Rows {
+    /// What `entry` is, in a row that goes to `measurement`.
+    pub(super) fn stored<'r>(
+        &self,
+        measurement: &str,
+        entries: &[Entry<'_>],
+        entry: &Entry<'r>,
+    ) -> Stored<'r> {
+        let named = entries.iter().filter(|entry| entry.column.role == Role::Measurement);
+        let original = named.take(1).map(|entry| entry.text).filter(|name| *name != measurement);
+        for name in [measurement].into_iter().chain(original) {
+            if let Some(kind) = self.settings.type_of_field(name, &entry.column.name) {
+                return Stored::Field(kind);
+            }
+            if let Some(key) = self.tag_key(name, entry.column) {
+                // In a result of several measurements, a tag fills the column of another measurement's field too.
+                let is_copy = key != entry.column.name
+                    && self.settings.type_of_field(name, key).is_none()
+                    && entries
+                        .iter()
+                        .any(|other| other.column.name == key && other.text == entry.text);
+                return match listed_value(entries, key) {
+                    None if is_copy => Stored::RepeatedTag,
+                    None => Stored::Tag(key),
+                    Some(value) if is_escaped(value, entry.text) => Stored::RepeatedTag,
+                    Some(_) => Stored::New,
+                };
+            }
+        }
+        Stored::New
+    }
+
+    /// The key of the measurement's tag that a column stands for.
+    fn tag_key<'r>(&self, measurement: &str, column: &'r Column) -> Option<&'r str> {
+        let is_tag = |key: &str| column.is_undeclared && self.settings.tags.has(measurement, key);
+        if is_tag(&column.name) {
+            return Some(&column.name);
+        }
+        // InfluxQL numbers the second column if a field and a tag have the same name.
+        let key = column.name.strip_suffix("_1").filter(|_| self.table.is_influxql)?;
+        let is_second = self.table.columns.iter().any(|other| other.name == key);
+        (is_second && is_tag(key)).then_some(key)
+    }
+}
+
+/// The escaped value that the cell `tags` gives a key.
+fn listed_value<'r>(entries: &[Entry<'r>], key: &str) -> Option<&'r str> {
+    let cell = entries.iter().find(|entry| entry.column.role == Role::Tags)?;
+    let mut pairs = tag_pairs(cell.text).filter_map(|pair| split_unescaped(pair, '='));
+    let (_, value) = pairs.find(|(other, value)| !value.is_empty() && is_escaped(other, key))?;
+    Some(value)
+}
+
+fn is_escaped(escaped: &str, text: &str) -> bool {
+    *unescaped_tag(escaped.as_bytes()) == *text.as_bytes()
+}

@@ -1,0 +1,185 @@
+//! Looks up the tags that measurements already have, and warns before a new field hides one.
+//!
+//! Invariants: a measurement is looked up at most once, and only if the input has a name that is not among its fields.
+//! So a row means the same each time that it is parsed. A failed lookup never fails a load.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, OnceLock, mpsc},
+};
+
+use quorate_client::{Client, Database, Error, Level, Query};
+use quorate_protocol::{
+    point::key::{SeriesName, escape_tag},
+    select::Listed,
+    shell,
+};
+use tokio::{runtime::Handle, sync::OnceCell};
+
+use crate::{
+    event::{Event, Observer},
+    options::LoadOptions,
+    parse::{chunk::Form, csv::TagLookup},
+    read::ParsedBatch,
+};
+
+type Keys = BTreeSet<Vec<u8>>;
+
+/// The tag keys of a database, in all of its policies.
+pub(crate) struct StoredTags {
+    client: Client,
+    database: Arc<Database>,
+    /// A load that needs no quorum to write does not wait for one to read.
+    level: Level,
+    /// Each measurement that existed when the load began.
+    keys: HashMap<Vec<u8>, OnceCell<Keys>>,
+    /// Why a lookup has failed. No further measurement is tried, because each could take the whole timeout.
+    failure: OnceLock<String>,
+}
+
+impl StoredTags {
+    pub(crate) fn new(
+        client: &Client,
+        database: &Arc<Database>,
+        options: &LoadOptions,
+    ) -> Arc<Self> {
+        let names = database.measurements.iter().map(|measurement| measurement.name.to_vec());
+        Arc::new(Self {
+            client: client.with_read_timeout(options.write.timeout),
+            database: Arc::clone(database),
+            level: match options.write.consistency {
+                Level::Any | Level::One => Level::One,
+                _ => Level::Quorum,
+            },
+            keys: names.map(|name| (name, OnceCell::new())).collect(),
+            failure: OnceLock::new(),
+        })
+    }
+
+    /// The lookup for the parser. Its thread waits for the first answer about each measurement.
+    pub(crate) fn for_parser(self: &Arc<Self>) -> TagLookup {
+        let stored = Arc::clone(self);
+        let runtime = Handle::current();
+        TagLookup::new(move |measurement, key| {
+            let Some(cell) = stored.keys.get(measurement.as_bytes()) else { return false };
+            if !cell.initialized() {
+                let (done, wait) = mpsc::channel::<()>();
+                let stored = Arc::clone(&stored);
+                let measurement = measurement.to_owned();
+                runtime.spawn(async move {
+                    stored.keys_of(measurement.as_bytes()).await;
+                    drop(done);
+                });
+                // The channel closes when the task has ended, or when its runtime has.
+                let _ = wait.recv();
+            }
+            cell.get().is_some_and(|keys| keys.contains(key.as_bytes()))
+        })
+    }
+
+    /// The tag keys of a measurement, as far as they can be read; none if the measurement is new.
+    async fn keys_of(&self, measurement: &[u8]) -> Option<&Keys> {
+        Some(self.keys.get(measurement)?.get_or_init(|| self.look_up(measurement)).await)
+    }
+
+    async fn look_up(&self, measurement: &[u8]) -> Keys {
+        let mut keys = Keys::new();
+        if self.failure.get().is_none() {
+            for policy in &self.database.policies {
+                let query = Query {
+                    policy: Some(policy.name.clone()),
+                    measurement: Some(measurement.to_vec().into()),
+                    level: self.level,
+                    ..Query::all(&self.database.name)
+                };
+                if let Err(error) = self.list(query, &mut keys).await {
+                    self.failure.get_or_init(|| error.to_string());
+                }
+            }
+        }
+        keys
+    }
+
+    async fn list(&self, query: Query, keys: &mut Keys) -> Result<(), Error> {
+        let mut names = self.client.list(query, Listed::TagKeys).await?;
+        while let Some(name) = names.next().await.transpose()? {
+            keys.extend(SeriesName::parse(&name).tags.into_iter().map(|(key, _)| key));
+        }
+        Ok(())
+    }
+}
+
+/// Warns of new fields that have the name of a tag, because InfluxQL then takes that name for the field.
+pub(crate) struct HiddenTags {
+    stored: Arc<StoredTags>,
+    policy: Option<String>,
+    observer: Observer,
+    warned: BTreeSet<String>,
+}
+
+impl HiddenTags {
+    pub(crate) fn new(stored: Arc<StoredTags>, options: &LoadOptions) -> Self {
+        Self {
+            stored,
+            policy: options.write.retention_policy.clone(),
+            observer: options.observer.clone(),
+            warned: BTreeSet::new(),
+        }
+    }
+
+    /// Checks a batch that is about to be sent.
+    pub(crate) async fn check(&mut self, parsed: &ParsedBatch) {
+        let stored = Arc::clone(&self.stored);
+        let map = stored.client.map();
+        let Some(database) = map.database(stored.database.id) else { return };
+        let named = parsed.policy.as_deref().or(self.policy.as_deref());
+        let Some(policy) = database.policy_named(named) else { return };
+        let schema = map.schema(database, policy.id);
+        for measurement in parsed.batch.measurements() {
+            let name = measurement.name();
+            for column in measurement.columns() {
+                let field: &[u8] = column.name();
+                if column.is_empty() || schema.field(name, field).is_some() {
+                    continue;
+                }
+                let is_stored = stored.keys_of(name).await.is_some_and(|keys| keys.contains(field));
+                let mut escaped = Vec::new();
+                escape_tag(&mut escaped, field);
+                if is_stored || measurement.has_tag(&escaped) {
+                    self.warn(describe(&database.name, &policy.name, name, field));
+                }
+            }
+        }
+        // Line protocol says itself what is a tag, so only CSV is read differently without an answer.
+        if let Some(failure) = stored.failure.get()
+            && parsed.chunks.iter().any(|chunk| matches!(chunk.form, Form::Rows(_)))
+        {
+            self.warn(format!(
+                "warning: the tags of the database cannot be read ({failure}), so new columns become fields unless \
+                 --tags names them; a field hides a tag of the same name until 'quorate drop-field' removes it"
+            ));
+        }
+    }
+
+    fn warn(&mut self, text: String) {
+        if !self.warned.contains(&text) {
+            self.observer.emit(Event::Warning(&text));
+            self.warned.insert(text);
+        }
+    }
+}
+
+fn describe(database: &str, policy: &str, measurement: &[u8], field: &[u8]) -> String {
+    let names = [
+        database,
+        shell::pasteable(measurement).unwrap_or("MEASUREMENT"),
+        shell::pasteable(field).unwrap_or("FIELD"),
+    ];
+    format!(
+        "warning: this load creates the field {:?} in {:?}, which has a tag of that name; queries that name the tag \
+         will get the field instead, until 'quorate drop-field {}' deletes the field with its values",
+        String::from_utf8_lossy(field),
+        String::from_utf8_lossy(measurement),
+        shell::arguments(&names, &shell::option("--rp", policy))
+    )
+}
