@@ -19,8 +19,8 @@ fn names(cluster: &Cluster, node: NodeId) -> Vec<String> {
     let directories = ["shards", "stored"].map(|name| cluster.data(node).join(name));
     let entries = directories.iter().flat_map(|directory| std::fs::read_dir(directory).unwrap());
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    // The progress of the background verification belongs to no shard.
-    names.filter(|name| name != "verification").collect()
+    // The progress of the background verification and the reserve belong to no shard.
+    names.filter(|name| name != "verification" && name != "reserve").collect()
 }
 
 async fn gone(cluster: &Cluster, nodes: &[NodeId]) {

@@ -54,6 +54,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("node/cli/src/dev/directory.rs", "a lock"),
     ("node/cli/src/host/service.rs", "a log"),
     ("node/shard/src/compact/dense/", "scratch files"),
+    ("node/shard/src/compact/reserve.rs", "empty files, of which only the space counts"),
     ("node/shard/src/format/markers.rs", "empty files, of which only the names count"),
     (
         "node/shard/src/format/summary.rs",

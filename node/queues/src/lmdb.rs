@@ -30,7 +30,7 @@ use quorate_memory::ignore_poison;
 pub use self::error::EnvError;
 pub use self::{
     audit::{Audit, last_commits},
-    files::{allocate, is_uninitialized, read_through, remove_lock},
+    files::{allocate, is_uninitialized, lock_bytes, move_lock, read_through, remove_lock},
 };
 use crate::disk::is_full;
 
@@ -178,6 +178,12 @@ fn write_meta_pages(file: &Path) -> heed::Result<()> {
     // SAFETY: nobody else opens this file, as in `open`, and it gets no transaction that a lock would have to protect.
     let env = unsafe { options.flags(EnvFlags::NO_SUB_DIR | EnvFlags::NO_LOCK).open(file) };
     env?.force_sync()
+}
+
+/// Initialises an empty `data.mdb`, which thus keeps its preallocated space. The caller must discard the file after a crash.
+#[doc(hidden)]
+pub fn initialize_in_place(path: &Path) -> Result<(), EnvError> {
+    write_meta_pages(&path.join(files::DATA)).map_err(|source| open_error(path, source))
 }
 
 /// Gives the memory of closed environments back to the operating system. LMDB allocates the pages of a writable
@@ -429,21 +435,21 @@ impl<const N: usize> Environment<N> {
     #[inline(never)]
     fn commit(&self, body: &mut Change<'_, N>) -> Result<(), EnvError> {
         self.make_writable()?;
+        // A purge may free space between a failed write and the look at the disk after it.
+        let had_no_room = files::no_room(&self.path);
+        let no_room = || had_no_room || files::no_room(&self.path);
         loop {
             match self.with(|opened| Ok(try_write(opened, body)))? {
                 Ok(()) => return Ok(()),
                 Err(WriteFailure::Map) => self.grow()?,
                 // A large transaction writes pages before its commit, and may meet a short write there.
                 Err(WriteFailure::Body(source))
-                    if disk_full(&source)
-                        || matches!(source, heed::Error::Io(_)) && files::no_room(&self.path) =>
+                    if disk_full(&source) || matches!(source, heed::Error::Io(_)) && no_room() =>
                 {
                     return Err(self.full("the disk is full"));
                 }
                 // LMDB reports a short write on a full disk as a general I/O error.
-                Err(WriteFailure::Commit(source))
-                    if disk_full(&source) || files::no_room(&self.path) =>
-                {
+                Err(WriteFailure::Commit(source)) if disk_full(&source) || no_room() => {
                     return Err(self.full("the disk is full"));
                 }
                 // LMDB returns `MDB_PANIC` after a meta page was only partly written.

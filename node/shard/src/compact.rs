@@ -6,6 +6,7 @@
 //! dense passes read each run through a [`cursor`], and [`interleave`] the rows by time. Rows that were written again
 //! are [`replaced`], and [`prune`] removes them from large runs. Several threads share a merge by [`ranges`] of series.
 //! A [`purge`] removes deleted values. It writes a new file, as a dense pass does, which begins as a [`draft`].
+//! The [`reserve`] lets it empty a shard on a full disk.
 //! A dense pass can also [`convert`] a shard to the newest format. The [`watchdog`] reports jobs that hang, and
 //! [`refusals`] those that make an unreadable block.
 
@@ -20,6 +21,7 @@ pub(super) mod purge;
 mod ranges;
 mod refusals;
 mod replaced;
+pub(super) mod reserve;
 pub(super) mod scheduler;
 mod trickle;
 mod watchdog;

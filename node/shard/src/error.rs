@@ -126,6 +126,12 @@ impl ShardError {
         )
     }
 
+    /// Whether the disk is full, or the shard has reached `max_map_bytes`.
+    pub(super) fn is_full(&self) -> bool {
+        matches!(self, Self::Env(EnvError::Full { .. }))
+            || matches!(self, Self::Io { source, .. } if crate::disk::is_full(source))
+    }
+
     /// Whether the disk cannot read a part of the shard's file.
     pub(super) const fn is_unreadable(&self) -> bool {
         matches!(self, Self::Env(EnvError::Unreadable { .. }))

@@ -37,6 +37,8 @@ pub enum Step {
     ScanBegins,
     /// A scan is about to read the next page of stored blocks.
     ScanPage,
+    /// A purge has found all values of a shard covered, and has not taken the write lock yet.
+    EmptyBegins,
 }
 
 /// The fault that a test injects at a step.

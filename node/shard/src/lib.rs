@@ -102,7 +102,7 @@ mod verify;
 mod write;
 
 use self::{
-    compact::scheduler,
+    compact::{reserve::Reserve, scheduler},
     counters::Counters,
     fault::Probe,
     healing::Share,
@@ -178,6 +178,7 @@ struct Inner {
     repair_threads: RepairThreads,
     share: Share,
     counters: Counters,
+    reserve: OnceLock<Reserve>,
     deletion_source: OnceLock<DeletionSource>,
     /// Data that could not be read or was put into quarantine, until it has a repair mark.
     losses: Losses,

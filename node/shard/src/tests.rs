@@ -16,6 +16,7 @@ mod crash;
 mod damage;
 mod dense;
 mod drops;
+mod emptying;
 mod faults;
 mod forget;
 mod formats;

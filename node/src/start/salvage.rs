@@ -63,7 +63,9 @@ pub(super) fn identity(
         return Ok(identity);
     }
     let identity = Identity::new(cluster.to_owned(), name.to_owned(), world.env.next_u128());
-    let has_shards = fs::read_dir(data.join("shards")).is_ok_and(|mut all| all.next().is_some());
+    let has_shards = fs::read_dir(data.join("shards")).is_ok_and(|mut all| {
+        all.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "reserve"))
+    });
     if journal.is_none() && !has_shards && matches!(stored, Stored::Nothing) {
         return Ok(identity);
     }

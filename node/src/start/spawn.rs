@@ -76,6 +76,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(withdrawal::run(Arc::clone(&core.withdrawal)));
     cx.spawn(withdrawal::probe::run(Arc::clone(&core.withdrawal)));
     cx.spawn(withdrawal::slow_leader::run(Arc::clone(cx)));
+    shards.keep_reserve();
     shards.start();
 }
 

@@ -30,6 +30,7 @@ use crate::{
 
 const IDENTITY: &str = "identity.json";
 const LOCK: &str = "LOCK";
+const RESERVE: &str = "reserve";
 const QUARANTINE: &str = "quarantine";
 
 /// The content of a data directory.
@@ -128,10 +129,14 @@ fn owner(path: &Path) -> Owner {
         "shards" => Owner::Mixed(|it| match is_of_a_shard(it) {
             true if it.is_file() => Owner::Quorate,
             true => Owner::Mixed(of_shard),
+            false if final_name(it) == RESERVE => Owner::Mixed(of_reserve),
             false => Owner::Other,
         }),
-        "stored" => Owner::Mixed(|it| {
-            Owner::own_if(it.is_file() && (is_of_a_shard(it) || final_name(it) == "verification"))
+        "stored" => Owner::Mixed(|entry| match final_name(entry) {
+            RESERVE => Owner::Mixed(of_reserve),
+            name => {
+                Owner::own_if(entry.is_file() && (is_of_a_shard(entry) || name == "verification"))
+            }
         }),
         _ => Owner::Other,
     }
@@ -140,6 +145,14 @@ fn owner(path: &Path) -> Owner {
 /// The owner of an entry in the directory of an LMDB environment.
 fn of_environment(path: &Path) -> Owner {
     Owner::own_if(matches!(final_name(path), "data.mdb" | "old.mdb" | "lock.mdb" | "lock"))
+}
+
+/// The owner of an entry in the reserve of disk space.
+fn of_reserve(path: &Path) -> Owner {
+    if final_name(path).parse::<u8>().is_err() {
+        return Owner::Other;
+    }
+    Owner::Mixed(|file| Owner::own_if(matches!(final_name(file), "data" | "lock")))
 }
 
 /// The owner of an entry of the journal, of a queue of hints, or of their quarantines.

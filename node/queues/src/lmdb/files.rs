@@ -66,11 +66,25 @@ pub(super) fn sync_name(path: &Path) -> heed::Result<()> {
     Ok(SystemDisk.sync_directory(path)?)
 }
 
+/// The disk space that a lock file needs.
+#[doc(hidden)]
+pub fn lock_bytes(readers: u32) -> u64 {
+    // Each reader slot takes 64 bytes. Add room for the header, and round up to whole pages.
+    (u64::from(readers) * 64 + 1024).next_multiple_of(4096)
+}
+
+/// Moves the lock file of one closed environment to another that has none. If that fails, the other needs free space to open.
+#[doc(hidden)]
+pub fn move_lock(from: &Path, to: &Path) {
+    if !to.join(LOCK).exists() {
+        let _ = fs::rename(from.join(LOCK), to.join(LOCK));
+    }
+}
+
 /// Replaces the lock file, in which readers register. If the disk is full, the old file is used if it has its disk
 /// space. LMDB then initialises it again, because no other process has it open.
 pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
-    // Each reader slot takes 64 bytes. Add room for the header, and round up to whole pages.
-    let bytes = (u64::from(readers) * 64 + 1024).next_multiple_of(4096);
+    let bytes = lock_bytes(readers);
     let (lock, draft) = (path.join(LOCK), path.join(LOCK_DRAFT));
     let renewed = (|| {
         let file = File::create(&draft)?;

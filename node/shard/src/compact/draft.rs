@@ -23,6 +23,7 @@ use crate::{
     error::ShardError,
     fault::Step,
     format::directory,
+    lmdb,
     store::{handle::OpenShard, pool::Pin, slot::Slot},
 };
 
@@ -49,6 +50,27 @@ pub(super) fn create(shard: &OpenShard, format: u32) -> Result<OpenShard, ShardE
     fs::create_dir(&path).map_err(directory::io_error("create", &path))?;
     let txn_bytes = shard.config.txn_bytes.saturating_mul(DRAFT_TXN);
     OpenShard::open_draft(path, Config { txn_bytes, ..shard.config }, format)
+}
+
+/// Creates a draft that will get no runs. It uses the space of the reserve, if there is any.
+pub(super) fn create_from_reserve(source: Work<'_>) -> Result<OpenShard, ShardError> {
+    let Work { store, shard, .. } = source;
+    remove(&shard.path)?;
+    let path = shard.path.join(DRAFT);
+    if store.reserve.get().is_none_or(|reserve| reserve.take(&path).is_err()) {
+        return create(shard, 1);
+    }
+    lmdb::initialize_in_place(&path)?;
+    OpenShard::open_draft(path, shard.config, 1)
+}
+
+/// Closes a draft, and frees the preallocated space after the end of its file.
+pub(super) fn close_and_trim(draft: OpenShard) -> Result<(), ShardError> {
+    let path = draft.path.join(DATA);
+    drop(draft);
+    let file = File::options().write(true).open(&path);
+    file.and_then(|file| file.set_len(file.metadata()?.len()))
+        .map_err(directory::io_error("truncate", &path))
 }
 
 /// Removes a draft that could not be written. A damaged block is recorded in the shard, and is no error.
@@ -94,6 +116,8 @@ pub(super) fn install(
         store.probe.at(Step::Replace)?;
         // The link keeps the old file alive. Otherwise the rename would free all of it while no shard can be opened.
         let _ = fs::hard_link(path.join(DATA), draft.join(OLD));
+        // A finished shard has no lock file. The new file needs one to be opened, also while the disk is full.
+        lmdb::move_lock(&draft, &path);
         move_file(store, &draft, &path)?;
         store.open.marks.set(slot.id, mark);
         Ok(())
@@ -104,6 +128,8 @@ pub(super) fn install(
     }
     directory::delete_gradually(&draft, &store.config, |pause| {
         slot.note_progress();
+        // The reserve gets the first of the freed space, before waiting writes take it all.
+        store.refill_reserve();
         if !store.cancel.is_cancelled() {
             thread::sleep(pause);
         }

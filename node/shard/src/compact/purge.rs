@@ -3,13 +3,14 @@
 //! It first looks for covered values: in the outline, then among the series keys, and then in the blocks of the series
 //! that a deletion applies to ([`find_deleted`]). If there are any, it copies the shard into a new file ([`draft`]): first the
 //! [`runs`], while folds continue, and then the [`tables`] of series, while folds wait. All deletions that are pending at
-//! that time share the copy.
+//! that time share the copy. A shard of which nothing remains gets an [`empty`] file instead, which works on a full disk.
 //!
 //! Invariants: a purge changes no answer, because reads already hide what it removes. It raises the shard's mark only
 //! after the covered values are gone, so the purge after a crash simply begins again. A shard without covered values is not
 //! written, and a shard that was closed is closed again. Series keep their ids, so blocks without covered values are copied
 //! as they are.
 
+mod empty;
 mod find_deleted;
 mod runs;
 mod tables;
@@ -62,6 +63,7 @@ impl Inner {
         let Ok(Some(deletions)) = self.deletions(slot.id) else { return Ok(false) };
         let was_open = self.open.is_open(slot.id);
         let purged = purge(self, slot, &deletions);
+        self.refill_reserve();
         let failure = purged.as_ref().err().filter(|it| !matches!(it, ShardError::Closed));
         *slot.purge_failure() = failure.map(ToString::to_string);
         let is_rewritten = purged?;
@@ -99,8 +101,18 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
     let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
     let sieve = Sieve::new(work, &pending, next)?;
     let written = sieve.examine(&runs).and_then(|found| {
-        slot.set_unpurged(found);
-        (found != Unpurged::default()).then(|| write(work, slot, &sieve)).transpose()
+        slot.set_unpurged(found.unpurged);
+        if found.unpurged == Unpurged::default() {
+            return Ok(None);
+        }
+        if found.is_everything {
+            // A damaged key could have made a series look deleted.
+            shard.check_again()?;
+            if let Some(writer) = empty::write(work, slot, &runs)? {
+                return Ok(Some(writer));
+            }
+        }
+        write(work, slot, &sieve).map(Some)
     });
     match written {
         Ok(Some(writer)) => draft::install((store, slot), (shard, writer), mark),

@@ -19,7 +19,7 @@ const UNUSED_SWEEPS: u32 = 9;
 /// One in so many sweeps also looks for shards whose file was removed.
 const PRESENCE_SWEEPS: u64 = 6;
 
-/// Sweeps the pool until the store is closed.
+/// Sweeps the pool, and refills the reserve of disk space, until the store is closed.
 pub(crate) async fn close_unused(store: Arc<Inner>) {
     let mut sweeps = 0_u64;
     while store.cancel.run_until_cancelled(sleep(INTERVAL)).await.is_some() {
@@ -31,6 +31,7 @@ pub(crate) async fn close_unused(store: Arc<Inner>) {
                 inner.stop_removed();
             }
             inner.sweep();
+            inner.refill_reserve();
         };
         if store.executor.run(sweep).await.is_err() {
             return;

@@ -85,6 +85,11 @@ impl OpenShards {
         }
     }
 
+    /// The directory of all shards.
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
     /// The directory of a shard.
     pub(crate) fn path(&self, id: ShardId) -> PathBuf {
         directory::path(&self.root, id)

@@ -205,6 +205,7 @@ impl ShardStore {
             repair_threads: RepairThreads::default(),
             share: Share::new(&config),
             counters: Counters::default(),
+            reserve: OnceLock::new(),
             deletion_source: OnceLock::new(),
             losses,
             lost: watch::Sender::new(0),

@@ -17,8 +17,7 @@ use quorate_protocol::id::ShardId;
 use super::fresh::share;
 use crate::{
     Inner, ShardStore,
-    disk::is_full,
-    error::{AdmitError, EnvError, ShardError},
+    error::{AdmitError, ShardError},
 };
 
 /// Why a shard cannot be folded.
@@ -73,8 +72,7 @@ impl Stalls {
             }
             Err(ShardError::Closed) => {}
             Err(error) => {
-                let is_full = matches!(error, ShardError::Env(EnvError::Full { .. }))
-                    || matches!(error, ShardError::Io { source, .. } if is_full(source));
+                let is_full = error.is_full();
                 self.0.locked().insert(
                     shard,
                     Stall { shard, cause: error.to_string().into(), is_full, is_hung: false },

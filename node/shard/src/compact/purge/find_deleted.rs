@@ -34,6 +34,14 @@ pub(super) struct Sieve<'a> {
     series: IdSet,
 }
 
+/// What the deletions cover in some runs.
+#[derive(Default)]
+pub(super) struct Covered {
+    pub(super) unpurged: Unpurged,
+    /// Whether every block was read, and none keeps a value.
+    pub(super) is_everything: bool,
+}
+
 /// The rows of one series in a block, of which some values are covered.
 pub(super) struct Cut {
     pub(super) series: SeriesId,
@@ -51,6 +59,12 @@ pub(super) struct Caught {
 }
 
 impl Caught {
+    /// Whether no series of the block keeps a value.
+    fn is_all_of(&self, view: &View<'_>) -> bool {
+        self.cuts.len() == view.spans().len()
+            && self.cuts.iter().flat_map(|cut| &cut.rest).all(Rows::is_empty)
+    }
+
     /// The share of the block's size that its covered values take. It is at least 1.
     fn share_of(&self, bytes: usize) -> u64 {
         let covered: usize = self.cuts.iter().map(|cut| cut.covered).sum();
@@ -107,11 +121,12 @@ impl<'a> Sieve<'a> {
 
     /// Counts what a purge would free in these runs. A series that has no rows at all counts too, because it takes up
     /// the index.
-    pub(super) fn examine(&self, runs: &[Run]) -> Result<Unpurged, CursorError> {
+    pub(super) fn examine(&self, runs: &[Run]) -> Result<Covered, CursorError> {
         let (shard, mut alive, mut bytes) = (self.work.shard, IdSet::default(), 0);
         if self.series.is_empty() {
-            return Ok(Unpurged::default());
+            return Ok(Covered::default());
         }
+        let mut kept_blocks: u64 = runs.iter().map(|run| run.blocks).sum();
         for run in runs {
             let versions = shard.versions(run.id)?;
             for key in self.suspects(&block_keys(shard, run)?) {
@@ -122,10 +137,14 @@ impl<'a> Sieve<'a> {
                 let view = parse(&block, versions.as_ref())?;
                 let caught = self.sift(&block, &view, versions.as_ref())?;
                 note_alive(&mut alive, &view, caught.as_ref());
+                if caught.as_ref().is_some_and(|caught| caught.is_all_of(&view)) {
+                    kept_blocks -= 1;
+                }
                 bytes += caught.map_or(0, |caught| caught.share_of(block.bytes.len()));
             }
         }
-        Ok(Unpurged { series: self.emptied(&alive).len() as u64, bytes })
+        let unpurged = Unpurged { series: self.emptied(&alive).len() as u64, bytes };
+        Ok(Covered { unpurged, is_everything: kept_blocks == 0 })
     }
 
     /// The series that a deletion applies to and that are not `alive`.
