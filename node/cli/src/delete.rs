@@ -7,6 +7,7 @@
 mod advice;
 pub(crate) mod describe;
 mod drop;
+pub(crate) mod full_disks;
 mod list;
 mod mend;
 mod rewrite;
@@ -213,7 +214,9 @@ impl Procedure {
             // A deletion without a match still covers writes below quorum, which the read may not have seen. Its error has
             // its own advice, and the usual advice about levels does not apply.
             let deleted = work(client).await.map_err(Fail::failed)?;
-            self.show_done(&query.database, Some(deleted), matched, &what)
+            self.show_done(&query.database, Some(deleted), matched, &what)?;
+            full_disks::warn(client).await;
+            Ok(())
         };
         self.connect.with(env, all).await
     }

@@ -16,7 +16,8 @@ use futures_util::StreamExt;
 use quorate_cli_base::query::printer::{Format, Look, Printer};
 use quorate_client::{Client, Env};
 use quorate_influxql::{
-    Bound, Command, Context, Engine, Error, Limits, WriteCounter, admin::Admin, format::Epoch,
+    Bound, Command, Context, Engine, Error, Limits, Statement, WriteCounter, admin::Admin,
+    format::Epoch,
 };
 use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
@@ -25,6 +26,7 @@ use self::script::{Step, read};
 use crate::{
     confirm::confirm,
     connect::Connect,
+    delete::full_disks,
     fail::{Fail, with_advice},
     tell,
 };
@@ -147,6 +149,7 @@ pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
             asks,
             env: env.clone(),
             counter: WriteCounter::default(),
+            has_deleted: false,
         };
         match statements {
             Some(statements) => session.run_script(&statements).await,
@@ -201,6 +204,8 @@ struct Session {
     env: Env,
     /// What the running statement has written.
     counter: WriteCounter,
+    /// Whether a deletion has run. Only the first one looks for full disks, so that a long script stays fast.
+    has_deleted: bool,
 }
 
 impl Session {
@@ -286,6 +291,10 @@ impl Session {
                 && let Some(warning) = query.warning(&self.client.map())
             {
                 tell(&format!("warning: {warning}"));
+            }
+            if !self.has_deleted && matches!(statement, Command::Statement(Statement::Delete(_))) {
+                self.has_deleted = true;
+                full_disks::warn(&self.client).await;
             }
             if !had_rows && !statement.changes() && self.look.format == Format::Table {
                 tell("no rows");

@@ -42,7 +42,9 @@ impl Core {
         let ((shard, cause), others) = (failed.first()?, others(failed.len()));
         let detail = format!(
             "deleted values cannot be removed from the file of shard {shard}{others}: {cause}. Reads do not show them, \
-             and the node keeps trying; a purge needs room for a copy of the shard"
+             and the node keeps trying. A purge needs free space for the points that remain in the shard. If the disk is full, \
+             give up a whole shard group: 'quorate rp groups DB' lists them, and 'quorate rp delete-group DB GROUP' \
+             deletes all points of one and frees its space at once"
         );
         Some(notice("purges_failing", false, detail))
     }
