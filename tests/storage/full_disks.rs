@@ -1,6 +1,13 @@
 //! A cluster whose disks are all full: it says so, and goes on by itself when there is room. Deleting old data makes that room.
 
-use std::{fs::File, io, os::unix::fs::symlink, process::Command, time::Duration};
+use std::{
+    fs::File,
+    io,
+    net::{TcpListener, UdpSocket},
+    os::unix::fs::symlink,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use quorate_client::{Batch, Client, Point, WriteOptions};
 use quorate_protocol::{change::Change, code::Code, consistency::Level, growth};
@@ -13,10 +20,14 @@ use quorate_tests::harness::{
         TIME_LIMIT, create_database, export, exports, statuses, wait_drained, wait_for,
         wait_healthy, wait_until,
     },
-    process::Processes,
+    process::{Processes, isolated},
     small_disk::SmallDisk,
 };
-use tokio::time::timeout;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 
@@ -26,6 +37,7 @@ reserve_bytes = 131072
 [journal]
 segment_bytes = 1048576
 spare_segments = 1
+idle_trim_ms = 600000
 [handoff]
 segment_bytes = 1048576
 ";
@@ -139,19 +151,11 @@ async fn delete_until_writes_are_accepted(disks: &[SmallDisk]) {
     for week in 0..=OLD_WEEKS {
         wait_until("a write", async || write_week(&client, week).await.is_ok()).await;
     }
-    wait_until("the folds", async || {
+    wait_until("the folds, and the release of their segments", async || {
         let all = statuses(&client, &ids).await;
-        all.is_ok_and(|all| all.values().all(|status| status.fresh_bytes == 0))
-    })
-    .await;
-
-    // The journal takes some more writes, which cannot be folded.
-    disks.iter().for_each(fill);
-    let mut week = OLD_WEEKS + 1;
-    wait_until("a rejected write", async || {
-        let written = write_week(&client, week).await;
-        week += i64::from(written.is_ok());
-        written == Err(Code::DiskFull)
+        all.is_ok_and(|all| {
+            all.values().all(|status| status.fresh_bytes == 0 && status.journal_bytes <= 2 << 20)
+        })
     })
     .await;
 
@@ -171,9 +175,25 @@ async fn delete_until_writes_are_accepted(disks: &[SmallDisk]) {
         ids.iter().all(|id| cluster.log(*id).contains("quorate rp delete-group DB GROUP"))
     })
     .await;
-    assert_eq!(write_week(&client, week).await, Err(Code::DiskFull));
+
+    // The journal takes some more writes, which cannot be folded.
+    let mut week = OLD_WEEKS + 1;
+    wait_until("a rejected write", async || {
+        disks.iter().for_each(fill);
+        let written = write_week(&client, week).await;
+        week += i64::from(written.is_ok());
+        written == Err(Code::DiskFull)
+    })
+    .await;
 
     warnings_of(&cluster, &["delete", "db", "--measurement", "log", "--to", &to]).await;
+    wait_until("free space", async || {
+        disks.iter().all(|disk| {
+            let space = rustix::fs::statvfs(disk.path()).unwrap();
+            space.f_bavail * space.f_frsize >= 2 << 20
+        })
+    })
+    .await;
     for week in [week, 0] {
         wait_until("an accepted write", async || write_week(&client, week).await.is_ok()).await;
     }
@@ -208,4 +228,36 @@ fn deleting_old_weeks_lets_three_full_nodes_accept_writes_again() {
     let disks: Option<Vec<SmallDisk>> = (0..3).map(|_| SmallDisk::mount(48 << 20)).collect();
     let Some(disks) = disks else { return };
     real(delete_until_writes_are_accepted(&disks));
+}
+
+#[test]
+fn a_container_starts_again_on_a_full_disk() {
+    let Some(disk) = SmallDisk::mount(256 << 20) else { return };
+    let node = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let gateway = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let start_and_kill = async || {
+        let mut container = isolated(BINARY)
+            .args(["container", "--scripts", "none", "--advertise", &node])
+            .env("QUORATE_DIR", disk.path().join("quorate"))
+            .env("QUORATE__LISTEN", &node)
+            .env("QUORATE__GATEWAY", &gateway)
+            .env("QUORATE__HTTP", "127.0.0.1:0")
+            .env("INFLUXDB_HTTP_AUTH_ENABLED", "false")
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap();
+        wait_until("an answer of the gateway", async || {
+            assert!(container.try_wait().unwrap().is_none(), "the container has ended");
+            let Ok(mut stream) = TcpStream::connect(&gateway).await else { return false };
+            stream.write_all(b"GET /ping HTTP/1.0\r\n\r\n").await.is_ok()
+                && stream.read_u8().await.is_ok()
+        })
+        .await;
+        container.kill().await.unwrap();
+    };
+    real(async {
+        start_and_kill().await;
+        fill(&disk);
+        start_and_kill().await;
+    });
 }

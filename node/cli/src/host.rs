@@ -341,7 +341,12 @@ pub(crate) fn members_in(file: &Path) -> Vec<String> {
 }
 
 fn write(file: &Path, text: &str) -> Result<(), Fail> {
-    disk::replace(&SystemDisk, file, text.as_bytes()).map_err(unusable(file))
+    let is_unchanged = || fs::read_to_string(file).is_ok_and(|old| old == text);
+    match disk::replace(&SystemDisk, file, text.as_bytes()) {
+        // A container saves its record at each start, and must start on a full disk so that data can be deleted.
+        Err(error) if disk::is_full(&error) && is_unchanged() => Ok(()),
+        written => written.map_err(unusable(file)),
+    }
 }
 
 fn unusable(path: &Path) -> impl Fn(io::Error) -> Fail {
