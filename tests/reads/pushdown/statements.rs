@@ -139,3 +139,25 @@ fn the_first_or_last_rows_of_one_group_are_read_from_the_nearest_shards() {
         }
     });
 }
+
+#[test]
+fn measurements_that_newer_shards_lack_are_not_read_there_one_by_one() {
+    const SENSORS: i64 = 150;
+    in_world_of(3_982, DAY, async |world| {
+        let reading = |name: &str, day: i64| {
+            Point::builder(name).field("value", day).at(EPOCH - day * DAY).unwrap()
+        };
+        let mut points: Vec<_> = (0..SENSORS).map(|n| reading(&format!("s{n:03}"), 12)).collect();
+        points.extend((1..12).map(|day| reading("weather", day)));
+        // One sensor has gone on for longer than the others.
+        points.push(reading("s140", 5));
+        world.write_all(&points).await;
+        let reference = reference(&points).await;
+        for text in
+            ["SELECT last(value) FROM /^s/", "SELECT value FROM /^s/ ORDER BY time DESC LIMIT 1"]
+        {
+            let count = requests(world, &Limits::default(), &reference, text).await;
+            assert!(count < SENSORS as f64, "{text} took {count} requests");
+        }
+    });
+}

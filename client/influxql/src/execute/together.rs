@@ -278,14 +278,14 @@ impl Shared {
         (query, grid): (Query, Option<&Grid>),
     ) -> Result<(), Error> {
         let (series, steps) = self.choose(state, question, &query).await?;
-        if series.is_empty() {
-            return Ok(());
-        }
-        let Some(source) = self.source.narrowed(Keys::Series(series.keys().cloned().collect()))
-        else {
-            return Ok(());
+        let mut items = if series.is_empty() {
+            // These shards have none of the measurements, so their answers are empty without a read.
+            stream::empty().boxed()
+        } else {
+            let keys = Keys::Series(series.keys().cloned().collect());
+            let Some(source) = self.source.narrowed(keys) else { return Ok(()) };
+            source::by_series(&*source, query, grid.cloned())
         };
-        let mut items = source::by_series(&*source, query, grid.cloned());
         steps.into_iter().try_for_each(|step| question.add(step, None, OVERHEAD))?;
         let others: usize = state.questions.iter().map(|it| it.held.bytes()).sum();
         let room = (self.budget.most_bytes() / SHARE).saturating_sub(others);
