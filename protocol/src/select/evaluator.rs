@@ -177,6 +177,11 @@ impl Evaluator {
         })
     }
 
+    /// The numbers of tests and of patterns, which decide where [`Self::portions`] divides a piece.
+    pub(super) fn tests(&self) -> (usize, usize) {
+        self.compiled.tests
+    }
+
     /// The selected times and the fields to read of a piece. Unless versions are kept, it then has each time once.
     pub(super) fn selected(&self, mut rows: Rows) -> Rows {
         let Compiled { selection, read, .. } = &*self.compiled;

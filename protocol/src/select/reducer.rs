@@ -165,6 +165,10 @@ impl Reducer {
         };
         passes[..range.start].fill(false);
         passes[range.end..].fill(false);
+        // A guard against spikes mostly rejects nothing, and the rows then need no copy.
+        if !passes.contains(&false) {
+            return self.add((rows.borrowed(), range), true, true);
+        }
         let kept = rows.filter(passes);
         // A row that one owner rejects may pass once it is merged with that of another.
         if self.evaluator.seed.is_some() {
@@ -192,7 +196,7 @@ impl Reducer {
         times.dedup();
         series.rows += times.len();
         if !times.is_empty() && self.locate(&times, 0..times.len()) {
-            self.add_recorded(RowsRef { times: &times, versions: &[], columns: &[] });
+            self.add_recorded(RowsRef { times: &times, versions: &[], columns: &[] }, true, true);
             bundles.iter().for_each(|it| self.add((it.borrowed(), 0..it.len()), true, true));
         }
     }
@@ -310,7 +314,10 @@ impl Reducer {
 
     /// Adds some rows to the digests of their cells, to their aggregates, or to both.
     fn add(&mut self, (rows, range): (RowsRef<'_>, Range<usize>), digests: bool, reduces: bool) {
-        if range.is_empty() || !self.locate(rows.times, range) || self.add_recorded(rows) {
+        if range.is_empty()
+            || !self.locate(rows.times, range)
+            || self.add_recorded(rows, digests, reduces)
+        {
             return;
         }
         if digests && let Some(seed) = self.series_seed() {

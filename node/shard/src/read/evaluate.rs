@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
     aggregate::Partial,
     rows::{Rows, RowsRef},
-    select::{Evaluator, Output, Reducer, Selection, Selector, SeriesEvaluator},
+    select::{Evaluator, Output, Recording, Reducer, Selection, Selector, SeriesEvaluator},
 };
 
 use super::{
@@ -194,6 +194,14 @@ impl Evaluating {
         }
         !series.is_done()
     }
+
+    /// Like [`Self::push`], for a recording.
+    fn replay(&mut self, recording: &Recording) -> bool {
+        self.reducer.as_mut().is_some_and(|reducer| {
+            reducer.replay(recording);
+            reducer.wants_rows()
+        })
+    }
 }
 
 /// What the scanner has delivered, and the time slice had no time to evaluate.
@@ -201,6 +209,7 @@ enum Deferred {
     Begin(Bytes),
     Portions(Peekable<Box<dyn Iterator<Item = Rows> + Send>>),
     Piece(Piece),
+    Recorded(Arc<Recording>),
     End,
 }
 
@@ -272,8 +281,15 @@ impl Consumer for Encoding {
     }
 
     fn reducer(&mut self) -> Option<&mut Reducer> {
-        debug_assert!(self.backlog.is_empty(), "only tests of fields put work off");
         self.evaluating.reducer.as_deref_mut()
+    }
+
+    fn take_recorded(&mut self, recording: Arc<Recording>) -> bool {
+        if self.backlog.is_empty() {
+            return self.evaluating.replay(&recording);
+        }
+        self.backlog.push_back(Deferred::Recorded(recording));
+        true
     }
 
     fn end(&mut self, ready: &mut Ready<Bytes>) {
@@ -309,6 +325,7 @@ impl Consumer for Encoding {
                     }
                 }
                 Deferred::Piece(piece) => _ = self.evaluate(piece, &ready.time_slice),
+                Deferred::Recorded(recording) => _ = self.evaluating.replay(&recording),
                 Deferred::End => self.encode(ready),
             }
             if ready.time_slice.is_over_now() {

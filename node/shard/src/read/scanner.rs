@@ -13,7 +13,7 @@ use quorate_protocol::{
     deletion::Cover,
     id::{Sequence, ShardId},
     rows::{Rows, RowsRef, sparse},
-    select::Reducer,
+    select::{Recording, Reducer},
 };
 
 use super::{
@@ -77,6 +77,11 @@ pub(super) trait Consumer {
     /// The reducer that takes the rows. There must be one if the scope has a reduction.
     fn reducer(&mut self) -> Option<&mut Reducer> {
         None
+    }
+
+    /// Like [`Self::take`], for what the reducer of an earlier read has recorded.
+    fn take_recorded(&mut self, _recording: Arc<Recording>) -> bool {
+        false
     }
 
     /// Ends the series.
@@ -414,15 +419,15 @@ impl<C: Consumer> Merger<C> {
     ) -> bool {
         match part {
             Part::Summary(fields) => self.consumer.take(Piece::Summary(fields), ready),
-            Part::Recorded(recording) => self.consumer.reducer().is_some_and(|reducer| {
-                reducer.replay(&recording);
-                reducer.wants_rows()
-            }),
+            Part::Recorded(recording) => self.consumer.take_recorded(recording),
             Part::ToRecord(inner) => {
                 let (part, vacancy) = *inner;
                 self.consumer.reducer().into_iter().for_each(Reducer::begin_recording);
                 let wants_more = self.feed_part(part, (series, times), cover, ready);
-                if let Some(recording) = self.consumer.reducer().and_then(Reducer::end_recording) {
+                let recording = self.consumer.reducer().and_then(Reducer::end_recording);
+                // The recording lacks any rows that have failed, or that the consumer has put off.
+                let is_whole = wants_more && !self.consumer.is_behind();
+                if is_whole && let Some(recording) = recording {
                     self.store.reads().windows.insert(vacancy, recording);
                 }
                 wants_more

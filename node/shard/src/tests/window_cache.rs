@@ -5,11 +5,13 @@ use std::{fs, os::unix::fs::FileExt, path::Path, time::Duration};
 use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use proptest::{collection::vec, prelude::*, sample::subsequence};
-use quorate_protocol::select::{Evaluator, Grid, Grouping, Selection, Selector};
+use quorate_protocol::select::{
+    Comparison, Condition, Evaluator, Grid, Grouping, Selection, Selector,
+};
 
 use super::{
     naive,
-    select::tables,
+    select::{expected_tables, model_of, tables, write},
     support::{Journal, SHARD, batch, cell, fold, now, open, scratch},
 };
 use crate::{Config, ScanError, Selecting, ShardStore, TimeSlice};
@@ -35,6 +37,33 @@ fn noise(time: i64) -> i64 {
     ((time as f64).sin() * 10_f64.powi(time as i32 % 20)).to_bits().cast_signed()
 }
 
+/// The same question about other fields, or under another condition.
+fn varied(question: &Evaluator, fields: &[&'static str], condition: Condition) -> Evaluator {
+    let fields = fields.iter().copied().map(Bytes::from).collect();
+    Evaluator::new(Selection { fields, condition, ..question.selection().clone() }).unwrap()
+}
+
+/// Conditions that pass all, some or none of the rows of a block, and that the tags may decide for a series.
+fn conditions() -> Vec<Condition> {
+    let below = |limit: f64| Condition::field("f1", Comparison::Less, limit);
+    let positive = || Condition::field("f0", Comparison::Greater, 0_i64);
+    vec![
+        Condition::default(),
+        below(f64::MAX),
+        below(25_000.0),
+        below(f64::MIN),
+        !below(25_000.0),
+        positive(),
+        positive().and(below(25_000.0)),
+        positive().or(below(25_000.0)),
+        positive().and(Condition::tag("host", "2")),
+        positive().and(!Condition::tag("host", "2")),
+        positive().or(Condition::tag("host", "2")),
+        positive().or(Condition::tag("host", "3")),
+        Condition::FieldMatches { name: "f2".into(), pattern: "^$".into(), negated: true },
+    ]
+}
+
 /// Questions with so few choices that many differ in only one.
 fn question() -> impl Strategy<Value = Evaluator> {
     let grid = (prop::sample::select(vec![0, 13, 40]), 0_i64..2);
@@ -42,26 +71,30 @@ fn question() -> impl Strategy<Value = Evaluator> {
     let selectors =
         subsequence(vec![Selector::Min, Selector::Max, Selector::First, Selector::Last], 0..=1);
     let sizes = (0_i64..300, prop_oneof![Just(1 << 20), 3_000_u32..30_000]);
-    (grid, fields, selectors, sizes, any::<[bool; 3]>(), prop::option::of(0_u64..2)).prop_map(
-        |(
-            (every, offset),
-            fields,
-            selectors,
-            (from, bytes),
-            [sums, only_digests, by_host],
-            seed,
-        )| {
-            let plain = Grouping::new(
-                Grid::new(every, offset),
-                Vec::from_iter(by_host.then(|| "host".into())),
-            );
-            let grouping =
-                Grouping { sums, selectors, only_digests, bytes, has_times: true, ..plain };
-            let fields = fields.into_iter().map(Bytes::from).collect();
-            let selection = Selection { fields, from, to: from + 1_200, ..Selection::default() };
-            Evaluator::new(selection.grouped(grouping)).unwrap().with_digest(seed)
-        },
-    )
+    let condition = prop_oneof![Just(Condition::default()), prop::sample::select(conditions())];
+    (grid, fields, condition, selectors, sizes, any::<[bool; 3]>(), prop::option::of(0_u64..2))
+        .prop_map(
+            |(
+                (every, offset),
+                fields,
+                condition,
+                selectors,
+                (from, bytes),
+                [sums, only_digests, by_host],
+                seed,
+            )| {
+                let plain = Grouping::new(
+                    Grid::new(every, offset),
+                    Vec::from_iter(by_host.then(|| "host".into())),
+                );
+                let grouping =
+                    Grouping { sums, selectors, only_digests, bytes, has_times: true, ..plain };
+                let fields = fields.into_iter().map(Bytes::from).collect();
+                let selection =
+                    Selection { fields, condition, from, to: from + 1_200, ..Selection::default() };
+                Evaluator::new(selection.grouped(grouping)).unwrap().with_digest(seed)
+            },
+        )
 }
 
 proptest! {
@@ -69,6 +102,7 @@ proptest! {
     #[test]
     fn answers_have_the_same_bytes_with_and_without_the_cache(
         mut questions in vec(question(), 24),
+        digest in prop::option::of(0_u64..2),
         late in vec((0_u16..4, 0_i64..1_400), 0..4),
     ) {
         let dir = scratch();
@@ -85,6 +119,12 @@ proptest! {
             fold(&store, SHARD).unwrap();
             journal.append(&store, SHARD, batch(SHARD, 2, &[cell(series, time, 1, 7)]));
         }
+        // These differ only in their condition, or in whether a tested field is also aggregated.
+        for condition in conditions() {
+            for fields in [&["f1"][..], &["f0", "f1"]] {
+                questions.push(varied(&sums(40, 0), fields, condition.clone()).with_digest(digest));
+            }
+        }
         questions.push(sums(40, 0));
         let without = Vec::from_iter(questions.iter().map(|question| {
             store.inner.reads().windows.age(Duration::from_secs(7_200));
@@ -94,6 +134,37 @@ proptest! {
             prop_assert!(ask(&store, question).0 == *expected, "{:?}", question);
         }
         prop_assert!(ask(&store, &sums(40, 0)).1 >= 14);
+        for condition in conditions() {
+            let question = varied(&sums(40, 0), &["f1"], condition).with_digest(digest);
+            // Late points may overlap all blocks of a single host.
+            let is_one_host = !question.selects(b"cpu,host=0");
+            prop_assert!(is_one_host || ask(&store, &question).1 > 0, "{:?}", question);
+        }
+    }
+}
+
+#[test]
+fn a_condition_that_pauses_within_a_block_neither_records_a_part_nor_replays_out_of_turn() {
+    let dir = scratch();
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
+    for times in [0..600, 600..1_200] {
+        write(&store, &mut journal, times);
+        fold(&store, SHARD).unwrap();
+    }
+    let equals = |value: i64| Condition::field("f0", Comparison::Equal, 2 * value);
+    let condition = Condition::Any((0..2_000).map(equals).collect());
+    // The range cuts the first block of each host, so the read is behind when it comes to the second.
+    let selection = Selection { from: 1, condition, ..sums(40, 0).selection().clone() };
+    let question = Evaluator::new(selection).unwrap().with_digest(Some(0));
+    let expected = expected_tables(&model_of(&journal), &question);
+    for hits in [0, 2] {
+        for _ in 0..2 {
+            assert!(tables(&store, &question, TimeSlice::spent).concat() == expected);
+        }
+        let (entries, found_hits) = ask(&store, &question);
+        assert!(entries.concat() == expected);
+        assert_eq!(found_hits, hits);
     }
 }
 

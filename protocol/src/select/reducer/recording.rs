@@ -6,12 +6,17 @@
 use bytes::Bytes;
 
 use super::{Reducer, Selector, Totals, add_to_cells};
-use crate::rows::RowsRef;
+use crate::{rows::RowsRef, select::Condition};
 
 /// What a reducer computes from the rows of one window.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Reduction {
+    /// The fields of the answer; empty for all.
     fields: Vec<Box<[u8]>>,
+    /// The encoded [`row_filters`] of the condition.
+    filters: Box<[u8]>,
+    /// These counts decide which rows are added together, and so how their sums are rounded.
+    tests: (usize, usize),
     sums: bool,
     selectors: Vec<Selector>,
     only_digests: bool,
@@ -23,7 +28,17 @@ impl Reduction {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let names = self.fields.iter().map(|name| size_of::<Box<[u8]>>() + name.len());
-        size_of::<Self>() + self.selectors.len() + names.sum::<usize>()
+        size_of::<Self>() + self.filters.len() + self.selectors.len() + names.sum::<usize>()
+    }
+}
+
+/// The conjuncts of a condition that test fields. The others hold for every row of a selected series, so a long list of hosts
+/// need not be part of each key.
+fn row_filters(condition: &Condition) -> Vec<&Condition> {
+    match condition {
+        Condition::All(parts) => parts.iter().flat_map(row_filters).collect(),
+        _ if condition.fields().is_empty() => Vec::new(),
+        _ => vec![condition],
     }
 }
 
@@ -56,15 +71,21 @@ impl Recording {
 }
 
 impl Reducer {
-    /// What the reducer computes. Returns `None` if it cannot record, because it tests fields or wants only an end of each series.
+    /// What the reducer computes. Returns `None` if it cannot record, because it wants only an end of each series.
     #[doc(hidden)]
     #[must_use]
     pub fn reduction(&self) -> Option<Reduction> {
-        let tests_fields = !self.evaluator.selection().condition.fields().is_empty();
+        if self.end.is_some() {
+            return None;
+        }
+        let filters = row_filters(&self.evaluator.selection().condition);
+        let read = self.evaluator.fields_to_read().iter();
         // A shared name would keep its whole request in memory.
         let copy = |name: &Bytes| name[..].into();
-        (!tests_fields && self.end.is_none()).then(|| Reduction {
-            fields: self.evaluator.fields_to_read().iter().map(copy).collect(),
+        Some(Reduction {
+            fields: read.filter(|name| self.evaluator.answers(name)).map(copy).collect(),
+            filters: postcard::to_allocvec(&filters).ok()?.into(),
+            tests: self.evaluator.tests(),
             sums: self.grouping.sums,
             selectors: self.grouping.selectors.clone(),
             only_digests: self.grouping.only_digests,
@@ -98,17 +119,19 @@ impl Reducer {
     }
 
     /// Adds the rows that were just located to the open recording, and from there to the table. Returns false if none is open.
-    pub(super) fn add_recorded(&mut self, rows: RowsRef<'_>) -> bool {
+    /// The flags say whether the rows count for the digests, and for the aggregates.
+    pub(super) fn add_recorded(&mut self, rows: RowsRef<'_>, digests: bool, reduces: bool) -> bool {
         let Some((mut recording, before)) = self.recording.take() else { return false };
         let runs = Vec::from_iter(self.runs.iter().map(|(_, rows)| rows.clone()).enumerate());
         let times = runs.iter().map(|(_, run)| rows.times[run.start]).collect();
         let mut piece =
             Piece { times, digests: Vec::new(), fields: Vec::with_capacity(rows.columns.len()) };
-        if let Some(seed) = self.series_seed() {
+        if digests && let Some(seed) = self.series_seed() {
             piece.digests.resize(runs.len(), 0);
             add_to_cells(seed, rows, &runs, &mut piece.digests);
         }
-        for column in rows.columns.iter().filter(|it| it.present.any()) {
+        let answered = rows.columns.iter().filter(|column| self.evaluator.answers(&column.name));
+        for column in answered.filter(|column| reduces && column.present.any()) {
             let mut totals = Totals::new((column.field, column.kind()), &self.grouping);
             if !self.grouping.only_digests {
                 totals.resize(runs.len());
