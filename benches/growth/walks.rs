@@ -58,7 +58,7 @@ impl Walk {
     }
 }
 
-pub const WALKS: [Walk; 16] = [
+pub const WALKS: [Walk; 17] = [
     Walk { name: "shards", from: 3, to: 290, data: Data::Stored(shards), cases: SHARDS },
     Walk {
         name: "written-shards",
@@ -76,6 +76,13 @@ pub const WALKS: [Walk; 16] = [
         to: 5_000,
         data: Data::Fresh(fresh_series),
         cases: FRESH_SERIES,
+    },
+    Walk {
+        name: "idle-series",
+        from: 50,
+        to: 3_000,
+        data: Data::Folded(idle_series),
+        cases: IDLE_SERIES,
     },
     Walk { name: "fields", from: 20, to: 1_600, data: Data::Stored(fields), cases: FIELDS },
     Walk { name: "windows", from: 100, to: 12_000, data: Data::Stored(windows), cases: WINDOWS },
@@ -265,6 +272,17 @@ const FRESH_SERIES: &[Case] = &[
     query!("rows of a host", _ => 2, "SELECT * FROM m WHERE host = 'h1'"),
     query!("last(*) by *", n => n, "SELECT last(*) FROM m GROUP BY *"),
     query!("SHOW TAG VALUES", n => n, "SHOW TAG VALUES FROM m WITH KEY = host"),
+];
+
+/// Twenty hosts have a point in each of 1,000 seconds. The others have a point only in the first second.
+fn idle_series(added: Range<u64>) -> Writes {
+    let active = lines("m", added.start..added.end.min(20), 1..1_000);
+    Box::new(once(active + &lines("m", added, 0..1)))
+}
+
+const IDLE_SERIES: &[Case] = &[
+    query!("sum", _ => 1, "SELECT sum(value) FROM m WHERE time > {}s", START + 700),
+    query!("last of a rack", _ => 5, "SELECT last(value) FROM m WHERE rack = 'r1' AND time > {}s GROUP BY host", START + 700),
 ];
 
 fn wide_line(name: &str, fields: Range<u64>, second: u64) -> String {

@@ -5,7 +5,7 @@
 //!
 //! - Every read has a [`scope`], reaches its shard through [`access`], and returns its results through [`paged`].
 //! - A query takes a [seat](admission) in the [`memory`] of all reads, and works one [`time_slice`] at a time.
-//! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`fresh_search`], [`walk`] and
+//! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`fresh_search`], [`walk`], [`active_series`] and
 //!   [`slicing`] find the series, [`fresh_pieces`] and [`seek`] find their rows, and [`fresh_join`] copies fresh ones together. [`block_cache`]
 //!   keeps shared blocks, and [`selections`] keeps what the tag index has found for later pages.
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build on scans, and
@@ -16,6 +16,7 @@
 //!   [`first_key`] tells where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
 
 pub(super) mod access;
+mod active_series;
 pub(super) mod admission;
 pub(super) mod aggregate;
 pub(super) mod block_cache;

@@ -42,6 +42,7 @@ mod room;
 pub(super) mod rules;
 mod select;
 mod series_cache;
+mod short_ranges;
 mod skew;
 mod slices;
 mod small_merges;

@@ -335,6 +335,10 @@ impl<C: Consumer> Merger<C> {
             let grid = scope.grid.as_ref().filter(|_| series.takes_summaries);
             let window = reader.window(id, &series.left, fresh, grid)?;
             ready.spend(std::mem::take(&mut reader.bytes));
+            if window.times == scope.times && window.parts.is_empty() && window.damaged.is_empty() {
+                self.consumer.end(ready);
+                return Ok(Visit::Idle { is_full: ready.is_full() });
+            }
             match scope.newest_first {
                 true => series.left.end = window.times.start,
                 false => series.left.start = window.times.end,

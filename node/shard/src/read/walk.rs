@@ -1,9 +1,9 @@
 //! Decides which stored series a scan reads next, in the order of their keys.
 //!
-//! Invariants: every wanted series that has an id when the walk passes its key is visited once. The position of the
-//! walk is a key, never an id, because a rewritten shard has other ids. Ids from the index are used only within one
-//! opening of the shard. A key decides nothing until a checksum or a second table has confirmed it, so a flipped bit
-//! cannot invent a series, or hide one that the read asks for by key.
+//! Invariants: every wanted series that has an id when the walk passes its key is visited once, unless [`ActiveSeries`]
+//! has shown that it has no stored row in the times of the read. The position of the walk is a key, never an id, because a
+//! rewritten shard has other ids. Selected ids are used only within one opening of the shard. A key decides nothing until a
+//! checksum or a second table has confirmed it, so a flipped bit cannot invent a series, or hide one that the read asks for by key.
 
 use std::{borrow::Cow, ops::Bound, sync::Arc};
 
@@ -12,6 +12,7 @@ use quorate_protocol::hash::series_hash;
 
 use super::{
     access::Snapshot,
+    active_series::{ActiveSeries, Progress},
     memory::{CACHE_BYTES, Lease},
     scope::Scope,
     selections::{KEY_BYTES, Question, Selected, Series},
@@ -68,6 +69,10 @@ pub(super) struct Walk {
     question: Option<Question>,
     /// Whether the answer is worth remembering.
     was_costly: bool,
+    /// The search that may spare the visits of idle series.
+    active: Option<ActiveSeries>,
+    /// Whether the source has the result of that search.
+    is_narrowed: bool,
 }
 
 /// The result of visiting a series.
@@ -76,6 +81,8 @@ pub(super) enum Visit {
     Done,
     /// The series is finished, and the page is full.
     Full,
+    /// The series has no rows in the times of the read. The page may be full too.
+    Idle { is_full: bool },
     /// The page is full, and the next one must visit the series again.
     Unfinished,
     /// Neither this series nor a later one is wanted.
@@ -91,6 +98,8 @@ impl Walk {
             environment: None,
             question: None,
             was_costly: false,
+            active: None,
+            is_narrowed: false,
         }
     }
 
@@ -141,6 +150,12 @@ impl Walk {
                 match visit(&key, id)? {
                     Visit::Done => {}
                     Visit::Full => visits = VISITS,
+                    Visit::Idle { is_full } => {
+                        let is_due = self.active.as_mut().is_some_and(ActiveSeries::count_idle);
+                        if is_due || is_full {
+                            visits = VISITS;
+                        }
+                    }
                     Visit::Unfinished => {
                         self.at = Position::At(key.into_owned());
                         return Ok(());
@@ -177,12 +192,22 @@ impl Walk {
             || !matches!(self.source.selected(), Some(Series::Set(ids)) if !ids.contains(id))
     }
 
-    /// Continues to select series through the tag index or the table of hashes. Returns whether the selection is
-    /// complete.
+    /// Continues to select series through the tag index, the table of hashes or the blocks. Returns whether
+    /// the selection is complete.
     pub(super) fn select(&mut self, at: Snapshot<'_>, scope: &Scope) -> heed::Result<bool> {
         let Snapshot { txn, tables, time_slice, memory, .. } = at;
         if self.environment.replace(at.shard.opening()) != Some(at.shard.opening()) {
             (self.source, self.question) = Source::new(at, scope)?;
+            self.active = ActiveSeries::new(at.runs, &scope.times);
+            self.is_narrowed = false;
+        }
+        if let Some(active) = &mut self.active {
+            match active.advance(at)? {
+                Progress::NotDue => {}
+                Progress::Paused => return Ok(false),
+                Progress::Found(ids) => self.narrow(ids, at, scope),
+                Progress::Abandoned => self.active = None,
+            }
         }
         for advances in 1.. {
             let selected = match &mut self.source {
@@ -206,8 +231,15 @@ impl Walk {
         let some = ids.get(*done..).unwrap_or_default();
         for id in some.iter().take(VISITS) {
             *done += 1;
-            // An interrupted fold may have reserved an id that no series has.
-            let Some(key) = series::key_of(txn, tables, *id)? else { continue };
+            let Some(key) = series::key_of(txn, tables, *id)? else {
+                if std::mem::take(&mut self.is_narrowed) {
+                    // A block had this id, so a purge or damage has taken its key. The full walk tells those apart.
+                    (self.source, self.question) = Source::new(at, scope)?;
+                    return Ok(false);
+                }
+                // An interrupted fold may have reserved an id that no series has.
+                continue;
+            };
             series::confirm_by_key(txn, tables, &key, *id)?;
             if scope.wants(&key) {
                 list.push((Bytes::copy_from_slice(&key), *id));
@@ -225,6 +257,24 @@ impl Walk {
         let lease = std::mem::replace(lease, memory.lease());
         self.finish(Selected::new(Series::List(list), lease), at, scope.after.clone());
         Ok(true)
+    }
+
+    /// Keeps only some of the selected series for the rest of the walk. The result depends on the times, so it is not remembered.
+    fn narrow(&mut self, mut ids: IdSet, at: Snapshot<'_>, scope: &Scope) {
+        self.active = None;
+        self.is_narrowed = true;
+        match self.source.selected() {
+            Some(Series::List(list)) => {
+                let list = list.iter().filter(|(_, id)| ids.contains(*id)).cloned().collect();
+                self.source =
+                    Source::Selected(Selected::new(Series::List(list), at.memory.lease()));
+            }
+            Some(Series::Set(selected)) => {
+                ids.intersect(selected);
+                self.take(ids, at, scope);
+            }
+            None => self.take(ids, at, scope),
+        }
     }
 
     /// Lists the keys of the selected ids, unless they are too many or there is no memory for them.

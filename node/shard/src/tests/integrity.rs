@@ -50,7 +50,7 @@ fn as_earlier_release(root: &Path, change: impl Fn(&mut heed::RwTxn<'_>, &Tables
     commit.unwrap();
 }
 
-fn without_checksum(root: &Path) {
+pub(super) fn without_checksum(root: &Path) {
     as_earlier_release(root, |txn, [.., states]| {
         assert!(states.delete(txn, checksum::KEY).unwrap())
     });
@@ -61,7 +61,7 @@ fn has_checksum(store: &ShardStore) -> bool {
 }
 
 /// Replaces a text wherever a shard's file has it as part of `context`, also while the shard is open.
-fn replace(root: &Path, context: &[u8], at: usize, byte: u8) {
+pub(super) fn replace(root: &Path, context: &[u8], at: usize, byte: u8) {
     let path = root.join("7/data.mdb");
     let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
     let places: Vec<usize> =
@@ -272,7 +272,7 @@ fn a_series_key_that_changes_in_an_open_shard_is_neither_copied_nor_rewritten() 
 }
 
 /// Copies a shard, and opens the copy. All checks at the start have passed when this returns.
-fn open_copy(root: &Path) -> (tempfile::TempDir, ShardStore) {
+pub(super) fn open_copy(root: &Path) -> (tempfile::TempDir, ShardStore) {
     let dir = scratch();
     fs::create_dir(dir.path().join("7")).unwrap();
     for name in ["7/format", "7/data.mdb"] {
@@ -284,7 +284,7 @@ fn open_copy(root: &Path) -> (tempfile::TempDir, ShardStore) {
 }
 
 /// The entries of a table as the file has them: each key, followed by its value unless that is a block.
-fn entries(store: &ShardStore, table: &str) -> Vec<Vec<u8>> {
+pub(super) fn entries(store: &ShardStore, table: &str) -> Vec<Vec<u8>> {
     let at = NAMES.iter().position(|name| *name == table).unwrap();
     let stored = |(key, value): (&[u8], &[u8])| [key, if at == 0 { &[] } else { value }].concat();
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
