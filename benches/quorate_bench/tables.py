@@ -75,6 +75,9 @@ def native(runs: list[Run]) -> str:
         "bytes sent for a row": lambda it: it["wire_bytes_per_value"] * VALUES_PER_ROW,
         "memory of a node, MiB": lambda it: it["anon_mb"] * 1e6 / 2**20,
     }
+    # Runs that an earlier version has saved lack the client's time.
+    if all("client_cpu_s" in load for run in runs for load in run.values()):
+        columns["processor of the client, µs for a row"] = lambda load: 1e6 * load["client_cpu_s"] / load["rows"]
     return table(["load", *columns], ([case, *(number(median(runs, case, of=of)) for of in columns.values())] for case in runs[0]))
 
 

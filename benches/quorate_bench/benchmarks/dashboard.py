@@ -1,4 +1,4 @@
-"""What Grafana and Telegraf cost as people run them: a dashboard that refreshes, panels of real senders' times, and packed writes.
+"""What Grafana and Telegraf cost as people run them: refreshes, variables, panels of real senders' times, and packed writes.
 
 Invariant: all systems get the same rows, take turns, and must give the same answers. Processor time is that of all their processes.
 """
@@ -15,9 +15,10 @@ from itertools import accumulate
 from random import Random
 
 from ..harness.gateway import Connection
-from ..harness.launcher import System
+from ..harness.launcher import Cluster, System
 from ..harness.meter import processor_seconds, rest
 from ..harness.peers import InfluxDb
+from ..harness.process import check
 from ..harness.setup import NEVER_MS, Setup
 from ..harness.turns import loaded
 from ..loads.fleet import REPORT_SECONDS
@@ -25,8 +26,9 @@ from ..loads.questions import DAY, HOUR, Answers, Question, Reader, between, win
 from ..loads.stages import PRIORITIES
 from ..tables import TITLES, number, print_table
 
-SUMMARY = "the processor time of a dashboard that refreshes, of panels over regular and irregular times, and of packed writes"
+SUMMARY = "the processor time of a dashboard's refreshes and variables, of panels over regular and irregular times, and of packed writes"
 COLUMNS = {"http": "one node", "three": "three nodes", "vm": TITLES["vm"], "influx": TITLES["influx"]}
+WEEK = 7 * DAY
 GZIP = {"Accept-Encoding": "gzip"}
 Systems = dict[str, System]
 # Gives the milliseconds by which a report of a host is late, or nothing if it is missing.
@@ -92,13 +94,17 @@ def send(system: System, some: list[bytes], headers: dict[str, str] | None = Non
         writer.deliver(body, headers=headers)
 
 
+def settle(setup: Setup, systems: Systems) -> None:
+    rest([pid for system in systems.values() for pid in system.pids], setup.pick(12, 2 * len(setup.peers)), share=0.1, patience=120)
+
+
 def fill(setup: Setup, systems: Systems, some: list[bytes], question: Question) -> None:
     """Loads all systems, lets them rest, and compares their answers to a question."""
     answers = Answers()
     for system in systems.values():
         send(system, some)
         system.flush()
-    rest([pid for system in systems.values() for pid in system.pids], setup.pick(12, 2 * len(setup.peers)), share=0.1, patience=120)
+    settle(setup, systems)
     for name, system in systems.items():
         answers.add(question.influxql, name, Reader(system).values(question))
     answers.check()
@@ -136,6 +142,38 @@ def refreshes(setup: Setup, systems: Systems) -> Iterator[list[str]]:
         yield [title, *(f"{number(statistics.median(later))} ({number(first)})" for first, *later in costs.values())]
 
 
+def variables(setup: Setup, systems: Systems) -> Iterator[list[str]]:
+    """Grafana lists the hosts when a dashboard opens. Each series has a point in each weekly shard, and all shards are finished."""
+    hosts = [f"h{host}" for host in range(setup.pick(40, 2))]
+    measurements = ["cpu", *(f"m{place}" for place in range(setup.pick(19, 1)))]
+    end = int(time.time()) - WEEK
+    start = end - setup.pick(104, 2) * WEEK
+    for system in systems.values():
+        system.create_database("weeks", "SHARD DURATION 7d")
+        writer = Connection(system.gateway)
+        for second in range(start, end, WEEK):
+            body = "".join(f"{name},host={host} a=1 {second}000000000\n" for name in measurements for host in hosts)
+            writer.deliver(body.encode(), "/write?db=weeks")
+    for system in systems.values():
+        system.flush()
+        if isinstance(system, Cluster):
+            system.wait_finished()
+    settle(setup, systems)
+    path = "/api/v1/label/host/values"
+    times: dict[str, str | float] = {"start": start, "end": end}
+    questions = {
+        "hosts": Question("SHOW TAG VALUES WITH KEY = host", path, times, "weeks"),
+        "hosts of `cpu`": Question("SHOW TAG VALUES FROM cpu WITH KEY = host", path, {**times, "match[]": "cpu_a"}, "weeks"),
+    }
+    for title, question in questions.items():
+        readers = [(system, Reader(system, GZIP, may_cache=True)) for system in systems.values()]
+        turns = [[cost_ms(system, partial(reader.ask, question)) for system, reader in readers] for _ in range(setup.pick(21, 2))]
+        # The check comes last, because it would fill the caches for the first view.
+        for name, system in systems.items():
+            check(Reader(system).tag_values(question) == set(hosts), f"{question.influxql}: {name} lists other hosts than were written")
+        yield [title, *(f"{number(statistics.median(later))} ({number(first)})" for first, *later in zip(*turns, strict=True))]
+
+
 def first_views(setup: Setup, systems: Systems) -> Iterator[list[str]]:
     """Each question has windows of another length, so no cache helps."""
     hosts, end = setup.pick(500, 2), int(time.time()) // HOUR * HOUR - HOUR
@@ -164,6 +202,7 @@ def packed_writes(setup: Setup, systems: Systems) -> Iterator[list[str]]:
 # Each part, with the head of its table, its systems, and the time after which a shard that has ended is finished.
 PARTS = {
     "refreshes": (refreshes, "a refresh (the first view)", list(COLUMNS), 3_000),
+    "variables": (variables, "a variable (the first view)", list(COLUMNS), 3_000),
     "first-views": (first_views, "times and panel", ["http", "vm"], NEVER_MS),
     "packed-writes": (packed_writes, "1,000 lines", ["http", "vm", "influx"], NEVER_MS),
 }

@@ -26,7 +26,7 @@ def measure(setup: Setup) -> Run:
         with setup.home() as home:
             words = f"bench write --values decimal --json {options}".split()
             report = json.loads(execute(setup.quorate, *words, "--dir", home, seconds=3_600))
-        kept = {key: report[key] for key in ("rows", "rows_per_s", "ack_p50_ms", "ack_p99_ms", "wire_bytes_per_value")}
+        kept = {key: report[key] for key in ("rows", "rows_per_s", "ack_p50_ms", "ack_p99_ms", "wire_bytes_per_value", "client_cpu_s")}
         # The busiest node counts. One that is down has no figures.
         return kept | {key: max(it or 0 for it in report[of]) for key, of in {"cpu_s": "node_cpu_s", "anon_mb": "node_rss_anon_mb"}.items()}
 

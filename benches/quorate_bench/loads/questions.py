@@ -73,6 +73,13 @@ class Reader:
         target = "/query?" + urlencode({"db": question.database, "epoch": "ms", "q": question.influxql})
         return self.connection.request("POST" if " INTO " in question.influxql else "GET", target)
 
+    def tag_values(self, question: Question) -> set[str]:
+        """The distinct values in a list of tag values, as Grafana offers them for a variable."""
+        document = json.loads(self.ask(question))
+        if self.is_victoria:
+            return set(document["data"])
+        return {value for series in document["results"][0].get("series", []) for _, value in series["values"]}
+
     def values(self, question: Question) -> list[float]:
         """All values of the answer, in ascending order."""
         found: list[Any] = []
