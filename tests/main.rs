@@ -190,6 +190,7 @@ mod reads {
     mod aggregates;
     mod changing_cluster;
     mod cut_off_node;
+    mod lists;
     mod many_shards;
     mod pushdown;
     mod queries;

@@ -37,9 +37,9 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Aggregate, Compare, Digest, Failure, Follow, Gather, Hints, List, Measure, MetaGet,
-        MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select, Status, Survey,
-        Vitals,
+        Aggregate, Compare, Digest, Failure, Follow, Gather, Hints, List, ListUnion, Measure,
+        MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select, Status,
+        Survey, Vitals,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -250,6 +250,7 @@ impl Service for NodeService {
                     };
                 }
                 List::OP => return stream_in_epoch!(List, names),
+                ListUnion::OP => return stream!(ListUnion, list_union, &peer),
                 Gather::OP => {
                     return match request.message_with_more::<Gather, u32>() {
                         Ok((body, cut)) => core.gather(&peer, body, cut, reply).await,

@@ -13,7 +13,7 @@ use crate::{
 /// The ALPN token: the major version of the protocol.
 pub const ALPN: &[u8] = b"quorate/1";
 /// The highest minor version this side speaks.
-pub const MINOR: u16 = 7;
+pub const MINOR: u16 = 8;
 /// The first minor version in which both sides introduce themselves.
 pub const INTRODUCED: u16 = 1;
 

@@ -28,6 +28,7 @@ mod gather;
 mod grants;
 mod hints;
 mod image;
+mod list_union;
 mod losses;
 mod meta;
 mod moves;
@@ -73,6 +74,7 @@ pub use self::{
         ImageStamp, ImageWritten, Ingest, Ingested, InstallImage, MetaExport, MetaExported,
         ReadImage, UploadBegun, WriteImage,
     },
+    list_union::{ListUnion, UnionNames},
     losses::{LossReported, ReportLoss},
     meta::{Join, Joined, MetaChanged, MetaGet, MetaState, MetaWatch, Propose, Proposed},
     moves::{
@@ -239,6 +241,7 @@ ops! {
     0x0076 Ingest => Ingested: Repair, Counted, Queried, Admins, None;
     0x0077 ConvertShard => ShardConverted: Repair, Unused, Queried, Admins, None;
     0x0078 CheckFormat => FormatChecked: Control, Unused, Once, Admins, None;
+    0x0079 ListUnion => UnionNames: Read, Unused, Queried, Readers, Shard;
     0x0080 KeepTurn => TurnKept: Control, Counted, Once, Admins, None;
     0x0081 ReadCheckpoint => CheckpointRead: Control, Unused, Once, Admins, None;
     0x0082 ListArrivedTimes => ArrivedTimesList: Control, Unused, Once, Admins, None;

@@ -40,7 +40,7 @@ messages! {
     ListNewDeletions NewDeletions
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
-    Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered
+    Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered ListUnion UnionNames
     Recheck Rechecked ReadVitals Vitals ReadTimes TimesRead ConfirmTime TimeConfirmed AcceptVersions VersionsAccepted
     ReportLoss LossReported
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten

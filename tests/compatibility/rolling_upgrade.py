@@ -35,6 +35,8 @@ NODES = ["n1", "n2", "n3"]
 DELETIONS, USERS, POLICY_DROPS, SHARD_FORMAT = 3, 4, 5, 6
 GROWN_GROUPS = 7
 HOSTS, ROWS = 20, 20
+# The first second of each host. They lie in enough shards for a new client to ask for unions of names.
+STARTS = [1_700_000_000 - host % 3 * 365 * 86_400 for host in range(HOSTS)]
 # The points of a shard that is finished before the last node is upgraded, and that nothing changes afterwards.
 ARCHIVE = "\n".join(f"old v={row}i {1_600_000_000 + row}000000000" for row in range(ROWS))
 # The longest wait for anything, in seconds.
@@ -146,7 +148,7 @@ class Trial:
         self.has_query = False
         self.numbers = itertools.count()
         # The points of `stored` change only between the checks. Those of `load` arrive at any time.
-        self.stored = {f"stored,host=h{host} v={row}i {1_700_000_000 + row}000000000" for host in range(HOSTS) for row in range(ROWS)}
+        self.stored = {f"stored,host=h{host} v={row}i {STARTS[host] + row}000000000" for host in range(HOSTS) for row in range(ROWS)}
         self.acknowledged: list[str] = []
         self.senders: dict[str, Callable[[str], object]] = {}
         for age, release in [("old", old), ("new", new)]:
@@ -268,6 +270,8 @@ class Trial:
                 login = "viewer:second" if self.minor >= USERS else ""
                 series = self.cluster.select(release, "SELECT count(v) FROM stored GROUP BY host", login)
                 assert {one["tags"]["host"]: one["values"][0][1] for one in series} == counts, f"the gateway of {release}: {series}"
+                series = self.cluster.select(release, "SHOW TAG VALUES FROM stored WITH KEY = host", login)
+                assert [host for _, host in series[0]["values"]] == sorted(counts), f"the gateway of {release}: {series}"
 
     def check_metadata(self) -> None:
         """Changes the metadata through both releases, and asks for the changes that the old nodes do not know."""

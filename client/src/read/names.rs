@@ -1,12 +1,15 @@
 //! Lists series keys, measurements, tag keys or tag values.
 //!
+//! The nodes form the union over their shards, if those are many. After a node has failed, the list continues behind its last name
+//! with the other owners. If those do not suffice or are too old, it continues shard by shard, which handles every failure.
+//!
 //! Invariant: a name is listed once if any asked owner of any shard has it. A union needs no comparison of owners.
 
 use std::{
     collections::{BTreeSet, VecDeque},
     future::poll_fn,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
@@ -21,19 +24,20 @@ use tokio::task::coop::consume_budget;
 
 use super::{
     gather::MANY,
-    outlet::{Items, Join},
+    outlet::{Items, Join, Outlet},
     owners::{
         Owners,
         budget::Budget,
         fetch::Page,
         needs_scan,
         pages::{Paged, piece},
+        union,
     },
-    plan::plan,
+    plan::{Shard, plan},
     prepare::Outset,
     query::Query,
     scan,
-    series::{Paging, Reader, Reading, merged},
+    series::{Merge, Paging, Reader, Reading, Strategy, merged},
 };
 use crate::{core::Core, error::Error};
 
@@ -95,14 +99,61 @@ pub(super) fn start(
         after: None,
         limit: 0,
     });
+    let list = Arc::clone(&request);
     let open = move |shard| Listing {
         evaluator: evaluator.clone(),
         request: Arc::clone(&request),
         index: Owners::new(shard, Arc::clone(&request), None),
         scan: None,
     };
-    let reading = Reading { shards, outline: None, first_pages, open };
-    Ok(NameStream { items: merged(core, query, reading, Distinct, outset) })
+    let by_shard = Reading { shards, outline: None, first_pages, open };
+    let reading = UnionsFirst { list, by_shard };
+    Ok(NameStream { items: merged(core, query, reading, Distinct::default(), outset) })
+}
+
+/// Reads unions from the nodes for as long as that works, and the rest shard by shard.
+struct UnionsFirst<F> {
+    list: Arc<List>,
+    by_shard: Reading<F>,
+}
+
+impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsFirst<F> {
+    fn shards(&mut self) -> &mut [Shard] {
+        &mut self.by_shard.shards
+    }
+
+    async fn read_into(
+        mut self,
+        outlet: &mut Outlet<Distinct>,
+        limit: Option<usize>,
+    ) -> Result<(), Error> {
+        let shards = &mut self.by_shard.shards;
+        // Lists of series keys are long and seldom repeated, so they would only push the others out of the nodes' caches.
+        let uses_unions = shards.len() >= MANY && self.list.listed != Listed::Series;
+        if uses_unions && read_unions(shards, &self.list, outlet).await {
+            metrics::counter!("quorate_client_reads_total", "way" => "unions").increment(1);
+            return Ok(());
+        }
+        self.by_shard.read_into(outlet, limit).await
+    }
+}
+
+/// Returns whether the list has ended. Otherwise the shards are set to continue after the last name that was delivered.
+async fn read_unions(shards: &mut [Shard], list: &List, outlet: &mut Outlet<Distinct>) -> bool {
+    let mut excluded = Vec::new();
+    loop {
+        let failed = Arc::new(OnceLock::new());
+        let Some(readers) = union::readers(shards, list, &excluded, &failed) else { return false };
+        let readers: Vec<_> = readers.into_iter().map(|reader| (Bytes::new(), reader)).collect();
+        if Merge::new(readers, None).run(outlet).await.is_ok() {
+            return true;
+        }
+        if let Some(last) = &outlet.join().last {
+            shards.iter_mut().for_each(|shard| shard.after = Some(last.clone()));
+        }
+        let Some(node) = failed.get() else { return false };
+        excluded.push(*node);
+    }
 }
 
 /// Reads the names of one shard.
@@ -195,7 +246,11 @@ impl Paged for List {
 }
 
 /// Delivers a name once, however many shards have it.
-struct Distinct;
+#[derive(Default)]
+struct Distinct {
+    /// The name that was delivered last.
+    last: Option<Bytes>,
+}
 
 impl Join for Distinct {
     type Piece = ();
@@ -205,7 +260,8 @@ impl Join for Distinct {
         None
     }
 
-    fn end(&mut self, _: &Bytes) -> Option<()> {
+    fn end(&mut self, name: &Bytes) -> Option<()> {
+        self.last = Some(name.clone());
         Some(())
     }
 

@@ -192,6 +192,10 @@ impl<J: Join> Outlet<J> {
         async move { sender.closed().await }
     }
 
+    pub(super) const fn join(&self) -> &J {
+        &self.join
+    }
+
     /// Whether no further series is wanted.
     pub(super) const fn is_closed(&self) -> bool {
         self.left == 0

@@ -2,7 +2,7 @@
 //! pairs their sorted answers by series, as a merge join does.
 //!
 //! `pages` reads one owner's answer, `fetch` gets each of its pages, `budget` limits their memory,
-//! and `failure` handles an owner that fails.
+//! and `failure` handles an owner that fails. `union` reads the names of many shards from one node.
 //!
 //! Invariants: the required number of owners has answered for every series, or the read fails. If
 //! an owner fails or stalls, another owner continues after the last delivered series. At the levels
@@ -13,6 +13,7 @@ pub(super) mod budget;
 mod failure;
 pub(super) mod fetch;
 pub(super) mod pages;
+pub(super) mod union;
 
 use std::{sync::Arc, time::Duration};
 

@@ -77,19 +77,48 @@ pub(super) struct Reading<F> {
     pub(super) open: F,
 }
 
+/// A way to read all shards of a query.
+pub(super) trait Strategy<J: Join>: Send + 'static {
+    fn shards(&mut self) -> &mut [Shard];
+
+    /// Reads until the shards end or the outlet takes no more. `limit` is that of the query.
+    fn read_into(
+        self,
+        outlet: &mut Outlet<J>,
+        limit: Option<usize>,
+    ) -> impl Future<Output = Result<(), Error>> + Send;
+}
+
+impl<R: Reader, J: Join<Piece = R::Piece>, F: FnMut(Shard) -> R + Send + 'static> Strategy<J>
+    for Reading<F>
+{
+    fn shards(&mut self) -> &mut [Shard] {
+        &mut self.shards
+    }
+
+    fn read_into(
+        self,
+        outlet: &mut Outlet<J>,
+        limit: Option<usize>,
+    ) -> impl Future<Output = Result<(), Error>> + Send {
+        read_all(self, limit, outlet)
+    }
+}
+
 /// Merges shards into one stream, within the limits of a query. If the map is `unconfirmed`, the stream has no items and
 /// fails: with the error of an unreadable shard, which is more specific, or else with that error.
-pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
+pub(super) fn merged<J: Join>(
     core: &Arc<Core>,
     query: &Query,
-    mut reading: Reading<impl FnMut(Shard) -> R + Send + 'static>,
+    mut reading: impl Strategy<J>,
     join: J,
     Outset { run, unconfirmed }: Outset,
 ) -> Items<J::Item> {
     let span = run.span();
-    span.record("shards", reading.shards.len());
-    reading.shards.iter_mut().for_each(|shard| shard.run = run.clone());
-    let own = reading.shards.first().and_then(|shard| shard.budget.read_ahead());
+    let shards = reading.shards();
+    span.record("shards", shards.len());
+    shards.iter_mut().for_each(|shard| shard.run = run.clone());
+    let own = shards.first().and_then(|shard| shard.budget.read_ahead());
     let read_ahead = own.map_or(core.config.read_ahead_bytes, |bytes| bytes.min(BATCH_BYTES));
     let (mut outlet, mut items) = Outlet::new(join, query, read_ahead);
     items.report_to(run.clone());
@@ -100,7 +129,7 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
     let limit = query.limit;
     let work = async move {
         // The merge ends with this statement, so a read that is late holds nothing while its error waits for the application.
-        let result = run.bound(pin!(read_all(reading, limit, &mut outlet))).await;
+        let result = run.bound(pin!(reading.read_into(&mut outlet, limit))).await;
         outlet.finish(result.and(unconfirmed.map_or(Ok(()), Err))).await;
     };
     let work = async move {
@@ -168,7 +197,7 @@ impl ReadAhead {
 type Place = (Bytes, usize);
 
 /// The state of a merge.
-struct Merge<R: Reader> {
+pub(super) struct Merge<R: Reader> {
     readers: Vec<R>,
     /// The next piece of each shard that was started.
     heads: Vec<Option<R::Piece>>,
@@ -184,7 +213,7 @@ struct Merge<R: Reader> {
 
 impl<R: Reader> Merge<R> {
     /// Each reader comes with a key that none of its series sorts before.
-    fn new(readers: Vec<(Bytes, R)>, gathering: Option<Gathering>) -> Self {
+    pub(super) fn new(readers: Vec<(Bytes, R)>, gathering: Option<Gathering>) -> Self {
         let (floors, readers): (Vec<_>, Vec<_>) = readers.into_iter().unzip();
         let wave = floors.iter().filter(|floor| floor.is_empty()).count().max(1);
         let mut unstarted = Vec::from_iter(floors.into_iter().zip(0..));
@@ -194,7 +223,10 @@ impl<R: Reader> Merge<R> {
     }
 
     /// Merges the shards by series key, until they end or the outlet takes no more.
-    async fn run<J: Join<Piece = R::Piece>>(mut self, outlet: &mut Outlet<J>) -> Result<(), Error> {
+    pub(super) async fn run<J: Join<Piece = R::Piece>>(
+        mut self,
+        outlet: &mut Outlet<J>,
+    ) -> Result<(), Error> {
         self.start_due().await?;
         while !outlet.is_closed()
             && let Some(Reverse((key, index))) = self.next.pop()

@@ -127,7 +127,7 @@ pub use self::{
         evaluate::Selecting,
         filter::{ScanFilter, TagFilter, TagTest},
         first_pages::{FirstPage, FirstPages, Wanted},
-        list::Listing,
+        list::{Listing, name_cache::ListQuestion, union::UnionListing},
         memory::{Lease, condition_bytes},
         repair_scan::RepairScan,
         scan::{BUNDLES_MINOR, Scan, ScanItem, SeriesParts, SeriesRows},

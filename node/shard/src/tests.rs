@@ -27,6 +27,7 @@ mod ingest;
 mod integrity;
 mod life;
 mod list;
+mod list_union;
 mod many;
 mod model;
 pub(super) mod naive;

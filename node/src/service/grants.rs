@@ -14,8 +14,8 @@ use quorate_protocol::{
     id::{DatabaseId, MetaIndex, PolicyId, ShardId},
     map::ClusterMap,
     message::{
-        Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, List, Mark, Measure,
-        Propose, Recheck, Scan, Select, Write,
+        Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, List, ListUnion, Mark,
+        Measure, Propose, Recheck, Scan, Select, Write,
     },
     shell,
 };
@@ -173,6 +173,10 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<Touches>, Denied> {
         (_, List::OP) => {
             let it: List = request.message()?;
             shards(it.meta_index, vec![it.shard])
+        }
+        (_, ListUnion::OP) => {
+            let union: ListUnion = request.message()?;
+            shards(union.meta_index, union.shards.iter().map(|(shard, _)| *shard).collect())
         }
         (_, Gather::OP) => {
             let it: Gather = request.message()?;

@@ -11,6 +11,7 @@ mod compare;
 mod digest;
 mod gather;
 mod list;
+mod list_union;
 mod page;
 mod pull;
 mod scan;

@@ -33,8 +33,8 @@ use quorate_protocol::{
     id::NodeId,
     message::{
         Aggregate, CheckPassword, Compare, Deliver, Digest, Failure, Gather, Ingest, List,
-        ListDefinitions, Mark, Measure, Notice, Pull, ReadImage, Scan, Select, Span, Tokens,
-        Vitals, Write,
+        ListDefinitions, ListUnion, Mark, Measure, Notice, Pull, ReadImage, Scan, Select, Span,
+        Tokens, Vitals, Write,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -266,6 +266,7 @@ const fn reads_points(op: u16) -> bool {
         Scan::OP
             | Select::OP
             | List::OP
+            | ListUnion::OP
             | Gather::OP
             | Aggregate::OP
             | Measure::OP

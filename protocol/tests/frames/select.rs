@@ -2,7 +2,10 @@
 
 use quorate_protocol::{
     id::{Epoch, MetaIndex, ShardId},
-    message::{Gather, Gathered, List, Measure, Measured, Names, Question, Select, Selected},
+    message::{
+        Gather, Gathered, List, ListUnion, Measure, Measured, Names, Question, Select, Selected,
+        UnionNames,
+    },
     select::{Comparison, Condition, Grid, Listed, Output, Selection},
 };
 
@@ -13,7 +16,7 @@ const MEASURES: &[u8] = b"\x01\x03cpu\x02\0\x02\x05\x09\x14\x01\x64\
     \x01\x04host\x02\0\x02\x03\x04\
     \x1e\0\0\x01\x08\x04gone";
 
-pub(super) fn cases() -> [Case; 8] {
+pub(super) fn cases() -> [Case; 10] {
     let (shard, meta_index, measurement) = (ShardId(7), MetaIndex(12), Some("cpu".into()));
     let selection = Selection {
         grouping: None,
@@ -35,6 +38,15 @@ pub(super) fn cases() -> [Case; 8] {
     let question =
         Question::Outline { measurement: Some("cpu".into()), from: -1, to: 100, digest: true };
     let shards = vec![(shard, Some(Epoch(2))), (ShardId(8), None)];
+    let list_union = ListUnion {
+        meta_index,
+        shards: shards.clone(),
+        measurement: None,
+        condition: Condition::default(),
+        listed: list.listed.clone(),
+        after: Some("cpu,host=a".into()),
+        limit: 4096,
+    };
     [
         case("select", 36, select, b""),
         case("selected", 36, Selected { complete: true }, b"<answers>"),
@@ -42,6 +54,8 @@ pub(super) fn cases() -> [Case; 8] {
         case("names", 37, Names { complete: true }, b"\x0a\0\0\0cpu,host=a"),
         case("gather", 38, Gather { meta_index, shards, question, limit: 4096 }, b""),
         case("gathered", 38, Gathered {}, b"\x08\0\0\0\x02\x03\0\0\0cpu\x01\0\0\0\0"),
+        case("list-union", 40, list_union, b""),
+        case("union-names", 40, UnionNames { complete: true }, b"\x0a\0\0\0cpu,host=b"),
         case("measure", 39, Measure { meta_index, shards: vec![shard, ShardId(8)] }, b""),
         case("measured", 39, Measured {}, MEASURES),
     ]

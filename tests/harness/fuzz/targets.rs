@@ -127,7 +127,7 @@ messages! {
     RaftVoters RaftVoting Status NodeStatus
     Hints HintList HintsDo HintsDone Marks MarkList HintsVerify HintsVerified Survey Surveyed
     Recover Recovery Contact Contacted Compare Compared Pull Pulled Repair Repaired Fence Fenced
-    Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered
+    Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered ListUnion UnionNames
     Recheck Rechecked
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported

@@ -139,6 +139,16 @@ impl Budget {
         Self::of(Size::Own(Arc::new(size)), owners.div_ceil(2))
     }
 
+    /// A new budget with the memory of this one, for so many answers at once. Returns `None` if they do not fit.
+    pub(super) fn divided_among(&self, answers: usize) -> Option<Self> {
+        let own = self.own()?;
+        let budget =
+            Self::within(own.covers_read_ahead.then_some(own.bytes), own.bytes, answers, false);
+        // A read in sweeps has as much memory again, for the series that it keeps.
+        let most = if own.is_swept { 2 * own.bytes } else { own.bytes };
+        (LEAST.0 + answers * LEAST.1 <= most).then_some(Self { few: self.few, ..budget })
+    }
+
     /// The least size of a read from so many owners.
     const fn least(owners: usize) -> usize {
         if owners > TOGETHER { SWEPT.0 + owners * SWEPT.1 } else { LEAST.0 + owners * LEAST.1 }

@@ -19,7 +19,7 @@ use super::{
     fetch::{Page, fetch},
 };
 use crate::{
-    core::Core,
+    core::{Core, Rank},
     read::{
         gather::Section,
         plan::{OtherOwners, Shard},
@@ -134,7 +134,8 @@ pub(in crate::read) struct Pages<R: Paged> {
     request: Arc<R>,
     /// The page to ask for next, with the sizes of the page before.
     page: Page,
-    others: OtherOwners,
+    /// The owners that could take this one's place, for each shard of the request.
+    others: Vec<OtherOwners>,
     /// How long a page waits for this owner at least, even if it has stalled and the others suffice.
     grace: Duration,
     /// Whether a page has arrived.
@@ -174,7 +175,7 @@ impl<R: Paged> Pages<R> {
             run: shard.run.clone(),
             request,
             page,
-            others: shard.without(node),
+            others: vec![shard.without(node)],
             grace,
             has_page: false,
             entries: VecDeque::new(),
@@ -188,6 +189,11 @@ impl<R: Paged> Pages<R> {
     pub(super) fn beside(mut self, others: &[Self]) -> Self {
         self.page.only_confirms = others.iter().any(|other| !other.page.only_confirms);
         self
+    }
+
+    /// Names the other owners of a request for many shards.
+    pub(super) fn with_others(self, others: Vec<OtherOwners>) -> Self {
+        Self { others, ..self }
     }
 
     /// Takes the first page from a section, unless none comes.
@@ -291,7 +297,9 @@ impl<R: Paged> Pages<R> {
                 if !grace.is_zero() {
                     tokio::time::sleep(grace).await;
                 }
-                core.stalled(node, || others.rank(&core)).await;
+                let replacement =
+                    || others.iter().map(|owners| owners.rank(&core)).min().unwrap_or(Rank::Down);
+                core.stalled(node, replacement).await;
             };
             // The page gives up by itself, because the reader may be waiting for another shard that needs its permit.
             let last: Arrival<R::Entry> = tokio::select! {

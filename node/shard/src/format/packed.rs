@@ -201,6 +201,7 @@ pub(crate) struct AllEntries<'txn> {
     plain: RoRange<'txn, Bytes, Bytes>,
     /// The next plain entry, once it was read.
     next: Option<Option<(&'txn [u8], &'txn [u8])>>,
+    is_from_page: bool,
 }
 
 impl<'txn> AllEntries<'txn> {
@@ -214,13 +215,25 @@ impl<'txn> AllEntries<'txn> {
             _ => Bound::Included(&FIRST_PLAIN[..]),
         };
         let plain = table.range(txn, &(plain_from, Bound::Unbounded))?;
-        Ok(Self { packed: PackedEntries::new(txn, table, from)?, plain, next: None })
+        Ok(Self {
+            packed: PackedEntries::new(txn, table, from)?,
+            plain,
+            next: None,
+            is_from_page: false,
+        })
+    }
+
+    /// Whether the last entry came from a page, whose checksum was verified.
+    pub(crate) const fn is_from_page(&self) -> bool {
+        self.is_from_page
     }
 
     fn read(&mut self) -> heed::Result<Option<Entry<'txn>>> {
         let plain = self.next.take().map_or_else(|| self.plain.next().transpose(), Ok)?;
         let is_first = |(key, _): &(&[u8], &[u8])| plain.is_none_or(|(other, _)| *key < other);
-        let Some((key, value)) = self.packed.peek()?.filter(is_first) else {
+        let packed = self.packed.peek()?.filter(is_first);
+        self.is_from_page = packed.is_some();
+        let Some((key, value)) = packed else {
             return Ok(plain.map(|(key, value)| (key.into(), value.into())));
         };
         let entry = (key.to_vec().into(), value.to_vec().into());

@@ -21,6 +21,7 @@ use crate::{
     format::{run::BlockKey, state::Run},
     store::{
         handle::{OpenShard, Tables},
+        outline::Outline,
         slot::Slot,
     },
 };
@@ -107,6 +108,44 @@ impl Access {
         (purged < deletions.set.newest()).then_some(Pending { deletions, purged })
     }
 
+    /// Whether the stored series are all that a list would find: the shard is intact, and has neither fresh batches nor a pending
+    /// deletion within the scope. Ask this before the outline, because a fold or a purge changes the outline first.
+    pub(super) fn is_settled(&self, scope: &Scope) -> bool {
+        let Some(slot) = &self.slot else { return false };
+        let is_folded = {
+            let fresh = slot.fresh();
+            fresh.first().is_none() && !fresh.is_gone()
+        };
+        is_folded
+            && slot.losses() == self.losses
+            && !slot.is_lacking()
+            && !slot.is_unread()
+            && slot.poisoned().is_none()
+            && !self.pending().is_some_and(|pending| pending.concerns(scope))
+    }
+
+    /// The outline of the stored rows, if it is known without any I/O.
+    pub(super) fn known_outline(&self) -> Option<Arc<Outline>> {
+        self.store.open.outline(self.id)
+    }
+
+    /// The outline of the stored rows, or `None` if the shard was never folded. This call blocks.
+    pub(super) fn outline(&self) -> Result<Option<Arc<Outline>>, ShardError> {
+        let Some(slot) = &self.slot else { return Ok(None) };
+        if let Some(outline) = self.known_outline() {
+            return Ok(Some(outline));
+        }
+        let pinned = self.store.open.pin(self.id);
+        let outline = pinned.and_then(|pin| pin.map(|shard| shard.outline()).transpose());
+        outline.map_err(|error| self.store.stop_if_damaged(slot, error))
+    }
+
+    /// Fails if the shard has lost data since the read was admitted.
+    pub(super) fn check_losses(&self) -> Result<(), ShardError> {
+        let has_lost = self.slot.as_ref().is_some_and(|slot| slot.losses() != self.losses);
+        if has_lost { Err(ShardError::LostRows(self.id)) } else { Ok(()) }
+    }
+
     /// Runs `body` in one read transaction. Returns `None` if the shard was never folded.
     pub(super) fn read<T>(
         &mut self,
@@ -134,7 +173,7 @@ impl Access {
             });
             result = Some(read.map_err(stop)?);
         }
-        if slot.losses() == self.losses { Ok(result) } else { Err(ShardError::LostRows(self.id)) }
+        self.check_losses().map(|()| result)
     }
 
     /// Reports a damaged block that the read has met.

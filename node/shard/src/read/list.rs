@@ -4,13 +4,16 @@
 //! [`names`] from the fresh batches, and then from the [`postings`] or from the keys of the wanted series. Only the
 //! first round of tag values walks over many keys; later ones take their part of the postings, and check those keys. Until a deletion
 //! is purged, those still have the deleted series, so a round looks for the [`survivors`] instead.
+//! A [`union`] merges the rounds of many shards, and keeps them in the [`name_cache`].
 //!
 //! Invariant: names ascend bytewise, and each comes once. The list has the names of all wanted series that the shard had
 //! when it began, except for those whose values are all deleted.
 
+pub(crate) mod name_cache;
 mod names;
 mod postings;
 mod survivors;
+pub(crate) mod union;
 
 use bytes::Bytes;
 use quorate_protocol::select::{Listed, Matcher};
@@ -41,31 +44,12 @@ impl Listing {
     pub fn begin(
         access: Access,
         (measurement, condition, encoded_condition): (Option<Bytes>, Matcher, Option<Bytes>),
-        mut listed: Listed,
+        listed: Listed,
         after: Option<Bytes>,
         page_bytes: usize,
     ) -> Self {
-        let round_bytes =
-            page_bytes.min(access.store.config.scan_bytes).saturating_mul(ROUND_PAGES);
-        let round_bytes = round_bytes.min(access.store.reads().step_bytes);
-        let tags = match &mut listed {
-            Listed::TagValues(tags) => &mut tags[..],
-            _ => &mut [],
-        };
-        tags.sort_unstable();
-        let only = tags.first().filter(|_| tags.len() == 1);
-        let has_verdicts = tests_only(&condition, only);
-        let lister = Lister {
-            uses_postings: has_verdicts && listed != Listed::Series,
-            scope: Scope {
-                condition,
-                encoded_condition,
-                ..ScanFilter { measurement, ..ScanFilter::default() }.into()
-            },
-            listed,
-            names: Names::new(after.unwrap_or_default(), round_bytes),
-            source: None,
-        };
+        let names = Names::new(after.unwrap_or_default(), round_bytes(&access, page_bytes));
+        let lister = Lister::new(measurement, condition, encoded_condition, listed, names);
         Self(Paged::new(access, lister, page_bytes))
     }
 
@@ -83,6 +67,12 @@ impl Listing {
     pub fn is_over(&self) -> bool {
         self.0.is_over()
     }
+}
+
+/// The memory of a round for pages of this size.
+fn round_bytes(access: &Access, page_bytes: usize) -> usize {
+    let bytes = page_bytes.min(access.store.config.scan_bytes).saturating_mul(ROUND_PAGES);
+    bytes.min(access.store.reads().step_bytes)
 }
 
 /// Whether a condition tests no tag except for this one.
@@ -120,6 +110,49 @@ impl Stepped for Lister {
     type Item = Bytes;
 
     fn step(&mut self, access: &mut Access, ready: &mut Ready<Bytes>) -> Result<bool, ShardError> {
+        if !self.advance(access, ready)? {
+            return Ok(false);
+        }
+        let (names, is_last) = self.names.finish();
+        names.into_iter().for_each(|name| ready.push(size_of::<Bytes>() + name.len(), Ok(name)));
+        Ok(is_last)
+    }
+}
+
+impl Lister {
+    fn new(
+        measurement: Option<Bytes>,
+        condition: Matcher,
+        encoded_condition: Option<Bytes>,
+        mut listed: Listed,
+        names: Names,
+    ) -> Self {
+        let tags = match &mut listed {
+            Listed::TagValues(tags) => &mut tags[..],
+            _ => &mut [],
+        };
+        tags.sort_unstable();
+        let only = tags.first().filter(|_| tags.len() == 1);
+        let has_verdicts = tests_only(&condition, only);
+        Self {
+            uses_postings: has_verdicts && listed != Listed::Series,
+            scope: Scope {
+                condition,
+                encoded_condition,
+                ..ScanFilter { measurement, ..ScanFilter::default() }.into()
+            },
+            listed,
+            names,
+            source: None,
+        }
+    }
+
+    /// Takes one step of a round, and returns whether the round is over. The next round may read another shard.
+    fn advance(
+        &mut self,
+        access: &mut Access,
+        ready: &mut Ready<Bytes>,
+    ) -> Result<bool, ShardError> {
         let mut source = match self.source.take() {
             Some(source) => source,
             None => self.begin_round(access)?,
@@ -159,15 +192,10 @@ impl Stepped for Lister {
         };
         if !is_over {
             self.source = Some(source);
-            return Ok(false);
         }
-        let (names, is_last) = self.names.finish();
-        names.into_iter().for_each(|name| ready.push(size_of::<Bytes>() + name.len(), Ok(name)));
-        Ok(is_last)
+        Ok(is_over)
     }
-}
 
-impl Lister {
     /// Returns the first source of a round.
     fn begin_round(&mut self, access: &Access) -> Result<Source, ShardError> {
         let Self { scope, listed, names, .. } = self;

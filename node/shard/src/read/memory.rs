@@ -15,7 +15,10 @@
 use quorate_memory::{Counter, Purpose, Share, can_allocate, is_tight};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
 
-use super::{admission::Seats, selections::Selections, window_cache::WindowCache};
+use super::{
+    admission::Seats, list::name_cache::NameCache, selections::Selections,
+    window_cache::WindowCache,
+};
 use crate::{Config, Inner, ShardStore};
 
 /// The memory of a store that is used without a node.
@@ -36,6 +39,7 @@ pub(crate) struct ReadMemory {
     pub(crate) indexed: Counter,
     pub(super) seats: Seats,
     pub(super) selections: Selections,
+    pub(crate) names: NameCache,
     pub(crate) windows: WindowCache,
     spare: Counter,
 }
@@ -50,6 +54,7 @@ impl ReadMemory {
             indexed: Counter::new((config.fresh_bytes / 2).min(share(30) as u64) as usize),
             seats: Seats::new(share(15)),
             selections: Selections::new(share(8)),
+            names: NameCache::new(share(10)),
             windows: WindowCache::default(),
             spare: Counter::new(share(25)),
         }

@@ -63,6 +63,7 @@ impl Inner {
         if let Some(reads) = self.reads.get() {
             reads.lend_to_windows();
             reads.windows.age(INTERVAL);
+            reads.names.age(INTERVAL);
         }
         let mut unused = self.open.sweep();
         unused.retain(|unused| self.is_due(unused));

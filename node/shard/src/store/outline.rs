@@ -3,6 +3,7 @@
 //!
 //! Invariants: an outline is made from one snapshot, and used only until the next write to the shard. Each of its keys
 //! was confirmed by a checksum or a second table. It lives in memory only, and its keys take at most [`MAX_BYTES`].
+//! The cache of names relies on the first of these: a shard that still has the same outline in memory has the same series.
 
 use std::ops::{Bound, ControlFlow, Range};
 

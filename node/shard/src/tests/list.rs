@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_protocol::{
     batch::{Batch, EncodedBatch, PartHeader, Selection, encode_part},
-    id::FieldId,
+    id::{FieldId, ShardId},
     point::{Point, key::SeriesName},
     select::{Condition, Listed, Matcher},
 };
@@ -53,11 +53,15 @@ fn list_in(
 }
 
 fn batch(points: &[Point]) -> EncodedBatch {
+    batch_in(SHARD, points)
+}
+
+pub(super) fn batch_in(shard: ShardId, points: &[Point]) -> EncodedBatch {
     let mut batch = Batch::new();
     for point in points {
         batch.push(point);
     }
-    let header = PartHeader { shard: SHARD, ..PartHeader::default() };
+    let header = PartHeader { shard, ..PartHeader::default() };
     let id = |_: &[u8], _: &[u8], _| Some(FieldId(1));
     EncodedBatch::parse(encode_part(&batch, &header, Selection::All, &id).unwrap()).unwrap()
 }
@@ -69,7 +73,7 @@ fn name(short: &'static [&'static str]) -> impl Strategy<Value = String> {
 }
 
 /// The short names sort differently with and without their escapes and separators.
-fn measurement() -> impl Strategy<Value = String> {
+pub(super) fn measurement() -> impl Strategy<Value = String> {
     name(&["m", "m!", "m a", "m0"])
 }
 
@@ -84,7 +88,7 @@ fn value() -> impl Strategy<Value = String> {
     ]
 }
 
-fn point() -> impl Strategy<Value = Point> {
+pub(super) fn point() -> impl Strategy<Value = Point> {
     (measurement(), prop::collection::btree_map(tag(), value(), 0..3)).prop_map(|(name, tags)| {
         let point =
             tags.into_iter().fold(Point::builder(name), |it, (tag, value)| it.tag(tag, value));
@@ -92,7 +96,7 @@ fn point() -> impl Strategy<Value = Point> {
     })
 }
 
-fn condition() -> impl Strategy<Value = Condition> {
+pub(super) fn condition() -> impl Strategy<Value = Condition> {
     let matches = |pattern: &'static str| {
         tag()
             .prop_map(move |tag| Condition::TagMatches { key: tag.into(), pattern: pattern.into() })
@@ -104,7 +108,7 @@ fn condition() -> impl Strategy<Value = Condition> {
     ]
 }
 
-fn listed() -> impl Strategy<Value = Listed> {
+pub(super) fn listed() -> impl Strategy<Value = Listed> {
     let tags = prop::collection::vec(tag().prop_map(Bytes::from), 0..3);
     prop_oneof![
         1 => Just(Listed::Series),

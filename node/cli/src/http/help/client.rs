@@ -132,7 +132,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_client_reads_total",
         Counter,
-        "Reads, by whether they merged all their shards at once, or had to visit them in sweeps.",
+        "Reads, by whether they merged all their shards at once, had to visit them in sweeps, or got unions of names from the nodes.",
     ),
     ("quorate_client_rejected_lines_total", Counter, "Invalid lines in text given to write_lines."),
     (

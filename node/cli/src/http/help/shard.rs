@@ -51,6 +51,16 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     ("quorate_shard_merges_total", Counter, "Merges of runs."),
     (
+        "quorate_shard_name_cache_bytes",
+        Gauge,
+        "Memory of the lists of measurements, tag keys and tag values that the node remembers.",
+    ),
+    (
+        "quorate_shard_name_cache_hits_total",
+        Counter,
+        "Shards whose names a list took from memory, counted for each page.",
+    ),
+    (
         "quorate_shard_opened_total",
         Counter,
         "Times that a shard was opened. Steady growth suggests a larger max_open_shards.",

@@ -31,6 +31,7 @@ pub(crate) struct Chunk<'a> {
     pub(crate) value: Name<'a>,
     first: SeriesId,
     rest: &'a [u8],
+    is_from_page: bool,
 }
 
 impl Chunk<'_> {
@@ -42,6 +43,10 @@ impl Chunk<'_> {
     /// Confirms the names of the chunk: fails unless the key of its first series has them. Returns false if the chunk has
     /// only ids that an unfinished fold has reserved.
     pub(crate) fn confirm(&self, txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<bool> {
+        // A page has a checksum, and is made only of series that exist.
+        if self.is_from_page {
+            return Ok(true);
+        }
         // The first series nearly always exists, and then the others need not be decoded.
         if series::key_of(txn, tables, self.first)?.is_some_and(|key| self.describes(&key)) {
             return Ok(true);
@@ -107,7 +112,8 @@ impl Browser {
     ) -> heed::Result<bool> {
         let (mut visits, mut previous) = (0, Vec::new());
         'seek: loop {
-            for entry in AllEntries::new(txn, index, Bound::Included(&self.from))? {
+            let mut entries = AllEntries::new(txn, index, Bound::Included(&self.from))?;
+            while let Some(entry) = entries.next() {
                 let (key, rest) = &entry?;
                 if !key.starts_with(&self.within) {
                     break;
@@ -124,8 +130,10 @@ impl Browser {
                 let (value, _) = take_name(values).ok_or(MdbError::Corrupted)?;
                 let first = SeriesId::from_be_bytes(*first);
                 let before = |rest: &[u8], cut: usize| &list[..list.len() - rest.len() - cut];
+                let is_from_page = entries.is_from_page();
+                let chunk = Chunk { measurement, tag, value, first, rest, is_from_page };
                 // The mark of a truncated name is the first to sort after the mark that ends a full name.
-                self.from = match visit(&Chunk { measurement, tag, value, first, rest })? {
+                self.from = match visit(&chunk)? {
                     Next::Chunk => continue,
                     Next::End => return Ok(true),
                     Next::Value(value) => [before(values, 0), &value[..]].concat(),

@@ -2,8 +2,8 @@
 //!
 //! Invariant: a name is spelled exactly as in the series keys. Where the index does not tell the spelling, the keys of
 //! the list's series are read. The index sorts unescaped values, and the answer sorts escaped ones, so every jump in
-//! the index allows for both orders. A chunk adds a name or causes a jump only after the key of one of its series has
-//! confirmed it, so a flipped bit cannot invent a name.
+//! the index allows for both orders. A chunk adds a name or causes a jump only after a checksum or the key of one of its
+//! series has confirmed it, so a flipped bit cannot invent a name.
 
 use quorate_protocol::{point::key::escape_tag, select::Listed};
 

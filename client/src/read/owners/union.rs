@@ -1,0 +1,172 @@
+//! Reads one list of names from each node for all its shards, instead of one from each owner of each shard.
+//!
+//! Invariants: every shard is in the requests to as many of its owners as the level requires, with one map and one epoch. A reader
+//! never retries and never waits for a node to return. It names the node that has failed, and its caller decides how to go on.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    id::NodeId,
+    message::{List, ListUnion, UnionNames},
+};
+
+use super::{
+    failure::Outlook,
+    fetch::Page,
+    pages::{Paged, Pages, piece},
+};
+use crate::{
+    error::Error,
+    read::{
+        gather::Gathering,
+        plan::Shard,
+        series::{Paging, Reader},
+    },
+};
+
+/// Reads the union of some shards from one node.
+pub(in crate::read) struct UnionReader {
+    pages: Pages<ListUnion>,
+    /// The first of the shards, with the budget of the unions.
+    shard: Shard,
+    failed: Arc<OnceLock<NodeId>>,
+}
+
+/// The readers that together give the names of `list` for all shards, without asking the `excluded` nodes. The first reader that
+/// fails sets `failed`. Returns `None` if the shards must be read one by one.
+pub(in crate::read) fn readers(
+    shards: &[Shard],
+    list: &List,
+    excluded: &[NodeId],
+    failed: &Arc<OnceLock<NodeId>>,
+) -> Option<Vec<UnionReader>> {
+    let assigned = assign(shards, excluded)?;
+    let requests = assigned
+        .iter()
+        .flat_map(|(node, shards)| shards.chunks(ListUnion::MAX_SHARDS).map(|some| (*node, some)));
+    let budget = shards.first()?.budget.divided_among(requests.clone().count())?;
+    let mut readers = Vec::new();
+    for (node, some) in requests {
+        // The epochs stand in the request, and not behind it.
+        let shard = Shard { budget: budget.clone(), epoch: None, ..some[0].clone() };
+        let request = Arc::new(ListUnion {
+            meta_index: shard.index,
+            shards: some.iter().map(|shard| (shard.id, shard.epoch)).collect(),
+            measurement: list.measurement.clone(),
+            condition: list.condition.clone(),
+            listed: list.listed.clone(),
+            after: None,
+            limit: 0,
+        });
+        let others: BTreeSet<_> = some.iter().map(|shard| shard.without(node)).collect();
+        let pages = Pages::new(&shard, node, request, shard.after.as_ref(), Duration::ZERO)
+            .with_others(others.into_iter().collect());
+        readers.push(UnionReader { pages, shard, failed: Arc::clone(failed) });
+    }
+    Some(readers)
+}
+
+/// Gives each shard to its best owners. Returns `None` if those are too few, or if one of them is down or too old.
+fn assign<'s>(
+    shards: &'s [Shard],
+    excluded: &[NodeId],
+) -> Option<BTreeMap<NodeId, Vec<&'s Shard>>> {
+    let core = &shards.first()?.core;
+    let mut ranks = BTreeMap::new();
+    let mut assigned = BTreeMap::<NodeId, Vec<&Shard>>::new();
+    let mut owners: Vec<NodeId> = Vec::new();
+    for shard in shards {
+        owners.clone_from(&shard.owners);
+        owners.retain(|node| !excluded.contains(node));
+        owners.sort_by_key(|node| *ranks.entry(*node).or_insert_with(|| core.rank(*node)));
+        for node in owners.get(..shard.required())? {
+            assigned.entry(*node).or_default().push(shard);
+        }
+    }
+    let knows_op = |node: &NodeId| {
+        core.connection(*node)
+            .is_some_and(|connection| connection.welcome().minor >= ListUnion::MINOR)
+    };
+    assigned.keys().all(knows_op).then_some(assigned)
+}
+
+impl Reader for UnionReader {
+    type Piece = ();
+
+    fn paging(&mut self) -> &mut dyn Paging {
+        self
+    }
+
+    fn bytes((): &()) -> usize {
+        0
+    }
+
+    async fn read(&mut self) -> Result<Option<(Bytes, ())>, Error> {
+        if let Err(why) = self.pages.fill().await {
+            let node = self.pages.node();
+            why.count();
+            if why.outlook == Outlook::Stalled {
+                self.shard.core.note_detour();
+            } else {
+                self.shard.core.note_failure(node, why.code);
+            }
+            self.failed.get_or_init(|| node);
+            return Err(Error::refused(why.code, why.reason));
+        }
+        let Some(name) = self.pages.entries().front() else { return Ok(None) };
+        // Without a copy, a caller that keeps the name would keep its whole frame in memory.
+        let name = Bytes::copy_from_slice(name);
+        self.pages.pass(&name);
+        Ok(Some((name, ())))
+    }
+}
+
+impl Paging for UnionReader {
+    /// A union is a request for many shards already.
+    fn enlist(&mut self, _: &mut Gathering) {}
+
+    fn ask(&mut self) {
+        self.pages.ask();
+    }
+
+    fn ask_ahead(&mut self) -> bool {
+        self.pages.ask_ahead()
+    }
+
+    fn runs_out(&mut self) -> Option<Bytes> {
+        self.pages.runs_out()
+    }
+
+    fn end(&mut self) {
+        self.shard.budget.release(1);
+    }
+}
+
+impl Paged for ListUnion {
+    type Entry = Bytes;
+
+    const SINCE: u16 = Self::MINOR;
+    const HAS_WHOLE_ENTRIES: bool = true;
+
+    fn for_page(&self, page: &Page) -> Self {
+        Self { after: page.after.clone(), limit: page.bytes, ..self.clone() }
+    }
+
+    fn is_complete(reply: &UnionNames) -> bool {
+        reply.complete
+    }
+
+    fn take(&self, payload: &mut Bytes, entries: &mut VecDeque<Bytes>) -> Result<(), String> {
+        entries.extend(std::iter::from_fn(|| piece(payload)));
+        Ok(())
+    }
+
+    fn key(name: &Bytes) -> &Bytes {
+        name
+    }
+}

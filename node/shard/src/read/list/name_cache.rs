@@ -1,0 +1,329 @@
+//! Remembers the unions of names that were listed, so that a dashboard's variable does not read every shard each time.
+//!
+//! A union has each name once, with a bitmap of the shards that have it. So it also answers for any subset of its shards, and a
+//! shard that changes is the only one to be read again.
+//!
+//! Invariants: a union knows a shard by the identity of its [`Outline`], which every write and every new file replaces. So no entry
+//! is ever invalid; an outdated one is merely not asked for again. A union has all names of a shard up to that shard's
+//! [`Frontier`]. A union that is shared never changes, and a lease covers it for as long as the cache or a read has it.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Bound,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_memory::{MutexExt, is_tight};
+use quorate_protocol::{message::ListUnion, select::Listed};
+
+use crate::{
+    read::memory::{Lease, ReadMemory},
+    store::outline::Outline,
+};
+
+/// The most shards of a union.
+const SLOTS: usize = ListUnion::MAX_SHARDS;
+/// The most unions that are remembered, which bounds the time of a lookup.
+const ENTRIES: usize = 256;
+/// The memory of a name apart from its text, in a tree that is half full.
+pub(super) const NAME_BYTES: usize = 112;
+/// The memory of a shard in a union, apart from the text of its frontier.
+const MEMBER_BYTES: usize = 192;
+/// The memory of an empty union, apart from its question.
+const UNION_BYTES: usize = 1 << 10;
+/// The time after which an unused union is forgotten. Many dashboards are opened about once a day.
+const LIFETIME: Duration = Duration::from_secs(4 * 86_400);
+
+/// How far the names of a shard have been listed.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Frontier {
+    /// Up to and including this name, which is empty at the start.
+    Through(Bytes),
+    End,
+}
+
+impl Frontier {
+    pub(super) fn covers(&self, name: &[u8]) -> bool {
+        match self {
+            Self::Through(last) => name <= &last[..],
+            Self::End => true,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Through(last) => last.len(),
+            Self::End => 0,
+        }
+    }
+}
+
+/// A set of the shards of one union, as a bitmap.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Slots([u64; SLOTS / 64]);
+
+impl Slots {
+    pub(super) const fn insert(&mut self, slot: usize) {
+        self.0[slot / 64] |= 1 << (slot % 64);
+    }
+
+    const fn contains(self, slot: usize) -> bool {
+        self.0[slot / 64] & (1 << (slot % 64)) != 0
+    }
+
+    /// The slots that are in both sets, if there are any.
+    pub(super) fn intersection(self, other: Self) -> Option<Self> {
+        let both = Self(std::array::from_fn(|word| self.0[word] & other.0[word]));
+        (both != Self::default()).then_some(both)
+    }
+}
+
+impl FromIterator<usize> for Slots {
+    fn from_iter<I: IntoIterator<Item = usize>>(slots: I) -> Self {
+        let mut set = Self::default();
+        for slot in slots {
+            set.insert(slot);
+        }
+        set
+    }
+}
+
+/// What a list asks of each shard.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ListQuestion {
+    /// The unescaped name of one measurement, or `None` for all.
+    pub measurement: Option<Bytes>,
+    /// Bytes that are the same only for the same condition.
+    pub encoded_condition: Bytes,
+    /// The kind of names.
+    pub listed: Listed,
+}
+
+impl ListQuestion {
+    fn bytes(&self) -> usize {
+        let tags = match &self.listed {
+            Listed::TagValues(tags) => &tags[..],
+            _ => &[],
+        };
+        let texts = tags.iter().chain(&self.measurement).chain([&self.encoded_condition]);
+        texts.map(|text| NAME_BYTES + text.len()).sum()
+    }
+}
+
+/// One state of a shard in a union.
+#[derive(Clone)]
+pub(super) struct Member {
+    /// This keeps any other outline from getting the same address.
+    outline: Weak<Outline>,
+    pub(super) slot: usize,
+    pub(super) frontier: Frontier,
+}
+
+impl Member {
+    fn is_outdated(&self) -> bool {
+        self.outline.strong_count() == 0
+    }
+}
+
+/// The next names of one shard.
+pub(super) struct Round {
+    /// The name before them, which is empty at the start.
+    pub(super) after: Bytes,
+    pub(super) names: Vec<Bytes>,
+    pub(super) frontier: Frontier,
+}
+
+/// The names that some shards have for one question.
+pub(super) struct Union {
+    question: ListQuestion,
+    /// The shards, by the addresses of their outlines.
+    members: BTreeMap<usize, Member>,
+    names: BTreeMap<Box<[u8]>, Slots>,
+    bytes: usize,
+    lease: Lease,
+}
+
+impl Union {
+    fn new(question: ListQuestion, lease: Lease) -> Self {
+        let bytes = UNION_BYTES + question.bytes();
+        Self { question, members: BTreeMap::new(), names: BTreeMap::new(), bytes, lease }
+    }
+
+    pub(super) fn member(&self, outline: &Arc<Outline>) -> Option<&Member> {
+        self.members.get(&Arc::as_ptr(outline).addr())
+    }
+
+    /// The names after this one in ascending order, each with the shards that have it.
+    pub(super) fn names_after(&self, after: &[u8]) -> impl Iterator<Item = (&[u8], Slots)> {
+        let names = self.names.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded));
+        names.map(|(name, slots)| (&name[..], *slots))
+    }
+
+    /// Adds the next names of a shard, to a copy if the union is shared, and returns the shard's slot. Returns `None` if the names
+    /// do not continue at the shard's frontier, or do not fit.
+    pub(super) fn record(
+        self: &mut Arc<Self>,
+        outline: &Arc<Outline>,
+        round: &Round,
+        memory: &ReadMemory,
+    ) -> Option<usize> {
+        let taken = self.slots();
+        let (slot, replaced_bytes) = match self.member(outline) {
+            Some(member) if member.frontier == Frontier::Through(round.after.clone()) => {
+                (member.slot, MEMBER_BYTES + member.frontier.bytes())
+            }
+            None if round.after.is_empty() => ((0..SLOTS).find(|slot| !taken.contains(*slot))?, 0),
+            _ => return None,
+        };
+        let new_names = round.names.iter().filter(|name| !self.names.contains_key(&name[..]));
+        let name_bytes: usize = new_names.map(|name| NAME_BYTES + name.len()).sum();
+        let bytes =
+            self.bytes - replaced_bytes + MEMBER_BYTES + round.frontier.bytes() + name_bytes;
+        if bytes > memory.names.union_bytes() {
+            return None;
+        }
+        if Arc::get_mut(self).is_none() {
+            *self = self.copy(taken, memory)?;
+        }
+        let union = Arc::get_mut(self)?;
+        if !union.lease.cover(bytes) {
+            return None;
+        }
+        union.bytes = bytes;
+        for name in &round.names {
+            match union.names.get_mut(&name[..]) {
+                Some(slots) => slots.insert(slot),
+                None => union.names.entry(name[..].into()).or_default().insert(slot),
+            }
+        }
+        let frontier = round.frontier.clone();
+        let member = Member { outline: Arc::downgrade(outline), slot, frontier };
+        union.members.insert(Arc::as_ptr(outline).addr(), member);
+        Some(slot)
+    }
+
+    fn slots(&self) -> Slots {
+        self.members.values().map(|member| member.slot).collect()
+    }
+
+    /// A copy with only some of the shards, if there is memory for it.
+    fn copy(&self, kept: Slots, memory: &ReadMemory) -> Option<Arc<Self>> {
+        let mut copy = Self::new(self.question.clone(), memory.lease());
+        if !copy.lease.cover(self.bytes) {
+            return None;
+        }
+        copy.members.clone_from(&self.members);
+        copy.members.retain(|_, member| kept.contains(member.slot));
+        let names = self.names.iter();
+        copy.names = names
+            .filter_map(|(name, slots)| Some((name.clone(), slots.intersection(kept)?)))
+            .collect();
+        let member_bytes =
+            copy.members.values().map(|member| MEMBER_BYTES + member.frontier.bytes());
+        let name_bytes = copy.names.keys().map(|name| NAME_BYTES + name.len());
+        copy.bytes += member_bytes.chain(name_bytes).sum::<usize>();
+        copy.lease.cover(copy.bytes);
+        Some(Arc::new(copy))
+    }
+
+    /// Whether this union answers for every shard that another one can still answer for.
+    fn replaces(&self, other: &Self) -> bool {
+        let mut members = other.members.iter();
+        self.question == other.question
+            && members
+                .all(|(address, member)| member.is_outdated() || self.members.contains_key(address))
+    }
+}
+
+struct Entry {
+    union: Arc<Union>,
+    unused: Duration,
+}
+
+/// The unions that were used most recently.
+pub(crate) struct NameCache {
+    /// The entry that was used last comes last.
+    entries: Mutex<VecDeque<Entry>>,
+    most_bytes: usize,
+}
+
+impl NameCache {
+    pub(crate) const fn new(most_bytes: usize) -> Self {
+        Self { entries: Mutex::new(VecDeque::new()), most_bytes }
+    }
+
+    /// The most memory of one union. Only the start of a longer list is remembered.
+    const fn union_bytes(&self) -> usize {
+        self.most_bytes / 2
+    }
+
+    /// The union that has most of some shards, with space for the others, or else an empty one. `outlines` has an item for each
+    /// shard that can be remembered, which is `None` while its outline is not known.
+    pub(super) fn get(
+        &self,
+        question: &ListQuestion,
+        outlines: &[Option<Arc<Outline>>],
+        memory: &ReadMemory,
+    ) -> Arc<Union> {
+        let wanted_in = |union: &Union| -> Vec<usize> {
+            let members = outlines.iter().flatten().filter_map(|outline| union.member(outline));
+            members.map(|member| member.slot).collect()
+        };
+        let entries = self.entries.locked();
+        let unions = entries.iter().map(|entry| &entry.union);
+        let best = unions
+            .filter(|union| union.question == *question)
+            .map(|union| (Arc::clone(union), wanted_in(union)))
+            .filter(|(_, wanted)| !wanted.is_empty())
+            .max_by_key(|(_, wanted)| wanted.len());
+        drop(entries);
+        let Some((union, wanted)) = best else {
+            return Arc::new(Union::new(question.clone(), memory.lease()));
+        };
+        let missing = outlines.len() - wanted.len();
+        let current = union.members.values().filter(|member| !member.is_outdated());
+        let is_crowded =
+            current.clone().count() + missing > SLOTS || union.bytes > self.union_bytes() / 2;
+        let kept: Slots = if missing > 0 && is_crowded {
+            wanted.into_iter().collect()
+        } else {
+            current.map(|member| member.slot).collect()
+        };
+        if kept == union.slots() { union } else { union.copy(kept, memory).unwrap_or(union) }
+    }
+
+    /// Remembers a union as the one that was used last.
+    pub(super) fn insert(&self, union: &Arc<Union>) {
+        if union.members.is_empty() {
+            return;
+        }
+        let mut entries = self.entries.locked();
+        entries.retain(|entry| !union.replaces(&entry.union));
+        let mut bytes = union.bytes + bytes_of(&entries);
+        while (bytes > self.most_bytes || entries.len() >= ENTRIES)
+            && let Some(oldest) = entries.pop_front()
+        {
+            bytes -= oldest.union.bytes;
+        }
+        entries.push_back(Entry { union: Arc::clone(union), unused: Duration::ZERO });
+    }
+
+    /// Lets some time pass, and frees the unions that are unused or outdated. It frees all if the process is short of memory.
+    pub(crate) fn age(&self, time: Duration) {
+        let mut entries = self.entries.locked();
+        if is_tight() {
+            entries.clear();
+        }
+        entries.retain_mut(|entry| {
+            entry.unused += time;
+            entry.unused < LIFETIME && !entry.union.members.values().all(Member::is_outdated)
+        });
+        metrics::gauge!("quorate_shard_name_cache_bytes").set(bytes_of(&entries) as f64);
+    }
+}
+
+fn bytes_of(entries: &VecDeque<Entry>) -> usize {
+    entries.iter().map(|entry| entry.union.bytes).sum()
+}

@@ -1,0 +1,287 @@
+//! Lists the names of many shards as one list.
+//!
+//! This is a k-way merge in rounds. Each shard has a [`Frontier`], which begins as far on as the [cache](super::name_cache) has its
+//! names. The shard with the least frontier is read next, and the names up to that frontier are delivered. A round goes into the cache
+//! if it can, and otherwise waits here.
+//!
+//! Invariants: the list has exactly the names that the lists of its shards have. The cache answers for a shard only if that has no
+//! fresh batch, no pending deletion and no damage. A round is remembered only if its shard was in that state, with the same
+//! outline, both before and after it.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::select::Matcher;
+
+use super::{
+    Lister,
+    name_cache::{Frontier, ListQuestion, NAME_BYTES, Round, Slots, Union},
+    names::Names,
+    round_bytes,
+};
+use crate::{
+    Inner,
+    error::ShardError,
+    read::{
+        access::Access,
+        memory::Lease,
+        paged::{Page, Paged, Ready, Stepped},
+        time_slice::TimeSlice,
+    },
+    store::outline::Outline,
+};
+
+/// A smaller round would take longer to find its place in the index than to read its names.
+const LEAST_ROUND_BYTES: usize = 8 << 10;
+/// The factor by which the rounds of a shard grow. They begin small, because the reader may want only the first names.
+const GROWTH: usize = 8;
+
+/// A list of many shards in progress.
+pub struct UnionListing(Paged<Merger>);
+
+impl UnionListing {
+    /// Begins to list the names after `after`. `condition` is the question's. Returns `None` if there are no shards.
+    pub fn begin(
+        shards: &[Access],
+        question: &ListQuestion,
+        condition: Matcher,
+        after: Option<Bytes>,
+        page_bytes: usize,
+    ) -> Option<Self> {
+        let first = shards.first()?;
+        let memory = first.store.reads();
+        let after = after.unwrap_or_default();
+        let round_bytes = round_bytes(first, page_bytes);
+        let lister = Lister::new(
+            question.measurement.clone(),
+            condition,
+            Some(question.encoded_condition.clone()),
+            question.listed.clone(),
+            Names::new(after.clone(), round_bytes),
+        );
+        let start = |access: &Access| Cursor {
+            access: access.clone(),
+            frontier: Frontier::Through(after.clone()),
+            round_bytes: 0,
+        };
+        let mut cursors: Vec<Cursor> = shards.iter().map(start).collect();
+        let settled: Vec<&mut Cursor> =
+            cursors.iter_mut().filter(|cursor| cursor.access.is_settled(&lister.scope)).collect();
+        let outlines: Vec<_> = settled.iter().map(|cursor| cursor.access.known_outline()).collect();
+        let remembered = memory.names.get(question, &outlines, memory);
+        let mut wanted = Slots::default();
+        let mut hits = 0;
+        for (cursor, outline) in settled.into_iter().zip(outlines) {
+            if let Some(member) = outline.and_then(|outline| remembered.member(&outline))
+                && member.frontier > cursor.frontier
+            {
+                cursor.frontier = member.frontier.clone();
+                wanted.insert(member.slot);
+                hits += 1;
+            }
+        }
+        metrics::counter!("quorate_shard_name_cache_hits_total").increment(hits);
+        cursors.retain(|cursor| cursor.frontier != Frontier::End);
+        let merger = Merger {
+            store: Arc::clone(&first.store),
+            lister,
+            cursors,
+            visit: None,
+            remembered,
+            wanted,
+            waiting: Waiting::default(),
+            lease: memory.lease(),
+            delivered: after,
+            round_bytes,
+        };
+        Some(Self(Paged::new(first.clone(), merger, page_bytes)))
+    }
+
+    /// Reads about one page of names, or what one time slice finds. This call blocks.
+    pub fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+        self.0.page_in(time_slice)
+    }
+
+    /// Whether the last page was returned.
+    pub fn is_over(&self) -> bool {
+        self.0.is_over()
+    }
+}
+
+/// The position of the merge in one shard.
+struct Cursor {
+    access: Access,
+    frontier: Frontier,
+    /// The size of the shard's last round.
+    round_bytes: usize,
+}
+
+/// A round in progress.
+struct Visit {
+    cursor: usize,
+    /// The outline before the round, if the shard can be remembered.
+    outline: Option<Arc<Outline>>,
+}
+
+/// Names that were read and not yet delivered.
+#[derive(Default)]
+struct Waiting {
+    names: BTreeSet<Bytes>,
+    bytes: usize,
+}
+
+impl Waiting {
+    fn insert(&mut self, name: Bytes) {
+        let bytes = NAME_BYTES + name.len();
+        if self.names.insert(name) {
+            self.bytes += bytes;
+        }
+    }
+
+    fn pop_within(&mut self, frontier: &Frontier) -> Option<Bytes> {
+        let name = self.names.first().filter(|name| frontier.covers(name))?;
+        self.bytes -= NAME_BYTES + name.len();
+        self.names.pop_first()
+    }
+}
+
+struct Merger {
+    store: Arc<Inner>,
+    lister: Lister,
+    /// The shards that may have further names.
+    cursors: Vec<Cursor>,
+    visit: Option<Visit>,
+    remembered: Arc<Union>,
+    /// The shards of `remembered` that belong to this list.
+    wanted: Slots,
+    waiting: Waiting,
+    /// The memory of `waiting`.
+    lease: Lease,
+    /// All names up to this one were delivered. No frontier is less.
+    delivered: Bytes,
+    /// The size of the largest round.
+    round_bytes: usize,
+}
+
+impl Stepped for Merger {
+    type Item = Bytes;
+
+    fn step(&mut self, _: &mut Access, ready: &mut Ready<Bytes>) -> Result<bool, ShardError> {
+        let cursors = self.cursors.iter().enumerate();
+        let Some((index, least)) = cursors.min_by_key(|(_, cursor)| &cursor.frontier) else {
+            return Ok(self.deliver(Frontier::End, ready));
+        };
+        if least.frontier > Frontier::Through(self.delivered.clone()) {
+            return Ok(self.deliver(least.frontier.clone(), ready));
+        }
+        let visit = match self.visit.take() {
+            Some(visit) => visit,
+            None => self.begin_round(index)?,
+        };
+        let Some(round) = self.read(&visit, ready)? else {
+            self.visit = Some(visit);
+            return Ok(false);
+        };
+        // A round skips work once its caller has gone, so it must not be remembered.
+        if ready.time_slice.is_abandoned() {
+            return Err(ShardError::Closed);
+        }
+        self.end_round(visit, round);
+        self.lease.hold(self.waiting.bytes);
+        ready.time_slice.overdraw(self.lease.overdraft());
+        Ok(false)
+    }
+}
+
+impl Merger {
+    fn begin_round(&mut self, index: usize) -> Result<Visit, ShardError> {
+        let share = (self.round_bytes / self.cursors.len()).max(LEAST_ROUND_BYTES);
+        let cursor = &mut self.cursors[index];
+        let is_settled = cursor.access.is_settled(&self.lister.scope);
+        // A name takes up to twice as much memory while it waits as in its round.
+        let affordable = if is_settled {
+            // A shard gets more than its share while few names wait, as is the case if the shards have the same names.
+            let free = self.round_bytes.saturating_sub(self.waiting.bytes / 2);
+            (cursor.round_bytes * GROWTH).min(free / 2)
+        } else {
+            // Each round visits all fresh or surviving series, so it is as large as spare memory allows.
+            let leased = self.lease.approach(self.waiting.bytes + 2 * self.round_bytes);
+            leased.saturating_sub(self.waiting.bytes) / 2
+        };
+        cursor.round_bytes = affordable.max(share).min(self.round_bytes);
+        self.lister.names = Names::new(self.delivered.clone(), cursor.round_bytes);
+        let outline = if is_settled { cursor.access.outline()? } else { None };
+        Ok(Visit { cursor: index, outline })
+    }
+
+    /// Takes one step of a round, and returns its names once it is over.
+    fn read(
+        &mut self,
+        visit: &Visit,
+        ready: &mut Ready<Bytes>,
+    ) -> Result<Option<Round>, ShardError> {
+        let access = &mut self.cursors[visit.cursor].access;
+        access.time_slice = ready.time_slice.clone();
+        let measurement = self.lister.scope.measurement.as_deref();
+        let first_key = visit.outline.as_ref().and_then(|outline| outline.first_key(measurement));
+        let lacks_measurement = first_key == Some(None);
+        if !lacks_measurement && !self.lister.advance(access, ready)? {
+            return Ok(None);
+        }
+        access.check_losses()?;
+        let (names, is_last) = self.lister.names.finish();
+        let frontier = match names.last() {
+            Some(last) if !is_last => Frontier::Through(last.clone()),
+            _ => Frontier::End,
+        };
+        Ok(Some(Round { after: self.delivered.clone(), names, frontier }))
+    }
+
+    fn end_round(&mut self, visit: Visit, round: Round) {
+        let access = &self.cursors[visit.cursor].access;
+        let unchanged = visit.outline.filter(|before| {
+            access.is_settled(&self.lister.scope)
+                && access.known_outline().is_some_and(|now| Arc::ptr_eq(before, &now))
+        });
+        let memory = self.store.reads();
+        match unchanged.and_then(|outline| self.remembered.record(&outline, &round, memory)) {
+            Some(slot) => self.wanted.insert(slot),
+            None => round.names.into_iter().for_each(|name| self.waiting.insert(name)),
+        }
+        if round.frontier == Frontier::End {
+            self.cursors.swap_remove(visit.cursor);
+        } else {
+            self.cursors[visit.cursor].frontier = round.frontier;
+        }
+    }
+
+    /// Delivers some more of the names up to a frontier that all shards have reached. Returns whether the list has ended.
+    fn deliver(&mut self, mut frontier: Frontier, ready: &mut Ready<Bytes>) -> bool {
+        let mut bytes = 0;
+        for (name, slots) in self.remembered.names_after(&self.delivered) {
+            if !frontier.covers(name) {
+                break;
+            }
+            if slots.intersection(self.wanted).is_some() {
+                self.waiting.insert(Bytes::copy_from_slice(name));
+            }
+            bytes += NAME_BYTES + name.len();
+            if bytes >= self.round_bytes {
+                frontier = Frontier::Through(Bytes::copy_from_slice(name));
+            }
+        }
+        while let Some(name) = self.waiting.pop_within(&frontier) {
+            ready.push(size_of::<Bytes>() + name.len(), Ok(name));
+        }
+        let Frontier::Through(last) = frontier else { return true };
+        self.delivered = last;
+        false
+    }
+}
+
+impl Drop for Merger {
+    /// A list that ends early leaves its rounds too, so its next page does not read them again.
+    fn drop(&mut self) {
+        self.store.reads().names.insert(&self.remembered);
+    }
+}

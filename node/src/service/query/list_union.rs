@@ -1,0 +1,101 @@
+//! Answers one list of names for many shards.
+//!
+//! Invariant: each shard passes the same checks as for a list of its own, for every page and whatever the store remembers. If a
+//! shard does not pass them at once, the request fails, so that the reader can turn to other owners.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use quorate_protocol::{
+    code::Code,
+    message::{Failure, ListUnion, UnionNames},
+    select::Matcher,
+};
+use tokio::task::coop::unconstrained;
+
+use super::{
+    Encoded,
+    page::{Page, PageEntry, at_a_time},
+    stream::{Reading, class_of},
+};
+use crate::{
+    service::Core,
+    session::{Peer, ReplySink},
+    shard::{Access, ListQuestion, ScanError, TimeSlice, UnionListing},
+};
+
+/// A name in the answer to [`ListUnion`].
+pub(super) struct UnionName(Bytes);
+
+impl PageEntry for UnionName {
+    type Answer = UnionNames;
+
+    const IS_JOINED: bool = true;
+
+    fn key(&self) -> &Bytes {
+        &self.0
+    }
+
+    fn put(&self, page: &mut Page) {
+        self.0.put(page);
+    }
+
+    fn answer(_: u32, complete: bool) -> UnionNames {
+        UnionNames { complete }
+    }
+}
+
+impl Reading for UnionListing {
+    type Entry = UnionName;
+
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<UnionName, ScanError>> {
+        self.page(time_slice).into_iter().map(|name| name.map(UnionName)).collect()
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_over()
+    }
+}
+
+impl Core {
+    /// Streams a page of the union of the shards' names.
+    pub(crate) async fn list_union(&self, peer: &Peer, request: ListUnion, reply: ReplySink) {
+        let shards = match self.admit_union(&request, peer.minor).await {
+            Ok(shards) => shards,
+            Err(failure) => return reply.fail(failure).await,
+        };
+        let ListUnion { measurement, condition, listed, after, limit, .. } = request;
+        let encoded = Encoded::new(&condition);
+        drop(condition);
+        let question =
+            ListQuestion { measurement, encoded_condition: encoded.bytes.clone(), listed };
+        let page_bytes = at_a_time(limit, 0);
+        let seat = self.shards.seat(class_of(after.as_ref()), page_bytes, encoded.compiled_bytes);
+        let begin = move |after| {
+            let condition = Matcher::new(&encoded.decode()?).map_err(|why| why.to_string())?;
+            UnionListing::begin(&shards, &question, condition, after, page_bytes)
+                .ok_or_else(|| "a request must name at least one shard".to_owned())
+        };
+        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
+    }
+
+    /// Admits a read of each shard. `minor` is the reader's.
+    async fn admit_union(&self, request: &ListUnion, minor: u16) -> Result<Vec<Access>, Failure> {
+        if request.shards.len() > ListUnion::MAX_SHARDS {
+            let detail = format!("a request may name at most {} shards", ListUnion::MAX_SHARDS);
+            return Err(self.cx.failure(Code::TooLarge, detail));
+        }
+        self.await_map(request.meta_index).await?;
+        let wanted = (request.measurement.as_deref(), i64::MIN, i64::MAX);
+        let mut admitted = Vec::with_capacity(request.shards.len());
+        for &(shard, epoch) in &request.shards {
+            let checks = self.readable_in(shard, request.meta_index, wanted, epoch, minor);
+            let Some(checked) = unconstrained(checks).now_or_never() else {
+                let detail = format!("shard {shard} cannot be read at once; ask for it alone");
+                return Err(self.cx.failure(Code::NotReady, detail));
+            };
+            checked?;
+            admitted.push(self.access(shard)?);
+        }
+        Ok(admitted)
+    }
+}

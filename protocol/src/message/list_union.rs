@@ -1,0 +1,45 @@
+//! Lists the names of many shards as one list, because shards mostly have the same names.
+//!
+//! Invariant: an answer covers every shard of the request, or fails. The reader learns why a shard cannot be read by asking
+//! for that shard alone.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    id::{Epoch, MetaIndex, ShardId},
+    select::{Condition, Listed},
+};
+
+/// Lists the union of the names that [`List`](super::List) gives for each of some shards. Op `0x0079`, since minor 8.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListUnion {
+    /// The metadata index of the reader's map.
+    pub meta_index: MetaIndex,
+    /// At most [`Self::MAX_SHARDS`] shards, each with the epoch that it must be in, if any.
+    pub shards: Vec<(ShardId, Option<Epoch>)>,
+    /// The unescaped name of one measurement, or `None` for all.
+    pub measurement: Option<Bytes>,
+    /// A series counts unless its tags alone make this condition false.
+    pub condition: Condition,
+    /// Which names to list.
+    pub listed: Listed,
+    /// Only names that sort after this one, at which the previous page ended.
+    pub after: Option<Bytes>,
+    /// Payload bytes after which the page ends with its current entry; 0 for no limit.
+    pub limit: u32,
+}
+
+impl ListUnion {
+    /// The minor version that the op came with.
+    pub const MINOR: u16 = 8;
+    /// The most shards in a request.
+    pub const MAX_SHARDS: usize = 256;
+}
+
+/// A frame of the answer to [`ListUnion`]. Its payload is like that of [`Names`](super::Names).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnionNames {
+    /// In the last frame: whether the list has ended, and not only the page.
+    pub complete: bool,
+}
