@@ -15,6 +15,8 @@ DOCKERFILE = (ROOT / "Dockerfile").read_text()
 ENTRYPOINT, CMD, HEALTH = (json.loads(re.findall(rf"^{word} .*?(\[.*\])$", DOCKERFILE, re.M)[0]) for word in ["ENTRYPOINT", "CMD", "HEALTHCHECK"])
 VOLUME, DIRECTORY = (re.findall(pattern, DOCKERFILE, re.M)[0] for pattern in [r"^VOLUME (\S+)", r"^ENV QUORATE_DIR=(\S+)"])
 OPEN = {"INFLUXDB_HTTP_AUTH_ENABLED": "false"}
+# A tool that recreates a container keeps its variables, but not the secrets that Compose has copied into it.
+LOST_FILES = {"INFLUXDB_ADMIN_USER_FILE": "lost", "INFLUXDB_ADMIN_PASSWORD_FILE": "lost"}
 HAS_USERS = int(Path("/proc/self/uid_map").read_text().split()[2]) > 1500
 
 
@@ -52,9 +54,10 @@ class Container(unittest.TestCase):
         scripts.mkdir()
         (scripts / "1.iql").write_text("CREATE DATABASE other\r\nUSE other\r\nINSERT runs v=1\r\n")
         (scripts / "2.iql").write_text("USE other\nCREATE DATABASE a\nCREATE DATABASE b\nCREATE DATABSE c\n")
-        (host.home / "password").write_text("it's secret\n")
         variables = {"INFLUXDB_DB": "my db", "INFLUXDB_ADMIN_USER": "boss", "INFLUXDB_ADMIN_PASSWORD": "b", "INFLUXDB_READ_USER": "dash"}
         variables |= {"INFLUXDB_WRITE_USER": "tel", "INFLUXDB_WRITE_USER_PASSWORD_FILE": "password", "QUORATE__MEMORY": "300MiB"}
+        host.refuses(" ".join(command), "cannot read INFLUXDB_WRITE_USER_PASSWORD_FILE", **variables)
+        (host.home / "password").write_text("it's secret\n")
         failed = host.attempt(" ".join(command), **variables).stderr
         self.assertRegex(failed, "(?s)found DATABSE.* at line 4,.*2.iql has failed")
         self.assertNotIn("the password of", failed)
@@ -74,7 +77,7 @@ class Container(unittest.TestCase):
             self.assertEqual(len(host.run("quorate export other").splitlines()), 1)
             self.assertEqual(json.loads(host.run("quorate status --json"))["nodes"][0]["memory_limit_bytes"], 300 << 20)
             stop(process)
-            variables = {"QUORATE__MEMORY": "300MiB", "INFLUXDB_DB": "another"}
+            variables = {"QUORATE__MEMORY": "300MiB", "INFLUXDB_DB": "another"} | LOST_FILES
         self.assertIn("quorate import influx", host.log())
         self.assertNotIn("it's secret", host.log())
         self.assertEqual(sorted(path.name for path in volume.iterdir()), ["meta", "quorate"])
@@ -89,7 +92,8 @@ class Container(unittest.TestCase):
             stop(process)
             if "curl" in script:
                 host.refuses(" ".join(command), "nobody could log in")
-        wait_healthy(host, host.start(command))
+                host.refuses(" ".join(command), "cannot read INFLUXDB_ADMIN_USER_FILE", **LOST_FILES)
+        wait_healthy(host, host.start(command, **LOST_FILES, INFLUXDB_DB_FILE="lost"))
         wait_until("a refusal", lambda: "401" in host.attempt("curl -fsS n1:8086/query -d 'q=SHOW DATABASES'").stderr)
 
     def test_an_open_container_runs_the_command_and_the_scripts_of_influxdb(self) -> None:
@@ -143,7 +147,7 @@ class Container(unittest.TestCase):
                 n1.refuses("quorate invite n2 --advertise fd00::2", "'container --advertise HOST'")
                 stop(first)
         wait_until("the new address", lambda: n1.succeeds(f"quorate invite n2 --advertise fd00::2 > {n2.home}/invite"))
-        wait_healthy(n2, n2.start([*ENTRYPOINT, *CMD, "--join", "invite"], **OPEN))
+        wait_healthy(n2, n2.start([*ENTRYPOINT, *CMD, "--join", "invite"], **OPEN, **LOST_FILES))
         # A node that others dial does not go back to the loopback address.
         stop(first)
         wait_healthy(n1, n1.start([*ENTRYPOINT, *CMD], **OPEN))

@@ -2,15 +2,24 @@
 //!
 //! Invariant: no error has any part of a secret.
 
-use std::{env, fs};
+use std::{env, ffi::OsString, fs};
 
 use quorate_protocol::text;
 
 use crate::fail::Fail;
 
+/// An empty variable counts as unset.
+fn get(name: &str) -> Option<OsString> {
+    env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// Whether `NAME` or `NAME_FILE` is set. This reads no file.
+pub(crate) fn is_set(name: &str) -> bool {
+    get(name).is_some() || get(&format!("{name}_FILE")).is_some()
+}
+
 /// The value of the variable `NAME`, or the content of the file `NAME_FILE`, without the line breaks at its end.
 pub(crate) fn from_env(name: &str) -> Result<Option<String>, Fail> {
-    let get = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
     let mut bytes = match (get(name), get(&format!("{name}_FILE"))) {
         (None, None) => return Ok(None),
         (Some(_), Some(_)) => {

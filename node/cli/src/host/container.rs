@@ -25,7 +25,7 @@ use quorate_certs::authority::DEFAULT_CLUSTER;
 use quorate_client::Env;
 
 pub(crate) use self::influxd::command_line;
-use self::variables::Variables;
+use self::variables::{Setup, Variables};
 use super::{
     DIALLED, DIR_VARIABLE, Host, Record,
     addresses::{Advertised, GATEWAY_PORT, are_families_apart, is_own},
@@ -231,14 +231,17 @@ async fn start_first(
         return Ok(record);
     }
     let scripts = first_start::scripts(&args.scripts, &record)?;
-    if !is_open && !host.has_run() && variables.users.is_empty() && scripts.is_empty() {
+    if !is_open && !host.has_run() && !variables.has_users && scripts.is_empty() {
         return Err(variables::nobody_can_log_in());
     }
+    // An unreadable file stops a first start before it founds a cluster.
+    let setup = if record.is_finished { None } else { Some(Setup::read()?) };
     certify()?;
     first_start::run(
         (host, &mut record),
         (node, &hosted.gateway_settings),
         (variables, &scripts),
+        setup.as_ref(),
         env,
     )
     .await?;

@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 use quorate_transport::local_node::LocalNode;
 
-use super::variables::{User, Variables};
+use super::variables::{Setup, User, Variables};
 use crate::{
     fail::Fail,
     host::{DIR_VARIABLE, Host, Record, init, service::wait_for_member, unusable},
@@ -51,10 +51,12 @@ pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail>
     Ok(scripts)
 }
 
+/// `setup` is `None` once the first start is over. It is then read only if no user or token exists.
 pub(super) async fn run(
     (host, record): (&Host, &mut Record),
     (config, gateway): (NodeConfig, &GatewayConfig),
     (variables, scripts): (&Variables, &[PathBuf]),
+    setup: Option<&Setup>,
     env: &Env,
 ) -> Result<(), Fail> {
     let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::failed)?;
@@ -70,12 +72,14 @@ pub(super) async fn run(
     };
     let work = async {
         wait_for_member(&client, record).await.map_err(Fail::failed)?;
-        let mut generated = Vec::new();
-        if !record.is_finished || !is_closed().await? {
-            generated = create(&client, variables).await?;
-        }
+        let generated = match setup {
+            Some(setup) => create(&client, setup).await?,
+            None if is_closed().await? => Vec::new(),
+            None => create(&client, &Setup::read()?).await?,
+        };
+        let database = setup.and_then(|setup| setup.database.as_deref());
         for script in scripts {
-            run_script(host, script, variables.database.as_deref(), gateway.open).await?;
+            run_script(host, script, database, gateway.open).await?;
             record
                 .scripts
                 .extend(script.file_name().map(|name| name.to_string_lossy().into_owned()));
@@ -140,10 +144,7 @@ async fn create_place(
 }
 
 /// Returns the notes that tell the generated passwords.
-async fn create(
-    client: &Client,
-    Variables { database, users, .. }: &Variables,
-) -> Result<Vec<String>, Fail> {
+async fn create(client: &Client, Setup { database, users }: &Setup) -> Result<Vec<String>, Fail> {
     let (admin, mut notes) = (client.admin(), Vec::new());
     if let Some(database) = database {
         admin.create_database(database).await?;

@@ -1,7 +1,8 @@
 //! Reads the variables of InfluxDB's image.
 //!
 //! Invariants: only an explicit `false` turns authentication off. A variable of that image that has no effect here is named
-//! in the log, without its value.
+//! in the log, without its value. Only a start that creates the database and the users reads the files of their names and
+//! passwords, because a recreated container may lack those files.
 
 use std::{env, path::Path};
 
@@ -20,11 +21,17 @@ const USERS: [(&str, &str, Option<Access>); 4] = [
     ("INFLUXDB_WRITE_USER", "INFLUXDB_WRITE_USER_PASSWORD", Some(Access::WRITE)),
 ];
 
+/// The variables that count at every start.
 pub(super) struct Variables {
-    pub(super) database: Option<String>,
-    pub(super) users: Vec<User>,
+    pub(super) has_users: bool,
     pub(super) is_open: bool,
     pub(super) listeners: Listeners,
+}
+
+/// The database and the users that the variables ask for.
+pub(super) struct Setup {
+    pub(super) database: Option<String>,
+    pub(super) users: Vec<User>,
 }
 
 pub(super) struct User {
@@ -35,28 +42,43 @@ pub(super) struct User {
     pub(super) access: Option<Access>,
 }
 
-impl Variables {
-    pub(super) fn read(dir: &Path) -> Result<Self, Fail> {
+impl Setup {
+    pub(super) fn read() -> Result<Self, Fail> {
         let mut users = Vec::new();
         for (name, password, access) in USERS {
             if let Some(name) = secret::from_env(name)? {
-                // A stored password stays as it is, because senders that share the variable may send the line break too.
-                if env::var(password).is_ok_and(|value| value.ends_with(['\r', '\n'])) {
-                    tell(&format!(
-                        "note: the line break at the end of {password} is no part of the password. Versions up to 0.1.6 \
-                         stored it, so if {name} cannot log in, run SET PASSWORD in 'quorate ql'"
-                    ));
-                }
-                users.push(User {
-                    name,
-                    password: (password, secret::from_env(password)?),
-                    access,
-                });
+                let password = (password, secret::from_env(password)?);
+                users.push(User { name, password, access });
             }
         }
+        // InfluxDB's image pastes the name into a statement, so a name such as my-db needs quotes there.
+        let unquote = |name: String| {
+            let inner = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+            inner.map(str::to_owned).unwrap_or(name)
+        };
+        Ok(Self { database: secret::from_env(DATABASE)?.map(unquote), users })
+    }
+}
+
+impl Variables {
+    pub(super) fn read(dir: &Path) -> Result<Self, Fail> {
+        for (name, password, _) in USERS {
+            // A stored password stays as it is, because senders that share the variable may send the line break too.
+            let has_line_break =
+                env::var(password).is_ok_and(|value| value.ends_with(['\r', '\n']));
+            if has_line_break && secret::is_set(name) {
+                let user = env::var(name).unwrap_or_else(|_| "its user".to_owned());
+                let user = user.trim_end();
+                tell(&format!(
+                    "note: the line break at the end of {password} is no part of the password. Versions up to 0.1.6 \
+                     stored it, so if {user} cannot log in, run SET PASSWORD in 'quorate ql'"
+                ));
+            }
+        }
+        let has_users = USERS.iter().any(|(name, ..)| secret::is_set(name));
         let is_open = match secret::from_env(AUTHENTICATION)? {
             Some(value) => !switch(AUTHENTICATION, &value)?,
-            None if users.is_empty() => false,
+            None if !has_users => false,
             None => {
                 tell(&format!(
                     "note: unlike InfluxDB, Quorate checks passwords unless {AUTHENTICATION} is false"
@@ -83,17 +105,12 @@ impl Variables {
         if let Some(name) = ignored.iter().find(|name| name.ends_with("_DIR")) {
             tell(&format!("warning: whatever {name} says, {}", volume::place(dir)));
         }
-        // InfluxDB's image pastes the name into a statement, so a name such as my-db needs quotes there.
-        let unquote = |name: String| {
-            let inner = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
-            inner.map(str::to_owned).unwrap_or(name)
-        };
-        Ok(Self { database: secret::from_env(DATABASE)?.map(unquote), users, is_open, listeners })
+        Ok(Self { has_users, is_open, listeners })
     }
 
     /// Says why this start creates nothing that the variables name.
     pub(super) fn note_that_they_are_unused(&self, why: &str) {
-        if self.database.is_some() || !self.users.is_empty() {
+        if self.has_users || secret::is_set(DATABASE) {
             tell(&format!(
                 "note: {why}, so {DATABASE} and the variables of users and passwords change nothing; use CREATE DATABASE, \
                  CREATE USER or SET PASSWORD in 'quorate ql'"
