@@ -1,16 +1,23 @@
-# Builds the packages of a tag, and attaches them to a draft of its release.
+# Builds the packages and the image of a tag, and attaches them to a draft of its release. Publishing the draft pushes the image.
 name: release
 
 on:
   push:
     tags: ["v*"]
+  release:
+    types: [published]
 
-permissions:
-  contents: write
+permissions: {}
+
+env:
+  IMAGE: ghcr.io/${{ github.repository }}
 
 jobs:
   packages:
+    if: github.event_name == 'push'
     runs-on: ubuntu-24.04
+    permissions:
+      contents: write
     steps:
       - uses: actions/checkout@v4
         with:
@@ -27,7 +34,31 @@ jobs:
             cargo install --locked cargo-semver-checks
             git config --global safe.directory /source
             .ci/release'
+      - name: Build the image from those programs
+        run: |
+          sudo chown -R "$USER" target/packages
+          .ci/image build target/packages "$IMAGE" "${GITHUB_REF_NAME#v}" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}
         run: gh release create "$GITHUB_REF_NAME" --draft --notes "CHANGELOG.md lists the changes." target/packages/*
+
+  publish:
+    if: github.event_name == 'release'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    # The script reads `latest` before it moves that tag, so two releases must take turns.
+    concurrency: publish-image
+    permissions:
+      contents: read
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v4
+      - name: Fetch the image from the release
+        run: gh release download "$GITHUB_REF_NAME" --dir target/packages --pattern '*.image.tar.gz' --pattern SHA256SUMS
+      - name: Push the image
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GH_TOKEN"
+          .ci/image push target/packages "$IMAGE" "${GITHUB_REF_NAME#v}"

@@ -94,8 +94,19 @@ jobs:
           for source in "$RUNNER_TEMP/released" "$PWD"; do
             docker run --rm -v "$source:/source" -w /source rust:1-bookworm cargo build --locked --release
           done
+      - name: Build this commit for arm64
+        run: |
+          docker run --rm -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
+            apt-get update
+            apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+            rustup target add aarch64-unknown-linux-gnu
+            CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc cargo build --locked --target aarch64-unknown-linux-gnu
+            aarch64-linux-gnu-strip -o target/quorate-arm64 target/aarch64-unknown-linux-gnu/debug/quorate'
       - name: Follow the page on containers
-        run: sudo env "PATH=$PATH" QUORATE=target/release/quorate "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/docker/run --weekly
+        run: |
+          sudo apt-get update && sudo apt-get install -y docker-registry qemu-user-static
+          sudo env "PATH=$PATH" QUORATE=target/release/quorate QUORATE_ARM64=target/quorate-arm64 \
+            "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/docker/run --weekly
       - name: Follow the page on Kubernetes
         if: ${{ !cancelled() && steps.build.outcome == 'success' }}
         run: |

@@ -6,6 +6,7 @@
 name: quorate
 
 x-node: &node
+  # To use an image from a registry, put its name and version here, and leave out --build.
   image: quorate
   pull_policy: never
   restart: unless-stopped
@@ -14,7 +15,9 @@ x-node: &node
 services:
   n1:
     <<: *node
+    # This service builds or pulls the image for all nodes.
     build: ../..
+    pull_policy: missing
     depends_on: [invite]
     # If n1 loses its volume, the invitations keep it from founding a second cluster, and it returns with its own.
     command: [container, --advertise, n1, --invitations, /invitations]
