@@ -26,6 +26,7 @@ use crate::revocation::{self, CRL};
 use crate::validity::{Moment, Standing, Validity};
 
 mod extend;
+mod host_names;
 mod invite;
 mod renew;
 mod revoke;

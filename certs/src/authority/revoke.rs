@@ -44,6 +44,16 @@ impl Authority {
         Ok(entries.len())
     }
 
+    /// The serial numbers on the list `dir/ca.crl`, which need not exist.
+    ///
+    /// # Errors
+    /// A damaged list, or an I/O error.
+    #[doc(hidden)]
+    pub fn revoked(dir: &Path) -> Result<Vec<Serial>, IssueError> {
+        let (entries, _) = read(dir)?;
+        Ok(entries.into_keys().collect())
+    }
+
     /// The serial number of `dir/name/tls.crt`.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! `quorate certs revoke`: revokes certificates in the cluster's metadata, or in the list of a CA's directory.
 //!
 //! Invariant: the command never revokes the certificate that it uses itself, so that an admin is left. It refuses the
-//! serial number of a CA before it revokes anything.
+//! serial number of a CA before it revokes anything. Its report tells new revocations from earlier ones.
 
 use std::{
     collections::BTreeMap,
@@ -73,9 +73,11 @@ fn in_list(args: &Revoke, dir: &Path, now: UnixTime) -> Result<(), Fail> {
     for name in &args.name {
         serials.push(ca.serial(dir, name).map_err(Fail::failed)?);
     }
+    let earlier = Authority::revoked(dir).map_err(Fail::failed)?;
     let listed = ca.revoke(dir, &serials, now).map_err(Fail::failed)?;
     let list = dir.join(quorate_certs::revocation::CRL);
-    report(args, &serials, listed, &format!("copy {} to all nodes and clients", list.display()))
+    let next = format!("copy {} to all nodes and clients", list.display());
+    report(args, &serials, &earlier, listed, &next)
 }
 
 async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fail> {
@@ -132,24 +134,50 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
             shell::operand(name)
         ));
     }
-    let others = known
+    let earlier: Vec<Serial> = known
         .certificates()
-        .filter(|it| it.is_revoked && !wanted.contains_key(&Serial::new(&it.serial)));
-    report(
-        args,
-        &serials,
-        others.count() + serials.len(),
-        "all members refuse it, and so will those that return later",
-    )
+        .filter(|certificate| certificate.is_revoked)
+        .map(|certificate| Serial::new(&certificate.serial))
+        .collect();
+    let others = earlier.iter().filter(|serial| !wanted.contains_key(serial)).count();
+    let next = "all members refuse it, and so will those that return later";
+    report(args, &serials, &earlier, others + serials.len(), next)
 }
 
-fn report(args: &Revoke, serials: &[Serial], listed: usize, next: &str) -> Result<(), Fail> {
-    let serials: Vec<String> = serials.iter().map(Serial::to_string).collect();
+/// Prints the outcome for `serials`. `earlier` has all certificates that were revoked before this command.
+fn report(
+    args: &Revoke,
+    serials: &[Serial],
+    earlier: &[Serial],
+    listed: usize,
+    next: &str,
+) -> Result<(), Fail> {
+    let mut new = Vec::new();
+    let mut repeated = Vec::new();
+    for serial in serials {
+        let group = if earlier.contains(serial) { &mut repeated } else { &mut new };
+        group.push(serial.to_string());
+    }
     let mut out = Output::new();
     if args.connect.json {
-        out.json(&json!({"revoked": serials, "listed": listed}))?;
-    } else {
-        out.line(&format!("revoked {}\n{next}", serials.join(", ")))?;
+        let all: Vec<String> = serials.iter().map(Serial::to_string).collect();
+        out.json(&json!({"revoked": all, "already_revoked": repeated, "listed": listed}))?;
+        return out.flush();
+    }
+    if !new.is_empty() {
+        out.line(&format!("revoked {}", new.join(", ")))?;
+    }
+    for serial in &repeated {
+        out.line(&format!("{serial} was already revoked"))?;
+    }
+    out.line(next)?;
+    if !args.name.is_empty() {
+        let keeper = if args.dir.is_some() { "the CA's directory" } else { "the cluster" };
+        out.line(&format!(
+            "{keeper} knows of no other certificate of {}; if there is one, it counts until you give the --serial that \
+             'quorate certs show' prints",
+            args.name.join(" or ")
+        ))?;
     }
     out.flush()
 }

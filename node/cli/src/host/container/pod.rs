@@ -1,9 +1,9 @@
 //! Prepares the node of a pod. All pods have the same command, and a pod with an empty volume waits until it can join.
 //!
 //! Invariants: a pod founds a cluster only on the order of `quorate pods found`, and never again after its first start. It joins
-//! only when the founder's first start is over, so no gateway serves before the users and databases exist. A member reads no
-//! invitation. A pod never uses an identity of another namespace, and joins only under a name that leads to itself. A waiting
-//! pod does not exit, because Kubernetes would start it again later and later.
+//! only when the founder's first start is over, so no gateway serves before the users and databases exist. A member needs no
+//! invitation, and takes only further host names from its own. A pod never uses an identity of another namespace, and joins only
+//! under a name that leads to itself. A waiting pod does not exit, because Kubernetes would start it again later and later.
 
 use std::{path::Path, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
         Host, Record,
         addresses::Advertised,
         invite::record_certificate,
-        pods::invitations::{Answer, Invitations, Patience},
+        pods::invitations::{Answer, Invitations, Patience, in_directory},
     },
     tell,
 };
@@ -50,7 +50,14 @@ pub(super) async fn prepare(
                 close(&mut stand_in).await;
                 return found((args, dir), (host, record), variables, env).await;
             }
-            Some(record) if host.has_run() => return resume(host, record, variables),
+            Some(record) if host.has_run() => {
+                if let Err(Fail::Failed(why)) = install_host_names(dir, host) {
+                    tell(&format!(
+                        "warning: this pod takes no new host names from its invitation: {why}"
+                    ));
+                }
+                return resume(host, record, variables);
+            }
             _ => {}
         }
         match try_to_join(dir, host, &mut stand_in, env).await {
@@ -68,6 +75,17 @@ async fn close(stand_in: &mut Listening) {
     if let Some((stand_in, _)) = stand_in.take() {
         stand_in.close().await;
     }
+}
+
+/// Gives a member's certificate the names that `quorate pods invite --san` has added to its invitation.
+fn install_host_names(dir: &Path, host: &Host) -> Result<(), Fail> {
+    for invitation in in_directory(dir)? {
+        let added = invitation.install_host_names(&host.certs()).map_err(Fail::failed)?;
+        if !added.is_empty() {
+            tell(&format!("note: this pod's certificate now also names {}", added.join(", ")));
+        }
+    }
+    Ok(())
 }
 
 /// Prepares a member, which keeps its address.

@@ -183,6 +183,12 @@ impl Invitations {
         all
     }
 
+    /// The names of the invitations for an address, which are also those of their files.
+    pub(super) fn names_at(&self, address: &str) -> Vec<&str> {
+        let there = self.nodes.iter().filter(|node| node.advertised.address() == address);
+        there.map(|node| node.name.as_str()).collect()
+    }
+
     /// The addresses of the other pods.
     pub(in crate::host) fn others(&self) -> Vec<String> {
         let mut others = self.addresses();
