@@ -19,6 +19,7 @@ use quorate_protocol::{
     id::{Epoch, GroupId, NodeId, ShardId},
     map::{Database, Field, Group, Policy, Schema},
     schema::FieldType,
+    shell,
 };
 
 use super::{dropped_fields::Drops, new_fields::choose, rows::with_duplicates};
@@ -210,7 +211,7 @@ fn conflict(
     // People paste the command into a shell, so it has only names that mean nothing special there.
     let is_plain = |name: &&str| {
         let is_safe = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
-        !name.starts_with('-') && name.chars().all(is_safe)
+        name.chars().all(is_safe)
     };
     // The policy comes first, so that a message that is cut short never names a command for all policies.
     let words = [
@@ -219,7 +220,12 @@ fn conflict(
         (&*of, "MEASUREMENT"),
         (&*name, "FIELD"),
     ];
-    let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other));
+    let [policy_word, database_word, measurement_word, field_word] =
+        words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other));
+    let in_policy = shell::option("--rp", policy_word);
+    let operands = shell::arguments(&[database_word, measurement_word, field_word], "");
+    let drop_advice =
+        format!("'quorate drop-field {in_policy} {operands}' deletes its values in this policy");
     let is_integer = |kind| matches!(kind, FieldType::Integer | FieldType::Unsigned);
     let is_numeric = is_integer(field.kind) || field.kind == FieldType::Float;
     let advice = if convert_integers && is_integer(given) && is_numeric {
@@ -231,16 +237,14 @@ fn conflict(
     } else if is_shared {
         "the policies of this database share their types until an upgrade of all nodes has separated them".to_owned()
     } else if convert_integers && is_integer(field.kind) && given == FieldType::Float {
-        let [policy, database, measurement, field] = words;
         format!(
-            "after 'quorate rewrite --as float --rp {policy} --measurement {measurement} --field {field} {database}', it accepts both; \
-             'quorate drop-field --rp {policy} {database} {measurement} {field}' deletes its values in this policy instead"
+            "after 'quorate rewrite --as float {in_policy} {} {} {}', it accepts both; {drop_advice} instead",
+            shell::option("--measurement", measurement_word),
+            shell::option("--field", field_word),
+            shell::operand(database_word)
         )
     } else {
-        let words = words.join(" ");
-        format!(
-            "'quorate drop-field --rp {words}' deletes its values in this policy, and frees its type; 'quorate rewrite --as TYPE' converts them"
-        )
+        format!("{drop_advice}, and frees its type; 'quorate rewrite --as TYPE' converts them")
     };
     format!("field {name:?} of {of:?} is {}, not {}; {advice}", field.kind.name(), given.name())
 }

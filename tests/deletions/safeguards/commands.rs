@@ -33,6 +33,20 @@ fn a_field_with_a_wrong_type_is_dropped_with_the_command_that_the_conflict_names
         write(&cluster, "temp value=21.5 2\n").await.unwrap();
         assert_eq!(script(&cluster, "export m").await.0, "temp value=21.5 2\n");
         script(&cluster, "drop-measurement m temp").await;
+
+        // A float in an integer field gets a command that keeps the values.
+        write(&cluster, "temp -n=1i 1\n").await.unwrap();
+        let said = write(&cluster, "temp -n=2.5 2\n").await.unwrap_err();
+        let advice = "rewrite --as float --rp autogen --measurement temp --field=-n m";
+        assert!(said.contains(&format!("'quorate {advice}'")), "{said}");
+        let saved = tempfile::tempdir().unwrap();
+        script(&cluster, &format!("{advice} --yes --save-in {}", saved.path().display())).await;
+        write(&cluster, "temp -n=2.5 2\ntemp -n=3i 3\n").await.unwrap();
+        assert_eq!(
+            script(&cluster, "export m").await.0,
+            "temp -n=1 1\ntemp -n=2.5 2\ntemp -n=3 3\n"
+        );
+        script(&cluster, "drop-measurement m temp").await;
         write(&cluster, "temp other=true 3\n").await.unwrap();
         assert_eq!(script(&cluster, "export m").await.0, "temp other=true 3\n");
     });

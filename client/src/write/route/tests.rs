@@ -154,7 +154,7 @@ fn a_conflict_names_a_command_that_is_safe_to_paste() {
         FieldType::Integer,
         false,
     );
-    assert!(text.contains("'quorate drop-field --rp default DB m FIELD'"), "{text}");
+    assert!(text.contains("'quorate drop-field --rp default -- -db m FIELD'"), "{text}");
     database.policies.push(Arc::clone(&database.policies[0]));
     let text = &run(&database, &batch, 1).refused[0].detail;
     assert!(text.contains("upgrade") && !text.contains("drop-field"), "{text}");

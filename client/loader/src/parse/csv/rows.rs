@@ -107,9 +107,10 @@ impl RowWarnings {
             )
         });
         let guarded = self.guarded.then(|| {
-"warning: some text has an apostrophe before =, +, - or @, which is stored with it; CSV from the web page \
-             or for a spreadsheet needs --spreadsheet".to_owned()
-});
+            "warning: some text has an apostrophe before =, +, - or @, which is stored with it; \
+             CSV from the web page or for a spreadsheet needs --spreadsheet"
+                .to_owned()
+        });
         unnamed.chain(empty).chain(swallowing).chain(guarded)
     }
 }
