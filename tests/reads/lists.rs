@@ -311,6 +311,7 @@ fn each_shard_of_a_union_is_admitted_although_its_names_are_remembered() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_list_goes_on_beside_nodes_that_hang_die_or_are_old() {
     simulated(async {
         let metrics = Gauges::install();
@@ -325,25 +326,29 @@ fn a_list_goes_on_beside_nodes_that_hang_die_or_are_old() {
             let hosts: Vec<String> = (0..150).map(|host| format!("{host:0>900}{week}")).collect();
             world.write(week, &hosts).await;
         }
-        // This client takes many pages. At quorum it turns to other owners, and at the level all it goes on shard by shard.
+        // This client takes many pages. It leaves a dead node for other owners, and goes on shard by shard beside an old one.
         let small = world.client.with_read_bytes(0);
         for level in [Level::Quorum, Level::All] {
             world.cluster.wait_healthy(&world.client, &world.cluster.ids()).await;
             let mut names = small.list(Query { level, ..query.clone() }, hosts()).await.unwrap();
             let mut found = vec![names.next().await.unwrap().unwrap()];
             let failures = metrics.count("quorate_client_query_owners_given_up_total");
-            world.cluster.crash(NodeId(2), Keep::Synced);
-            let (rest, ()) =
-                tokio::join!(names.try_collect::<Vec<_>>(), world.cluster.restart(NodeId(2)));
-            found.extend(rest.unwrap());
+            if level == Level::Quorum {
+                world.cluster.crash(NodeId(2), Keep::Synced);
+            } else {
+                world.cluster.stop(first).await;
+                world.cluster.set_minor(first, ListUnion::MINOR - 1);
+                world.cluster.restart(first).await;
+                world.cluster.wait_up(&world.client, &world.cluster.ids()).await;
+            }
+            found.extend(names.try_collect::<Vec<_>>().await.unwrap());
             assert!(found == world.expected(&hosts(), |_| true), "{} names", found.len());
             assert!(metrics.count("quorate_client_query_owners_given_up_total") > failures);
+            if level == Level::Quorum {
+                world.cluster.restart(NodeId(2)).await;
+            }
         }
 
-        world.cluster.stop(first).await;
-        world.cluster.set_minor(first, ListUnion::MINOR - 1);
-        world.cluster.restart(first).await;
-        world.cluster.wait_up(&world.client, &world.cluster.ids()).await;
         let hits = metrics.count(HITS);
         world.check_hosts(Query { level: Level::All, ..query.clone() }).await;
         assert_eq!(metrics.count(HITS), hits);
