@@ -61,15 +61,14 @@ fn the_deletion_for_a_held_group_removes_only_the_stray_point() {
         let kept = paste(&cluster, "quorate export -- -d").await;
         write(&cluster, "", &format!("{series} v=0 {ahead}\n{series} v=0 {}", ahead + 1)).await;
 
-        let alter = "quorate rp alter --duration 7d --shard-duration 1d";
-        let question = paste(&cluster, &format!("! {alter} -- -d autogen")).await;
-        paste(&cluster, &format!("{alter} --yes -- -d autogen")).await;
+        let alter = "quorate rp alter --duration 7d --shard-duration 1d -- -d autogen";
+        let warning = paste(&cluster, alter).await;
         let deletion = wait_for("the notice", TIME_LIMIT, async || {
             let status = paste(&cluster, "quorate status --all").await;
             command(&status, "delete").ok_or(status)
         })
         .await;
-        assert!(question.contains(&deletion), "{question}");
+        assert!(warning.contains(&deletion), "{warning}");
         paste(&cluster, &deletion).await;
         assert_eq!(paste(&cluster, "quorate export -- -d").await, kept);
 
