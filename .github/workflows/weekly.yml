@@ -111,4 +111,4 @@ jobs:
         if: ${{ !cancelled() && steps.build.outcome == 'success' }}
         run: |
           sudo env "PATH=$PATH" tests/kubernetes/install
-          sudo env "PATH=$PATH" tests/kubernetes/check.py target/release/quorate
+          sudo env "PATH=$PATH" "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/kubernetes/check.py target/release/quorate

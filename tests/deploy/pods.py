@@ -9,7 +9,7 @@ import subprocess
 import unittest
 from pathlib import Path
 
-from hosts import Host, main, wait_until
+from hosts import ROOT, Host, main, wait_until
 from starts import stop
 
 VARIABLES = {"INFLUXDB_DB": "d", "INFLUXDB_ADMIN_USER": "admin", "INFLUXDB_ADMIN_PASSWORD": "p"}
@@ -39,6 +39,14 @@ class Pod(Host):
         wait_until(f"{words!r} from {self.pod}", lambda: words in self.log())
         return process
 
+    def found_alone(self) -> subprocess.Popen[bytes]:
+        """Starts a cluster of only this pod."""
+        self.run(f"{INVITE} {self.pod}")
+        process = self.begin("no other pod answers as a member")
+        self.run(self.named(FOUND))
+        wait_until("the node", lambda: '"ready":true' in self.log())
+        return process
+
     def members(self) -> list[str]:
         """The names of the members, once there are three that have all copies."""
         wait_until("the node", lambda: '"ready":true' in self.log())
@@ -55,9 +63,13 @@ class Pods(unittest.TestCase):
         host.refuses(f"{INVITE} db", "and a number")
         host.refuses(f"{INVITE} db-0 other-1", "no pod of the StatefulSet db")
         host.refuses(f"{INVITE} db-3 db-4", "directory of secrets is missing")
+        host.refuses(f"{INVITE} --san lb", "has no invitations of pods")
         self.assertFalse(Path("/run/secrets").exists())
         host.run(f"{INVITE} db-0")
         host.refuses(f"{INVITE}2 db-1", "in the namespace test2")
+        host.refuses(f"{INVITE} --san 'l b'", "neither a DNS name")
+        host.run("quorate pods invite other --namespace test db-0 db-7; cp other/invitations/db-7 /run/secrets/invitations")
+        host.refuses(f"{INVITE} --san lb", "another CA")
         host.refuses(f"rm /run/secrets/pki/ca.*; {INVITE} db-1", "/run/secrets/pki/ca.")
 
     def test_only_the_first_pod_founds_a_cluster(self) -> None:
@@ -126,6 +138,7 @@ class Pods(unittest.TestCase):
         first.begin("no other pod answers as a member")
         order = first.start(["sh", "-c", first.named(FOUND)])
         wait_until("the refusal", lambda: "a silent pod may have the data" in first.log())
+        self.assertIn("remove its invitation from the Secret; the silent ones are: db-1, db-2", first.log())
         self.assertEqual(list(first.dir.iterdir()), [])
         running = [pod.begin() for pod in [second, third]]
         self.assertEqual(order.wait(90), 0)
@@ -146,7 +159,59 @@ class Pods(unittest.TestCase):
         third.begin()
         self.assertEqual(third.members(), ["db-0", "db-1", "db-2.2"])
         self.assertEqual(first.run("quorate export d --node db-2.2"), "m v=1 1\n")
-        self.assertIn("revoked", first.run("quorate certs revoke --name admin"))
+
+        # Further host names do not bring a revoked invitation back.
+        first.run("quorate certs revoke --name db-2")
+        first.run(f"{INVITE} --san lb; quorate db ls --invite /run/secrets/invitations/db-2.3")
+        first.refuses("quorate db ls --invite /run/secrets/invitations/db-2", "revoked")
+
+        # A second admin has another name, and a repeated revocation does not claim to cover it.
+        for revoke in ["quorate certs revoke --name admin", "quorate certs revoke --name admin --dir /run/secrets/pki"]:
+            self.assertRegex(first.run(revoke), "^revoked ")
+            self.assertRegex(first.run(revoke), r"^\S+ was already revoked\n.*\n.* knows of no other certificate of admin")
+            self.assertEqual(len(json.loads(first.run(f"{revoke} --json"))["already_revoked"]), 1)
+        self.assertIn("the new admin is admin.2", first.run(f"rm /run/secrets/invitations/admin; {INVITE}"))
+        self.assertIn("nothing was changed", first.run(INVITE))
+        first.run("quorate token ls --invite /run/secrets/invitations/admin.2")
+        first.refuses("quorate certs revoke --name admin.2", "--serial")
+
+    def test_a_member_takes_further_host_names(self) -> None:
+        pod = Pod(self, 0)
+        process = pod.found_alone()
+        pod.run("cp -r /run/secrets/invitations before")
+        self.assertIn("Restart these pods", pod.run(f"{INVITE} --san lb.example --san db-nodes.test.svc.other"))
+        later = pod.run(f"{INVITE} db-1; quorate certs show /run/secrets/pki/db-1")
+        self.assertIn("lb.example", later)
+        self.assertIn("db-1.db-nodes.test.svc.other", later)
+        self.assertNotIn("db-0", later)
+
+        # Neither an older Secret nor a damaged one takes the names away, or stops the pod.
+        for change in ["true", "cp before/* /run/secrets/invitations", "truncate -s 99 /run/secrets/invitations/db-0"]:
+            stop(process)
+            pod.run(change)
+            process = pod.begin('"ready":true')
+            shown = pod.run("quorate certs show quorate/certs")
+            self.assertIn("lb.example", shown)
+            self.assertIn("db-0.db-nodes.test.svc.other", shown)
+
+    def test_the_nightly_backup_goes_on_in_a_new_cluster(self) -> None:
+        manifest = (ROOT / "node/deploy/kubernetes/backup/cronjob.yaml").read_text()
+        night = manifest.split("- |\n")[1].split("env:")[0].replace(" /backup", " backup").replace("--keep 14", "--keep 1")
+        pod = Pod(self, 0)
+        process = pod.found_alone()
+        pod.run(f"mkdir backup; echo 'm v=1 1' | quorate write d\n{night}")
+        checksums = "find backup/quorate -type f | sort | xargs sha256sum"
+        before = pod.run(checksums)
+        stop(process)
+        pod.run("rm -r quorate /run/secrets")
+        pod.refuses(night, "QUORATE_DIR")
+
+        pod.found_alone()
+        pod.run("quorate restore backup/quorate --database d --as restored")
+        self.assertIn("its backups go to quorate-2", pod.run(night))
+        self.assertIn("removed 1 snapshot", pod.run(night))
+        self.assertEqual(pod.run(checksums), before)
+        self.assertIn("snapshot 3 ", pod.run(f"rm -r backup/quorate\n{night}"))
 
 
 if __name__ == "__main__":

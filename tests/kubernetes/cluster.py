@@ -1,4 +1,6 @@
-"""A real Kubernetes of one host: etcd, the control plane, a kubelet with its own containerd, kube-proxy and CoreDNS.
+"""A real Kubernetes of three hosts: etcd, the control plane, three kubelets with a containerd each, kube-proxy and CoreDNS.
+
+The hosts share one bridge and one disk, so a volume can follow its pod, as in a cloud.
 
 Invariant: all of it runs in namespaces of its own, so it changes no firewall rule, mount or kernel setting of the machine or of Docker,
 and all its processes end with the check. Its cgroups and its directory are removed afterwards.
@@ -20,6 +22,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "kubernetes/bin"
 ADDRESS, PODS, SERVICES = "10.244.0.1", "10.244.0.0/24", "10.96.0.0/24"
+HOSTS = ["host-a", "host-b", "host-c"]
 CGROUPS = Path("/sys/fs/cgroup")
 # The kubelet insists on these values, which hold for the whole machine. It gets to see files that have them.
 KERNEL = {"vm/overcommit_memory": 1, "vm/panic_on_oom": 0, "kernel/panic": 10, "kernel/panic_on_oops": 1}
@@ -36,6 +39,11 @@ def sh(script: str, text: str = "", seconds: float = 900) -> str:
 def succeeds(script: str) -> bool:
     """Whether a script succeeds."""
     return subprocess.run(["bash", "-c", script], stdin=subprocess.DEVNULL, capture_output=True, timeout=900).returncode == 0
+
+
+def get(what: str) -> dict[str, Any]:
+    """An object of Kubernetes, or a list of them."""
+    return json.loads(sh(f"kubectl get {what} -o json"))
 
 
 def wait_until(what: str, holds: Callable[[], object], seconds: float = 300) -> None:
@@ -72,7 +80,10 @@ def isolate() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
         for hierarchy in hierarchies:
-            (hierarchy / work.name).mkdir()
+            for host in HOSTS:
+                (hierarchy / work.name / host).mkdir(parents=True)
+            if hierarchy == CGROUPS:
+                sh(f"cd {hierarchy / work.name}; sed -E 's/[^ ]+/+&/g' cgroup.controllers > cgroup.subtree_control")
         sys.exit(subprocess.run([*words, sys.executable, "-B", *sys.argv], env=os.environ | variables).returncode)
     finally:
         for hierarchy in hierarchies:
@@ -90,7 +101,7 @@ def prepare_host(work: Path) -> None:
     os.environ["DOCKER_HOST"] = f"unix://{work}/docker.sock"
     sh("for it in /run /var/lib /var/log; do mount -t tmpfs tmpfs $it; done; mount --make-rshared /")
     files = {f"/proc/sys/{name}": f"{value}\n" for name, value in KERNEL.items()}
-    files["/etc/hosts"] = f"127.0.0.1 localhost\n{ADDRESS} host\n"
+    files["/etc/hosts"] = f"127.0.0.1 localhost\n{ADDRESS} host {' '.join(HOSTS)}\n"
     files[os.path.realpath("/etc/resolv.conf")] = f"nameserver {ADDRESS}\nsearch cluster.local\noptions ndots:5\n"
     for number, (path, text) in enumerate(files.items()):
         sh(f"cat > /run/{number}; [ -e {path} ] || install -D /dev/null {path}; mount --bind /run/{number} {path}", text)
@@ -119,16 +130,15 @@ def start_control_plane() -> None:
     start("kube-scheduler", common)
 
 
-def start_node(work: Path, images: dict[str, str]) -> None:
-    """Starts containerd with these images of Docker under new names, and the kubelet, kube-proxy and CoreDNS."""
-    Path("cni").mkdir()
-    bridge = {"type": "bridge", "bridge": "cni0", "isDefaultGateway": True, "hairpinMode": True}
-    bridge["ipam"] = {"type": "host-local", "subnet": PODS}
-    write("cni/pods.conflist", {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]})
+def start_host(work: Path, host: str, images: dict[str, str]) -> None:
+    """Starts a kubelet, and its containerd with these images of Docker under new names."""
+    socket = f"/run/{host}/containerd.sock"
     # Without CAP_SYS_RESOURCE, no process can lower its score for the kernel's OOM killer.
-    Path("containerd.toml").write_text(f"""
+    Path(f"{host}.toml").write_text(f"""
         version = 2
-        root = "{work}/containerd"
+        root = "{work}/{host}"
+        state = "/run/{host}"
+        grpc = {{ address = "{socket}" }}
         disabled_plugins = ["io.containerd.internal.v1.opt"]
         [plugins."io.containerd.grpc.v1.cri"]
         sandbox_image = "docker.io/library/pause:latest"
@@ -136,23 +146,39 @@ def start_node(work: Path, images: dict[str, str]) -> None:
         disable_apparmor = true
         cni = {{ bin_dir = "/usr/lib/cni", conf_dir = "{work}/cni" }}
     """)
-    start("containerd", "--config containerd.toml")
-    wait_until("containerd", lambda: succeeds("ctr version"))
-    sh(f"docker save {' '.join(images.values())} | ctr -n k8s.io images import -")
+    start("containerd", f"--config {host}.toml")
+    ctr = f"ctr --address {socket} --namespace k8s.io"
+    wait_until("containerd", lambda: succeeds(f"{ctr} version"))
+    sh(f"{ctr} images import images.tar")
     for name, image in images.items():
-        sh(f"ctr -n k8s.io images tag docker.io/library/{image}:latest docker.io/library/{name}:latest")
+        sh(f"{ctr} images tag docker.io/library/{image}:latest docker.io/library/{name}")
     kubelet: dict[str, Any] = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
     kubelet |= {"authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}}, "authorization": {"mode": "AlwaysAllow"}}
-    kubelet |= {"cgroupRoot": f"/{work.name}", "protectKernelDefaults": True, "failSwapOn": False, "volumePluginDir": f"{work}/plugins"}
+    kubelet |= {"protectKernelDefaults": True, "failSwapOn": False, "volumePluginDir": f"{work}/plugins"}
     kubelet |= {"oomScoreAdj": int(Path("/proc/self/oom_score_adj").read_text()), "clusterDNS": [ADDRESS], "clusterDomain": "cluster.local"}
     kubelet |= {"evictionHard": {"nodefs.available": "1Gi"}, "imageGCHighThresholdPercent": 100, "resolvConf": ""}
-    write("kubelet.json", kubelet)
-    start("kubelet", f"--config kubelet.json --kubeconfig kubeconfig --node-ip {ADDRESS}")
-    start("kube-proxy", f"--kubeconfig kubeconfig --cluster-cidr {PODS} --conntrack-max-per-core 0")
+    kubelet |= {"cgroupRoot": f"/{work.name}/{host}", "containerRuntimeEndpoint": f"unix://{socket}", "podLogsDir": f"/var/log/{host}"}
+    kubelet |= {"port": 10260 + HOSTS.index(host), "healthzPort": 0}
+    write(f"{host}.json", kubelet)
+    own = f"--hostname-override {host} --root-dir /var/lib/{host} --cert-dir /var/lib/{host}/pki"
+    start("kubelet", f"--config {host}.json --kubeconfig kubeconfig --node-ip {ADDRESS} {own}")
+
+
+def start_hosts(work: Path, images: dict[str, str]) -> None:
+    """Starts the hosts, and kube-proxy and CoreDNS for all of them."""
+    Path("cni").mkdir()
+    bridge = {"type": "bridge", "bridge": "cni0", "isDefaultGateway": True, "hairpinMode": True}
+    bridge["ipam"] = {"type": "host-local", "subnet": PODS}
+    write("cni/pods.conflist", {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]})
+    sh(f"docker save --output images.tar {' '.join(set(images.values()))}")
+    for host in HOSTS:
+        start_host(work, host, images)
+    start("kube-proxy", f"--kubeconfig kubeconfig --hostname-override {HOSTS[0]} --cluster-cidr {PODS} --conntrack-max-per-core 0")
     # Answers are cached for 30 s, as in many clusters, so a pod's name leads to its old address for a while.
     Path("Corefile").write_text(".:53 {\nkubernetes cluster.local {\nkubeconfig kubeconfig it\nttl 30\n}\ncache 30\n}\n")
     start("coredns", "-conf Corefile")
-    wait_until("the node", lambda: succeeds("kubectl wait --for=condition=Ready node/host && kubectl get serviceaccount default"))
+    ready = f"kubectl wait --for=condition=Ready node {' '.join(HOSTS)} && kubectl get serviceaccount default"
+    wait_until("the hosts", lambda: succeeds(ready))
 
 
 def offer_volumes(work: Path, count: int) -> None:
@@ -164,17 +190,17 @@ def offer_volumes(work: Path, count: int) -> None:
     here = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}]}
     for name in (f"volume-{number}" for number in range(count)):
         (work / name).mkdir()
-        spec = {"capacity": {"storage": "10Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "local"}
+        spec = {"capacity": {"storage": "20Gi"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "local"}
         spec |= {"local": {"path": str(work / name)}, "nodeAffinity": {"required": here}}
         items.append({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
     sh("kubectl create -f -", json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
 
 
 def start_kubernetes(images: dict[str, str]) -> None:
-    """Starts all of it in the namespaces of `isolate`. The images must include `pause`."""
+    """Starts all of it in the namespaces of `isolate`. The images must include `pause:latest`."""
     work = Path.cwd()
     prepare_host(work)
     start_control_plane()
-    start_node(work, images)
-    offer_volumes(work, 16)
+    start_hosts(work, images)
+    offer_volumes(work, 32)
     sh("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")

@@ -1,10 +1,9 @@
-# Three nodes on Kubernetes. See docs/operating/kubernetes.md.
+# Three nodes on any number of hosts. ../kubernetes-production builds on this. See docs/operating/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [quorate.yaml]
-images:
-  # Name your registry and your tag here.
-  - { name: quorate, newName: quorate, newTag: latest }
+# Name your image in image/kustomization.yaml.
+components: [image]
 replicas:
   # Follow "Growing" and "Shrinking" in the manual before you change this.
   - { name: quorate, count: 3 }

@@ -5,6 +5,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: quorate
+  labels: { app.kubernetes.io/name: quorate, app.kubernetes.io/component: gateway }
 spec:
   selector: { app.kubernetes.io/name: quorate, app.kubernetes.io/component: node }
   ports: [{ name: https, port: 8086 }]
@@ -14,6 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: quorate-nodes
+  labels: { app.kubernetes.io/name: quorate, app.kubernetes.io/component: node }
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -55,7 +57,7 @@ spec:
         fsGroup: 1500
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
-      # Pods share a host only if there are more pods than hosts.
+      # Pods share a host only if there are more pods than usable hosts, as during a drain. They do not move back afterwards.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
