@@ -197,6 +197,15 @@ fn influx_role(name: &str, declared: Option<Role>, long: bool, is_group: bool) -
     }
 }
 
+/// Whether a header begins exactly like the result of a query, and nothing gives its column `tags` another role.
+fn begins_like_result(heads: &[HeaderCell]) -> bool {
+    let first = heads.iter().take(3);
+    let names = first.clone().map(|head| head.name.as_str());
+    let declared = first.filter(|head| head.name == "tags").find_map(|head| head.kind.as_ref());
+    (is_influxql(names.clone()) || names.eq(query_output::HEADER.split(',')))
+        && declared.is_none_or(|kind| kind.role == Role::Tags)
+}
+
 fn usual_role(name: &str, at: usize, heads: &[HeaderCell], settings: &Settings) -> Role {
     let is = |at: usize, wanted: &str| {
         heads.get(at).is_some_and(|head| head.name.eq_ignore_ascii_case(wanted))
@@ -204,11 +213,8 @@ fn usual_role(name: &str, at: usize, heads: &[HeaderCell], settings: &Settings) 
     // The client of InfluxDB 1 and `quorate query` write such headers.
     let from_query = is(0, "name") && (is(1, "tags") || is(1, "time"));
     let has_measurement = (0..heads.len()).any(|at| is(at, "measurement"));
-    let has_tags = (0..heads.len()).any(|at| is(at, "tags"));
-    // With `--measurement`, one such name alone is more likely to be an ordinary column.
-    let is_key = settings.measurement().is_none()
-        || from_query && is(1, "tags")
-        || has_measurement && has_tags;
+    // With `--measurement`, these names are ordinary columns in any other table.
+    let is_key = settings.measurement().is_none() || begins_like_result(heads);
     let has_name = from_query && (!has_measurement || is(1, "tags") && is(2, "time"));
     match name.to_ascii_lowercase().as_str() {
         "" => Role::Ignored,

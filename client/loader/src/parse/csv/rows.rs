@@ -88,6 +88,8 @@ struct RowWarnings {
     swallowing: Option<usize>,
     /// Whether a result seems to be written for a spreadsheet, and is not read that way.
     guarded: bool,
+    /// A column that `--measurement` replaces, although it may hold values.
+    replaced: Option<String>,
 }
 
 impl RowWarnings {
@@ -111,7 +113,13 @@ impl RowWarnings {
              CSV from the web page or for a spreadsheet needs --spreadsheet"
                 .to_owned()
         });
-        unnamed.chain(empty).chain(swallowing).chain(guarded)
+        let replaced = self.replaced.map(|name| {
+            format!(
+                "--measurement replaces column {name:?}; if that column has values, {} stores them",
+                declare(&name, "field")
+            )
+        });
+        unnamed.chain(empty).chain(swallowing).chain(guarded).chain(replaced)
     }
 }
 
@@ -238,6 +246,13 @@ impl Rows {
                     Role::Value(declared) => {
                         let name = named(entries, Role::Name, "field")?;
                         (name, declared, self.settings.type_of_field(measurement, name))
+                    }
+                    Role::Measurement
+                        if entry.text != measurement
+                            && self.settings.lacks_measurement(entry.text) =>
+                    {
+                        warnings.replaced.get_or_insert_with(|| entry.column.name.clone());
+                        continue;
                     }
                     Role::Tag => {
                         builder = builder.tag(&entry.column.name, entry.text);

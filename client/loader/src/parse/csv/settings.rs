@@ -87,6 +87,13 @@ impl Settings {
         field.map(|field| field.kind)
     }
 
+    /// Whether the database is known to have no measurement with this name.
+    pub(super) fn lacks_measurement(&self, name: &str) -> bool {
+        self.database
+            .as_ref()
+            .is_some_and(|database| database.measurement(name.as_bytes()).is_none())
+    }
+
     /// Whether any measurement of the database has a field with this name.
     pub(super) fn has_field(&self, name: &str) -> bool {
         let mut measurements = self.database.iter().flat_map(|database| &database.measurements);

@@ -279,6 +279,8 @@ fn the_option_replaces_only_the_measurement() {
     for (text, expected) in [
         ("time,measurement,tags,v\n5,m,k=a,1\n", "new,k=a v=1 5"),
         ("name,tags,time,v\nm,k=a,5,1\n", "new,k=a v=1 5"),
+        ("Name,Tags,Time\nAnn,,5\n", "new Name=\"Ann\" 5"),
+        ("time,measurement,tags|tag\n5,1,a\n", "new,tags=a measurement=1 5"),
         ("time,measurement\n5,1\n", "new measurement=1 5"),
         ("name,time\nAnn,5\n", "new name=\"Ann\" 5"),
     ] {
