@@ -75,7 +75,7 @@ fn lasting() -> Config {
 }
 
 /// The content of `host.json`.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 struct Record {
     /// The name of the node.
@@ -206,9 +206,21 @@ impl Host {
 
     /// Writes the record. One without a place gets that of this directory.
     fn save(&self, record: &Record) -> Result<(), Fail> {
-        let mut record = record.clone();
-        record.place.get_or_insert_with(|| self.dir.to_string_lossy().into_owned());
-        write(&self.dir.join(RECORD), &serde_json::to_string_pretty(&record).map_err(Fail::failed)?)
+        let with_place = |mut record: Record| {
+            record.place.get_or_insert_with(|| self.dir.to_string_lossy().into_owned());
+            record
+        };
+        let record = with_place(record.clone());
+        let file = self.dir.join(RECORD);
+        let text = serde_json::to_string_pretty(&record).map_err(Fail::failed)?;
+        let written = disk::replace(&SystemDisk, &file, text.as_bytes());
+        // The place that an earlier release has not recorded can wait until the disk has space.
+        if written.as_ref().is_err_and(disk::is_full)
+            && self.record()?.map(with_place) == Some(record)
+        {
+            return Ok(());
+        }
+        written.map_err(unusable(&file))
     }
 
     /// Keeps other commands out of the directory.
@@ -343,7 +355,7 @@ pub(crate) fn members_in(file: &Path) -> Vec<String> {
 fn write(file: &Path, text: &str) -> Result<(), Fail> {
     let is_unchanged = || fs::read_to_string(file).is_ok_and(|old| old == text);
     match disk::replace(&SystemDisk, file, text.as_bytes()) {
-        // A container saves its record at each start, and must start on a full disk so that data can be deleted.
+        // A container saves its files at each start, and must start on a full disk so that data can be deleted.
         Err(error) if disk::is_full(&error) && is_unchanged() => Ok(()),
         written => written.map_err(unusable(file)),
     }

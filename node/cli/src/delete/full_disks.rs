@@ -25,8 +25,9 @@ pub(crate) async fn warn(client: &Client) {
     }
     if !full.is_empty() {
         tell(&format!(
-            "warning: the disk is full on {}, so shards that keep some points may not shrink yet. Deleting all points of a \
-             shard group needs no free space. 'quorate rp groups DB' lists the groups, and 'quorate status' names the shards that wait",
+            "warning: the disk is full on {}, so shards that keep some points may not shrink yet. 'quorate status' names \
+             the shards that wait. 'quorate rp delete-group DB GROUP' deletes all points of a shard group and needs no free space, \
+             and 'quorate rp groups DB' lists the groups",
             full.join(", ")
         ));
     }
