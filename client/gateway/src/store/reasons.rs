@@ -25,7 +25,9 @@ const OLD: &str = "points beyond retention policy";
 const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
 const DOUBT_HINT: &str = "; some of these points may be stored all the same, because a node may have taken them before they were refused";
 const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type; 'quorate rewrite --as TYPE' converts them";
-const FLOAT_HINT: &str = "; after 'quorate rewrite --as float --rp POLICY --measurement MEASUREMENT --field FIELD DB', the field accepts both floats and integers; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes its values in that policy instead";
+const FLOAT_HINT: &str = "; to accept both floats and integers, pause the field's senders and run 'quorate rewrite --as float --rp POLICY --measurement MEASUREMENT --field FIELD DB'; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes its values in that policy instead";
+const INEXACT_HINT: &str =
+    "; line protocol converts an integer only if the field's type holds it exactly";
 
 /// A line of a request.
 #[derive(Clone, Copy, Debug)]
@@ -124,12 +126,15 @@ fn stored_conflict(
 }
 
 /// The advice for a reason that is a type conflict.
-fn type_hint(reason: &str) -> Option<&'static str> {
-    let conflict = reason.strip_prefix(Code::TypeConflict.text())?;
-    let stored_type = conflict.rsplit_once(" is type float, already exists as type ");
-    match stored_type {
-        Some((_, "integer" | "unsigned")) => Some(FLOAT_HINT),
-        _ => Some(TYPE_HINT),
+fn type_hints(reason: &str) -> &'static [&'static str] {
+    let Some(conflict) = reason.strip_prefix(Code::TypeConflict.text()) else { return &[] };
+    let (_, types) = conflict.rsplit_once(" is type ").unwrap_or_default();
+    match types.split_once(", already exists as type ") {
+        Some(("float", "integer" | "unsigned")) => &[FLOAT_HINT],
+        Some(("integer" | "unsigned", "float" | "integer" | "unsigned")) => {
+            &[INEXACT_HINT, TYPE_HINT]
+        }
+        _ => &[TYPE_HINT],
     }
 }
 
@@ -234,9 +239,7 @@ impl Rejected {
         for tally in &mut losses.0 {
             match tally.cause {
                 Cause::Expired if self.old_is_early => tally.why.push_str(UNIT_HINT),
-                Cause::TypeConflict => {
-                    tally.why.push_str(type_hint(&tally.why).unwrap_or_default())
-                }
+                Cause::TypeConflict => tally.why.push_str(&type_hints(&tally.why).concat()),
                 _ => {}
             }
         }
@@ -261,8 +264,8 @@ impl Rejected {
         if self.old > 0 && self.old_is_early {
             hint.push_str(UNIT_HINT);
         }
-        for advice in [FLOAT_HINT, TYPE_HINT] {
-            if self.reasons.iter().any(|reason| type_hint(reason) == Some(advice)) {
+        for advice in [FLOAT_HINT, INEXACT_HINT, TYPE_HINT] {
+            if self.reasons.iter().any(|reason| type_hints(reason).contains(&advice)) {
                 hint.push_str(advice);
             }
         }

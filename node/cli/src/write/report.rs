@@ -126,7 +126,9 @@ pub(super) fn check_types(report: &Report) -> Result<(), Fail> {
         return Ok(());
     }
     let fields = count(report.type_conflicts.len(), "field has", "fields have");
-    Err(Fail::failed(format!("{fields} several types, so a load would reject lines; {REMEDY}")))
+    Err(Fail::failed(format!(
+        "{fields} several types, so a load into a new database would reject lines; {REMEDY}"
+    )))
 }
 
 fn wrong_unit(unit: Precision, (first, last): (i64, i64)) -> String {
