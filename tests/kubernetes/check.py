@@ -241,7 +241,7 @@ def shrinking(sender: Sender, suffix: str) -> None:
     sh(f"cp secrets/invitations/quorate-3{suffix} left")
     assert administers("left")
     with sender.during("shrinking to three pods"):
-        sh(re.sub(r"(drain |name |invitations/)quorate-[34]", rf"\g<0>{suffix}", block("Shrinking")))
+        sh(re.sub(r"drain quorate-[34]", rf"\g<0>{suffix}", block("Shrinking")))
     assert members() == ["quorate-0", "quorate-1", "quorate-2"] and len(get(f"pvc {NODES}")["items"]) == 3
     assert not administers("left") and len(get("secret/quorate-invitations")["data"]) == 4
     check_own_copy(sender)

@@ -134,6 +134,15 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
             shell::operand(name)
         ));
     }
+    for certificate in known.certificates().filter(|certificate| !certificate.is_revoked) {
+        let other = &certificate.name;
+        let is_related = args.name.iter().any(|name| base_name(name) == base_name(other));
+        if is_related && !wanted.contains_key(&Serial::new(&certificate.serial)) {
+            tell(&format!(
+                "note: the certificate of {other} has a name of its own, and is still valid"
+            ));
+        }
+    }
     let earlier: Vec<Serial> = known
         .certificates()
         .filter(|certificate| certificate.is_revoked)
@@ -142,6 +151,14 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
     let others = earlier.iter().filter(|serial| !wanted.contains_key(serial)).count();
     let next = "all members refuse it, and so will those that return later";
     report(args, &serials, &earlier, others + serials.len(), next)
+}
+
+/// A name without the number that `quorate pods invite` gives a further invitation, as in `quorate-3.2`.
+fn base_name(name: &str) -> &str {
+    match name.rsplit_once('.') {
+        Some((base, number)) if number.parse::<u32>().is_ok() => base,
+        _ => name,
+    }
 }
 
 /// Prints the outcome for `serials`. `earlier` has all certificates that were revoked before this command.

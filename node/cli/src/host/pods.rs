@@ -83,7 +83,7 @@ async fn found(args: Found, env: &Env) -> Result<String, Fail> {
         let silent = answers.iter().filter(|(_, answer)| answer.silence().is_some());
         let names: Vec<&str> = silent.flat_map(|(address, _)| all.names_at(address)).collect();
         let why = format!(
-            "a silent pod may have the data of a cluster, so none is founded until all invited pods answer: {why}. If a pod \
+            "a silent pod may have the data of a cluster, so none is founded until all invited pods answer ({why}). If a pod \
              is gone because the cluster has shrunk, remove its invitation from the Secret; the silent ones are: {}",
             names.join(", ")
         );

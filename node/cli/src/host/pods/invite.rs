@@ -269,9 +269,22 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
     let issuer = Issuer { ca: ca.map_err(Fail::failed)?, pki, out, seeds, now };
 
     let updated = update_pods(args, &set, &earlier, &issuer)?;
-    let invited = invite_pods(args, &set, &earlier, &issuer)?;
-    let admin = issuer.ensure_admin()?;
-    let mut lines: Vec<String> = [invited, updated, admin].into_iter().flatten().collect();
+    // A pod that is named for the sake of `--san` needs no second credential.
+    let new = args.pods.iter().map(String::as_str).filter(|pod| !updated.contains(pod));
+    let invited = invite_pods(new, &args.san, &set, &earlier, &issuer)?;
+    let mut lines = Vec::new();
+    if !invited.is_empty() {
+        lines.push(format!("Invited {}.", invited.join(", ")));
+    }
+    if !updated.is_empty() {
+        lines.push(format!(
+            "Added names to the certificates of {}. Restart these pods after you have updated the Secret.",
+            updated.join(", ")
+        ));
+    }
+    if let Some(note) = issuer.ensure_admin()? {
+        lines.push(note);
+    }
     if lines.is_empty() {
         lines.push("The invitations have all names already, so nothing was changed.".to_owned());
     }
@@ -283,51 +296,45 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
     ))
 }
 
-/// Adds host names to the earlier invitations of the named pods, or of all pods. Returns a line that reports any change.
-fn update_pods(
+/// Adds host names to the earlier invitations of the named pods, or of all pods. Returns the pods that got a name.
+fn update_pods<'a>(
     args: &Invite,
     set: &Set<'_>,
-    earlier: &[Invitation],
+    earlier: &'a [Invitation],
     issuer: &Issuer,
-) -> Result<Option<String>, Fail> {
+) -> Result<Vec<&'a str>, Fail> {
     let mut updated = Vec::new();
     for invitation in earlier {
         let Some(pod) = pod_of(invitation) else { continue };
         let is_named = args.pods.iter().any(|named| named == pod);
-        let is_meant = args.pods.is_empty() || (is_named && !args.san.is_empty());
+        let present = invitation.host_names();
+        let lacks_name = args.san.iter().any(|name| !present.contains(name));
+        let is_meant = args.pods.is_empty() || (is_named && lacks_name);
         if is_meant && issuer.add_host_names(invitation, set.host_names(pod, &args.san)?)? {
             updated.push(pod);
         }
     }
-    if updated.is_empty() {
-        return Ok(None);
-    }
     updated.sort_unstable();
     updated.dedup();
-    Ok(Some(format!(
-        "Added names to the certificates of {}. Restart these pods after you have updated the Secret.",
-        updated.join(", ")
-    )))
+    Ok(updated)
 }
 
-/// Makes a new invitation for each named pod. Returns a line that reports them.
-fn invite_pods(
-    args: &Invite,
+/// Makes a new invitation for each pod, with these further host names. Returns the names of the invitations.
+fn invite_pods<'a>(
+    pods: impl Iterator<Item = &'a str>,
+    host_names: &[String],
     set: &Set<'_>,
     earlier: &[Invitation],
     issuer: &Issuer,
-) -> Result<Option<String>, Fail> {
-    if args.pods.is_empty() {
-        return Ok(None);
-    }
+) -> Result<Vec<String>, Fail> {
     let mut further = shared_host_names(earlier);
-    further.extend_from_slice(&args.san);
+    further.extend_from_slice(host_names);
     let mut invited = Vec::new();
-    for pod in &args.pods {
+    for pod in pods {
         let (_, name) = issuer.names(pod);
         let address = set.address(pod)?.address();
         issuer.issue(&name, Bearer::Node, &set.host_names(pod, &further)?, Some(address))?;
         invited.push(name);
     }
-    Ok(Some(format!("Invited {}.", invited.join(", "))))
+    Ok(invited)
 }
