@@ -96,6 +96,27 @@ class Container(unittest.TestCase):
         wait_healthy(host, host.start(command, **LOST_FILES, INFLUXDB_DB_FILE="lost"))
         wait_until("a refusal", lambda: "401" in host.attempt("curl -fsS n1:8086/query -d 'q=SHOW DATABASES'").stderr)
 
+    def test_a_container_starts_on_a_full_disk(self) -> None:
+        host = Host(self, "n1")
+        volume = host.home / "volume"
+        volume.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=300m", "tmpfs", volume], check=True)
+        self.addCleanup(subprocess.run, ["umount", "-l", volume], check=True)
+        host.env["QUORATE_DIR"] = str(volume / "quorate")
+        process = host.start([*ENTRYPOINT, *CMD], **OPEN)
+        wait_healthy(host, process)
+        host.run("quorate db create d; echo 'm v=1 1' | quorate write d")
+        stop(process)
+
+        # Releases up to 0.1.7 have not recorded the place.
+        file = volume / "quorate/host.json"
+        record = json.loads(file.read_text())
+        del record["place"]
+        file.write_text(json.dumps(record))
+        self.assertIn("No space left", host.attempt("cat /dev/zero > volume/filler").stderr)
+        wait_healthy(host, host.start([*ENTRYPOINT, *CMD], **OPEN))
+        self.assertEqual(host.run("quorate export d"), "m v=1 1\n")
+
     def test_an_open_container_runs_the_command_and_the_scripts_of_influxdb(self) -> None:
         host = Host(self, "n1")
         host.run("""mkdir scripts; echo '-- Nothing yet.' > scripts/1.iql; echo '# DDL' > scripts/2.iql; touch scripts/3.iql""")

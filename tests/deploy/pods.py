@@ -161,7 +161,7 @@ class Pods(unittest.TestCase):
         self.assertEqual(first.run("quorate export d --node db-2.2"), "m v=1 1\n")
 
         # Further host names do not bring a revoked invitation back.
-        first.run("quorate certs revoke --name db-2")
+        self.assertRegex(first.run("quorate certs revoke --name db-2 2>&1"), "db-2.3 .* is still valid")
         first.run(f"{INVITE} --san lb; quorate db ls --invite /run/secrets/invitations/db-2.3")
         first.refuses("quorate db ls --invite /run/secrets/invitations/db-2", "revoked")
 
@@ -184,6 +184,7 @@ class Pods(unittest.TestCase):
         self.assertIn("lb.example", later)
         self.assertIn("db-1.db-nodes.test.svc.other", later)
         self.assertNotIn("db-0", later)
+        self.assertIn("Invited db-2.\nAdded names to the certificates of db-1.", pod.run(f"{INVITE} --san second.example db-1 db-2"))
 
         # Neither an older Secret nor a damaged one takes the names away, or stops the pod.
         for change in ["true", "cp before/* /run/secrets/invitations", "truncate -s 99 /run/secrets/invitations/db-0"]:
