@@ -55,7 +55,7 @@ pub(super) struct Column {
     #[serde(default)]
     pub(super) part: usize,
     /// Whether the column is a field only because nothing says what it is. A tag of the database then overrides that.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_undeclared: bool,
 }
 

@@ -47,7 +47,7 @@ pub(crate) struct Table {
     #[serde(default, rename = "is_own")]
     pub(super) is_query_output: bool,
     /// Whether the table has the header of a result of InfluxQL.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_influxql: bool,
 }
 
