@@ -48,7 +48,8 @@ async fn start_on(disks: &[SmallDisk], config: &str) -> Processes {
     let ids = cluster.ids();
     for (id, disk) in ids.iter().zip(disks) {
         cluster.terminate(*id).await;
-        let (data, home) = (cluster.data(*id), disk.path().join("data"));
+        let data = cluster.data(*id);
+        let home = disk.path().join("data");
         let copied = Command::new("cp").arg("-a").args([&data, &home]).status().unwrap();
         assert!(copied.success());
         std::fs::remove_dir_all(&data).unwrap();

@@ -123,7 +123,8 @@ fn a_row_that_is_refused_dropped_or_not_selected_asks_for_no_field() {
     batch.push(&point(Value::Integer(1)).field("g", true).field("h", true).at(50).unwrap());
     batch.push(&point(Value::Float(1.0)).field("i", true).at(51).unwrap());
     batch.push(&point(Value::Float(1.0)).field("g", 1.0).at(52).unwrap());
-    let (of, only) = ((&database, database.schema()), vec![vec![0, 1, 3]]);
+    let of = (&database, database.schema());
+    let only = vec![vec![0, 1, 3]];
     let routed =
         route(of, &database.policies[0], &batch, 150, strict(&Drops::default()), Some(&only));
     let new = NewField { measurement: "m".into(), field: "g".into(), kind: FieldType::Float };
@@ -139,7 +140,8 @@ fn a_row_waits_for_a_refused_one_of_its_series_and_time() {
 
 #[test]
 fn a_conflict_names_a_command_that_is_safe_to_paste() {
-    let (mut database, batch) = (database(0), batch(&[("a", "f", Value::Integer(1), 5)]));
+    let mut database = database(0);
+    let batch = batch(&[("a", "f", Value::Integer(1), 5)]);
     assert!(
         run(&database, &batch, 1).refused[0]
             .detail
