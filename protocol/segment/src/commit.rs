@@ -331,7 +331,8 @@ impl<L: Log> Shared<L> {
     /// The log and the next group, if both are there.
     fn round(&self, state: &mut CommitState<L>) -> Option<Round<'_, L>> {
         let first = state.jobs.front()?;
-        let (mut count, mut bytes) = (1, first.bytes);
+        let mut count = 1;
+        let mut bytes = first.bytes;
         while bytes < self.group_bytes
             && let Some(job) = state.jobs.get(count)
         {

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn a_record_proves_the_last_sync_or_nothing() {
-        let (offset, farthest) = (1 << 40, u64::from(TOO_FAR - 2) * ALIGNMENT);
+        let offset = 1 << 40;
+        let farthest = u64::from(TOO_FAR - 2) * ALIGNMENT;
         for unsynced in [0, 8, 4096, farthest] {
             assert_eq!(split(offset, flags(unsynced) | 0xff), (offset - unsynced, 0xff));
         }

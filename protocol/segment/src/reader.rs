@@ -259,7 +259,9 @@ impl<'a> Reader<'a> {
         if self.limit.saturating_sub(offset) < record::SMALLEST {
             return Ok(None);
         }
-        let (seed, last, room) = (self.seed, self.last, self.limit - offset);
+        let seed = self.seed;
+        let last = self.last;
+        let room = self.limit - offset;
         let header = record::parse(seed, self.bytes(offset, HEADER)?);
         let mut header = header.filter(|header| {
             (last + 1..=record::MAX_SEQUENCE).contains(&header.meta.sequence)
@@ -267,7 +269,8 @@ impl<'a> Reader<'a> {
         });
         if let Some(header) = header.as_mut().filter(|_| self.has_proofs) {
             let (proven, flags) = proof::split(offset, header.meta.flags);
-            (self.proven, header.meta.flags) = (self.proven.max(proven), flags);
+            self.proven = self.proven.max(proven);
+            header.meta.flags = flags;
         }
         Ok(header)
     }

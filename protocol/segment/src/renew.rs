@@ -28,7 +28,8 @@ pub fn renew(file: &dyn DiskFile, length: u64) -> io::Result<()> {
 
 fn write_again(file: &dyn DiskFile, length: u64) -> io::Result<()> {
     let piece = PIECE.min(usize::try_from(length).unwrap_or(PIECE));
-    let (mut buffer, mut at) = (vec![0; piece], 0);
+    let mut buffer = vec![0; piece];
+    let mut at = 0;
     while at < length {
         let left = usize::try_from(length - at).unwrap_or(PIECE).min(PIECE);
         let count = file.read_at(at, buffer.get_mut(..left).unwrap_or_default())?;

@@ -72,7 +72,8 @@ impl Tail {
     /// Any I/O error.
     pub fn read(file: &dyn DiskFile, header: &Header, durable: u64) -> io::Result<Self> {
         let mut reader = Reader::new(file, header)?;
-        let (mut faults, mut lost_end_marks) = (Vec::new(), Vec::new());
+        let mut faults = Vec::new();
+        let mut lost_end_marks = Vec::new();
         let (offset, torn, blank) = loop {
             match reader.next_found()? {
                 Found::Record(_) => lost_end_marks.extend(reader.wrong_end_mark()?),
@@ -82,7 +83,8 @@ impl Tail {
         };
         // The last proof is known only now, and the reader does not look for a mark where no record would fit.
         reader.is_proof_at(offset)?;
-        let (proven, last) = (reader.proven(), (offset, reader.next_sequence()));
+        let proven = reader.proven();
+        let last = (offset, reader.next_sequence());
         let is_unproven = |(at, sequence): &(u64, u64)| *at >= proven && *sequence >= durable;
         let (end, next_sequence) = faults.into_iter().find(is_unproven).unwrap_or(last);
         lost_end_marks.retain(|at| (proven..end).contains(at));
@@ -128,7 +130,8 @@ impl Tail {
         let intact = self.intact(file)?;
         if !self.unfinished.is_empty() {
             let Range { start: offset, end } = self.unfinished;
-            let (segment, intact_records) = (self.header.number, intact.len());
+            let segment = self.header.number;
+            let intact_records = intact.len();
             // Nobody was promised these bytes, so a copy that fails does not stop the start.
             let copy = match quarantine.keep(file, offset..end) {
                 Ok(path) => path.display().to_string(),

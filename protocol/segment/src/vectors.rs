@@ -71,8 +71,10 @@ fn found_in(bytes: &[u8], header: &Header) -> Vec<(String, String)> {
                 ("record", text)
             }
             Found::Damaged(damage) => {
-                let (from, to) = (damage.range.start, damage.range.end);
-                let (first, records) = (damage.first_sequence, damage.records);
+                let from = damage.range.start;
+                let to = damage.range.end;
+                let first = damage.first_sequence;
+                let records = damage.records;
                 let text = format!("from={from} to={to} first_sequence={first} records={records}");
                 ("damaged", text)
             }
@@ -119,7 +121,8 @@ fn segments_are_written() {
 fn unfinished_writes_are_told_from_damage() {
     for vector in vectors("segment-tail") {
         let Parsed::Header(header) = Header::parse(&vector.bytes) else { panic!("no header") };
-        let (disk, path) = (MemoryDisk::new(), Path::new("/s"));
+        let disk = MemoryDisk::new();
+        let path = Path::new("/s");
         disk.replace(path, vector.bytes.clone());
         let file = disk.open(path, Open::Existing).unwrap();
         let tail = Tail::read(&*file, &header, 0).unwrap();
@@ -137,7 +140,8 @@ fn unfinished_writes_are_told_from_damage() {
 
 #[test]
 fn proofs_are_written() {
-    let (disk, path) = (MemoryDisk::new(), Path::new("/s"));
+    let disk = MemoryDisk::new();
+    let path = Path::new("/s");
     disk.create_directory(Path::new("/")).unwrap();
     let salt = proof::salt(5);
     let header =

@@ -334,12 +334,14 @@ impl Writer {
             for (place, payload) in &self.shared {
                 let (before, after) = rest.split_at((place - from).min(rest.len()));
                 parts.extend([IoSlice::new(before), IoSlice::new(payload)]);
-                (rest, from) = (after, *place);
+                rest = after;
+                from = *place;
             }
             parts.push(IoSlice::new(rest));
             self.file.write_parts_at(self.position, &mut parts)
         };
-        (self.unsynced, self.proof) = (true, Proof::Needless);
+        self.unsynced = true;
+        self.proof = Proof::Needless;
         match written {
             Ok(()) => Ok(()),
             Err(error) if is_full(&error) => self.take_back(),

@@ -61,14 +61,16 @@ impl Dice {
 
     /// The file as the cut leaves it.
     fn cut(&mut self, content: &Content) -> Vec<u8> {
-        let (mut image, mut cached) = (content.synced.clone(), content.synced.clone());
+        let mut image = content.synced.clone();
+        let mut cached = content.synced.clone();
         for (_, change) in &content.pending {
             change.apply(&mut cached);
             match change {
                 Change::Length(_) if self.keeps() => change.apply(&mut image),
                 Change::Length(_) => {}
                 Change::Write(offset, bytes) => {
-                    let (from, to) = (*offset as usize, *offset as usize + bytes.len());
+                    let from = *offset as usize;
+                    let to = *offset as usize + bytes.len();
                     for at in (from / SECTOR * SECTOR..to).step_by(SECTOR).filter(|_| self.keeps())
                     {
                         let sector = cached.iter().skip(at).take(SECTOR).copied().collect();
@@ -414,7 +416,8 @@ mod tests {
 
     #[test]
     fn a_power_cut_keeps_any_subset_of_the_sectors_and_old_bytes_in_the_others() {
-        let (disk, path) = (MemoryDisk::new(), Path::new("/f"));
+        let disk = MemoryDisk::new();
+        let path = Path::new("/f");
         disk.replace(path, vec![1; 3 * SECTOR]);
         disk.open(path, Open::Existing).unwrap().write_at(0, &[2; 3 * SECTOR]).unwrap();
         let sectors = |seed| -> Vec<u8> {

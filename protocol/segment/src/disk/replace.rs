@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn the_new_content_survives_a_power_cut_whatever_draft_was_left() {
-        let (disk, path) = (MemoryDisk::new(), Path::new("/data/identity.json"));
+        let disk = MemoryDisk::new();
+        let path = Path::new("/data/identity.json");
         disk.replace(path, b"old".to_vec());
         disk.replace(&draft_of(path), b"a longer draft that a crash has left".to_vec());
         replace(&disk, path, b"new").unwrap();
@@ -121,7 +122,9 @@ mod tests {
 
     #[test]
     fn a_file_that_moves_to_another_directory_has_only_its_new_name_after_a_power_cut() {
-        let (disk, from, to) = (MemoryDisk::new(), Path::new("/a/file"), Path::new("/b/file"));
+        let disk = MemoryDisk::new();
+        let from = Path::new("/a/file");
+        let to = Path::new("/b/file");
         disk.replace(from, b"content".to_vec());
         rename(&disk, from, to).unwrap();
         assert_eq!(disk.crash(Keep::Synced).paths(), [to]);

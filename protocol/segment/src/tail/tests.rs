@@ -68,7 +68,8 @@ fn settle(disk: &dyn Disk, header: &Header) -> io::Result<(Tail, Vec<Record>)> {
 fn found(disk: &MemoryDisk, header: &Header) -> (Vec<u64>, u64) {
     let file = disk.open(Path::new(PATH), Open::Read).unwrap();
     let mut reader = Reader::new(&*file, header).unwrap();
-    let (mut sequences, mut damaged) = (Vec::new(), 0);
+    let mut sequences = Vec::new();
+    let mut damaged = 0;
     loop {
         match reader.next_found().unwrap() {
             Found::Record(Record { meta, payload: bytes, .. }) => {
@@ -82,7 +83,8 @@ fn found(disk: &MemoryDisk, header: &Header) -> (Vec<u64>, u64) {
 }
 
 fn change(disk: &MemoryDisk, change: impl FnOnce(&mut [u8])) -> MemoryDisk {
-    let (changed, path) = (disk.crash(Keep::All), Path::new(PATH));
+    let changed = disk.crash(Keep::All);
+    let path = Path::new(PATH);
     let mut bytes = changed.content(path).unwrap();
     change(&mut bytes);
     changed.replace(path, bytes);
@@ -100,7 +102,8 @@ fn no_subset_of_unsynced_sectors_is_damage_and_every_intact_record_is_kept() {
         let header = header(shape, proof::salt(7));
         let (disk, mut writer) = begin(header);
         write_rest(&mut writer);
-        let (mut alarms, mut moved) = (0, 0);
+        let mut alarms = 0;
+        let mut moved = 0;
         for seed in 0..300 {
             let cut = disk.crash(Keep::Sectors(seed));
             let (intact, damaged) = found(&cut, &header);
@@ -118,7 +121,8 @@ fn no_subset_of_unsynced_sectors_is_damage_and_every_intact_record_is_kept() {
             let flipped = change(&later, |bytes| bytes[tail.end as usize - 15] ^= 1);
             settle(&flipped, &header).unwrap();
             assert_eq!(found(&flipped, &header).1, 1, "{shape:?}, seed {seed}");
-            (alarms, moved) = (alarms + u64::from(damaged > 0), moved + behind.len());
+            alarms = alarms + u64::from(damaged > 0);
+            moved = moved + behind.len();
         }
         assert!(alarms > 100 && moved > 100, "{shape:?}: {alarms} alarms and {moved} moved");
     }
@@ -217,7 +221,8 @@ fn records_of_earlier_releases_keep_the_rule_of_the_end_mark() {
 
 #[test]
 fn the_quarantine_keeps_the_newest_copies_within_its_bounds() {
-    let (disk, path) = (MemoryDisk::new(), Path::new(PATH));
+    let disk = MemoryDisk::new();
+    let path = Path::new(PATH);
     let keep = |byte: u8, length: u64, max_bytes| {
         disk.replace(path, vec![byte; length as usize]);
         let quarantine = Quarantine { disk: &disk, directory: Path::new("/aside"), max_bytes };
