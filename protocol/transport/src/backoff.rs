@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn waits_double_up_to_the_maximum_and_start_over() {
-        let (min, max) = (Duration::from_millis(50), Duration::from_secs(5));
+        let min = Duration::from_millis(50);
+        let max = Duration::from_secs(5);
         for entropy in [0, 1, 25_000_000, u64::MAX - 1, u64::MAX].map(Fixed) {
             let mut backoff = Backoff::new(min, max);
             let mut whole = min;
@@ -110,7 +111,8 @@ mod tests {
     #[test]
     fn retries_are_announced_once_and_end_with_the_patience() {
         let secs = Duration::from_secs;
-        let (mut retries, mut told) = (Retries::new(Backoff::new(secs(2), secs(8)), secs(10)), 0);
+        let mut retries = Retries::new(Backoff::new(secs(2), secs(8)), secs(10));
+        let mut told = 0;
         let delays: Vec<_> =
             std::iter::from_fn(|| retries.failed(&Fixed(0), || told += 1)).collect();
         assert_eq!((delays, told), ([1, 2, 4, 4].map(secs).to_vec(), 1));

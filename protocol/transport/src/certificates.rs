@@ -71,7 +71,8 @@ fn apply_and_log(
     apply: &impl Fn(Credentials) -> Result<(), rustls::Error>,
     warned: &mut Option<Instant>,
 ) {
-    let (identity, not_after) = (new.identity().clone(), new.not_after());
+    let identity = new.identity().clone();
+    let not_after = new.not_after();
     let revoked = new.revocations().len();
     match apply(new) {
         Ok(()) => {

@@ -101,10 +101,12 @@ impl Controller for BoundedCubic {
         self.cubic.on_congestion_event(now, sent, is_persistent, lost);
         self.path.lost(lost);
         if is_persistent {
-            (self.path, self.bounds) = (Path::new(now), NO_BOUNDS);
+            self.path = Path::new(now);
+            self.bounds = NO_BOUNDS;
         } else if lost == 0 {
             // quinn reports a mark as congestion without a loss.
-            (self.marked, self.bounds.0) = (Some(now), 0);
+            self.marked = Some(now);
+            self.bounds.0 = 0;
         }
     }
 

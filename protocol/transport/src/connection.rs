@@ -158,7 +158,8 @@ impl Connection {
         own: (CertificateDer<'static>, Identity),
         dialer: &Dialer,
     ) -> Arc<Self> {
-        let (config, tasks) = (dialer.config(), dialer.tasks());
+        let config = dialer.config();
+        let tasks = dialer.tasks();
         let limit = usize::try_from(welcome.credit)
             .unwrap_or(usize::MAX)
             // Semaphores take at most u32 at once, and one frame is far less.
@@ -223,7 +224,9 @@ impl Connection {
         &self,
         half: impl Future<Output = Result<(), StreamError>> + Send + 'static,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let (quic, state, lanes) = (self.quic.clone(), Arc::clone(&self.state), self.lanes.clone());
+        let quic = self.quic.clone();
+        let state = Arc::clone(&self.state);
+        let lanes = self.lanes.clone();
         async move {
             match half.await {
                 Ok(()) => {}

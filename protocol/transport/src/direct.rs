@@ -73,7 +73,8 @@ pub(crate) struct Offer {
 
 impl Offer {
     pub(crate) fn new(neighbours: Arc<Neighbours>, quic: &quinn::Connection) -> Option<Self> {
-        let (secret, (streams, opened)) = (secret(quic)?, mpsc::channel(BACKLOG));
+        let secret = secret(quic)?;
+        let (streams, opened) = mpsc::channel(BACKLOG);
         neighbours.0.locked().insert(secret, opened);
         Some(Self { neighbours, secret, streams })
     }

@@ -75,7 +75,8 @@ pub async fn exchange_patiently<R: Request>(
     payload: Bytes,
     timeout: Duration,
 ) -> Result<Reply<R>, RequestError> {
-    let (deadline, mut pauses) = (Instant::now() + timeout, Backoff::new(FIRST_PAUSE, MAX_PAUSE));
+    let deadline = Instant::now() + timeout;
+    let mut pauses = Backoff::new(FIRST_PAUSE, MAX_PAUSE);
     loop {
         match connection.exchange(request, payload.clone(), deadline, MAX_PAYLOAD).await {
             Err(RequestError::Failure(Failure { code: Code::Busy, .. }))
@@ -118,7 +119,8 @@ impl Download {
         let (answer, payload) =
             exchange_patiently(&connection, &request, Bytes::new(), VERIFY_TIMEOUT).await?;
         let format = payload.first_chunk().copied().map_or(1, u32::from_le_bytes);
-        let (window, hasher) = (Window::default(), Box::new(Xxh3Default::new()));
+        let window = Window::default();
+        let hasher = Box::new(Xxh3Default::new());
         let begin = |image| Self {
             connection,
             shard,
@@ -201,7 +203,8 @@ impl Upload {
         let request = BeginUpload { shard, meta_index, bytes };
         let (answer, _) =
             exchange_patiently(&connection, &request, Bytes::new(), PIECE_TIMEOUT).await?;
-        let (window, hasher) = (Window::default(), Box::new(Xxh3Default::new()));
+        let window = Window::default();
+        let hasher = Box::new(Xxh3Default::new());
         Ok(answer.upload.map(|upload| Self { connection, shard, upload, sent: 0, window, hasher }))
     }
 

@@ -161,7 +161,8 @@ impl Lane {
 /// Runs a write that lets other tasks go first whenever it is woken. When the window of the whole connection opens, QUIC gives
 /// it to the first stream that asks, whatever its priority.
 async fn after_others<T>(write: impl Future<Output = T>) -> T {
-    let (mut write, mut has_waited) = (pin!(write), false);
+    let mut write = pin!(write);
+    let mut has_waited = false;
     poll_fn(|context| {
         if std::mem::take(&mut has_waited) {
             context.waker().wake_by_ref();

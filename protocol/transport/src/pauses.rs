@@ -67,7 +67,8 @@ impl Pauses {
 
     fn check(&self, is_tick: bool) {
         let mut seen = self.seen.locked();
-        let (now, suspended) = (Instant::now(), self.clock.suspended_ns());
+        let now = Instant::now();
+        let suspended = self.clock.suspended_ns();
         let gap = (now - seen.0) + Duration::from_nanos(suspended.saturating_sub(seen.1));
         if gap > self.limit {
             tracing::debug!(

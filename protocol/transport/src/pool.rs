@@ -160,8 +160,10 @@ impl Pool {
                 gone.extend(std::mem::take(&mut peers.seeds).into_values());
             }
             if !nodes.is_empty() && !std::mem::replace(&mut peers.seeded.is_searching, true) {
-                let (dialer, stop) = (Arc::clone(&self.dialer), self.stop.clone());
-                let (all, changes) = (Arc::clone(&self.peers), self.changes.clone());
+                let dialer = Arc::clone(&self.dialer);
+                let stop = self.stop.clone();
+                let all = Arc::clone(&self.peers);
+                let changes = self.changes.clone();
                 self.dialer.tasks().spawn(seeds::search(dialer, all, changes, stop));
             }
             peers.by_id.retain(|node, peer| {

@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn amounts_go_as_fast_as_the_rate_allows() {
-        let (mut limiter, start) = (RateLimiter::new(BURST), Instant::now());
+        let mut limiter = RateLimiter::new(BURST);
+        let start = Instant::now();
         let mut send = |amounts: &[usize], mut now: Instant| -> Vec<u128> {
             let send = |amount: &usize| {
                 now = now.max(limiter.reserve(*amount, 1e3, now));
@@ -74,7 +75,8 @@ mod tests {
 
     #[test]
     fn late_timers_do_not_make_it_slower() {
-        let (mut limiter, start) = (RateLimiter::new(BURST), Instant::now());
+        let mut limiter = RateLimiter::new(BURST);
+        let start = Instant::now();
         let mut now = start;
         for _ in 0..100 {
             now = limiter.due(now).max(now) + Duration::from_millis(3);

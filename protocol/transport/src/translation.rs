@@ -47,7 +47,8 @@ impl Translation {
     ) -> Result<Self, TranslationError> {
         let mut table = BTreeMap::new();
         for (advertised, reachable) in pairs {
-            let (advertised, reachable) = (advertised.as_ref(), reachable.as_ref());
+            let advertised = advertised.as_ref();
+            let reachable = reachable.as_ref();
             if table
                 .insert(spelling(checked(advertised)?), checked(reachable)?.to_owned())
                 .is_some()

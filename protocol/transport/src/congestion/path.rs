@@ -109,7 +109,8 @@ impl Path {
         let sent = self.newest.take()?;
         let rtt = now.saturating_duration_since(sent).max(Duration::from_micros(1));
         if rtt <= self.min_rtt {
-            (self.min_rtt, self.min_rtt_at) = (rtt, now);
+            self.min_rtt = rtt;
+            self.min_rtt_at = now;
         }
         if let Some(remeasurement) = &mut self.remeasurement {
             remeasurement.min_rtt = remeasurement.min_rtt.min(rtt);
@@ -142,7 +143,8 @@ impl Path {
         self.loss += (loss - self.loss) * LOSS_WEIGHT;
         match &mut self.remeasurement {
             Some(Remeasurement { rounds_left: 1, min_rtt }) => {
-                (self.min_rtt, self.min_rtt_at) = (*min_rtt, now);
+                self.min_rtt = *min_rtt;
+                self.min_rtt_at = now;
                 self.remeasurement = None;
             }
             Some(remeasurement) => remeasurement.rounds_left -= 1,

@@ -407,7 +407,7 @@ impl Dialer {
             quic.close(close_code(code), error.to_string().as_bytes());
             error
         };
-        let identity = verify(&tls.credentials, &quic, addr, (expect, name))
+        let identity = verify(&tls.credentials, &quic, addr, expect, name)
             .map_err(|(code, error)| refuse(code, error))?;
 
         // Streams cost nothing until they are written to; the first one carries `Hello` and stays
@@ -531,7 +531,8 @@ fn verify(
     credentials: &Credentials,
     quic: &quinn::Connection,
     addr: &str,
-    (expected, name): (NodeId, Option<&str>),
+    expected: NodeId,
+    name: Option<&str>,
 ) -> Result<Identity, (Close, ConnectError)> {
     let addr = addr.to_owned();
     match credentials.verify_node(&peer_chain(quic), name) {

@@ -93,7 +93,8 @@ impl Connection {
             Ok(reply) => listener(reply).map_break(Ok),
             Err(error) => ControlFlow::Break(Err(error)),
         });
-        let (calls, (end, ended)) = (&self.calls, oneshot::channel());
+        let calls = &self.calls;
+        let (end, ended) = oneshot::channel();
         let (_guard, had_stream) = {
             let mut table = calls.table.locked();
             table.last_id += 1;
@@ -177,7 +178,8 @@ impl Calls {
         };
         let open = {
             let mut table = self.table.locked();
-            (table.has_stream, table.unsent) = (false, Vec::new());
+            table.has_stream = false;
+            table.unsent = Vec::new();
             std::mem::take(&mut table.open)
         };
         for (_, end) in open.into_values().filter_map(|open| open.caller) {

@@ -43,7 +43,8 @@ pub(super) async fn watch<const N: usize>(
                 state.outdated.cancel();
             }
             Err(why) => {
-                let (addr, why) = (canonical(quic.remote_address()), why.to_string());
+                let addr = canonical(quic.remote_address());
+                let why = why.to_string();
                 tracing::warn!("left the node at {addr}: {why}");
                 state.give_up(&quic, &lanes, Lost::Local, Close::Unauthorised, &why);
                 return;

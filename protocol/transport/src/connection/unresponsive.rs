@@ -80,12 +80,14 @@ async fn mute(
         while !owed() {
             state.request_started.notified().await;
         }
-        let (mut last, mut silent) = (heard(), 0);
+        let mut last = heard();
+        let mut silent = 0;
         while owed() {
             sleep(patience(quic, config) / TICKS).await;
             let now = heard();
             if now != last {
-                (last, silent) = (now, 0);
+                last = now;
+                silent = 0;
                 continue;
             }
             silent += 1;
@@ -102,7 +104,8 @@ async fn mute(
 async fn timed_out(quic: &quinn::Connection, config: &TransportConfig) {
     let pause = config.quiet_pause();
     let tick = (pause / QUIET_TICKS).max(Duration::from_millis(1));
-    let (mut last, mut silent) = (received(quic), Duration::ZERO);
+    let mut last = received(quic);
+    let mut silent = Duration::ZERO;
     while silent < config.idle_timeout || silent < pause + patience(quic, config) {
         sleep(tick).await;
         let now = received(quic);

@@ -129,7 +129,8 @@ impl Pipe {
                 }
             };
         }
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while count < chunks.len() && bytes < READ_BYTES {
             let Some(mut chunk) = state.chunks.pop_front() else { break };
             if chunk.len() > READ_BYTES - bytes {
@@ -195,7 +196,8 @@ impl PipeWriter {
 
     /// Waits until the stream has ended, or the connection is gone. Only one task may wait at a time.
     pub(super) fn ended(&self) -> impl Future<Output = ()> + Send + Sync + 'static + use<> {
-        let (quic, pipe) = (self.quic.clone(), Arc::clone(&self.pipe));
+        let quic = self.quic.clone();
+        let pipe = Arc::clone(&self.pipe);
         async move {
             let _ = unless_closed(&quic, poll_fn(|context| pipe.poll_ended(context).map(Ok))).await;
         }

@@ -46,12 +46,14 @@ impl LocalSockets {
 impl Sockets for LocalSockets {
     fn bind(&self, addr: SocketAddr, buffer: usize) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let system = self.system.bind(addr, buffer)?;
-        let (addr, (sender, queue)) = (system.local_addr()?, mpsc::channel(QUEUE));
+        let addr = system.local_addr()?;
+        let (sender, queue) = mpsc::channel(QUEUE);
         self.queues.rcu(|all| {
             let open = all.iter().filter(|(_, queue)| !queue.is_closed()).cloned();
             Vec::from_iter(open.chain([(addr, sender.clone())]))
         });
-        let (queue, queues) = (Mutex::new(queue), Arc::clone(&self.queues));
+        let queue = Mutex::new(queue);
+        let queues = Arc::clone(&self.queues);
         Ok(Arc::new(Socket { system, addr, queue, queues }))
     }
 
@@ -100,7 +102,8 @@ impl AsyncUdpSocket for Socket {
         };
         let mut source = if self.addr.ip().is_unspecified() { destination } else { self.addr };
         source.set_port(self.addr.port());
-        let (addr, dst_ip) = (seen(at, source), Some(seen(at, destination).ip()));
+        let addr = seen(at, source);
+        let dst_ip = Some(seen(at, destination).ip());
         for datagram in contents.chunks(segment_size.unwrap_or(contents.len()).max(1)) {
             let meta = RecvMeta { addr, dst_ip, ecn, ..RecvMeta::default() };
             // QUIC repeats what a full queue drops.

@@ -34,7 +34,8 @@ pub(super) fn steady_ns() -> u64 {
     #[cfg(not(target_os = "linux"))]
     let clock = rustix::time::ClockId::Monotonic;
     let now = rustix::time::clock_gettime(clock);
-    let (seconds, ns) = (u64::try_from(now.tv_sec), u64::try_from(now.tv_nsec));
+    let seconds = u64::try_from(now.tv_sec);
+    let ns = u64::try_from(now.tv_nsec);
     seconds.unwrap_or(0).saturating_mul(1_000_000_000).saturating_add(ns.unwrap_or(0))
 }
 

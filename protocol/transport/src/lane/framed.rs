@@ -184,7 +184,8 @@ impl FrameReader {
     }
 
     pub(crate) fn over(stream: RecvHalf) -> Self {
-        let (buffer, behind) = (BytesMut::new(), BytesMut::new());
+        let buffer = BytesMut::new();
+        let behind = BytesMut::new();
         Self { stream, codec: FrameCodec::default(), buffer, behind, ended: false }
     }
 

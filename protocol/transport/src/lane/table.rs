@@ -77,7 +77,8 @@ impl Table {
         if self.failed.is_some() {
             return Outgoing { frames: None, cancels: VecDeque::new() };
         }
-        let (mut frames, mut total) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut total = 0;
         while total < bytes
             && let Some((_, frame)) = self.queue.pop_first()
         {

@@ -131,7 +131,8 @@ impl Breaker {
                     Outcome::Worked => {
                         *passed += 1;
                         if *passed >= *allowed {
-                            (*allowed, *passed) = (allowed.saturating_mul(2), 0);
+                            *allowed = allowed.saturating_mul(2);
+                            *passed = 0;
                         }
                         if *allowed > self.trials {
                             self.set_state(BreakerState::Closed { failed: 0 });

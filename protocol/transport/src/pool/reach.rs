@@ -78,7 +78,9 @@ struct Dials<'a> {
 
 impl<'a> Dials<'a> {
     fn begin(&mut self, addr: &str, after: Duration) {
-        let (dialer, shared, to) = (self.dialer, self.shared, addr.to_owned());
+        let dialer = self.dialer;
+        let shared = self.shared;
+        let to = addr.to_owned();
         let dial: Dial<'a> = Box::pin(async move {
             if !after.is_zero() {
                 sleep(after).await;

@@ -80,7 +80,8 @@ impl Worker {
     }
 
     async fn run(mut self, mut first: Option<Arc<Connection>>) {
-        let (stop, dialer) = (self.shared.stop.clone(), Arc::clone(&self.dialer));
+        let stop = self.shared.stop.clone();
+        let dialer = Arc::clone(&self.dialer);
         loop {
             let known = *self.shared.resumed.borrow();
             let resumed = tokio::select! {
@@ -130,7 +131,8 @@ impl Worker {
                 Trust::Full => PeerState::Up(Arc::clone(&connection)),
                 Trust::Trial | Trust::Nothing => PeerState::Trial(Arc::clone(&connection)),
             });
-            let (shared, dialer) = (Arc::clone(&self.shared), Arc::clone(&self.dialer));
+            let shared = Arc::clone(&self.shared);
+            let dialer = Arc::clone(&self.dialer);
             let renewed = tokio::select! {
                 biased;
                 lost = connection.closed() => return lost,

@@ -88,11 +88,11 @@ impl Dialer {
         if let Some(LocalNode { addr: local, advertised: None }) = self.local_node
             && node.1 == Some(self.identity().name())
         {
-            return self.attempt(addr, local, node, (begun, Duration::ZERO)).await;
+            return self.attempt(addr, local, node, begun, Duration::ZERO).await;
         }
         let advertised = Box::pin(self.try_resolved(addr, node));
         let Some(local) = self.local_beside(addr) else { return advertised.await };
-        let local = Box::pin(self.attempt(addr, local, node, (begun, HEAD_START)));
+        let local = Box::pin(self.attempt(addr, local, node, begun, HEAD_START));
         match select(advertised, local).await {
             Either::Left((Err(failed), local)) if is_unanswered(&failed) => {
                 // A caller that waits for `connect_timeout` must still hear of a name that does not resolve.
@@ -129,7 +129,7 @@ impl Dialer {
         let begun = Instant::now();
         let mut attempts = FuturesUnordered::new();
         for (position, remote) in (0u32..).zip(found) {
-            attempts.push(self.attempt(addr, remote, node, (begun, head_start * position)));
+            attempts.push(self.attempt(addr, remote, node, begun, head_start * position));
         }
         let mut failed = None;
         while let Some(ended) = attempts.next().await {
@@ -183,12 +183,14 @@ impl Dialer {
         addr: &str,
         remote: SocketAddr,
         node: (NodeId, Option<&str>),
-        (begun, delay): (Instant, Duration),
+        begun: Instant,
+        delay: Duration,
     ) -> Result<Arc<Connection>, ConnectError> {
         if !delay.is_zero() {
             sleep(delay).await;
         }
-        let (limit, answered) = (self.config.connect_timeout, OnceLock::new());
+        let limit = self.config.connect_timeout;
+        let answered = OnceLock::new();
         let mut handshake = pin!(self.handshake(addr, remote, node, &answered));
         if let Ok(ended) = timeout_at(begun + limit, &mut handshake).await {
             return ended;
