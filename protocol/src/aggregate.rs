@@ -83,8 +83,10 @@ impl Partial {
         let first = rows.clone().find(|row| present.get(*row))?;
         let last = rows.clone().rev().find(|row| present.get(*row))?;
         let at = |row: usize| Some((*times.get(row)?, column.values.get(row)?.to_value()));
-        let (first_row, last_row) = (first, last);
-        let (first, last) = (at(first)?, at(last)?);
+        let first_row = first;
+        let last_row = last;
+        let first = at(first)?;
+        let last = at(last)?;
         let rows = first_row..last_row + 1;
         let (count, sum, min, max) = numbers(&column.values, present, rows);
         Some(Self { count, sum, min, max, first, last })
@@ -146,25 +148,33 @@ fn numbers(values: &Values, present: &Presence, rows: Range<usize>) -> Numbers {
             (count, sum, Value::Float(min), Value::Float(max))
         }
         Values::Integer(slots) => {
-            let (mut sum, mut min, mut max) = (0_i128, i64::MAX, i64::MIN);
+            let mut sum = 0_i128;
+            let mut min = i64::MAX;
+            let mut max = i64::MIN;
             let count = each(slots, rows, present, |value: i64| {
                 sum += i128::from(value);
-                (min, max) = (min.min(value), max.max(value));
+                min = min.min(value);
+                max = max.max(value);
             });
             (count, Sum::Integer(sum), Value::Integer(min), Value::Integer(max))
         }
         Values::Unsigned(slots) => {
-            let (mut sum, mut min, mut max) = (0_i128, u64::MAX, u64::MIN);
+            let mut sum = 0_i128;
+            let mut min = u64::MAX;
+            let mut max = u64::MIN;
             let count = each(slots, rows, present, |value: u64| {
                 sum += i128::from(value);
-                (min, max) = (min.min(value), max.max(value));
+                min = min.min(value);
+                max = max.max(value);
             });
             (count, Sum::Integer(sum), Value::Unsigned(min), Value::Unsigned(max))
         }
         Values::Boolean(slots) => {
-            let (mut min, mut max) = (true, false);
+            let mut min = true;
+            let mut max = false;
             let count = each(slots, rows, present, |value: bool| {
-                (min, max) = (min && value, max || value);
+                min = min && value;
+                max = max || value;
             });
             (count, Sum::None, Value::Boolean(min), Value::Boolean(max))
         }

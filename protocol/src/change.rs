@@ -64,7 +64,8 @@ pub struct NewField {
 impl NewField {
     /// Divides fields among commands of about 32 KiB, because other changes of metadata wait behind each command.
     pub fn in_commands(fields: impl IntoIterator<Item = Self>) -> Vec<Vec<Self>> {
-        let (mut commands, mut bytes) = (Vec::<Vec<Self>>::new(), 0);
+        let mut commands = Vec::<Vec<Self>>::new();
+        let mut bytes = 0;
         for field in fields {
             let size = field.measurement.len() + field.field.len();
             bytes += size;

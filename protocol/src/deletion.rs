@@ -62,7 +62,9 @@ pub struct Predicate {
 impl Default for Predicate {
     /// Matches every value of a database.
     fn default() -> Self {
-        let (tags, from, to) = (Condition::default(), i64::MIN, i64::MAX);
+        let tags = Condition::default();
+        let from = i64::MIN;
+        let to = i64::MAX;
         Self { policy: None, measurement: None, field: None, tags, from, to }
     }
 }
@@ -87,7 +89,8 @@ impl Predicate {
         fn wider<T: PartialEq>(one: Option<&T>, other: Option<&T>) -> bool {
             one.is_none() || one == other
         }
-        let (mut lists, mut parts) = (Vec::new(), Vec::new());
+        let mut lists = Vec::new();
+        let mut parts = Vec::new();
         for part in conjuncts(&self.tags) {
             match listed_measurements(part) {
                 Some(names) => lists.push(BTreeSet::from_iter(names)),

@@ -288,7 +288,8 @@ mod tests {
                 bytes.extend_from_slice(&encode(frame));
             }
             let mut codec = FrameCodec::default();
-            let (mut buffer, mut seen) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut seen = Vec::new();
             for chunk in bytes.chunks(cut) {
                 buffer.extend_from_slice(chunk);
                 while let Some(frame) = codec.decode(&mut buffer).unwrap() {

@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn an_entry_allows_what_it_says_of_a_database_and_of_all() {
-        let (one, two) = (DatabaseId(1), DatabaseId(2));
+        let one = DatabaseId(1);
+        let two = DatabaseId(2);
         let mut grants = ClientGrants::nothing("app");
         assert_eq!(grants.access(one), Access::NONE);
         grants.set(two, Access::WRITE);

@@ -158,7 +158,8 @@ impl History {
             0 => i64::MIN,
             duration => now.saturating_sub_unsigned(duration),
         };
-        let (mut groups, mut values) = (Vec::<GrownGroup>::new(), 0_u64);
+        let mut groups = Vec::<GrownGroup>::new();
+        let mut values = 0_u64;
         for week in self.weeks.values().filter(|it| horizon <= it.last && it.first <= now) {
             // An existing group may have ended within the week.
             let mut times = [week.first, week.last].into_iter();
@@ -246,7 +247,8 @@ mod tests {
 
     #[test]
     fn a_history_gets_the_longest_groups_that_stay_small() {
-        let (empty, now) = (policy(0, &[]), week(99));
+        let empty = policy(0, &[]);
+        let now = week(99);
         assert_eq!(planned(1, &empty, now), [(0, 12), (13, 25), (26, 29)]);
         assert_eq!(planned(GROUP_VALUES / 10, &empty, now), [(0, 9), (10, 19), (20, 29)]);
         assert_eq!(planned(GROUP_VALUES / 2 + 1, &empty, now), []);

@@ -283,7 +283,8 @@ impl<'b, 't> Parser<'b, 't> {
         let mut outcome = Outcome::default();
         let mut at = 0;
         // Line numbers are counted only up to errors.
-        let (mut counted, mut line) = (0, 1);
+        let mut counted = 0;
+        let mut line = 1;
         while at < self.text.len().min(portion.bytes)
             && outcome.lines < portion.lines
             && self.new_fields <= portion.fields

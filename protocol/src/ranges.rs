@@ -97,7 +97,8 @@ mod tests {
     proptest! {
         #[test]
         fn ranges_are_a_set_of_times(steps in vec((any::<bool>(), 0..40_i64, 0..40_i64), 0..20)) {
-            let (mut ranges, mut times) = (Ranges::default(), BTreeSet::new());
+            let mut ranges = Ranges::default();
+            let mut times = BTreeSet::new();
             for (adds, start, end) in steps {
                 if adds {
                     ranges.add(start..end);

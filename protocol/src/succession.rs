@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn of_two_recoveries_of_one_cluster_the_later_one_counts() {
-        let (early, late) = (DRAWN.successor(100, 9), DRAWN.successor(101, 3));
+        let early = DRAWN.successor(100, 9);
+        let late = DRAWN.successor(101, 3);
         assert_eq!(early.kin(late), Kin::Successor);
         assert_eq!(late.kin(early), Kin::Predecessor);
         // What was recovered twice has more behind it, whatever the clocks said.

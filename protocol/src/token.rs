@@ -56,7 +56,8 @@ impl Token {
     /// The [lock](LOCK). It has a right only because nodes refuse to create a token without any.
     #[must_use]
     pub fn lock() -> Self {
-        let (name, all) = (LOCK.to_owned(), Access::READ);
+        let name = LOCK.to_owned();
+        let all = Access::READ;
         Self { name, hash: LOCK_HASH, at_ns: 0, admin: false, all, databases: Vec::new() }
     }
 
@@ -106,7 +107,8 @@ mod tests {
     const EACH: [Access; 4] = [Access::NONE, Access::READ, Access::WRITE, Access::ALL];
 
     fn token(all: Access, single: Access) -> Token {
-        let (name, hash) = ("t".to_owned(), [7; 32]);
+        let name = "t".to_owned();
+        let hash = [7; 32];
         let mut token = Token { name, hash, at_ns: 1, admin: false, all, databases: Vec::new() };
         token.set(DatabaseId(2), single);
         token

@@ -23,7 +23,8 @@ fn value(kind: FieldType, text: &str) -> Value {
 
 fn window(kind: FieldType, text: &str) -> (i64, Partial) {
     let mut words = text.split(' ');
-    let (start, count) = (words.next().unwrap(), words.next().unwrap());
+    let start = words.next().unwrap();
+    let count = words.next().unwrap();
     let word =
         |name: &str| text.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
     let at = |name: &str| {
@@ -88,8 +89,8 @@ fn a_table_has_the_columns_that_the_document_defines() {
     for (at, seed) in [None, Some(9)].into_iter().enumerate() {
         let grouping = Grouping { only_digests: seed.is_some(), ..grouping.clone() };
         let evaluator = Evaluator::new(Selection::default().grouped(grouping)).unwrap();
-        let (mut reducer, mut bytes) =
-            (Reducer::new(&evaluator.with_digest(seed)).unwrap(), Vec::new());
+        let mut reducer = Reducer::new(&evaluator.with_digest(seed)).unwrap();
+        let mut bytes = Vec::new();
         for (key, time, value) in [("m,h=a,r=x", 1, -7), ("m,h=b,r=x", 2, 3), ("m,h=c", 15, 1)] {
             let mut column = Column::new(FieldId(3), "f".into(), FieldType::Integer);
             column.present.push(true);
@@ -120,7 +121,8 @@ fn the_answer_for_a_series_has_the_digest_and_the_rest_that_the_document_defines
     let evaluator = Evaluator::new(Selection { to: 100, output, ..Selection::default() }).unwrap();
     let mut series = evaluator.with_digest(Some(9)).cut_after(1).begin("m".into()).unwrap();
     series.push(Rows { times: vec![-1, 5], versions: vec![Version(1); 2], columns });
-    let (answer, mut bytes) = (series.finish().unwrap(), Vec::new());
+    let answer = series.finish().unwrap();
+    let mut bytes = Vec::new();
     answer.encode(&mut bytes);
     assert_eq!(bytes, vectors("series-answer")[0].bytes);
     assert_eq!(SeriesAnswer::decode(&bytes.into()), Ok(answer));

@@ -221,8 +221,8 @@ fn columns_may_be_filled_in_any_order() {
         [m.series(&[("host", "a"), ("dc", "x y")]).unwrap(), m.series(&[("host", "b")]).unwrap()];
     assert_eq!(m.series(&[("dc", "x y"), ("host", "a")]).unwrap(), hosts[0]);
     assert_eq!(m.series_key(hosts[0]), br"my\ m,dc=x\ y,host=a");
-    let (float, string) =
-        (m.column(b"f0", FieldType::Float).unwrap(), m.column(b"f6", FieldType::String).unwrap());
+    let float = m.column(b"f0", FieldType::Float).unwrap();
+    let string = m.column(b"f6", FieldType::String).unwrap();
     let rows: Vec<_> = (0..6).map(|i| m.row(hosts[i % 2], 100 - i as i64).unwrap()).collect();
     for row in [5, 1, 3] {
         m.set_float(rows[row], float, row as f64).unwrap();
@@ -236,7 +236,8 @@ fn columns_may_be_filled_in_any_order() {
     assert!(m.column(b"", FieldType::Float).is_err() && m.series(&[("", "x")]).is_err());
     let expected = |base: i64| {
         let key = |series: &str| Bytes::copy_from_slice(series.as_bytes());
-        let (a, b) = (key(r"my\ m,dc=x\ y,host=a"), key(r"my\ m,host=b"));
+        let a = key(r"my\ m,dc=x\ y,host=a");
+        let b = key(r"my\ m,host=b");
         Model::from([
             ((b.clone(), base - 1, 0), Value::Float(1.0)),
             ((b.clone(), base - 3, 0), Value::Float(3.0)),
@@ -271,8 +272,8 @@ fn bad_selections_are_refused() {
 fn too_many_rows_are_refused_before_they_are_written() {
     let mut batch = Batch::new();
     let m = batch.measurement("m").unwrap();
-    let (series, column) =
-        (m.series::<&str, &str>(&[]).unwrap(), m.column(b"f0", FieldType::Boolean).unwrap());
+    let series = m.series::<&str, &str>(&[]).unwrap();
+    let column = m.column(b"f0", FieldType::Boolean).unwrap();
     for time in 0..=quorate_protocol::batch::MAX_ROWS as i64 {
         let row = m.row(series, time).unwrap();
         m.set_boolean(row, column, true).unwrap();
@@ -285,7 +286,8 @@ fn too_many_rows_are_refused_before_they_are_written() {
 fn steady_fleets_are_small() {
     let points: Vec<Point> = (0..5000_i64)
         .map(|i| {
-            let (host, step) = (i % 1000, i / 1000);
+            let host = i % 1000;
+            let step = i / 1000;
             let mut builder = Point::builder("cpu").tag("hostname", format!("host_{host}"));
             for tag in 1..10 {
                 builder = builder.tag(format!("tag{tag}"), format!("value {}", host * tag % 17));

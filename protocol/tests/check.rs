@@ -122,7 +122,8 @@ proptest! {
 fn fields_are_those_of_the_map() {
     let part = parse(part(20, 2, 3));
     let check = |database: &Database| {
-        let (home, known) = (Home { database, shards: 1, index: 0 }, KnownSeries::new(1 << 20));
+        let home = Home { database, shards: 1, index: 0 };
+        let known = KnownSeries::new(1 << 20);
         let first = part.check(Some(&home), &known);
         assert_eq!(part.check(Some(&home), &known), first);
         first.map_err(|error| error.to_string())

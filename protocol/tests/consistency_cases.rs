@@ -26,7 +26,8 @@ const DIFFERENCES: [(Differs, usize); 2] =
 
 #[test]
 fn every_row_of_the_grid() {
-    let (mut seen, mut differences) = (0, Vec::new());
+    let mut seen = 0;
+    let mut differences = Vec::new();
     for line in include_str!("data/consistency_grid.jsonl").lines() {
         let row: Value = serde_json::from_str(line).unwrap();
         let level: Level = row["consistency"].as_str().unwrap().parse().unwrap();
@@ -51,7 +52,8 @@ fn every_row_of_the_grid() {
         tracker.no_more_hints();
 
         let count = |what: &str| outcomes.iter().filter(|outcome| **outcome == what).count();
-        let (stored, hanging) = (count("ok"), count("hang"));
+        let stored = count("ok");
+        let hanging = count("hang");
         let differs = match row["v0_11_result"].as_str().unwrap() {
             "timeout" if stored + hanging >= level.required(owners) => {
                 Some(Differs::NotDecidedHere)

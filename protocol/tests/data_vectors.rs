@@ -14,7 +14,9 @@ use crate::spec::{Vector, vectors};
 fn field_id(vector: &Vector, name: &[u8], kind: FieldType) -> Option<FieldId> {
     vector.all("field").into_iter().find_map(|field| {
         let mut words = field.split(' ');
-        let (id, field, of) = (words.next()?, words.next()?, words.next()?);
+        let id = words.next()?;
+        let field = words.next()?;
+        let of = words.next()?;
         (field.as_bytes() == name && of == kind.name()).then(|| FieldId(id.parse().unwrap()))
     })
 }

@@ -118,7 +118,8 @@ fn faults(rows: &[Vec<String>], known: &BTreeMap<String, String>, all: bool) -> 
     let mut faults = Vec::new();
     let mut seen = BTreeSet::new();
     for row in rows {
-        let (name, fields) = (&row[0], &row[1]);
+        let name = &row[0];
+        let fields = &row[1];
         match known.get(name) {
             None => faults.push(format!("{name}: there is no such type")),
             Some(_) if !seen.insert(name) => faults.push(format!("{name}: stands here twice")),
@@ -133,7 +134,8 @@ fn faults(rows: &[Vec<String>], known: &BTreeMap<String, String>, all: bool) -> 
 
 #[test]
 fn the_tables_of_fields_are_what_the_types_say() {
-    let (types, document) = (types(), document());
+    let types = types();
+    let document = document();
     let (chapter, reference) = parts(&document);
     let mut wrong = Vec::new();
     for (columns, known) in [
@@ -196,7 +198,8 @@ fn every_type_of_the_protocol_is_described() {
         let entries = std::fs::read_dir(sources.join(directory)).unwrap();
         files.extend(entries.map(|entry| entry.unwrap().path()));
     }
-    let (mut found, mut travels) = (0, false);
+    let mut found = 0;
+    let mut travels = false;
     for file in files {
         for line in std::fs::read_to_string(&file).unwrap().lines() {
             if line.starts_with("#[derive(") {
@@ -206,7 +209,8 @@ fn every_type_of_the_protocol_is_described() {
             let Some(name) = name.filter(|_| travels) else { continue };
             let name = name.split(|c: char| !c.is_alphanumeric()).next().unwrap();
             assert!(types.knows(name), "{name} of {} is missing in `types`", file.display());
-            (found, travels) = (found + 1, false);
+            found = found + 1;
+            travels = false;
         }
     }
     assert!(found > 100, "{found}");

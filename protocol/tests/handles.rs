@@ -229,7 +229,8 @@ proptest! {
             if pair.points.is_empty() {
                 continue;
             }
-            let (points, handles) = (decode(encode(&pair.points)), decode(encode(&pair.handles)));
+            let points = decode(encode(&pair.points));
+            let handles = decode(encode(&pair.handles));
             let sorted = |mut series: Vec<(Bytes, u64, Rows)>| {
                 series.sort_by(|a, b| a.0.cmp(&b.0));
                 series
@@ -375,7 +376,8 @@ fn what_is_refused_leaves_nothing() {
     );
     assert_eq!(fill.push(&series, 0, (None::<f64>, None::<&str>)), reason(PointError::NoFields));
 
-    let (floats, strings) = ([1.0, 2.0], ["x", "y"]);
+    let floats = [1.0, 2.0];
+    let strings = ["x", "y"];
     let one = [series.clone()];
     let two = [series.clone(), foreign];
     assert_eq!(

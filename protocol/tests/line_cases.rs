@@ -76,7 +76,8 @@ fn number<T: std::str::FromStr<Err: std::fmt::Debug>>(json: &Json) -> T {
 
 fn expected_rows(case: &Json) -> Vec<Row> {
     let field = |(name, field): (&String, &Json)| {
-        let (kind, value) = (field["type"].as_str().unwrap(), field["value"].as_str().unwrap());
+        let kind = field["type"].as_str().unwrap();
+        let value = field["value"].as_str().unwrap();
         let value = match kind {
             "float" => {
                 let bits = value.rsplit('|').next().unwrap();

@@ -169,7 +169,8 @@ fn floats_have_many_spellings_and_must_be_finite() {
     reads_value("9007199254740993", "9007199254740992");
     reads_value(&format!("00{:.0}", f64::MAX), "1.7976931348623157e308");
     reads_value(&format!("{:.0}", f64::MIN), "-1.7976931348623157e308");
-    let (above, below) = (format!("2{:.0}", f64::MAX), format!("{:.0}0", f64::MIN));
+    let above = format!("2{:.0}", f64::MAX);
+    let below = format!("{:.0}0", f64::MIN);
     refuses_values(Reason::InvalidFloat, &[&above, &below, "2e308"]);
     refuses_values(Reason::InvalidFloat, &["2.5.0", "25e", "25E-", "2e1e1", "2-5", "2+5", "--2"]);
     refuses_values(
@@ -189,7 +190,8 @@ fn integers_cover_their_whole_range_and_no_more() {
             reads_value(&canonical, &canonical);
             reads_value(&format!("{value:030}{suffix}"), &canonical);
         }
-        let (above, far) = (format!("{}{suffix}", most + 1), format!("{}{suffix}", i128::MAX));
+        let above = format!("{}{suffix}", most + 1);
+        let far = format!("{}{suffix}", i128::MAX);
         refuses_values(Reason::IntegerOutOfRange, &[&above, &far]);
     }
     refuses_values(Reason::IntegerOutOfRange, &[&format!("{}i", i128::from(i64::MIN) - 1)]);

@@ -27,7 +27,8 @@ fn group() -> Group {
         consents: vec![NodeId(2)],
         state: TruncationState::Closing,
     };
-    let (id, shards) = (GroupId(5), vec![shard]);
+    let id = GroupId(5);
+    let shards = vec![shard];
     Group { id, start: -WEEK, end: 0, shards, truncation: Some(closing) }
 }
 
@@ -83,7 +84,8 @@ fn first() -> MapDelta {
 
 /// What takes away again what can be taken away.
 fn second() -> MapDelta {
-    let (database, policy) = (DatabaseId(3), PolicyId(4));
+    let database = DatabaseId(3);
+    let policy = PolicyId(4);
     MapDelta {
         from: MetaIndex(300),
         index: MetaIndex(301),
@@ -120,7 +122,8 @@ fn fourth() -> MapDelta {
 }
 
 fn token() -> Token {
-    let (name, all) = ("tel".to_owned(), Access::WRITE);
+    let name = "tel".to_owned();
+    let all = Access::WRITE;
     Token { name, hash: [7; 32], at_ns: 300, admin: false, all, databases: vec![] }
 }
 

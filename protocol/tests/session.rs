@@ -37,7 +37,8 @@ fn frame(name: &str, from: &str) -> Frame {
 
 /// A request and its answer.
 fn exchange<Q: Message, A: Message>(asked: &str, answered: &str) -> ((Q, Bytes), (A, Bytes)) {
-    let (request, answer) = (frame(asked, "client"), frame(answered, "node"));
+    let request = frame(asked, "client");
+    let answer = frame(answered, "node");
     assert_eq!(request.id, answer.id, "{asked}");
     assert!(!answer.more(), "{answered}");
     let bodies = (request.message().unwrap(), answer.message().unwrap());
@@ -138,7 +139,8 @@ fn the_session_of_the_minimal_client_is_what_it_says() {
 #[test]
 fn the_part_of_the_session_has_the_simplest_encoding() {
     let sent = frame("write", "client").payload;
-    let (first, last) = (1_700_000_000_000_000_000, 1_700_000_010_000_000_000);
+    let first = 1_700_000_000_000_000_000;
+    let last = 1_700_000_010_000_000_000;
     let usage = Fields::floats(&[1.5, 1.25, 2.0]);
     let part = Part {
         min_time: first,
@@ -163,7 +165,8 @@ fn the_part_of_the_session_has_the_simplest_encoding() {
 fn an_answer_of_several_frames_has_a_body_for_each() {
     for vector in vectors("answer") {
         let mut bytes = BytesMut::from(&vector.bytes[..]);
-        let (mut entries, mut last) = (Vec::new(), None);
+        let mut entries = Vec::new();
+        let mut last = None;
         while let Some(frame) = FrameCodec::default().decode(&mut bytes).unwrap() {
             let body: RowsReply = frame.message().unwrap();
             assert_eq!(body.complete, !frame.more(), "{}", vector.name);
@@ -187,7 +190,8 @@ fn series_and_times_are_placed_as_the_vectors_say() {
     }
     for vector in vectors("slice-part") {
         let slice = Slice { first: vector.number("first"), last: vector.number("last") };
-        let (parts, part) = (vector.number("parts"), vector.number("part"));
+        let parts = vector.number("parts");
+        let part = vector.number("part");
         assert_eq!(slice.part_of(vector.number("hash"), parts), Some(part), "{}", vector.name);
         let bounds = Slice { first: vector.number("from"), last: vector.number("to") };
         assert_eq!(slice.part(part, parts), Some(bounds), "{}", vector.name);

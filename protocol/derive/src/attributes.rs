@@ -68,7 +68,8 @@ fn read_name(meta: &ParseNestedMeta<'_>, word: &str, slot: &mut Option<LitStr>) 
 
 impl Container {
     pub(crate) fn read(ident: &Ident, attributes: &[Attribute]) -> Result<Self> {
-        let (mut measurement, mut client) = (None, None);
+        let mut measurement = None;
+        let mut client = None;
         each(attributes, |meta| {
             if meta.path.is_ident("measurement") {
                 read_name(&meta, "measurement", &mut measurement)
@@ -93,7 +94,9 @@ impl Container {
 
 impl<'a> Member<'a> {
     pub(crate) fn read(field: &'a Field, ident: &'a Ident) -> Result<Self> {
-        let (mut kind, mut rename, mut signed) = (None, None, None);
+        let mut kind = None;
+        let mut rename = None;
+        let mut signed = None;
         each(&field.attrs, |meta| {
             if meta.path.is_ident("rename") {
                 return read_name(&meta, "rename", &mut rename);

@@ -16,11 +16,13 @@ pub(crate) fn expand(function: ItemFn) -> Result<TokenStream, Error> {
     }
     // An attribute does not learn whether it stands in an `impl`.
     let scope = (sig.receiver().is_some() || has_word(&sig, "Self")).then(|| quote!(Self::));
-    let (boxed, unboxed) =
-        (format_ident!("{}_boxed", sig.ident), format_ident!("{}_unboxed", sig.ident));
+    let boxed = format_ident!("{}_boxed", sig.ident);
+    let unboxed = format_ident!("{}_unboxed", sig.ident);
     let body = Signature { ident: unboxed.clone(), ..sig.clone() };
     let arguments = forward_arguments(&mut sig);
-    let (generics, inputs, bounds) = (&sig.generics, &sig.inputs, &sig.generics.where_clause);
+    let generics = &sig.generics;
+    let inputs = &sig.inputs;
+    let bounds = &sig.generics.where_clause;
     let output = match &sig.output {
         ReturnType::Default => quote!(()),
         ReturnType::Type(_, output) => quote!(#output),

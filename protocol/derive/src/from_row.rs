@@ -19,7 +19,8 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
             "a struct that is read from a row must own its data: use `String` instead of `&str`";
         return Err(Error::new(lifetime.span(), text));
     }
-    let (ident, members) = (&input.ident, members.iter().map(initialiser));
+    let ident = &input.ident;
+    let members = members.iter().map(initialiser);
     let (generics, types, bounds) = input.generics.split_for_impl();
     Ok(quote! {
         #[automatically_derived]

@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn shares_stay_within_the_limit_unless_they_are_allowed_more() {
         let counter = Counter::new(100);
-        let (mut one, mut other) = (counter.share(), counter.share());
+        let mut one = counter.share();
+        let mut other = counter.share();
         assert!(one.grow(60) && !other.grow(41) && !other.grow(usize::MAX) && other.grow(40));
         assert!(counter.take_if(1, |then| then <= 100).is_none());
         assert_eq!(counter.take_if(5, |then| then == 105).map(|it| it.bytes()), Some(5));

@@ -47,11 +47,14 @@ impl Gauge {
         let mut last = self.last.locked();
         last.asked = last.asked.saturating_add(bytes);
         if last.asked >= STEP || is_old(last.measured) {
-            (last.used, last.asked, last.measured) = (measure().unwrap_or(0), 0, Some(now));
+            last.used = measure().unwrap_or(0);
+            last.asked = 0;
+            last.measured = Some(now);
         }
         if !fits(last.used) && is_old(last.released) {
             (self.limit.release)();
-            (last.used, last.released) = (measure().unwrap_or(0), Some(Instant::now()));
+            last.used = measure().unwrap_or(0);
+            last.released = Some(Instant::now());
         }
         if !fits(last.used) {
             metrics::counter!("quorate_memory_short_total", "purpose" => purpose.name())
@@ -64,8 +67,9 @@ impl Gauge {
         let mut last = self.last.locked();
         // Whatever takes much memory measures by itself, so an older measurement will do.
         if last.measured.is_none_or(|then| then.elapsed() >= 100 * PERIOD) {
-            (last.used, last.asked, last.measured) =
-                (measure().unwrap_or(0), 0, Some(Instant::now()));
+            last.used = measure().unwrap_or(0);
+            last.asked = 0;
+            last.measured = Some(Instant::now());
         }
         last.used + self.limit.bytes / 16 > Purpose::Query.threshold(self.limit.bytes)
     }

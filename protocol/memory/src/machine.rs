@@ -109,7 +109,8 @@ fn resident_less_shared() -> Option<u64> {
     let mut text = [0; 256];
     let len = FILE.as_ref()?.read_at(&mut text, 0).ok()?;
     let mut pages = str::from_utf8(&text[..len]).ok()?.split(' ').skip(1).map(str::parse::<u64>);
-    let (resident, shared) = (pages.next()?.ok()?, pages.next()?.ok()?);
+    let resident = pages.next()?.ok()?;
+    let shared = pages.next()?.ok()?;
     Some(resident.checked_sub(shared)? * rustix::param::page_size() as u64)
 }
 
@@ -165,7 +166,8 @@ mod tests {
     #[test]
     fn both_ways_to_measure_agree() {
         let _written = std::hint::black_box(vec![1_u8; 32 << 20]);
-        let (quick, slow) = (resident_less_shared().unwrap(), anonymous().unwrap());
+        let quick = resident_less_shared().unwrap();
+        let slow = anonymous().unwrap();
         assert!(quick >= 30 << 20 && quick.abs_diff(slow) < 2 << 20, "{quick} and {slow}");
     }
 }

@@ -178,7 +178,8 @@ fn decode_partial(
     if kind != FieldType::String {
         partial.min = value(reader, kind)?;
         partial.max = value(reader, kind)?;
-        let (min, max) = (partial.min.as_ref(), partial.max.as_ref());
+        let min = partial.min.as_ref();
+        let max = partial.max.as_ref();
         for end in [&partial.first.1, &partial.last.1] {
             let end = end.as_ref();
             if value_cmp(end, min).is_lt() || value_cmp(end, max).is_gt() {
@@ -200,8 +201,8 @@ fn sum(reader: &mut Reader<'_>, partial: &Partial) -> Result<Sum, DecodeError> {
     let (sum, possible) = match partial.sum {
         Sum::None => return Ok(Sum::None),
         Sum::Float { .. } => {
-            let (high, low) =
-                (f64::from_le_bytes(reader.array()?), f64::from_le_bytes(reader.array()?));
+            let high = f64::from_le_bytes(reader.array()?);
+            let low = f64::from_le_bytes(reader.array()?);
             let sum = Sum::float(high, low);
             // In one form only; bits are compared, since -0.0 equals 0.0.
             let same = matches!(sum, Sum::Float { high: h, low: l }

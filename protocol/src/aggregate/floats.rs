@@ -39,8 +39,10 @@ impl FloatSummary {
     }
 
     fn in_lanes<const LANES: usize>(values: &[f64]) -> Self {
-        let (mut high, mut low) = ([0.0; LANES], [0.0; LANES]);
-        let (mut min, mut max) = ([f64::INFINITY; LANES], [f64::NEG_INFINITY; LANES]);
+        let mut high = [0.0; LANES];
+        let mut low = [0.0; LANES];
+        let mut min = [f64::INFINITY; LANES];
+        let mut max = [f64::NEG_INFINITY; LANES];
         let mut add = |chunk: &[f64]| {
             for (lane, &value) in chunk.iter().enumerate().take(LANES) {
                 let (sum, error) = two_sum(high[lane], value);

@@ -18,7 +18,8 @@ fn column() -> impl Strategy<Value = (Vec<i64>, Column)> {
             let kind = FieldType::from_u8(kind).unwrap();
             let mut column = Column::new(FieldId(3), "f".into(), kind);
             column.present = Presence::all(0);
-            let (mut times, mut time) = (Vec::new(), start);
+            let mut times = Vec::new();
+            let mut time = start;
             for (step, present, float, integer, text) in cells {
                 time += step as i64;
                 times.push(time);
@@ -102,8 +103,10 @@ proptest! {
         while parts.len() > 1 {
             let at = order as usize % (parts.len() - 1);
             order = order.rotate_left(7);
-            let (left, right) = (parts[at].clone(), parts.remove(at + 1));
-            let (mut ab, mut ba) = (left.clone(), right.clone());
+            let left = parts[at].clone();
+            let right = parts.remove(at + 1);
+            let mut ab = left.clone();
+            let mut ba = right.clone();
             ab.merge(&right);
             ba.merge(&left);
             prop_assert_eq!(&ab, &ba);

@@ -88,8 +88,10 @@ impl EncodedBatch {
     /// The bytes of a part with the same rows, but another id and version.
     #[must_use]
     pub fn with_version(&self, batch: BatchId, version: Version) -> Bytes {
-        let (mut header, mut bytes) = (self.header, self.bytes.to_vec());
-        (header.part.batch, header.part.version) = (batch, version);
+        let mut header = self.header;
+        let mut bytes = self.bytes.to_vec();
+        header.part.batch = batch;
+        header.part.version = version;
         bytes[..HEADER_LEN].copy_from_slice(&header.to_bytes());
         let checksum = crc32fast::hash(&bytes[CHECKED_FROM..]);
         bytes[4..CHECKED_FROM].copy_from_slice(&checksum.to_le_bytes());
@@ -152,7 +154,9 @@ impl EncodedBatch {
         let mut reader = Reader::new(self.bytes.get(HEADER_LEN..).unwrap_or_default());
         let mut budget = Budget::new(self.header.rows as usize);
         let count = reader.count_check(self.header.measurements as usize, 4)?;
-        let (mut rows, mut range, mut names) = (0, (i64::MAX, i64::MIN), Vec::with_capacity(count));
+        let mut rows = 0;
+        let mut range = (i64::MAX, i64::MIN);
+        let mut names = Vec::with_capacity(count);
         for _ in 0..count {
             let len = reader.u32()? as usize;
             let extent = read(reader.take(len)?, &mut budget)?;

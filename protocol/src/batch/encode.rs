@@ -85,7 +85,9 @@ pub fn encode_converted_part(
 ) -> Result<Bytes, EncodeError> {
     let mut out = vec![0; HEADER_LEN];
     // A batch of Prometheus has hundreds of measurements with a row each, so they all use the same buffers.
-    let (mut scratch, mut plan, mut columns) = (Scratch::default(), Plan::default(), Vec::new());
+    let mut scratch = Scratch::default();
+    let mut plan = Plan::default();
+    let mut columns = Vec::new();
     let mut total = Total::default();
     for (at, measurement) in batch.measurements().iter().enumerate() {
         let selected = match selection {

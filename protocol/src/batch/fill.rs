@@ -52,7 +52,8 @@ impl<'b> Filler<'b> {
                 column.unwrap_or_else(|| measurement.add_column(name, *kind)).0
             });
             let columns = columns.collect();
-            let (layout, series) = (layout.clone(), Vec::new());
+            let layout = layout.clone();
+            let series = Vec::new();
             let adopted = Adopted::default();
             measurement.bound.push(Bound { layout, columns, series, adopted });
             measurement.bound.len() - 1
@@ -148,7 +149,8 @@ impl<'b> Filler<'b> {
         columns: &[&dyn CellSlice],
     ) -> Result<(), FillError> {
         if series.len() != times.len() {
-            let (rows, given) = (times.len(), series.len());
+            let rows = times.len();
+            let given = series.len();
             return Err(FillError::RowCount { column: None, rows, given });
         }
         self.check_columns(times, columns)?;

@@ -130,7 +130,8 @@ pub(super) fn wide_hash(string: &[u8], seed: u64) -> u64 {
     let mut state = K ^ seed.wrapping_mul(L) ^ string.len() as u64;
     let (pairs, _) = string.as_chunks::<16>();
     for pair in pairs {
-        let (a, b) = (word(&pair[..8]), word(&pair[8..]));
+        let a = word(&pair[..8]);
+        let b = word(&pair[8..]);
         state = fold(a ^ L, b ^ state);
     }
     // The last bytes may overlap those that were hashed already.

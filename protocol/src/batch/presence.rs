@@ -85,7 +85,8 @@ impl Presence {
         let Some(words) = self.bits.as_ref().filter(|_| !range.is_empty()) else {
             return !range.is_empty();
         };
-        let (first, last) = (range.start / 64, (range.end - 1) / 64);
+        let first = range.start / 64;
+        let last = (range.end - 1) / 64;
         (first..=last).any(|at| {
             let low = if at == first { range.start % 64 } else { 0 };
             let high = if at == last { (range.end - 1) % 64 } else { 63 };
@@ -146,7 +147,8 @@ impl Presence {
     #[doc(hidden)]
     #[inline]
     pub fn runs_in(&self, range: Range<usize>) -> impl Iterator<Item = Range<usize>> {
-        let (mut at, end) = (range.start, range.end.min(self.len));
+        let mut at = range.start;
+        let end = range.end.min(self.len);
         std::iter::from_fn(move || {
             let start = self.find(at..end, true);
             at = self.find(start..end, false);
@@ -175,7 +177,8 @@ impl Presence {
 
     /// Adds rows that are all present, or all absent.
     pub fn extend_with(&mut self, present: bool, rows: usize) {
-        let (start, end) = (self.len, self.len + rows);
+        let start = self.len;
+        let end = self.len + rows;
         if rows == 0 || (present && self.is_all()) {
             self.len = end;
             return;
@@ -187,7 +190,8 @@ impl Presence {
         if let Some(words) = &mut self.bits {
             words.resize(end.div_ceil(64), 0);
             if present {
-                let (first, last) = (start / 64, (end - 1) / 64);
+                let first = start / 64;
+                let last = (end - 1) / 64;
                 for (at, word) in words.iter_mut().enumerate().take(last + 1).skip(first) {
                     let low = if at == first { start % 64 } else { 0 };
                     let high = if at == last { (end - 1) % 64 } else { 63 };
@@ -264,7 +268,9 @@ mod tests {
         let column = |field: u32, is_old: bool| Column {
             field: FieldId(field),
             name: format!("f{field}").into(),
-            present: presence(&Vec::from_iter((0..ROWS).map(|row| (row < ROWS - 10) == is_old))),
+            present: presence(
+                &(0..ROWS).map(|row| (row < ROWS - 10) == is_old).collect::<Vec<_>>(),
+            ),
             values: Values::Integer(vec![0; ROWS]),
         };
         let rows = Rows {
@@ -279,7 +285,7 @@ mod tests {
         };
         assert!(searched(&|| Rows::merge(vec![rows.clone()]).len(), ROWS) < ROWS / 8);
         assert!(searched(&|| rows.select(&[FieldId(1)]).len(), ROWS - 10) < ROWS / 8);
-        let flags = Vec::from_iter((0..ROWS).map(|row| row % 2 == 1));
+        let flags: Vec<_> = (0..ROWS).map(|row| row % 2 == 1).collect();
         assert!(searched(&|| rows.filter(&flags).len(), ROWS / 2) < 4 * ROWS);
         let one_by_one = || (0..ROWS).map(|row| rows.range(row..row + 1).len()).sum();
         assert!(searched(&one_by_one, ROWS) < 4 * ROWS);

@@ -117,7 +117,8 @@ impl Allowed {
     /// The entry of a client.
     #[must_use]
     pub fn client(grants: &ClientGrants) -> Self {
-        let (name, databases) = (String::new(), grants.databases.clone());
+        let name = String::new();
+        let databases = grants.databases.clone();
         let rights =
             Token { name, hash: [0; 32], at_ns: 0, admin: false, all: grants.all, databases };
         let holder = Holder::Client(grants.client.clone());

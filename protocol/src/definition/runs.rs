@@ -163,7 +163,8 @@ impl Runs {
     /// The time up to which the backfill of a query is done, if it has one.
     #[must_use]
     pub fn backfilled(&self, query: &ContinuousQuery) -> Option<i64> {
-        let (backfill, done) = (query.backfill?, self.of(query.id).and_then(|it| it.backfilled));
+        let backfill = query.backfill?;
+        let done = self.of(query.id).and_then(|it| it.backfilled);
         Some(done.filter(|(id, _)| *id == backfill.id).map_or(backfill.from, |(_, time)| time))
     }
 
@@ -185,8 +186,8 @@ mod tests {
         use SkipReason::{Deleted, Foreign, Incomplete, Unrepeatable};
         let reasons = [None, Some(Incomplete), Some(Deleted), Some(Foreign), Some(Unrepeatable)];
         for (number, last_reason) in (0..).zip(reasons) {
-            let (results, mut progress) =
-                (LeftAlone { count: 7, last_reason }, Progress::default());
+            let results = LeftAlone { count: 7, last_reason };
+            let mut progress = Progress::default();
             progress.set_left_alone(results);
             assert_eq!((progress.dropped, progress.dropped_ns), (7, number));
             assert_eq!(progress.left_alone(), results);

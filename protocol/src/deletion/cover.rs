@@ -69,7 +69,8 @@ impl<'a> Cover<'a> {
         if near.is_empty() {
             return false;
         }
-        let (mut has_value, mut has_covered) = (vec![false; rows.len()], false);
+        let mut has_value = vec![false; rows.len()];
+        let mut has_covered = false;
         for column in &mut rows.columns {
             let mut present = Presence::all(0);
             for (row, (time, version)) in rows.times.iter().zip(&rows.versions).enumerate() {

@@ -107,7 +107,8 @@ impl Deletions {
     }
 
     fn find_covered(&self, part: &DecodedBatch, covered: &mut CoveredRows) {
-        let (header, mut first) = (&part.header, 0);
+        let header = &part.header;
+        let mut first = 0;
         let version = header.part.version;
         let reach = Reach::of(&(header.min_time..=header.max_time), version);
         for (measurement, series) in series_of(part) {
@@ -126,7 +127,9 @@ impl Deletions {
     }
 
     fn encode_rest(&self, part: &DecodedBatch) -> Result<Option<EncodedBatch>, StripError> {
-        let (header, mut batch, mut ids) = (&part.header.part, Batch::new(), BTreeMap::new());
+        let header = &part.header.part;
+        let mut batch = Batch::new();
+        let mut ids = BTreeMap::new();
         for (measurement, series) in series_of(part) {
             let mut rows = measurement.rows(series, header.version);
             self.apply(header.policy, &series.key, &mut rows);

@@ -239,7 +239,9 @@ impl Deletions {
     /// Its predicate is not valid. The set is then unchanged.
     pub fn insert(&mut self, mut deletion: Deletion) -> Result<(), DeletionError> {
         let predicate = &mut deletion.request.predicate;
-        let (subject, from, to) = (hash_of(&predicate.subject()), predicate.from, predicate.to);
+        let subject = hash_of(&predicate.subject());
+        let from = predicate.from;
+        let to = predicate.to;
         let matcher = match self.oldest(subject, predicate).filter(|_| from < to) {
             Some(known) => {
                 // The copy shares the bytes of its names and values.
@@ -262,7 +264,8 @@ impl Deletions {
 
     /// Adds a record to its subject or removes it, and keeps the oldest one in the scope.
     fn change_subject(&mut self, entry: &Arc<Entry>, adds: bool) {
-        let (deletion, key) = (&entry.deletion, (entry.subject, entry.deletion.id));
+        let deletion = &entry.deletion;
+        let key = (entry.subject, entry.deletion.id);
         let (own, shared) = deletion.split_weight();
         let before = self.oldest(entry.subject, deletion.predicate());
         if adds {
@@ -286,8 +289,9 @@ impl Deletions {
     }
 
     fn add(&mut self, entry: Arc<Entry>) {
-        let (deletion, id, predicate) =
-            (&entry.deletion, entry.deletion.id, entry.deletion.predicate());
+        let deletion = &entry.deletion;
+        let id = entry.deletion.id;
+        let predicate = entry.deletion.predicate();
         self.change_subject(&entry, true);
         self.by_nonce.insert((deletion.request.nonce, id), ());
         for hash in restrictions(predicate) {
@@ -314,7 +318,8 @@ impl Deletions {
         let mut had_highest_version = false;
         for &id in ids {
             let Some(entry) = self.entries.remove(&id) else { continue };
-            let (deletion, predicate) = (&entry.deletion, entry.deletion.predicate());
+            let deletion = &entry.deletion;
+            let predicate = entry.deletion.predicate();
             self.change_subject(&entry, false);
             self.retired.remove(deletion);
             self.by_nonce.remove(&(deletion.request.nonce, id));

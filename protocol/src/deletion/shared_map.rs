@@ -90,7 +90,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         reach: Reach,
         extent_of: fn(&V) -> Extent,
     ) -> impl Iterator<Item = &V> {
-        let (start, end) = (self.position(|it| *it < first), self.position(|it| *it <= last));
+        let start = self.position(|it| *it < first);
+        let end = self.position(|it| *it <= last);
         let chunks = self.chunks.iter().enumerate().take(end.0 + 1).skip(start.0);
         let near = chunks.filter(move |(_, chunk)| {
             let join = || chunk.iter().map(|it| extent_of(&it.1)).fold(Extent::NONE, Extent::join);
@@ -163,10 +164,12 @@ mod tests {
 
     #[test]
     fn it_agrees_with_a_plain_map_and_leaves_its_copies_alone() {
-        let (mut shared, mut plain) = (SharedMap::default(), BTreeMap::new());
+        let mut shared = SharedMap::default();
+        let mut plain = BTreeMap::new();
         for step in 0..3_000_u64 {
-            let (old, old_plain, key) =
-                (shared.clone(), plain.clone(), step * step % 1_009 + step % 2);
+            let old = shared.clone();
+            let old_plain = plain.clone();
+            let key = step * step % 1_009 + step % 2;
             if step % 3 == 0 || step > 2_000 {
                 assert_eq!(shared.remove(&key), plain.remove(&key));
             } else {

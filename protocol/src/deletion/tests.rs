@@ -15,8 +15,10 @@ const VALUES: [&str; 3] = ["", "x", "y,="];
 
 fn deletion(id: u64, predicate: Predicate, version: u64, retired: Vec<FieldId>) -> Deletion {
     let request = DeletionRequest { nonce: 0, database: DatabaseId(1), predicate, drops: false };
-    let (index, next_group) = (MetaIndex(id), GroupId(1));
-    let (id, version) = (DeletionId(id), Version(version));
+    let index = MetaIndex(id);
+    let next_group = GroupId(1);
+    let id = DeletionId(id);
+    let version = Version(version);
     Deletion { id, request, version, retired, index, at_ns: 0, next_group }
 }
 
@@ -121,7 +123,8 @@ proptest! {
         let stripped = deletions.subset(DeletionId(0), |_| true).strip(part()).unwrap();
         prop_assert_eq!(values(stripped.kept.as_ref()), kept);
 
-        let (decoded, mut received) = (part().decode().unwrap(), CoveredRows::default());
+        let decoded = part().decode().unwrap();
+        let mut received = CoveredRows::default();
         received.add(&deletions.strip(part()).unwrap().covered.into_payload());
         let mut named: Vec<_> = received.rows(&decoded).map(|(it, time)| (it.key.clone(), time)).collect();
         let mut expected: Vec<_> = gone.into_iter().map(|(key, time, _)| (key, time)).collect();
@@ -170,7 +173,8 @@ proptest! {
 
 #[test]
 fn a_drop_covers_its_ids_in_every_version_and_its_name_up_to_its_own() {
-    let (measurement, field) = (Some("m".into()), Some("f".into()));
+    let measurement = Some("m".into());
+    let field = Some("f".into());
     let predicate = Predicate { measurement, field, ..Predicate::default() };
     let deletions = set([deletion(1, predicate, 5, vec![FieldId(7)])]);
     let cover = deletions.cover(POLICY, b"m,k=v");

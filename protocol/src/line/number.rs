@@ -64,7 +64,8 @@ fn any_number(text: &[u8]) -> Option<Number> {
     let start = usize::from(negative);
     let (whole, mut at) = digits(text, start, 0);
     let mut count = at - start;
-    let (mut mantissa, mut decimals) = (whole, 0);
+    let mut mantissa = whole;
+    let mut decimals = 0;
     let point = text.get(at) == Some(&b'.');
     if point {
         let (all, end) = digits(text, at + 1, whole);

@@ -25,7 +25,10 @@ fn fail<T>(reason: Reason, at: usize) -> Result<T, Failure> {
 /// Where the line at `at` ends: a newline outside of quotes, or the end of the text. Quotes count
 /// after the first space, in values only.
 pub(crate) fn line_end(text: &[u8], mut at: usize) -> usize {
-    let (mut quoted, mut fields, mut equals, mut commas) = (false, false, 0, 0);
+    let mut quoted = false;
+    let mut fields = false;
+    let mut equals = 0;
+    let mut commas = 0;
     while at < text.len() {
         match text[at] {
             b'\\' if at + 2 < text.len() => {
@@ -264,7 +267,10 @@ fn stray_equals(line: &[u8], value: Range<usize>) -> Failure {
 /// follows it along.
 fn scan_fields(line: &[u8], key_end: usize) -> Result<Range<usize>, Failure> {
     let start = skip_blanks(line, key_end);
-    let (mut at, mut quoted, mut equals, mut commas) = (start, false, 0, 0);
+    let mut at = start;
+    let mut quoted = false;
+    let mut equals = 0;
+    let mut commas = 0;
     while at < line.len() {
         match line[at] {
             b'\\' if at + 1 < line.len() => {

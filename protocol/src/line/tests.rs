@@ -31,7 +31,8 @@ fn parse(text: &[u8], fast: bool) -> (Batch, Outcome) {
 }
 
 fn same_both_ways(text: &[u8]) -> Outcome {
-    let ((fast, a), (strict, b)) = (parse(text, true), parse(text, false));
+    let (fast, a) = parse(text, true);
+    let (strict, b) = parse(text, false);
     assert_eq!(lines(&fast), lines(&strict), "{}", text.escape_ascii());
     assert_eq!((a.lines, a.points, &a.errors), (b.lines, b.points, &b.errors));
     assert_eq!(a.points, fast.rows());
@@ -259,7 +260,9 @@ fn a_text_may_be_read_some_lines_at_a_time() {
     };
     assert_eq!(whole.len(), 3);
     for lines in 1..5 {
-        let (mut at, mut all, mut errors) = (0, Vec::new(), 0);
+        let mut at = 0;
+        let mut all = Vec::new();
+        let mut errors = 0;
         while at < text.len() {
             let mut batch = Batch::new();
             let portion = Portion { lines, ..Portion::ALL };

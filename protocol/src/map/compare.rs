@@ -110,7 +110,7 @@ fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapCh
     let known = old.map_or(&[][..], |old| &old.measurements[..]);
     let gone = |measurement, fields| MapChange::FieldsGone { database: id, measurement, fields };
     let added = |measurement, fields| MapChange::Fields { database: id, measurement, fields };
-    fields(known, &new.measurements, (gone, added), changes);
+    fields(known, &new.measurements, gone, added, changes);
 }
 
 fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut Vec<MapChange>) {
@@ -119,7 +119,9 @@ fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut V
     changes
         .extend(gone.map(|it| MapChange::SchemaGone { database: it.database, policy: it.policy }));
     for (old, new) in schemas.changed {
-        let (head, database, policy) = (new.without_fields(), new.database, new.policy);
+        let head = new.without_fields();
+        let database = new.database;
+        let policy = new.policy;
         if old.is_none_or(|old| old.without_fields() != head) {
             changes.push(MapChange::Schema(head));
         }
@@ -134,7 +136,8 @@ fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut V
         fields(
             old.map_or(&[][..], |old| &old.measurements[..]),
             &new.measurements,
-            (gone, added),
+            gone,
+            added,
             changes,
         );
     }
@@ -144,10 +147,8 @@ fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut V
 fn fields(
     old: &[Arc<Measurement>],
     new: &[Arc<Measurement>],
-    (removed, added): (
-        impl Fn(Bytes, Vec<FieldId>) -> MapChange,
-        impl Fn(Bytes, Vec<Field>) -> MapChange,
-    ),
+    removed: impl Fn(Bytes, Vec<FieldId>) -> MapChange,
+    added: impl Fn(Bytes, Vec<Field>) -> MapChange,
     changes: &mut Vec<MapChange>,
 ) {
     let measurements = Differences::of(old, new, |known| known.name.clone());

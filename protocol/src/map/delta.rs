@@ -230,7 +230,8 @@ pub fn apply_updates(
     map: &Arc<ClusterMap>,
     mut encoded: &[u8],
 ) -> Result<Option<Arc<ClusterMap>>, UpdateError> {
-    let (mut newest, mut took_whole) = (None::<Arc<ClusterMap>>, false);
+    let mut newest = None::<Arc<ClusterMap>>;
+    let mut took_whole = false;
     while !encoded.is_empty() {
         let (update, rest) = postcard::take_from_bytes::<MapUpdate>(encoded)?;
         encoded = rest;
@@ -238,7 +239,8 @@ pub fn apply_updates(
         let follows_whole = std::mem::take(&mut took_whole);
         match update {
             MapUpdate::Whole(whole) if whole.index > current.index => {
-                (newest, took_whole) = (Some(Arc::new(whole)), true);
+                newest = Some(Arc::new(whole));
+                took_whole = true;
             }
             // The schemas of a whole map follow it as a delta of the same index.
             MapUpdate::Delta(delta)

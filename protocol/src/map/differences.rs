@@ -56,7 +56,8 @@ pub(super) struct Differences<'a, T> {
 impl<'a, T: PartialEq> Differences<'a, T> {
     pub(super) fn of<K: Ord>(old: &'a [Arc<T>], new: &'a [Arc<T>], key: impl Fn(&T) -> K) -> Self {
         let mut found = Self { gone: Vec::new(), changed: Vec::new() };
-        let (mut old, mut new) = (old.iter().peekable(), new.iter().peekable());
+        let mut old = old.iter().peekable();
+        let mut new = new.iter().peekable();
         loop {
             let order = match (old.peek(), new.peek()) {
                 // Shared ones are the rule.

@@ -282,7 +282,8 @@ pub(crate) fn is_escaped_tag_value(name: &[u8]) -> bool {
 /// Whether a name has a byte that any rule of escaping mentions. Most names have none, and this loop has no branch.
 fn may_be_special(name: &[u8]) -> bool {
     const SPECIAL: [bool; 256] = {
-        let (mut table, mut byte) = ([false; 256], 0);
+        let mut table = [false; 256];
+        let mut byte = 0;
         while byte < table.len() {
             table[byte] = matches!(byte as u8, b',' | b' ' | b'=' | b'\\' | b'\n');
             byte += 1;

@@ -348,7 +348,8 @@ mod tests {
 
     #[test]
     fn a_value_is_read_as_what_it_is_or_not_at_all() {
-        let (minus, many) = (Value::from(-1_i64), Value::from(u64::MAX));
+        let minus = Value::from(-1_i64);
+        let many = Value::from(u64::MAX);
         assert_eq!((minus.as_f64(), minus.as_i64(), minus.as_u64()), (Some(-1.0), Some(-1), None));
         assert_eq!((many.as_i64(), many.as_u64()), (None, Some(u64::MAX)));
         assert_eq!(many.as_f64(), Some(u64::MAX as f64));

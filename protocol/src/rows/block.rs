@@ -67,7 +67,8 @@ fn encode_versions(out: &mut Vec<u8>, versions: &[Version]) {
     let numbers: Vec<i64> = table.iter().map(|version| version.0.cast_signed()).collect();
     packed::encode(out, &numbers);
     if table.len() > 1 {
-        let (mut indices, mut index) = (Vec::with_capacity(versions.len()), 0);
+        let mut indices = Vec::with_capacity(versions.len());
+        let mut index = 0;
         for same in writes() {
             index += 1;
             if table.get(index) != Some(&same[0]) {

@@ -98,8 +98,11 @@ impl RowsRef<'_> {
         if self.size(range.clone()).fits(limit) {
             return Vec::from_iter((!range.is_empty()).then_some(range));
         }
-        let (strings, mut cutter) = (Vec::from_iter(self.strings()), Cutter::new(limit));
-        let (mut pieces, mut start, mut at) = (Vec::new(), range.start, range.start);
+        let strings = Vec::from_iter(self.strings());
+        let mut cutter = Cutter::new(limit);
+        let mut pieces = Vec::new();
+        let mut start = range.start;
+        let mut at = range.start;
         for point in self.times[range].chunk_by(are_joined) {
             if cutter.cuts_before(self.size_with(strings.iter().copied(), at..at + point.len())) {
                 pieces.push(start..at);
@@ -125,7 +128,8 @@ impl RowsRef<'_> {
     ) -> Size {
         let slots = strings.flat_map(|slots| &slots[range.clone()]);
         let text: usize = slots.map(|slot| 24 + slot.len()).sum();
-        let (rows, cells) = (range.len(), range.len() * self.columns.len());
+        let rows = range.len();
+        let cells = range.len() * self.columns.len();
         Size { rows, cells, bytes: 16 * rows + 8 * cells + text }
     }
 }
@@ -139,7 +143,8 @@ impl Rows {
         if self.fits(limit) {
             return None;
         }
-        let (rows, mut pieces) = (self.borrowed(), Vec::new());
+        let rows = self.borrowed();
+        let mut pieces = Vec::new();
         let times = rows.cuts(0..self.len(), limit).into_iter();
         for range in times.flat_map(|range| rows.cuts_between(range, limit, |_, _| false)) {
             match self.range(range) {
@@ -164,7 +169,8 @@ impl Rows {
     }
 
     fn split_by_field(&self, limit: Size) -> Vec<Self> {
-        let (all, mut groups) = (0..self.len(), vec![Vec::new()]);
+        let all = 0..self.len();
+        let mut groups = vec![Vec::new()];
         let shared = RowsRef { columns: &[], ..self.borrowed() }.size(all.clone()).bytes;
         let mut cutter = Cutter::new(Size { bytes: limit.bytes.saturating_sub(shared), ..limit });
         for column in &self.columns {
@@ -176,7 +182,7 @@ impl Rows {
                 _ => groups.push(vec![column]),
             }
         }
-        let mut pieces = Vec::from_iter(groups.iter().map(|group| self.with_columns(group)));
+        let mut pieces: Vec<_> = groups.iter().map(|group| self.with_columns(group)).collect();
         pieces.sort_by_key(|piece| piece.times.first().copied());
         pieces
     }

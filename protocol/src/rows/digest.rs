@@ -120,7 +120,8 @@ impl Hasher {
         column: &Column,
         value: impl Fn(usize) -> &'v [u8],
     ) -> Sum {
-        let (cell, mut sum) = (&mut self.cell, Sum::default());
+        let cell = &mut self.cell;
+        let mut sum = Sum::default();
         for row in self.rows.iter().filter(|row| column.present.get(row.at)) {
             cell.clear();
             cell.extend(cells.series.to_le_bytes());
@@ -148,7 +149,8 @@ impl Row {
     /// For a cell of this length, XXH3 first mixes bytes 16 to 31 and 13 to 28, and then bytes 0 to 15.
     #[inline]
     fn new(cells: Cells<'_>, at: usize) -> Self {
-        let (time, version) = (cells.times[at].cast_unsigned(), cells.versions[at].0);
+        let time = cells.times[at].cast_unsigned();
+        let version = cells.versions[at].0;
         let series = words(cells.series);
         let aligned = [time, version];
         let shifted = [series[1] >> 40 | time << 24, time >> 40 | version << 24];

@@ -54,14 +54,16 @@ struct Entry {
 impl Entry {
     /// The times and versions from this row to the end of its stretch.
     fn rest(self, parts: &[Rows]) -> (&[i64], &[Version]) {
-        let (part, rows) = (&parts[self.part as usize], self.row as usize..self.end as usize);
+        let part = &parts[self.part as usize];
+        let rows = self.row as usize..self.end as usize;
         (&part.times[rows.clone()], &part.versions[rows])
     }
 
     /// The row that is `count` rows further in the stretch.
     fn skip(self, parts: &[Rows], count: usize) -> Option<Self> {
         let (times, versions) = self.rest(parts);
-        let (time, version) = (*times.get(count)?, *versions.get(count)?);
+        let time = *times.get(count)?;
+        let version = *versions.get(count)?;
         Some(Self { time, version, row: self.row + count as u32, ..self })
     }
 }
@@ -98,9 +100,9 @@ pub(super) fn cuts(parts: &[Rows]) -> Vec<i64> {
     if fits(width) {
         return Vec::new();
     }
-    let mut times = Vec::from_iter(parts.iter().flat_map(|part| part.times.iter().copied()));
+    let mut times: Vec<_> = parts.iter().flat_map(|part| part.times.iter().copied()).collect();
     times.sort_unstable();
-    let mut cuts = Vec::from_iter(times.into_iter().step_by((STEP_CELLS / width).max(1)).skip(1));
+    let mut cuts: Vec<_> = times.into_iter().step_by((STEP_CELLS / width).max(1)).skip(1).collect();
     cuts.dedup();
     cuts
 }
@@ -120,7 +122,7 @@ fn tidy(mut rows: Rows) -> Rows {
     if has_field.is_all() {
         return rows;
     }
-    rows.filter(&Vec::from_iter((0..rows.len()).map(|row| has_field.get(row))))
+    rows.filter(&(0..rows.len()).map(|row| has_field.get(row)).collect::<Vec<_>>())
 }
 
 /// The columns of the result and where each part has them.
@@ -152,13 +154,15 @@ impl<'a> Columns<'a> {
 
     /// Builds the result column by column.
     fn gather(&self, Plan { times, versions, taken, winners, .. }: Plan<'_>) -> Rows {
-        let (mut of_part, mut columns) = (vec![None; self.places.len()], Vec::new());
+        let mut of_part = vec![None; self.places.len()];
+        let mut columns = Vec::new();
         let mut winners = winners.into_iter();
         for holders in &self.holders {
             // One field has one name; the least only keeps the result independent of the order.
             let Some((_, head)) = holders.iter().min_by_key(|(_, it)| &it.name) else { continue };
             let values = Values::with_capacity(head.kind(), times.len());
-            let (field, name) = (head.field, head.name.clone());
+            let field = head.field;
+            let name = head.name.clone();
             let mut column = Column { field, name, present: Presence::all(0), values };
             let mut put = |at: usize, from: &Column, rows: Range<usize>| {
                 if column.present.len() < at {
@@ -205,7 +209,8 @@ impl<'a> Plan<'a> {
     /// Joins parts that follow each other in time, and have every time once.
     fn in_order(parts: &[Rows]) -> Self {
         let rows = parts.iter().map(Rows::len).sum();
-        let (times, versions) = (Vec::with_capacity(rows), Vec::with_capacity(rows));
+        let times = Vec::with_capacity(rows);
+        let versions = Vec::with_capacity(rows);
         let mut plan = Self { times, versions, ..Self::default() };
         stretches(parts).for_each(|first| plan.take(parts, first, first.end as usize));
         plan
@@ -219,7 +224,8 @@ impl<'a> Plan<'a> {
         };
         let complete: Vec<bool> = parts.iter().map(is_complete).collect();
         let mut next: BinaryHeap<_> = stretches(parts).map(Reverse).collect();
-        let (mut plan, mut group) = (Self::default(), Vec::new());
+        let mut plan = Self::default();
+        let mut group = Vec::new();
         while let Some(Reverse(mut newest)) = next.pop() {
             group.push(newest);
             while next.peek().is_some_and(|Reverse(entry)| entry.time == newest.time) {
@@ -241,7 +247,8 @@ impl<'a> Plan<'a> {
 
     /// Takes `count` whole rows, beginning with `first`.
     fn take(&mut self, parts: &[Rows], first: Entry, count: usize) {
-        let (of, at) = (&parts[first.part as usize], self.times.len());
+        let of = &parts[first.part as usize];
+        let at = self.times.len();
         let rows = first.row as usize..first.row as usize + count;
         self.times.extend_from_slice(&of.times[rows.clone()]);
         self.versions.extend_from_slice(&of.versions[rows.clone()]);

@@ -42,7 +42,7 @@ pub fn are_sparse(parts: &[Rows]) -> bool {
 /// The cells that the parts would have in one piece, if they would be sparse in it.
 #[must_use]
 pub fn sparse_cells(parts: &[Rows]) -> Option<usize> {
-    let ids = |part: &Rows| Vec::from_iter(part.columns.iter().map(|column| column.field));
+    let ids = |part: &Rows| part.columns.iter().map(|column| column.field).collect::<Vec<_>>();
     let is_alike = |a: &Rows, b: &Rows| {
         a.columns.iter().map(|it| it.field).eq(b.columns.iter().map(|it| it.field))
     };
@@ -50,7 +50,7 @@ pub fn sparse_cells(parts: &[Rows]) -> Option<usize> {
     if layouts.clone().map(|part| part.columns.len()).sum::<usize>() <= FEW_FIELDS {
         return None;
     }
-    let fields = BTreeSet::from_iter(layouts.flat_map(ids)).len();
+    let fields = layouts.flat_map(ids).collect::<BTreeSet<_>>().len();
     let values = parts.iter().flat_map(|part| &part.columns).map(|it| it.present.count()).sum();
     let rows = parts.iter().map(Rows::len).sum();
     is_sparse(rows, fields, values).then(|| rows.saturating_mul(fields))
@@ -61,7 +61,8 @@ pub fn sparse_cells(parts: &[Rows]) -> Option<usize> {
 #[must_use]
 pub fn time_spans(parts: &[Rows], limit: Size) -> Vec<Range<i64>> {
     let size = |part: &Rows, rows| part.borrowed().size(rows);
-    let (mut spans, mut start) = (Vec::new(), i64::MIN);
+    let mut spans = Vec::new();
+    let mut start = i64::MIN;
     if !parts.iter().fold(Size::default(), |sum, it| sum + size(it, 0..it.len())).fits(limit) {
         let first = |(at, part): (usize, &Rows)| Some(Reverse((*part.times.first()?, at, 0)));
         let mut next = BinaryHeap::from_iter(parts.iter().enumerate().filter_map(first));
@@ -170,7 +171,9 @@ pub fn join(
         is_same
     });
     let width: usize = bundles.iter().map(|bundle| bundle.columns.len()).sum();
-    let (mut steps, mut start, mut end) = (Vec::new(), 0, 0);
+    let mut steps = Vec::new();
+    let mut start = 0;
+    let mut end = 0;
     for of_time in rows.chunk_by(|a, b| a.0 == b.0) {
         if end > start && (end + of_time.len() - start) * width > STEP_CELLS {
             steps.push(start..end);
@@ -183,12 +186,13 @@ pub fn join(
 }
 
 fn join_step(bundles: &[Rows], rows: &[(i64, Version)], keeps_versions: bool) -> Option<Rows> {
-    let (first, last) = (rows.first()?.0, rows.last()?.0);
+    let first = rows.first()?.0;
+    let last = rows.last()?.0;
     let within = |bundle: &Rows| {
         let times = &bundle.times;
         times.partition_point(|it| *it < first)..times.partition_point(|it| *it <= last)
     };
-    let used = Vec::from_iter(bundles.iter().filter(|bundle| !within(bundle).is_empty()));
+    let used: Vec<_> = bundles.iter().filter(|bundle| !within(bundle).is_empty()).collect();
     if rows.len() * used.iter().map(|bundle| bundle.columns.len()).sum::<usize>() > MAX_CELLS {
         return None;
     }
@@ -239,8 +243,9 @@ mod tests {
                 1..30,
             ),
         ) {
-            let parts = Vec::from_iter(writes.into_iter().map(|it| write(it.0, it.1, it.2)));
-            let (merged, bundles) = (Rows::merge(parts.clone()), bundles(parts));
+            let parts: Vec<_> = writes.into_iter().map(|it| write(it.0, it.1, it.2)).collect();
+            let merged = Rows::merge(parts.clone());
+            let bundles = bundles(parts);
             prop_assert_eq!(&Rows::merge(bundles.clone()), &merged);
             prop_assert_eq!(Vec::from_iter(join(bundles.clone(), true)), [Some(merged.clone())]);
             prop_assert_eq!(Vec::from_iter(join(bundles, false)), [Some(merged.collapse())]);
@@ -249,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_point_of_many_writes_is_one_row_unless_it_must_keep_its_versions() {
-        let parts = Vec::from_iter((1..=16_384).map(|n| write(5, n.into(), [(n, 1)])));
+        let parts: Vec<_> = (1..=16_384).map(|n| write(5, n.into(), [(n, 1)])).collect();
         assert!(are_sparse(&parts) && !are_sparse(&parts[..FEW_FIELDS]));
         let bundles = bundles(parts);
         let row = join(bundles.clone(), false).next().flatten().unwrap();

@@ -144,7 +144,8 @@ impl EncodedAnswer {
         } else {
             Content::Rows(Rows::decode(&self.content)?)
         };
-        let (key, rest) = (self.key.clone(), self.rest.clone());
+        let key = self.key.clone();
+        let rest = self.rest.clone();
         Ok(SeriesAnswer { key, content, digest: self.digest, rest })
     }
 

@@ -70,7 +70,8 @@ impl Cells {
     ) -> bool {
         runs.clear();
         let times = times.get(..rows.end).unwrap_or_default();
-        let (mut run, mut next) = (rows.start..rows.start, 0);
+        let mut run = rows.start..rows.start;
+        let mut next = 0;
         loop {
             // The series of a group mostly have the same windows, so the following ones are tried first.
             for cell in self.ascending[group].get(next..).unwrap_or_default() {
@@ -111,7 +112,8 @@ impl Cells {
                 known.reserve_exact(1);
             }
             known.push(new);
-            (*next, self.len) = (known.len(), self.len + 1);
+            *next = known.len();
+            self.len = self.len + 1;
             return new;
         }
         *self.late.entry((group, start)).or_insert_with(|| {
@@ -162,20 +164,23 @@ mod tests {
             (every, offset) in (0_u64..13, -5_i64..5),
             (skipped, left) in (0_usize..3, 0_usize..3),
         ) {
-            let (grid, mut cells, mut runs) = (Grid::new(every, offset), Cells::default(), Vec::new());
-            let (group, mut places) = (cells.group(b""), BTreeMap::new());
+            let grid = Grid::new(every, offset);
+            let mut cells = Cells::default();
+            let mut runs = Vec::new();
+            let group = cells.group(b"");
+            let mut places = BTreeMap::new();
             for (mut time, steps) in series {
-                let times = Vec::from_iter(steps.iter().map(|step| {
+                let times: Vec<_> = steps.iter().map(|step| {
                     time += step;
                     time
-                }));
+                }).collect();
                 let end = times.len().saturating_sub(left);
                 let first = skipped.min(end);
                 prop_assert!(cells.locate((group, &grid), (times.as_slice(), first..end), (0, usize::MAX), &mut runs));
-                let expected = Vec::from_iter(grid.split(&times[first..end]).map(|(start, rows)| {
+                let expected: Vec<_> = grid.split(&times[first..end]).map(|(start, rows)| {
                     let new = places.len();
                     (*places.entry(start).or_insert(new), first + rows.start..first + rows.end)
-                }));
+                }).collect();
                 prop_assert_eq!(&runs, &expected);
             }
         }

@@ -110,7 +110,9 @@ impl Collector {
             size.add(rows, taken.clone());
             let times = self.times + rows.times[taken].chunk_by(PartialEq::eq).count() as u64;
             if (limit == 0 || times < limit) && size.is_below(self.most_bytes) {
-                (self.size, self.times, left) = (size, times, rest);
+                self.size = size;
+                self.times = times;
+                left = rest;
             }
             count = (count / 2).min(left.len());
         }
@@ -180,7 +182,7 @@ impl Collector {
             for column in rows.columns {
                 let named = names.binary_search(&&column.name).ok();
                 if names.is_empty() || named.is_some() {
-                    self.pick((rows, &mut shared), (column, named), range.clone(), pick.selector);
+                    self.pick(rows, &mut shared, column, named, range.clone(), pick.selector);
                 }
             }
         }
@@ -201,8 +203,10 @@ impl Collector {
     /// Lets one field pick from some rows of the open window. `shared` gives the copy of a row that all fields share.
     fn pick(
         &mut self,
-        (rows, shared): (RowsRef<'_>, &mut impl FnMut(usize) -> Arc<Rows>),
-        (column, named): (&Column, Option<usize>),
+        rows: RowsRef<'_>,
+        shared: &mut impl FnMut(usize) -> Arc<Rows>,
+        column: &Column,
+        named: Option<usize>,
         range: Range<usize>,
         selector: Selector,
     ) {

@@ -170,7 +170,8 @@ impl Evaluator {
         if !self.reads_newest_first() {
             cuts.reverse();
         }
-        let (is_whole, mut whole) = (cuts.len() <= 1, Some(rows));
+        let is_whole = cuts.len() <= 1;
+        let mut whole = Some(rows);
         std::iter::from_fn(move || match is_whole {
             true => whole.take(),
             false => Some(whole.as_ref()?.range(cuts.pop()?)),
@@ -303,8 +304,8 @@ impl SeriesEvaluator {
         if rows.is_empty() || self.stop.is_some() {
             return;
         }
-        let (rows, keeps_versions) =
-            (self.evaluator.selected(rows), self.evaluator.keeps_versions());
+        let rows = self.evaluator.selected(rows);
+        let keeps_versions = self.evaluator.keeps_versions();
         let mut kept = Cow::Borrowed(&rows);
         if self.filters {
             kept = Cow::Owned(rows.filter(&matcher.rows(&self.key, &rows)));

@@ -114,7 +114,8 @@ impl Grid {
     #[doc(hidden)]
     #[must_use]
     pub fn within(&self, times: Range<i64>) -> Self {
-        let (start, end) = (self.bounds(times.start).0, self.bounds(times.end).1);
+        let start = self.bounds(times.start).0;
+        let end = self.bounds(times.end).1;
         // A boundary depends on the clock of its time, and on the clock before that one.
         let first = self.zone.partition_point(|(at, _)| *at <= start).saturating_sub(2);
         let last = self.zone.partition_point(|(at, _)| *at <= end);
@@ -153,7 +154,8 @@ impl Grid {
             return (start.try_into().unwrap_or(i64::MIN), end.try_into().unwrap_or(i64::MAX));
         }
         let now = self.zone.partition_point(|(from, _)| *from <= time).saturating_sub(1);
-        let (time, stretches) = (i128::from(time), self.zone.len().max(1));
+        let time = i128::from(time);
+        let stretches = self.zone.len().max(1);
         let start = (0..=now).rev().find_map(|index| {
             let Stretch { counted, origin, skipped } = self.stretch(index);
             let boundary = self.floor(time.min(counted.end - 1), origin);

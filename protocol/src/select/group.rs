@@ -68,7 +68,7 @@ impl Grouper {
     /// Groups by the tags with these unescaped keys, which must be distinct.
     #[must_use]
     pub fn new(names: &[impl AsRef<[u8]>]) -> Self {
-        let mut tags = Vec::from_iter((0..names.len()).map(|at| (Vec::new(), at)));
+        let mut tags: Vec<_> = (0..names.len()).map(|at| (Vec::new(), at)).collect();
         zip(&mut tags, names).for_each(|((key, _), name)| escape_tag(key, name.as_ref()));
         tags.sort_unstable();
         Self { tags, key: Vec::new() }
@@ -77,12 +77,14 @@ impl Grouper {
     /// The key of the group of the series with this canonical key. A tag that the series lacks has the empty value.
     pub fn of(&mut self, series: &[u8]) -> &[u8] {
         let mut values = vec![&[][..]; self.tags.len()];
-        let (mut tags, mut missing) = (tags_of(series), self.tags.len());
+        let mut tags = tags_of(series);
+        let mut missing = self.tags.len();
         while missing > 0
             && let Some((tag, value)) = tags.next()
         {
             if let Ok(found) = self.tags.binary_search_by(|(key, _)| key[..].cmp(tag)) {
-                (values[self.tags[found].1], missing) = (value, missing - 1);
+                values[self.tags[found].1] = value;
+                missing = missing - 1;
             }
         }
         self.key.clear();

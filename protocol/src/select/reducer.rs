@@ -191,7 +191,7 @@ impl Reducer {
         let bundles = self.evaluator.selected_bundles(bundles);
         // Where a table ends depends on the number of rows, and on the order in which its cells were added. Both must be those of the
         // joined rows, because other owners may have the same values in that form.
-        let mut times = Vec::from_iter(bundles.iter().flat_map(|it| it.times.iter().copied()));
+        let mut times: Vec<_> = bundles.iter().flat_map(|it| it.times.iter().copied()).collect();
         times.sort_unstable();
         times.dedup();
         series.rows += times.len();
@@ -236,7 +236,8 @@ impl Reducer {
             && let Some(at) = self.field((field, partial.kind()))
             && let (Some(series), [(cell, _)]) = (&mut self.series, &self.runs[..])
         {
-            (series.rows, series.has_values) = (series.rows + 1, true);
+            series.rows = series.rows + 1;
+            series.has_values = true;
             self.table.fields[at].add_summary(*cell, partial);
         }
     }
@@ -253,7 +254,8 @@ impl Reducer {
         if series.group.is_none() {
             return;
         }
-        let (bytes, most) = (self.bytes(), self.most_bytes);
+        let bytes = self.bytes();
+        let most = self.most_bytes;
         let lot = xxh3_64_with_seed(&series.key, 0);
         let wins = |odds: usize, of: usize| lot % (of.max(1) as u64) < odds as u64;
         self.table.series += u64::from(series.has_values);
@@ -284,11 +286,13 @@ impl Reducer {
             put_varint(out, cells.len() as u64);
         }
         let cells = groups.iter().flat_map(|(_, cells)| cells);
-        let (mut before, mut step) = (0_i64, 0_i64);
+        let mut before = 0_i64;
+        let mut step = 0_i64;
         for cell in cells.clone() {
             let next = cell.start.wrapping_sub(before);
             put_varint(out, zigzag(next.wrapping_sub(step)));
-            (before, step) = (cell.start, next);
+            before = cell.start;
+            step = next;
         }
         let order = Vec::from_iter(cells.map(|cell| cell.at));
         let digests = order.iter().filter_map(|cell| digests.get(*cell));
@@ -349,15 +353,16 @@ impl Reducer {
         }
         let bytes = self.bytes();
         let series = self.series.as_mut()?;
-        (series.group, series.bytes) =
-            (Some(self.table.cells.group(self.grouper.of(&series.key))), bytes);
+        series.group = Some(self.table.cells.group(self.grouper.of(&series.key)));
+        series.bytes = bytes;
         series.group
     }
 
     /// Finds the cells of some rows. Returns false if the reducer declines.
     fn locate(&mut self, times: &[i64], rows: Range<usize>) -> bool {
         let Some(group) = self.group() else { return false };
-        let (room, cells) = ((self.width(), self.most_bytes), &mut self.table.cells);
+        let room = (self.width(), self.most_bytes);
+        let cells = &mut self.table.cells;
         self.has_declined =
             !cells.locate((group, &self.grouping.grid), (times, rows), room, &mut self.runs);
         !self.has_declined

@@ -103,7 +103,8 @@ impl FieldCells {
                 _ => Ok([word(reader)?, word(reader)?]),
             })
         };
-        let (sums, selected) = (pairs(0)?, [pairs(1)?, pairs(2)?, pairs(3)?, pairs(4)?]);
+        let sums = pairs(0)?;
+        let selected = [pairs(1)?, pairs(2)?, pairs(3)?, pairs(4)?];
         let is_finite = |[_, bits]: &[u64; 2]| f64::from_bits(*bits).is_finite();
         if kind == FieldType::Float && !selected.iter().flatten().all(is_finite) {
             return Err(DecodeError::Invalid("a float is not finite"));
@@ -184,7 +185,9 @@ impl Table {
             });
             groups.peekable()
         };
-        let (mut own, mut others, mut found) = (cells(self), cells(other), Vec::new());
+        let mut own = cells(self);
+        let mut others = cells(other);
+        let mut found = Vec::new();
         loop {
             let order = match (own.peek(), others.peek()) {
                 (None, None) => return found,
@@ -192,7 +195,8 @@ impl Table {
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
             };
-            let (one, other) = (own.next_if(|_| order.is_le()), others.next_if(|_| order.is_ge()));
+            let one = own.next_if(|_| order.is_le());
+            let other = others.next_if(|_| order.is_ge());
             if let Some(((key, start), digest)) = one.or(other)
                 && (one != other || digest.is_none())
             {
@@ -212,24 +216,28 @@ impl Table {
     /// Reads a table as `SPEC.md` defines it. The keys share the memory of `bytes`.
     pub(super) fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let (flags, series) = (reader.u8()?, reader.varint()?);
+        let flags = reader.u8()?;
+        let series = reader.varint()?;
         let mut cells = 0;
         let groups = column(reader.count(2)?, |_| {
-            let (key, first) = (bytes.slice_ref(reader.bytes()?), cells);
+            let key = bytes.slice_ref(reader.bytes()?);
+            let first = cells;
             cells += reader.count(1)?;
             match first < cells && cells <= reader.remaining() {
                 true => Ok((key, first..cells)),
                 false => Err(DecodeError::Invalid("a group has an impossible number of windows")),
             }
         })?;
-        let (mut start, mut step) = (0_i64, 0_i64);
+        let mut start = 0_i64;
+        let mut step = 0_i64;
         let starts = column(cells, |_| {
             step = step.wrapping_add(reader.zigzag()?);
             start = start.wrapping_add(step);
             Ok(start)
         })?;
         let digests = column(if flags > 0 { cells } else { 0 }, |_| word(&mut reader))?;
-        let (mut fields, head_len) = (Vec::new(), bytes.len() - reader.remaining());
+        let mut fields = Vec::new();
+        let head_len = bytes.len() - reader.remaining();
         while cells > 0 && reader.remaining() > 0 {
             fields.push(FieldCells::decode(&mut reader, cells)?);
         }

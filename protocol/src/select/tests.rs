@@ -251,7 +251,8 @@ fn continued(mut selection: Selection, table: &Table, step: usize, bytes: usize)
             }
         }
         let Some(rest) = answer.rest else { return whole };
-        (selection.from, selection.to) = (rest.start, rest.end);
+        selection.from = rest.start;
+        selection.to = rest.end;
     }
 }
 
@@ -296,7 +297,7 @@ proptest! {
         let block = rows(&table, -30..30, false);
         let block = RowsRef { versions: &[], ..block.borrowed() };
         let len = block.times.len();
-        let mut pieces = Vec::from_iter((0..len).step_by(step).map(|at| at..len.min(at + step)));
+        let mut pieces: Vec<_> = (0..len).step_by(step).map(|at| at..len.min(at + step)).collect();
         if evaluator.reads_newest_first() {
             pieces.reverse();
         }
@@ -415,7 +416,8 @@ fn a_sparse_series_of_many_fields_is_cut_before_its_rows_outgrow_a_block() {
         let times = (0..10).map(|row| i64::from(field) * 10 + row).collect();
         series.push(Rows { times, versions: vec![Version(1); 10], columns: vec![column] });
     }
-    let (answer, mut bytes) = (series.finish().unwrap(), Vec::new());
+    let answer = series.finish().unwrap();
+    let mut bytes = Vec::new();
     answer.encode(&mut bytes);
     assert!(SeriesAnswer::decode(&bytes.into()).is_ok_and(|decoded| decoded.rest.is_some()));
 }

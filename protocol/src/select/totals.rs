@@ -244,9 +244,10 @@ fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
         }
         let lanes: [&[f64]; LANES] = from_fn(|lane| &slots[group[lane].1.start..][..len]);
         let row = |row: usize| -> [f64; LANES] { from_fn(|lane| lanes[lane][row]) };
-        let (mut highs, mut lows) = (row(0), [0.0; LANES]);
+        let mut highs = row(0);
+        let mut lows = [0.0; LANES];
         for values in (1..len).map(row) {
-            add_lanes((&mut highs, &mut lows), &values);
+            add_lanes(&mut highs, &mut lows, &values);
         }
         for ((cell, _), run) in group.iter().zip(highs.into_iter().zip(lows)) {
             add(*cell, run);
@@ -257,27 +258,31 @@ fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
 
 /// Adds a value to the sum of each lane, and its rounding error to those of that lane.
 #[inline]
-fn add_lanes((highs, lows): (&mut [f64; LANES], &mut [f64; LANES]), values: &[f64; LANES]) {
+fn add_lanes(highs: &mut [f64; LANES], lows: &mut [f64; LANES], values: &[f64; LANES]) {
     for ((high, low), value) in highs.iter_mut().zip(lows).zip(values) {
         let (sum, error) = two_sum(*high, *value);
-        (*high, *low) = (sum, *low + error);
+        *high = sum;
+        *low = *low + error;
     }
 }
 
 /// The sum of some floats and its rounding error. Long runs are added in lanes, so that no step waits for the one before.
 #[inline]
 fn sum_of(values: &[f64]) -> (f64, f64) {
-    let (mut sum, mut rest) = ((0.0, 0.0), values);
+    let mut sum = (0.0, 0.0);
+    let mut rest = values;
     if values.len() >= LONG {
-        let (mut highs, mut lows) = ([0.0; LANES], [0.0; LANES]);
+        let mut highs = [0.0; LANES];
+        let mut lows = [0.0; LANES];
         let (chunks, tail) = values.as_chunks::<LANES>();
         for chunk in chunks {
-            add_lanes((&mut highs, &mut lows), chunk);
+            add_lanes(&mut highs, &mut lows, chunk);
         }
         let all = highs.into_iter().zip(lows).fold(sum, plus);
         // Huge values that cancel each other in their order may overflow in a lane.
         if all.0.is_finite() {
-            (sum, rest) = (all, tail);
+            sum = all;
+            rest = tail;
         }
     }
     rest.iter().fold(sum, |sum, value| plus(sum, (*value, 0.0)))
@@ -321,14 +326,16 @@ mod tests {
             values in vec(prop_oneof![Just(0.0_f64), Just(-0.0_f64), -100.0_f64..100.0, -1e18_f64..1e18], 1..40),
             (usual, others) in (1_usize..20, vec(prop::option::weighted(0.1, 1_usize..20), 0..14)),
         ) {
-            let (mut runs, mut end) = (Vec::<Run>::new(), 0);
+            let mut runs = Vec::<Run>::new();
+            let mut end = 0;
             for (at, other) in others.into_iter().enumerate() {
                 let start = end;
                 end += other.unwrap_or(usual);
                 runs.push((at % 5, start..end));
             }
             let slots = Vec::<f64>::from_iter(values.into_iter().cycle().take(end));
-            let (mut sums, mut expected) = ([(0.0, 0.0); 5], [(0.0, 0.0); 5]);
+            let mut sums = [(0.0, 0.0); 5];
+            let mut expected = [(0.0, 0.0); 5];
             add_floats(&mut sums, &slots, &runs);
             for (cell, rows) in runs {
                 expected[cell] = plus(expected[cell], sum_of(&slots[rows]));

@@ -82,7 +82,8 @@ impl Ends {
 
     fn take(&mut self, text: &[u8], out: &mut Vec<u8>) {
         // Everything before `done` is in `out` as it should be, and there is nothing special up to `at`.
-        let (mut done, mut at) = (0, 0);
+        let mut done = 0;
+        let mut at = 0;
         while let Some(next) = find(&text[at..], b'\r', MARK[0]) {
             at += next;
             let step = if text[at] == b'\r' {

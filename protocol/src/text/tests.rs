@@ -7,7 +7,8 @@ const LINES: &str =
 
 /// Decodes a text that comes in pieces of so many bytes.
 fn decode(decoder: Decoder, text: &[u8], piece: usize) -> Vec<u8> {
-    let (mut decoder, mut out) = (decoder, Vec::new());
+    let mut decoder = decoder;
+    let mut out = Vec::new();
     for piece in text.chunks(piece.max(1)) {
         decoder.push(piece, &mut out);
     }
@@ -151,7 +152,9 @@ proptest! {
             let decoder = Decoder::new(encoding);
             if bare { decoder.with_bare_returns() } else { decoder }
         };
-        let (mut decoder, mut out, mut rest) = (new(), Vec::new(), &text[..]);
+        let mut decoder = new();
+        let mut out = Vec::new();
+        let mut rest = &text[..];
         for cut in cuts.iter().cycle() {
             if rest.is_empty() {
                 break;
@@ -178,7 +181,8 @@ fn strings_keep_their_carriage_returns() {
     let unix = b"log m=\"a\r\nb\" 1\nlog m=\"c\" 2\n";
     assert_eq!(&clean(unix)[..], unix);
     for piece in [1, 7, 100] {
-        let (mut decoder, mut out) = (Decoder::new(Encoding::Auto), Vec::new());
+        let mut decoder = Decoder::new(Encoding::Auto);
+        let mut out = Vec::new();
         unix.chunks(piece).for_each(|bytes| decoder.push(bytes, &mut out));
         decoder.finish(&mut out);
         assert_eq!(out, unix, "{piece}");

@@ -58,7 +58,8 @@ impl Distinct {
         let ceiling = self.ceiling().min(other.ceiling());
         self.sample.retain(|hash| *hash <= ceiling);
         other.sample.retain(|hash| *hash <= ceiling);
-        let (ours, theirs) = (self.sample.len() as u64, other.sample.len() as u64);
+        let ours = self.sample.len() as u64;
+        let theirs = other.sample.len() as u64;
         self.sample.extend(other.sample);
         self.sample.sort();
         self.sample.dedup();

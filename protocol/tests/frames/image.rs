@@ -8,8 +8,12 @@ use quorate_protocol::{
 use super::{Case, case};
 
 pub(super) fn cases() -> [Case; 19] {
-    let (shard, meta_index, stamp) = (ShardId(7), MetaIndex(12), [1, 2, 3, 4, 5, 6, 7, 8]);
-    let (bytes, checksum, upload) = (8192, 300, 5);
+    let shard = ShardId(7);
+    let meta_index = MetaIndex(12);
+    let stamp = [1, 2, 3, 4, 5, 6, 7, 8];
+    let bytes = 8192;
+    let checksum = 300;
+    let upload = 5;
     let image =
         Image { stamp, bytes, checksum, values: 2, digest: 9, highest_version: Version(100) };
     let outcome = Conversion::Done { before: bytes, after: 4096 };

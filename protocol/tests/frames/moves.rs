@@ -9,7 +9,8 @@ use quorate_protocol::{
 use super::{Case, case};
 
 pub(super) fn cases() -> [Case; 6] {
-    let (meta_index, deadline_ms) = (MetaIndex(12), 5000);
+    let meta_index = MetaIndex(12);
+    let deadline_ms = 5000;
     let wish = Wish::Drain { node: NodeId(3), leave: true };
     [
         case("make-wish", 61, MakeWish { meta_index, deadline_ms, wish, dry_run: false }, b""),

@@ -8,7 +8,8 @@ use quorate_protocol::{
 use super::{Case, case};
 
 pub(super) fn cases() -> [Case; 6] {
-    let (from, to) = (NodeId(1), NodeId(3));
+    let from = NodeId(1);
+    let to = NodeId(3);
     let unreached = vec![Unreached { node: to, by_gateway: true, reason: None }];
     [
         case("relay", 64, Relay { to, is_snapshot: false, deadline_ms: 250 }, b"<append>"),

@@ -17,7 +17,9 @@ const MEASURES: &[u8] = b"\x01\x03cpu\x02\0\x02\x05\x09\x14\x01\x64\
     \x1e\0\0\x01\x08\x04gone";
 
 pub(super) fn cases() -> [Case; 10] {
-    let (shard, meta_index, measurement) = (ShardId(7), MetaIndex(12), Some("cpu".into()));
+    let shard = ShardId(7);
+    let meta_index = MetaIndex(12);
+    let measurement = Some("cpu".into());
     let selection = Selection {
         grouping: None,
         measurement: measurement.clone(),
@@ -33,7 +35,8 @@ pub(super) fn cases() -> [Case; 10] {
         output: Output::Windows(Grid::new(60, 5)),
     };
     let select = Select { shard, meta_index, selection, digest: Some(9), after: None, limit: 4096 };
-    let (condition, listed) = (Condition::default(), Listed::TagValues(vec!["host".into()]));
+    let condition = Condition::default();
+    let listed = Listed::TagValues(vec!["host".into()]);
     let list = List { shard, meta_index, measurement, condition, listed, after: None, limit: 4096 };
     let question =
         Question::Outline { measurement: Some("cpu".into()), from: -1, to: 100, digest: true };

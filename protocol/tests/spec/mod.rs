@@ -95,7 +95,8 @@ pub fn all_vectors() -> Vec<Vector> {
         };
         let head = head.strip_prefix(" name=").and_then(|head| head.split_once(" kind="));
         let (name, kind) = head.unwrap_or_else(|| panic!("the head of a vector: {line}"));
-        let (mut entries, mut hex) = (Vec::new(), String::new());
+        let mut entries = Vec::new();
+        let mut hex = String::new();
         loop {
             let line = lines.next().unwrap_or_else(|| panic!("{name} has no end"));
             if line == "```" {

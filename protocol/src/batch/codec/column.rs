@@ -163,10 +163,12 @@ pub(crate) fn decode(
 /// Like [`decode`], for only some ascending ranges of the rows.
 pub(crate) fn decode_rows(
     reader: &mut Reader<'_>,
-    (rows, wanted): (usize, &[Range<usize>]),
+    rows: usize,
+    wanted: &[Range<usize>],
     string: &dyn Fn(&[u8]) -> Bytes,
 ) -> Result<Column, DecodeError> {
-    let (mut start, end) = (reader.clone(), wanted.last().map_or(0, |last| last.end));
+    let mut start = reader.clone();
+    let end = wanted.last().map_or(0, |last| last.end);
     if end > rows {
         return Err(DecodeError::Truncated);
     }

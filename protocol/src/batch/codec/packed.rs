@@ -76,7 +76,8 @@ impl Frame {
 
 fn frame(numbers: &[i64]) -> Frame {
     // Four minima and maxima run side by side, because a single one would make each step wait for the step before.
-    let (mut least, mut most) = ([i64::MAX; 4], [i64::MIN; 4]);
+    let mut least = [i64::MAX; 4];
+    let mut most = [i64::MIN; 4];
     let (fours, rest) = numbers.as_chunks::<4>();
     for four in fours {
         for lane in 0..4 {
@@ -117,7 +118,9 @@ fn pack(out: &mut Vec<u8>, numbers: &[i64], Frame { base, width }: Frame) {
         out.extend_from_slice(&buffer[..packed_len(numbers.len(), width)]);
         return;
     }
-    let (mut pending, mut bits, mut at) = (0_u64, 0_u32, 0);
+    let mut pending = 0_u64;
+    let mut bits = 0_u32;
+    let mut at = 0;
     let width_bits = u32::from(width);
     for &number in numbers {
         let number = number.wrapping_sub(base).cast_unsigned();
@@ -352,7 +355,8 @@ mod tests {
             for width in 0..18 {
                 let near = |(at, noise): (i64, &i64)| at * slope + noise % (1 << width);
                 let numbers: Vec<i64> = (0..).zip(&noise).map(|it| start.wrapping_add(near(it))).collect();
-                let (mut general, mut out) = (Vec::new(), Vec::new());
+                let mut general = Vec::new();
+                let mut out = Vec::new();
                 encode_chunk(&mut general, &numbers, last);
                 let is_short = short::encode(&mut out, numbers[..].try_into().unwrap(), last);
                 prop_assert!(is_short || (start, slope) != (0, 0) || width > 13);
@@ -363,7 +367,8 @@ mod tests {
 
         #[test]
         fn any_bytes_are_safe(bytes in prop::collection::vec(any::<u8>(), 0..300), count in 0_usize..10_000) {
-            let (mut read, mut passed) = (Reader::new(&bytes), Reader::new(&bytes));
+            let mut read = Reader::new(&bytes);
+            let mut passed = Reader::new(&bytes);
             let numbers = decode(&mut read, count);
             prop_assert_eq!(check(&mut passed, count), numbers.map(drop));
             prop_assert_eq!(passed.remaining(), read.remaining());

@@ -11,7 +11,8 @@ use crate::batch::DecodeError;
 /// Appends to `out` how far each time is from where it is expected; `counts` are the group sizes,
 /// which add up to the number of times.
 pub fn distances(times: &[i64], counts: impl IntoIterator<Item = usize>, out: &mut Vec<i64>) {
-    let (mut anchor, mut step) = (0_i64, 0_i64);
+    let mut anchor = 0_i64;
+    let mut step = 0_i64;
     let mut rest = times;
     out.reserve(times.len());
     for count in counts {
@@ -24,7 +25,8 @@ pub fn distances(times: &[i64], counts: impl IntoIterator<Item = usize>, out: &m
         out.extend(group.iter().map(|&time| {
             let passed = time.wrapping_sub(last);
             let distance = passed.wrapping_sub(step);
-            (last, step) = (time, passed);
+            last = time;
+            step = passed;
             distance
         }));
     }
@@ -32,7 +34,8 @@ pub fn distances(times: &[i64], counts: impl IntoIterator<Item = usize>, out: &m
 
 /// Makes times of distances, in place: undoes [`distances`] for the same group sizes.
 pub fn restore(numbers: &mut [i64], counts: impl IntoIterator<Item = usize>) {
-    let (mut anchor, mut step) = (0_i64, 0_i64);
+    let mut anchor = 0_i64;
+    let mut step = 0_i64;
     let mut rest = numbers;
     for count in counts {
         let (group, tail) = rest.split_at_mut(count.min(rest.len()));

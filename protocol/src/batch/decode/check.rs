@@ -91,7 +91,7 @@ impl EncodedBatch {
         known: &KnownSeries,
     ) -> Result<(), PartError> {
         let mut buffers = Buffers::default();
-        self.walk(|block, budget| measurement(block, budget, (home, known), &mut buffers))
+        self.walk(|block, budget| measurement(block, budget, home, known, &mut buffers))
     }
 }
 
@@ -106,7 +106,8 @@ struct Buffers<'a> {
 fn measurement<'a>(
     block: &'a [u8],
     budget: &mut Budget,
-    (home, known): (Option<(&Home<'_>, Schema<'_>)>, &KnownSeries),
+    home: Option<(&Home<'_>, Schema<'_>)>,
+    known: &KnownSeries,
     buffers: &mut Buffers<'a>,
 ) -> Result<Extent<'a>, PartError> {
     let mut reader = Reader::new(block);
@@ -177,7 +178,8 @@ fn fits(
     if known.is_some_and(|known| (known.id, known.kind) == (column.field, column.kind)) {
         return Ok(());
     }
-    let (measurement, field) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(column.name));
+    let measurement = Bytes::copy_from_slice(name);
+    let field = Bytes::copy_from_slice(column.name);
     Err(if known.is_some_and(|known| known.id == column.field) {
         PartError::OtherType { measurement, field }
     } else {

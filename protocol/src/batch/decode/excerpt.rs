@@ -69,7 +69,8 @@ impl EncodedMeasurement {
     /// # Errors
     /// The pieces do not add up to the block.
     pub fn new(block: Bytes) -> Result<Self, DecodeError> {
-        let (reader, budget) = (&mut Reader::new(&block), &mut Budget::new(MAX_ROWS));
+        let reader = &mut Reader::new(&block);
+        let budget = &mut Budget::new(MAX_ROWS);
         let place = |reader: &Reader<'_>| block.len() - reader.remaining();
         let (_, series) = measurement::begin(reader, budget)?;
         let start = place(reader);
@@ -78,7 +79,8 @@ impl EncodedMeasurement {
         let tags = start..place(reader);
         let rows = measurement::rows(reader, series, budget)?;
         packed::check(reader, rows)?;
-        let (mut columns, mut last) = (Vec::new(), None);
+        let mut columns = Vec::new();
+        let mut last = None;
         for _ in 0..measurement::column_count(reader, rows, budget)? {
             // The length of a block is a u32.
             columns.push(place(reader) as u32);
@@ -138,7 +140,8 @@ impl EncodedMeasurement {
             let bytes = &self.block[*start as usize..end];
             let (field, name, kind) = column::head(&mut Reader::new(bytes)).ok()?;
             is_wanted(name).then(|| {
-                let (name, bytes) = (self.block.slice_ref(name), self.block.slice_ref(bytes));
+                let name = self.block.slice_ref(name);
+                let bytes = self.block.slice_ref(bytes);
                 (at, EncodedColumn { field, kind, name, rows: self.rows, bytes })
             })
         })
@@ -158,7 +161,8 @@ impl EncodedMeasurement {
     pub fn having(&self, tag: &[u8], values: &[Vec<u8>]) -> Result<Vec<usize>, DecodeError> {
         let reader = &mut Reader::new(&self.block[self.tags.clone()]);
         for _ in 0..reader.varint()? {
-            let (is_tag, mut found) = (reader.bytes()? == tag, Vec::new());
+            let is_tag = reader.bytes()? == tag;
+            let mut found = Vec::new();
             for index in 1..=reader.count(2)? as i64 {
                 let value = reader.bytes()?;
                 let is_wanted = || match values {
@@ -187,7 +191,8 @@ impl EncodedMeasurement {
     pub fn keys(&self, positions: &[usize]) -> Result<Vec<Vec<u8>>, DecodeError> {
         const NO_KEY: DecodeError = DecodeError::Invalid("a series has no valid key");
         let mut keys = vec![Reader::new(&self.block).bytes()?.to_vec(); positions.len()];
-        let (reader, mut values) = (&mut Reader::new(&self.block[self.tags.clone()]), Vec::new());
+        let reader = &mut Reader::new(&self.block[self.tags.clone()]);
+        let mut values = Vec::new();
         let end = positions.last().map_or(0, |last| last + 1);
         for _ in 0..reader.varint()? {
             let tag = reader.bytes()?;
@@ -223,7 +228,8 @@ impl EncodedMeasurement {
         let counts = packed::decode_start(&mut reader.clone(), self.series, end)?;
         let counts = counts.get(..end).ok_or(DecodeError::Truncated)?.iter().map(|it| *it as usize);
         packed::check(reader, self.series)?;
-        let (mut rows, mut end) = (Vec::with_capacity(positions.len()), 0);
+        let mut rows = Vec::with_capacity(positions.len());
+        let mut end = 0;
         for (at, count) in counts.clone().enumerate() {
             if positions.get(rows.len()) == Some(&at) {
                 rows.push(end..end + count);
@@ -232,7 +238,8 @@ impl EncodedMeasurement {
         }
         let mut all = packed::decode_start(reader, self.rows, end)?;
         times::restore(&mut all, counts);
-        let (mut times, is_time) = (Vec::new(), |time| (MIN_TIME..=MAX_TIME).contains(time));
+        let mut times = Vec::new();
+        let is_time = |time| (MIN_TIME..=MAX_TIME).contains(time);
         for rows in &mut rows {
             let of = &all[rows.clone()];
             if !of.is_sorted_by(|a, b| a < b) || !of.iter().all(is_time) {
@@ -288,19 +295,19 @@ mod tests {
             let whole = part.decode_listed(&mut DecodedKeys::default()).unwrap().remove(1);
             let measurement = EncodedMeasurement::new(Bytes::copy_from_slice(part.block(b"m").unwrap())).unwrap();
             prop_assert_eq!(measurement.times().unwrap(), (whole.counts.clone(), whole.times.clone()));
-            let mut values = Vec::from_iter(hosts.iter().map(|it| format!(r"h\ {it}").into_bytes()));
+            let mut values: Vec<_> = hosts.iter().map(|it| format!(r"h\ {it}").into_bytes()).collect();
             values.sort();
             let is_wanted = |at: &usize| values.iter().any(|it| whole.series.keys[*at].0.ends_with(it));
-            let positions = Vec::from_iter((0..whole.counts.len()).filter(is_wanted));
+            let positions: Vec<_> = (0..whole.counts.len()).filter(is_wanted).collect();
             prop_assert_eq!(&measurement.having(b"host", &values).unwrap(), &positions);
             prop_assert!(measurement.having(b"zone", &values).unwrap().is_empty());
-            let keys = Vec::from_iter(positions.iter().map(|at| whole.series.keys[*at].0.to_vec()));
+            let keys: Vec<_> = positions.iter().map(|at| whole.series.keys[*at].0.to_vec()).collect();
             prop_assert_eq!(measurement.keys(&positions).unwrap(), keys);
             let end = |count: usize| whole.counts[..count].iter().sum::<usize>();
             let before = |at: usize, time| end(at) + (end(at)..end(at + 1)).filter(|row| whole.times[*row] < time).count();
-            let rows = Vec::from_iter(positions.iter().map(|at| before(*at, from)..before(*at, 100_000)));
+            let rows: Vec<_> = positions.iter().map(|at| before(*at, from)..before(*at, 100_000)).collect();
             let excerpt = measurement.excerpt(&positions, &(from..100_000)).unwrap();
-            let times = Vec::from_iter(rows.iter().cloned().flatten().map(|row| whole.times[row]));
+            let times: Vec<_> = rows.iter().cloned().flatten().map(|row| whole.times[row]).collect();
             prop_assert_eq!((&excerpt.rows, excerpt.times), (&rows, times));
             prop_assert_eq!(measurement.columns(|_| true).count(), whole.columns.len());
             for (at, column) in measurement.columns(|_| true) {

@@ -107,7 +107,8 @@ mod tests {
             let mut keys = DecodedKeys::new(headroom);
             for time in 1..4 {
                 for part in [part("a", 0, time), part("b", 0, time), part("a", 1, time)] {
-                    let (with, without) = (part.decode_with(&mut keys), part.decode());
+                    let with = part.decode_with(&mut keys);
+                    let without = part.decode();
                     assert_eq!(format!("{:?}", with.unwrap()), format!("{:?}", without.unwrap()));
                 }
             }

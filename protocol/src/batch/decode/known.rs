@@ -143,7 +143,8 @@ impl KnownSeries {
         if size > self.headroom / 4 {
             return;
         }
-        let (sum, entry) = ((section.sum, place), Entry { bytes: section.bytes.into(), key_bytes });
+        let sum = (section.sum, place);
+        let entry = Entry { bytes: section.bytes.into(), key_bytes };
         let mut entries = self.entries();
         entries.bytes += size;
         match entries.by_sum.insert(sum, entry) {

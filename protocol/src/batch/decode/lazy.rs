@@ -56,7 +56,8 @@ impl<'a> EncodedSeries<'a> {
     /// # Errors
     /// The series break a rule of the format.
     pub fn decode(self) -> Result<SeriesTags<'a>, DecodeError> {
-        let (reader, budget) = (&mut Reader::new(self.0), &mut Budget::new(MAX_ROWS));
+        let reader = &mut Reader::new(self.0);
+        let budget = &mut Budget::new(MAX_ROWS);
         let (name, series) = measurement::begin(reader, budget)?;
         SeriesTags::decode(reader, name, series, budget)
     }
@@ -120,7 +121,7 @@ impl EncodedColumn {
     /// The values break a rule of the format, or there are no such rows.
     pub fn decode_rows(&self, rows: &[Range<usize>]) -> Result<Column, DecodeError> {
         let string = |bytes: &[u8]| self.bytes.slice_ref(bytes);
-        column::decode_rows(&mut Reader::new(&self.bytes), (self.rows, rows), &string)
+        column::decode_rows(&mut Reader::new(&self.bytes), self.rows, rows, &string)
     }
 }
 
@@ -171,7 +172,7 @@ impl EncodedBatch {
             let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
             if columns > 1 || extent.rows > most_rows || !samples.add(series, &times, &reader)? {
                 let times = std::mem::take(&mut times);
-                measurements.push(read_columns(&self.bytes, reader, columns, (series, times))?);
+                measurements.push(read_columns(&self.bytes, reader, columns, series, times)?);
             }
             Ok::<_, DecodeError>(extent)
         })?;
@@ -218,7 +219,7 @@ fn read<'a>(
     let times = Times::decode(&mut reader, count, budget)?;
     let extent = Extent { name, rows: times.times.len(), range: times.range };
     let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
-    Ok((read_columns(part, reader, columns, (series, times))?, extent))
+    Ok((read_columns(part, reader, columns, series, times)?, extent))
 }
 
 /// Reads the `count` columns that end a measurement. `reader` reads a slice of `part`.
@@ -226,10 +227,12 @@ fn read_columns<S>(
     part: &Bytes,
     mut reader: Reader<'_>,
     count: usize,
-    (series, Times { counts, times, .. }): (S, Times),
+    series: S,
+    Times { counts, times, .. }: Times,
 ) -> Result<LazyMeasurement<S>, DecodeError> {
     let rows = times.len();
-    let (mut heads, mut columns) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    let mut heads = Vec::with_capacity(count);
+    let mut columns = Vec::with_capacity(count);
     for _ in 0..count {
         let rest = reader.rest();
         let head = column::check(&mut reader, rows)?;
@@ -269,12 +272,14 @@ mod tests {
 
     #[test]
     fn measurements_have_what_decoding_gives_and_refuse_what_it_refuses() {
-        let (whole, keys) = (part(), &mut DecodedKeys::default());
+        let whole = part();
+        let keys = &mut DecodedKeys::default();
         for changed in HEADER_LEN..=whole.len() {
             let mut bytes = whole.to_vec();
             bytes.iter_mut().skip(changed).take(1).for_each(|byte| *byte ^= 1);
             let part = EncodedBatch::parse_verified(bytes.into()).unwrap();
-            let (decoded, measurements) = (part.decode_listed(keys), part.decode_lazily(keys));
+            let decoded = part.decode_listed(keys);
+            let measurements = part.decode_lazily(keys);
             assert_eq!(decoded.is_ok(), measurements.is_ok(), "byte {changed}");
             let lazy = part.decode_times();
             let lazy = lazy.is_ok_and(|all| all.iter().all(|it| it.series.decode().is_ok()));

@@ -35,7 +35,8 @@ impl DecodedBatch {
         schema: Schema<'_>,
         meta_index: MetaIndex,
     ) -> Result<Bytes, EncodeError> {
-        let (header, mut batch) = (PartHeader { meta_index, ..self.header.part }, Batch::new());
+        let header = PartHeader { meta_index, ..self.header.part };
+        let mut batch = Batch::new();
         for (key, _, rows) in self.into_rows() {
             for (row, time) in rows.times.iter().enumerate() {
                 let columns = rows.columns.iter();

@@ -59,7 +59,8 @@ impl<'a> Samples<'a> {
         if !matches!(kind, FieldType::Float | FieldType::Integer) {
             return Ok(false);
         }
-        let (mut reader, rows) = (reader.clone(), times.len());
+        let mut reader = reader.clone();
+        let rows = times.len();
         let column = column::decode(&mut reader, rows, &|_| bytes::Bytes::new())?;
         column::every_row(std::iter::once(&column.present), rows)?;
         reader.finish()?;

@@ -117,7 +117,7 @@ impl<'a> SeriesTags<'a> {
         budget: &mut Budget,
     ) -> Result<Self, DecodeError> {
         let (read, may_repeat) =
-            Self::read(reader, (name, series), budget, &mut Buffers::default(), true)?;
+            Self::read(reader, name, series, budget, &mut Buffers::default(), true)?;
         if may_repeat {
             read.check_distinct()?;
         }
@@ -133,7 +133,7 @@ impl<'a> SeriesTags<'a> {
         buffers: &mut Buffers<'a>,
     ) -> Result<usize, DecodeError> {
         let mut begin = reader.clone();
-        let (read, may_repeat) = Self::read(reader, (name, series), budget, buffers, false)?;
+        let (read, may_repeat) = Self::read(reader, name, series, budget, buffers, false)?;
         if may_repeat {
             Self::decode(&mut begin, name, series, &mut Budget::new(series))?;
         }
@@ -144,7 +144,8 @@ impl<'a> SeriesTags<'a> {
     /// pass through one buffer.
     fn read(
         reader: &mut Reader<'a>,
-        (name, series): (&'a [u8], usize),
+        name: &'a [u8],
+        series: usize,
         budget: &mut Budget,
         Buffers { tag, numbers, sums, hashes }: &mut Buffers<'a>,
         keeps: bool,
@@ -205,7 +206,8 @@ impl<'a> SeriesTags<'a> {
     /// and value, once for each value of a dictionary. This hashes all series at the cost of their distinct tags.
     #[inline]
     pub fn sums(&self, start: u128, mut number: impl FnMut(&[u8], &[u8]) -> u128) -> Vec<u128> {
-        let (mut sums, mut numbers) = (vec![start; self.series], Vec::new());
+        let mut sums = vec![start; self.series];
+        let mut numbers = Vec::new();
         self.tags.iter().for_each(|tag| tag.add_to(&mut sums, &mut numbers, &mut number));
         sums
     }
@@ -225,7 +227,8 @@ impl<'a> SeriesTags<'a> {
     /// All keys, concatenated, and where each ends.
     fn concatenated(&self) -> (Vec<u8>, Vec<usize>) {
         // Each short value is spelled once with its key, and padded.
-        let (mut spelled, mut firsts) = (Vec::new(), Vec::with_capacity(self.tags.len()));
+        let mut spelled = Vec::new();
+        let mut firsts = Vec::with_capacity(self.tags.len());
         let mut text = Vec::with_capacity(SHORT);
         for tag in &self.tags {
             firsts.push(spelled.len());
@@ -293,7 +296,8 @@ mod tests {
             dictionaries in prop::array::uniform2(prop::array::uniform3("a|b|c{29,31}")),
             series in prop::collection::vec(prop::array::uniform2(0..4_usize), 3..6),
         ) {
-            let (mut bytes, mut keys) = (vec![2], vec![b"m".to_vec(); series.len()]);
+            let mut bytes = vec![2];
+            let mut keys = vec![b"m".to_vec(); series.len()];
             for (at, (tag, dictionary)) in ["s", "t"].into_iter().zip(&dictionaries).enumerate() {
                 put_bytes(&mut bytes, tag.as_bytes());
                 put_varint(&mut bytes, 3);
@@ -307,7 +311,8 @@ mod tests {
             let read = SeriesTags::decode(&mut Reader::new(&bytes), b"m", series.len(), budget);
             let repeats = (1..keys.len()).any(|at| keys[..at].contains(&keys[at]));
             prop_assert_eq!(read.is_err(), repeats);
-            let (reader, buffers) = (&mut Reader::new(&bytes), &mut Buffers::default());
+            let reader = &mut Reader::new(&bytes);
+            let buffers = &mut Buffers::default();
             let checked = SeriesTags::check(reader, b"m", series.len(), budget, buffers);
             prop_assert_eq!(checked.ok(), (!repeats).then(|| keys.concat().len()));
             let Ok(read) = read else { return Ok(()) };

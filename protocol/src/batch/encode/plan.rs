@@ -100,7 +100,8 @@ impl Plan {
             self.times.extend(self.order.iter().map(time));
             return true;
         }
-        let (mut start, mut once) = (0, true);
+        let mut start = 0;
+        let mut once = true;
         self.times.reserve(self.order.len());
         for &count in &self.counts {
             let end = start + count as usize;

@@ -95,7 +95,8 @@ pub(super) fn write(
 /// What [`encode`] gives for one series. Its key has the tags in one place and in their order.
 fn encode_key(out: &mut Vec<u8>, key: &[u8]) {
     put_varint(out, 1);
-    let (start, mut count) = (out.len(), 0);
+    let start = out.len();
+    let mut count = 0;
     out.push(0);
     for (key, value) in tags_of(key) {
         put_bytes(out, key);
@@ -173,7 +174,8 @@ mod tests {
             let mut batch = Batch::new();
             let measurement = batch.measurement("m, n")?;
             let series = measurement.series(&Vec::from_iter(tags))?;
-            let (mut from_key, mut from_columns) = (Vec::new(), Vec::new());
+            let mut from_key = Vec::new();
+            let mut from_columns = Vec::new();
             encode_key(&mut from_key, measurement.series_key(series));
             encode(&mut from_columns, measurement, &[series.index()], &mut Scratch::default());
             prop_assert_eq!(from_key, from_columns);

@@ -190,7 +190,8 @@ proptest! {
         let mut text = lines_in.join(&b'\n');
         change(&mut text, &changes);
         let options = Options { precision: unit.parse().unwrap(), default_time };
-        let (mut fast, mut strict) = (Batch::new(), Batch::new());
+        let mut fast = Batch::new();
+        let mut strict = Batch::new();
         let a = Parser::new(&mut fast, &text, options).run(true, Portion::ALL).0;
         let b = Parser::new(&mut strict, &text, options).run(false, Portion::ALL).0;
         prop_assert_eq!((a.points, a.errors), (b.points, b.errors));
@@ -207,7 +208,9 @@ proptest! {
     fn lines_do_not_depend_on_their_neighbours(lines_in in usual(), changes in changes()) {
         let mut text = lines_in.join(&b'\n');
         change(&mut text, &changes);
-        let (mut alone, mut errors, mut at) = (Batch::new(), Vec::new(), 0);
+        let mut alone = Batch::new();
+        let mut errors = Vec::new();
+        let mut at = 0;
         let mut parsed = Vec::new();
         while at < text.len() {
             let end = line_end(&text, at);
@@ -233,7 +236,8 @@ proptest! {
         (before, text) in (usual(), usual()),
         (changes_before, changes) in (changes(), changes()),
     ) {
-        let (mut before, mut text) = (before.join(&b'\n'), text.join(&b'\n'));
+        let mut before = before.join(&b'\n');
+        let mut text = text.join(&b'\n');
         change(&mut before, &changes_before);
         change(&mut text, &changes);
         let mut used = Batch::new();
@@ -245,7 +249,8 @@ proptest! {
         prop_assert_eq!((outcome.points, &outcome.errors), (expected.points, &expected.errors));
         check_series(&used);
         // Measurements are in the order in which they came first.
-        let (mut used, mut fresh) = (lines(&used), lines(&fresh));
+        let mut used = lines(&used);
+        let mut fresh = lines(&fresh);
         used.sort();
         fresh.sort();
         prop_assert_eq!(used, fresh);

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// One value. Odd fields have strings of this length.
-fn write(time: i64, version: u64, (field, name): (u32, usize), length: usize) -> Rows {
+fn write(time: i64, version: u64, field: u32, name: usize, length: usize) -> Rows {
     let values = match field % 2 {
         0 => Values::Integer(vec![length as i64]),
         _ => Values::String(vec![vec![b'x'; length].into()]),
@@ -27,7 +27,7 @@ fn uneven() -> impl Strategy<Value = Rows> {
     let time = prop_oneof![3 => 0_i64..30, 1 => Just(7)];
     vec((time, 1_u64..6, 1_u32..9, length), 0..80).prop_map(|writes| {
         let one = |(time, version, field, length)| {
-            write(time, version, (field, if field > 6 { 150 } else { 0 }), length)
+            write(time, version, field, if field > 6 { 150 } else { 0 }, length)
         };
         Rows::merge(writes.into_iter().map(one).collect())
     })
@@ -79,10 +79,10 @@ proptest! {
 #[test]
 fn long_strings_and_long_names_fit_into_frames() {
     let shapes: [Vec<Rows>; 4] = [
-        (0..2_000).map(|n| write(n, 1, (1, 0), if n < 9 { MAX_STRING_LEN } else { 5 })).collect(),
-        (0..6).map(|n| write(0, 1, (2 * n + 1, 0), MAX_STRING_LEN)).collect(),
-        (0..6).map(|n| write(0, n.into(), (2 * n + 1, 0), MAX_STRING_LEN)).collect(),
-        (0..240).map(|n| write((n / 80).into(), 1, (n % 80, MAX_KEY_LEN - 2), 1)).collect(),
+        (0..2_000).map(|n| write(n, 1, 1, 0, if n < 9 { MAX_STRING_LEN } else { 5 })).collect(),
+        (0..6).map(|n| write(0, 1, 2 * n + 1, 0, MAX_STRING_LEN)).collect(),
+        (0..6).map(|n| write(0, n.into(), 2 * n + 1, 0, MAX_STRING_LEN)).collect(),
+        (0..240).map(|n| write((n / 80).into(), 1, n % 80, MAX_KEY_LEN - 2, 1)).collect(),
     ];
     for rows in shapes.map(Rows::merge) {
         let pieces = rows.split(Size::FRAME).unwrap();

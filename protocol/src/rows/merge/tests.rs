@@ -75,7 +75,9 @@ fn cells() -> impl Strategy<Value = Vec<Cell>> {
 proptest! {
     #[test]
     fn merging_is_the_model(a in cells(), b in cells(), c in cells()) {
-        let (ra, rb, rc) = (rows_of(&a), rows_of(&b), rows_of(&c));
+        let ra = rows_of(&a);
+        let rb = rows_of(&b);
+        let rc = rows_of(&c);
         let all: Vec<Cell> = [a, b, c].concat();
         let expected = model(&all);
         let at_once = Rows::merge(vec![ra.clone(), rb.clone(), rc.clone()]);

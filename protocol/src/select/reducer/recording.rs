@@ -122,7 +122,7 @@ impl Reducer {
     /// The flags say whether the rows count for the digests, and for the aggregates.
     pub(super) fn add_recorded(&mut self, rows: RowsRef<'_>, digests: bool, reduces: bool) -> bool {
         let Some((mut recording, before)) = self.recording.take() else { return false };
-        let runs = Vec::from_iter(self.runs.iter().map(|(_, rows)| rows.clone()).enumerate());
+        let runs: Vec<_> = self.runs.iter().map(|(_, rows)| rows.clone()).enumerate().collect();
         let times = runs.iter().map(|(_, run)| rows.times[run.start]).collect();
         let mut piece =
             Piece { times, digests: Vec::new(), fields: Vec::with_capacity(rows.columns.len()) };
@@ -175,13 +175,15 @@ mod tests {
     #[test]
     fn tables_end_after_the_same_series_when_their_rows_are_replayed() {
         let times = Vec::from_iter(0..50_000);
-        let (present, values) = (Presence::all(times.len()), Values::Integer(times.clone()));
+        let present = Presence::all(times.len());
+        let values = Values::Integer(times.clone());
         let columns = [Column { field: FieldId(1), name: "v".into(), present, values }];
         let rows = RowsRef { times: &times, versions: &[], columns: &columns };
         let selection =
             Selection::default().grouped(Grouping::new(Grid::new(9_000, 0), Vec::new()));
         let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(1));
-        let (mut reducers, mut tables) = ([(); 3].map(|()| Reducer::new(&evaluator).unwrap()), 0);
+        let mut reducers = [(); 3].map(|()| Reducer::new(&evaluator).unwrap());
+        let mut tables = 0;
         for host in 100..200 {
             reducers.iter_mut().for_each(|it| _ = it.begin(format!("m,host={host}").into()));
             let [plain, recording, replaying] = &mut reducers;

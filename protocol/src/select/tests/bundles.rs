@@ -43,7 +43,8 @@ proptest! {
         let selection = selection.grouped(Grouping { only_digests, ..grouping });
         let evaluator = Evaluator::new(selection).unwrap().with_digest(seed);
         let [found, expected] = [true, false].map(|is_bundled| {
-            let (mut reducer, mut entries) = (Reducer::new(&evaluator).unwrap(), Vec::new());
+            let mut reducer = Reducer::new(&evaluator).unwrap();
+            let mut entries = Vec::new();
             for (key, table) in KEYS.iter().zip(&all) {
                 reducer.begin(key.clone());
                 for bundles in pieces(&evaluator, table, cut) {

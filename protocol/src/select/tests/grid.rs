@@ -37,7 +37,8 @@ fn a_signature_follows_the_windows_and_not_the_range_of_the_query() {
     let ahead = |time| if time < SPRING + HOUR { 3_600 } else { 7_200 };
     let since =
         |days: i64| Grid::new(DAY.cast_unsigned(), 0).in_zone(SPRING - days * DAY..AUTUMN, ahead);
-    let (before, across) = ((SPRING - 3 * DAY, SPRING - DAY), (SPRING - 3 * DAY, SPRING + 3 * DAY));
+    let before = (SPRING - 3 * DAY, SPRING - DAY);
+    let across = (SPRING - 3 * DAY, SPRING + 3 * DAY);
     let winter = Grid::new(DAY.cast_unsigned(), -HOUR);
     assert_eq!(since(5).signature(across), since(9).signature(across));
     assert_eq!(since(5).signature(before), winter.signature(before));
@@ -79,7 +80,7 @@ proptest! {
         lengths in prop::collection::vec(1_i64..3_000_000, 1..20),
         first in -4_000_000_000_i64..4_000_000_000, nanos in 0_i64..1_000_000_000,
     ) {
-        let seconds = Vec::from_iter((0..=lengths.len()).map(|at| first + lengths[..at].iter().sum::<i64>()));
+        let seconds: Vec<_> = (0..=lengths.len()).map(|at| first + lengths[..at].iter().sum::<i64>()).collect();
         let grid = Grid::beginning_at(&seconds, nanos);
         for two in seconds.windows(2) {
             let [start, end] = [two[0], two[1]].map(|second| second * 1_000_000_000 + nanos);

@@ -25,7 +25,8 @@ fn key(number: usize) -> Bytes {
 
 /// The entries for some series, each of which is pushed in two pieces.
 fn entries(evaluator: &Evaluator, all: &[Series], cut: i64) -> Vec<Bytes> {
-    let (mut reducer, mut entries) = (Reducer::new(evaluator).unwrap(), Vec::new());
+    let mut reducer = Reducer::new(evaluator).unwrap();
+    let mut entries = Vec::new();
     for (number, series) in all.iter().enumerate() {
         reducer.begin(key(number));
         let mut pieces =
@@ -114,7 +115,8 @@ proptest! {
         let evaluator = Evaluator::new(selection.clone()).unwrap().with_digest(seed);
         let found = entries(&evaluator, &all, cut);
         prop_assert_eq!(&found, &entries(&evaluator, &all, i64::MIN));
-        let (mut grouper, mut left) = (Grouper::new(&grouping.tags), all.iter().enumerate().peekable());
+        let mut grouper = Grouper::new(&grouping.tags);
+        let mut left = all.iter().enumerate().peekable();
         for (last, table) in found.iter().map(decoded) {
             let Some(table) = table else { return Ok(()) };
             prop_assert!(table.fits(&grouping) && table.bytes() <= 2 * grouping.bytes as usize);
@@ -167,7 +169,7 @@ proptest! {
         let [whole, digests, others] = [(false, 1), (true, 1), (true, 2)].map(|(only_digests, seed)| {
             let selection = selection.clone().grouped(Grouping { only_digests, ..grouping.clone() });
             let found = entries(&Evaluator::new(selection).unwrap().with_digest(Some(seed)), &all, cut);
-            Vec::from_iter(found.iter().map(|entry| EncodedAnswer::parse(entry).unwrap()))
+            found.iter().map(|entry| EncodedAnswer::parse(entry).unwrap()).collect::<Vec<_>>()
         });
         prop_assert_eq!(whole.len(), digests.len());
         for ((whole, digests), other) in whole.iter().zip(&digests).zip(&others) {
@@ -188,7 +190,9 @@ proptest! {
         cut in -30_i64..30,
     ) {
         let read = |only_ends, cut| {
-            let (selectors, grid, bytes) = (vec![selector], Grid::WHOLE, 1 << 20);
+            let selectors = vec![selector];
+            let grid = Grid::WHOLE;
+            let bytes = 1 << 20;
             let grouping = Grouping { only_ends, selectors, grid, bytes, ..grouping.clone() };
             let selection = Selection { fields: vec!["f".into()], ..selection.clone() }.grouped(grouping);
             entries(&Evaluator::new(selection).unwrap().with_digest(Some(3)), &all, cut)
@@ -227,7 +231,8 @@ proptest! {
         (at, byte) in any::<(prop::sample::Index, u8)>(),
     ) {
         for entry in entries(&Evaluator::new(selection).unwrap().with_digest(Some(1)), &all, 0) {
-            let (mut changed, at) = (entry.to_vec(), at.index(entry.len()));
+            let mut changed = entry.to_vec();
+            let at = at.index(entry.len());
             changed[at] = byte;
             for bytes in [changed.into(), entry.slice(..at)] {
                 let Ok(Ok(Some(mut table))) = EncodedAnswer::parse(&bytes).map(|it| it.table()) else { continue };
@@ -246,13 +251,16 @@ fn sums(all: &[&[(i64, i64)]], condition: Condition) -> Table {
     let grouping = Grouping { sums: true, ..Grouping::new(Grid::new(10, 0), vec!["rack".into()]) };
     let selection = Selection { condition, ..Selection::default() }.grouped(grouping);
     let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(7));
-    decoded(&entries(&evaluator, &Vec::from_iter(all.iter().map(series)), 0)[0]).1.unwrap()
+    decoded(&entries(&evaluator, &all.iter().map(series).collect::<Vec<_>>(), 0)[0]).1.unwrap()
 }
 
 #[test]
 fn digests_tell_apart_what_aggregates_do_not() {
     let differences = |one: &Table, other: &Table| {
-        Vec::from_iter(one.differences(other).into_iter().map(|(start, it)| (start, it.to_vec())))
+        one.differences(other)
+            .into_iter()
+            .map(|(start, it)| (start, it.to_vec()))
+            .collect::<Vec<_>>()
     };
     let all = Condition::default;
     let table = sums(&[&[(1, 1), (11, 5)], &[(1, 9)], &[(1, 2)]], all());
@@ -282,7 +290,7 @@ fn a_full_table_takes_further_series_of_its_groups() {
         let grouping = Grouping { bytes: 4_000, ..Grouping::new(Grid::new(1, 0), tags) };
         let selection = Selection::default().grouped(grouping);
         let found = entries(&Evaluator::new(selection).unwrap(), &vec![series.clone(); 6], 0);
-        Vec::from_iter(found.iter().map(|entry| decoded(entry).1.unwrap().series))
+        found.iter().map(|entry| decoded(entry).1.unwrap().series).collect::<Vec<_>>()
     };
     assert_eq!(tables(Vec::new()), [6]);
     assert_eq!(tables(vec!["host".into()]), [1; 6]);

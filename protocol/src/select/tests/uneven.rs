@@ -4,7 +4,8 @@ use super::*;
 use crate::rows::{Presence, Values};
 
 fn block(times: Range<i64>, fields: Range<u32>, values: &Values) -> Rows {
-    let (times, len) = (Vec::from_iter(times), values.len());
+    let times = Vec::from_iter(times);
+    let len = values.len();
     let column = |field| Column {
         field: FieldId(field),
         name: format!("f{field}").into(),

@@ -11,7 +11,8 @@ const REACH: u32 = 14;
 /// Appends a chunk. Returns false, and appends nothing, if its numbers are too far apart.
 pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool {
     let origin = chunk[0].clamp(i64::MIN + (1 << REACH), i64::MAX - (1 << REACH)) - (1 << REACH);
-    let (mut numbers, mut all) = ([0_i16; CHUNK], 0);
+    let mut numbers = [0_i16; CHUNK];
+    let mut all = 0;
     for (short, number) in numbers.iter_mut().zip(chunk) {
         let distance = number.wrapping_sub(origin);
         all |= distance;
@@ -46,9 +47,11 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
 /// As [`super::frame`].
 #[inline(never)]
 fn frame(numbers: &[i16; CHUNK]) -> (i16, u8) {
-    let (mut least, mut most) = (i16::MAX, i16::MIN);
+    let mut least = i16::MAX;
+    let mut most = i16::MIN;
     for &number in numbers {
-        (least, most) = (least.min(number), most.max(number));
+        least = least.min(number);
+        most = most.max(number);
     }
     (least, (16 - most.abs_diff(least).leading_zeros()) as u8)
 }
@@ -97,7 +100,8 @@ pub(super) const fn unpacker(width: u8) -> Option<Unpack> {
 fn unpack<const WIDTH: usize>(out: &mut Vec<i64>, bytes: &[u8], first: i64, step: Option<i64>) {
     let mut buffer = [0_u8; 2 * CHUNK];
     buffer[..bytes.len()].copy_from_slice(bytes);
-    let (from, mut next) = (out.len(), first);
+    let from = out.len();
+    let mut next = first;
     out.extend_from_slice(&[0; CHUNK]);
     for (at, eight) in out[from..].as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let mut word = [0; 16];
