@@ -368,7 +368,8 @@ struct Leaf {
 
 impl Leaf {
     fn write(self, dir: &Path, ca: &Authority, existing: Existing) -> Result<PathBuf, IssueError> {
-        let (key, certificate) = (self.key.serialize_pem(), self.certificate.pem());
+        let key = self.key.serialize_pem();
+        let certificate = self.certificate.pem();
         ca.place(dir, self.identity.name(), Some(&key), &certificate, existing)
     }
 

@@ -280,7 +280,8 @@ impl Credentials {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let name = ServerName::try_from(SERVER_NAME).unwrap();
-        let (leaf, others) = (&chain[0], &chain[1..]);
+        let leaf = &chain[0];
+        let others = &chain[1..];
         self.server_verifier()?.verify_server_cert(leaf, others, &name, &[], now).map(drop)
     }
 
@@ -289,7 +290,8 @@ impl Credentials {
     }
 
     fn client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
-        let (roots, provider) = (Arc::clone(&self.roots), Arc::clone(&self.provider));
+        let roots = Arc::clone(&self.roots);
+        let provider = Arc::clone(&self.provider);
         let usual = WebPkiClientVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|e| rustls::Error::General(e.to_string()))?;
@@ -297,7 +299,8 @@ impl Credentials {
     }
 
     fn server_verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, rustls::Error> {
-        let (roots, provider) = (Arc::clone(&self.roots), Arc::clone(&self.provider));
+        let roots = Arc::clone(&self.roots);
+        let provider = Arc::clone(&self.provider);
         let usual = WebPkiServerVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|e| rustls::Error::General(e.to_string()))?;

@@ -122,7 +122,8 @@ impl Folder {
         }
         match self.read(now) {
             Ok(new) => {
-                (self.taken, self.unusable) = (stamp, None);
+                self.taken = stamp;
+                self.unusable = None;
                 if self.is_invitation && new.chain() == self.current.chain() {
                     return Ok(None);
                 }
@@ -167,7 +168,8 @@ impl Folder {
         } else {
             (Credentials::load(&self.dir, now)?, self.dir.join(LEAF_CERT))
         };
-        let (was, is) = (self.current.identity(), new.identity());
+        let was = self.current.identity();
+        let is = new.identity();
         let same =
             was.cluster == is.cluster && was.is_node() == is.is_node() && was.name() == is.name();
         if !same {

@@ -19,7 +19,8 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 /// `None` if none of them can be read.
 #[must_use]
 pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Option<ClientConfig> {
-    let (mut roots, provider) = (RootCertStore::empty(), Arc::new(aws_lc_rs::default_provider()));
+    let mut roots = RootCertStore::empty();
+    let provider = Arc::new(aws_lc_rs::default_provider());
     roots.add_parsable_certificates(trusted.iter().cloned());
     let by_roots = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
     let verifier = Arc::new(Verifier { trusted, by_roots: by_roots.build().ok()? });

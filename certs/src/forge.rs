@@ -59,7 +59,8 @@ impl Forgery<'_> {
             None => params.self_signed(&key)?,
         };
         let der = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let (chain, roots) = (vec![certificate.into()], self.trusts.roots());
+        let chain = vec![certificate.into()];
+        let roots = self.trusts.roots();
         Ok(Credentials::new(self.holder, validity.not_after, chain, der, roots)?)
     }
 }

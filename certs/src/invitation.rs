@@ -56,7 +56,8 @@ impl Invitation {
     /// # Errors
     /// If the text is no invitation, or not all of one.
     pub fn parse(text: &[u8]) -> Result<Self, InvitationError> {
-        let (mut visible, mut ends) = (String::new(), Vec::new());
+        let mut visible = String::new();
+        let mut ends = Vec::new();
         for line in text.split(|byte| *byte == b'\n') {
             visible.extend(line.iter().copied().filter(u8::is_ascii_graphic).map(char::from));
             ends.push(visible.len());
@@ -127,8 +128,8 @@ impl Invitation {
     pub fn credentials(&self, now: UnixTime) -> Result<Credentials, InvitationError> {
         let chain = certificates(&self.certificate);
         let parts = || {
-            let (leaf, key) =
-                (chain.first()?, PrivateKeyDer::from_pem_slice(self.key.as_bytes()).ok()?);
+            let leaf = chain.first()?;
+            let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).ok()?;
             Some((
                 Identity::from_certificate(leaf).ok()?,
                 Validity::of(&parse_der(leaf).ok()?),

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn every_key_file_is_p256_in_version_1() {
-        let (dir, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+        let dir = tempfile::tempdir().unwrap();
+        let now = UnixTime::now();
         let dir = dir.path();
         let ca = authority(dir);
         ca.issue_node(dir, "n1", &[], now, Existing::Refuse).unwrap();
@@ -68,17 +69,19 @@ mod tests {
 
     #[test]
     fn keys_of_version_2_load_and_a_renewal_rewrites_them() {
-        let (dir, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+        let dir = tempfile::tempdir().unwrap();
+        let now = UnixTime::now();
         let dir = dir.path();
         // These are the files of version 0.1.0: Ed25519 keys in version 2.
         let old = || {
             let key = Ed25519KeyPair::generate().unwrap().to_pkcs8().unwrap();
             KeyPair::try_from(key.as_ref()).unwrap()
         };
-        let (ca_key, node_key) = (old(), old());
+        let ca_key = old();
+        let node_key = old();
         let files = [dir.join("ca.key"), dir.join("n1/tls.key")];
-        let (ca_text, ca_der) =
-            (ca_key.serialize_pem(), version_1(&ca_key).unwrap().serialize_der());
+        let ca_text = ca_key.serialize_pem();
+        let ca_der = version_1(&ca_key).unwrap().serialize_der();
         let ca = Authority::with_key("c", Config::default(), now, ca_key).unwrap();
         let certificate = ca.certify_node("n1", &[], now, &node_key).unwrap();
         let node = ca

@@ -304,7 +304,8 @@ fn leaf_hint(dir: &Path, files: &[PathBuf; 3]) -> String {
 }
 
 fn remake_hint(dir: &Path, identity: &Identity) -> String {
-    let (place, name) = (dir_and_name(dir), identity.name());
+    let place = dir_and_name(dir);
+    let name = identity.name();
     // A directory that is not named after its holder is not the one that the CA has made.
     if !dir.ends_with(name) {
         return format!(

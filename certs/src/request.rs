@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_key_never_leaves_its_host_and_the_signer_decides_what_it_is() {
-        let (host, offline) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let host = tempfile::tempdir().unwrap();
+        let offline = tempfile::tempdir().unwrap();
         let ca = Authority::ephemeral("prod", Config::default(), now()).unwrap();
         let sans = ["n1.example.org".to_owned(), "10.0.0.1".to_owned()];
         let made = request(host.path(), "n1", &sans, Existing::Refuse).unwrap();
@@ -172,7 +173,8 @@ mod tests {
 
     #[test]
     fn what_was_requested_is_renewed_for_the_same_key_unless_that_is_revoked() {
-        let (host, offline) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let host = tempfile::tempdir().unwrap();
+        let offline = tempfile::tempdir().unwrap();
         let pki = offline.path();
         let ca =
             Authority::create(pki, "prod", Config::default(), now(), Existing::Refuse).unwrap();
@@ -218,7 +220,8 @@ mod tests {
 
     #[test]
     fn a_certificate_comes_to_no_key_but_its_own() {
-        let (host, pki) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let host = tempfile::tempdir().unwrap();
+        let pki = tempfile::tempdir().unwrap();
         let ca = Authority::ephemeral("prod", Config::default(), now()).unwrap();
         let file = request(host.path(), "n1", &[], Existing::Refuse).unwrap().join(REQUEST);
         // Somebody made a key of that name there too.

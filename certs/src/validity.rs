@@ -43,7 +43,9 @@ impl fmt::Display for Moment {
             return write!(f, "@{}", self.0);
         };
         let time = time.to_datetime();
-        let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
+        let year = time.year();
+        let month = u8::from(time.month());
+        let day = time.day();
         let (hour, minute, second) = time.to_hms();
         write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
     }

@@ -25,7 +25,8 @@ fn identities_are_read_and_written_as_specified() {
         let read: Identity = uri.parse().unwrap();
         let roles: Roles =
             vector.one("roles").split(',').filter_map(|role| role.parse().ok()).collect();
-        let (cluster, name) = (vector.one("cluster"), vector.one("name"));
+        let cluster = vector.one("cluster");
+        let name = vector.one("name");
         let made = match vector.one("holder") {
             "node" => Identity::node(cluster, name).unwrap(),
             _ => Identity::client(cluster, name, roles).unwrap(),

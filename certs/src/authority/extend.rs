@@ -53,7 +53,8 @@ impl Authority {
         // A browser may refuse to store two certificates with one number.
         params.serial_number = Some(serial()?);
         let signed = params.self_signed(self.issuer.key())?;
-        let (old, new) = (parse_der(old)?, parse_der(signed.der())?);
+        let old = parse_der(old)?;
+        let new = parse_der(signed.der())?;
         let is_same = old.subject().as_raw() == new.subject().as_raw()
             && old
                 .extensions()
@@ -86,7 +87,8 @@ impl Authority {
         else {
             return Ok(false);
         };
-        let (old, identity) = (parse_der(leaf)?, Identity::from_certificate(leaf)?);
+        let old = parse_der(leaf)?;
+        let identity = Identity::from_certificate(leaf)?;
         let wanted = match &identity.kind {
             _ if identity.name() != name => return Ok(false),
             Kind::Node { .. } => self.node(name, &additional(&old))?,

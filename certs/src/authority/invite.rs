@@ -37,7 +37,8 @@ impl Authority {
             Bearer::Node => self.sign_node(name, sans, now)?,
             Bearer::Client(roles) => self.sign_client(name, roles, now)?,
         };
-        let (certificate, key) = (leaf.certificate.pem(), leaf.key.serialize_pem());
+        let certificate = leaf.certificate.pem();
+        let key = leaf.key.serialize_pem();
         self.place(dir, name, None, &certificate, Existing::Replace)?;
         Ok(Invitation {
             seeds: Vec::new(),
@@ -85,7 +86,8 @@ mod tests {
     use crate::{Config, Credentials, Roles};
 
     fn invite(pki: &Path, bearer: Bearer) -> Result<Invitation, IssueError> {
-        let (config, now) = (Config::default(), UnixTime::now());
+        let config = Config::default();
+        let now = UnixTime::now();
         let ca = Authority::open(pki, config.clone());
         let ca = ca.or_else(|_| Authority::create(pki, "c", config, now, Existing::Refuse))?;
         let mut invitation = ca.invite(pki, "n2", (bearer, &[]), now)?;

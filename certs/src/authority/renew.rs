@@ -76,7 +76,8 @@ impl Authority {
     /// Replaces `dir/ca.key` by version 1 of the same key, if it is this CA's key in version 2. A link is left alone,
     /// because its owner keeps the key elsewhere on purpose.
     fn rewrite_old_key(&self, dir: &Path) {
-        let (file, old) = (dir.join(CA_KEY), self.issuer.key());
+        let file = dir.join(CA_KEY);
+        let old = self.issuer.key();
         let Ok(new) = crate::key::version_1(old) else { return };
         let is_old = new.serialized_der() != old.serialized_der()
             && fs::read_to_string(&file).is_ok_and(|text| text == old.serialize_pem());
@@ -115,7 +116,8 @@ impl Authority {
         let identity = Identity::from_certificate(leaf)
             .map_err(|source| LoadError::Identity { file: file.clone(), source })?;
         if identity.cluster != self.cluster {
-            let (cluster, file) = (self.cluster.clone(), dir.join(super::CA_CERT));
+            let cluster = self.cluster.clone();
+            let file = dir.join(super::CA_CERT);
             return Err(LoadError::OtherCluster { file, cluster, identity }.into());
         }
         let parsed = parse_der(leaf).map_err(|e| damaged(&file, &e.to_string()))?;

@@ -125,7 +125,8 @@ impl Authority {
 /// The entries of the lists in `dir`, and the highest list number, which is 0 without a list.
 fn read(dir: &Path) -> Result<(Entries, u64), IssueError> {
     let file = dir.join(CRL);
-    let (mut entries, mut highest) = (Entries::new(), 0);
+    let mut entries = Entries::new();
+    let mut highest = 0;
     for der in read_lists(&file)? {
         let list = parse_list(&file, &der)?;
         let number =

@@ -80,7 +80,8 @@ impl Authority {
         let key = rcgen::PublicKeyData::der_bytes(self.issuer.key());
         parse_der(leaf).is_ok_and(|leaf| {
             provider.signature_verification_algorithms.all.iter().any(|algorithm| {
-                let (signed, signature) = (leaf.tbs_certificate.as_ref(), &leaf.signature_value);
+                let signed = leaf.tbs_certificate.as_ref();
+                let signature = &leaf.signature_value;
                 algorithm.verify_signature(key, signed, &signature.data).is_ok()
             })
         })

@@ -89,7 +89,9 @@ fn certificate_error(result: &Result<(), Error>) -> &CertificateError {
 #[test]
 fn members_of_one_cluster_see_each_others_identity() {
     let ca = authority("c");
-    let (n1, n2, app) = (node(&ca, "n1"), node(&ca, "n2"), client(&ca, "app"));
+    let n1 = node(&ca, "n1");
+    let n2 = node(&ca, "n2");
+    let app = client(&ca, "app");
     for dialler in [&n2, &app] {
         let outcome = between(dialler, &n1);
         assert_eq!((&outcome.dialler, &outcome.acceptor), (&Ok(()), &Ok(())));
@@ -113,7 +115,8 @@ fn another_ca_is_refused_by_either_side() {
     for (name, expected) in
         [("c", CertificateError::BadSignature), ("d", CertificateError::UnknownIssuer)]
     {
-        let (ours, theirs) = (authority("c"), authority(name));
+        let ours = authority("c");
+        let theirs = authority(name);
         let n1 = node(&ours, "n1");
 
         // The dialler refuses a stranger's node.
@@ -150,7 +153,8 @@ fn a_client_without_certificate_is_refused() {
 #[test]
 fn a_client_cannot_pose_as_a_node() {
     let ca = authority("c");
-    let (app, thief) = (client(&ca, "app"), client(&ca, "thief"));
+    let app = client(&ca, "app");
+    let thief = client(&ca, "thief");
     let outcome = between(&app, &thief);
     assert!(outcome.dialler.is_err());
     // Even if another CA tool had allowed this usage, the identity does not.
@@ -161,7 +165,8 @@ fn a_client_cannot_pose_as_a_node() {
 fn expired_certificates_are_refused_by_the_clock_that_was_given() {
     let ca = authority("c");
     let late = NOW_S + 366 * 24 * 3600;
-    let (n1, app) = (node(&ca, "n1"), client(&ca, "app"));
+    let n1 = node(&ca, "n1");
+    let app = client(&ca, "app");
 
     let acceptor = n1.clone().with_time(Arc::new(Frozen(late)));
     let outcome = between(&app, &acceptor);
@@ -199,7 +204,8 @@ fn a_peer_of_another_cluster_under_the_same_root_is_refused() {
 #[test]
 fn warns_of_the_end_in_time() {
     let credentials = node(&authority("c"), "n1");
-    let (day, year) = (24 * 3600, 365 * 24 * 3600);
+    let day = 24 * 3600;
+    let year = 365 * 24 * 3600;
     let month = Duration::from_secs(30 * day);
     assert_eq!(credentials.expires_soon(at(NOW_S), month), None);
     let soon = credentials.expires_soon(at(NOW_S + year - 29 * day), month).unwrap();

@@ -149,7 +149,8 @@ fn somebody_else_s_certificate_is_not_taken_but_other_roles_are() {
     assert!(matches!(error, LoadError::OtherHolder { .. }), "{error}");
     assert_eq!(fixture.watched.credentials().identity().name(), "n1");
 
-    let (ca, dir) = (&fixture.ca, fixture.dir.path());
+    let ca = &fixture.ca;
+    let dir = fixture.dir.path();
     ca.issue_client(dir, "app", Roles::default(), now(), Existing::Refuse).unwrap();
     let mut app = Folder::open(&dir.join("app"), now(), None).unwrap();
     let admin = [Role::Admin].into_iter().collect();

@@ -61,7 +61,8 @@ fn a_missing_file_says_which_and_how_to_make_it() {
         let fixture = Fixture::new("c");
         fs::remove_file(fixture.node().join(name)).unwrap();
         let error = fixture.refused();
-        let (dir, node) = (fixture.dir.path(), fixture.node());
+        let dir = fixture.dir.path();
+        let node = fixture.node();
         assert!(matches!(error, LoadError::Missing { .. }));
         let advice = match name {
             CA_CERT => "copy ca.crt from the CA's directory, or from any node".to_owned(),
@@ -163,7 +164,8 @@ fn a_key_beside_a_certificate_in_one_file_is_refused() {
 
 #[test]
 fn the_key_of_another_certificate_is_refused() {
-    let (fixture, other) = (Fixture::new("c"), Fixture::new("c"));
+    let fixture = Fixture::new("c");
+    let other = Fixture::new("c");
     fixture.take(LEAF_KEY, &other);
     let error = fixture.refused();
     assert!(matches!(error, LoadError::KeyMismatch { .. }), "{error}");
@@ -172,7 +174,9 @@ fn the_key_of_another_certificate_is_refused() {
 
 #[test]
 fn another_ca_is_refused_whatever_its_name() {
-    let (fixture, namesake, stranger) = (Fixture::new("c"), Fixture::new("c"), Fixture::new("d"));
+    let fixture = Fixture::new("c");
+    let namesake = Fixture::new("c");
+    let stranger = Fixture::new("d");
     fixture.take(CA_CERT, &namesake);
     assert!(matches!(fixture.refused(), LoadError::OtherAuthority { .. }));
     fixture.take(CA_CERT, &stranger);
