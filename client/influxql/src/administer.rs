@@ -57,7 +57,8 @@ impl Engine {
             Admin::Show(list) => return self.list(list, context).await,
             Admin::CreateQuery(query) => self.create_query(query, context).await?,
             Admin::DropQuery { name, database } => {
-                let (name, database) = (name.clone(), database.clone());
+                let name = name.clone();
+                let database = database.clone();
                 // In a cluster without queries, the command would only keep nodes of earlier versions from returning.
                 if self.cluster()?.admin().definitions().await?.queries().any(|it| it.name == name)
                 {
@@ -68,7 +69,8 @@ impl Engine {
                 destinations.iter().try_for_each(|url| check_destination(url))?;
                 let SubscriptionName { name, database, policy } =
                     resolved(self.cluster()?, place).await?;
-                let (to_all, destinations) = (*to_all, destinations.clone());
+                let to_all = *to_all;
+                let destinations = destinations.clone();
                 define(
                     self.cluster()?,
                     Edit::CreateSubscription { database, policy, name, to_all, destinations },
@@ -124,7 +126,8 @@ fn check_destination(url: &str) -> Result<(), Error> {
 async fn drop_shard(client: &Client, shard: ShardId) -> Result<(), Error> {
     let map = fresh_map(client).await?;
     let Some(place) = map.shard(shard) else { return Ok(()) };
-    let (group, shards) = (place.group.id, place.group.shards.len());
+    let group = place.group.id;
+    let shards = place.group.shards.len();
     if shards > 1 {
         return Err(Error::statement(format!(
             "shard {shard} is one of {shards} in group {group}, which can only be deleted together; \

@@ -196,7 +196,8 @@ impl Column {
         let Values::String(slots) = &mut self.values else { return };
         let repeats = || slots.chunk_by(is_same_text);
         repeats().for_each(|same| buffer.extend_from_slice(&same[0]));
-        let (mut buffer, mut copies) = (Bytes::from(buffer), Vec::with_capacity(slots.len()));
+        let mut buffer = Bytes::from(buffer);
+        let mut copies = Vec::with_capacity(slots.len());
         repeats()
             .for_each(|same| copies.extend(repeat_n(buffer.split_to(same[0].len()), same.len())));
         *slots = copies;
@@ -237,7 +238,8 @@ pub(crate) const fn capacity_bytes<T>(vector: &Vec<T>) -> usize {
 /// The size of the buffer to which a vector moves if it gets `more` elements, or 0 if they fit. The old buffer exists
 /// beside it for a moment.
 pub(crate) fn growth<T>(vector: &Vec<T>, more: usize) -> usize {
-    let (needed, capacity) = (vector.len() + more, vector.capacity());
+    let needed = vector.len() + more;
+    let capacity = vector.capacity();
     if needed <= capacity {
         return 0;
     }

@@ -82,13 +82,15 @@ impl Query {
     /// # Errors
     /// The text is no continuous query that could run.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let ((owner, statement), query) = (Owner::split(text), ContinuousQuery::parse(text)?);
+        let (owner, statement) = Owner::split(text);
+        let query = ContinuousQuery::parse(text)?;
         let parsed = Self::of(&query, series_hash(statement.as_bytes()))?;
         Ok(Self { owner: owner.map(|owner| (owner, query.needs())), ..parsed })
     }
 
     pub(crate) fn of(query: &ContinuousQuery, hash: u64) -> Result<Self, Error> {
-        let (select, schedule) = (&query.select, Schedule::of(query)?);
+        let select = &query.select;
+        let schedule = Schedule::of(query)?;
         let target =
             select.into.clone().ok_or_else(|| Error::statement("a continuous query needs INTO"))?;
         let unrepeatable = if schedule.follows_now() {
@@ -119,7 +121,7 @@ impl Query {
 
     /// The policies that it reads.
     pub fn sources(&self) -> impl Iterator<Item = &Place> {
-        BTreeSet::from_iter(self.lineage.origins.iter().map(|origin| &origin.place)).into_iter()
+        self.lineage.origins.iter().map(|origin| &origin.place).collect::<BTreeSet<_>>().into_iter()
     }
 
     /// The policy that it writes.
@@ -286,12 +288,16 @@ impl Relations {
         for (at, query) in queries.iter().enumerate() {
             writers.entry(&query.target).or_default().push(at);
         }
-        let upstream = Vec::from_iter(queries.iter().map(|query| {
-            let near = query.sources().filter_map(|place| writers.get(place)).flatten();
-            Vec::from_iter(near.copied().filter(|at| queries[*at].feeds(query)))
-        }));
+        let upstream: Vec<_> = queries
+            .iter()
+            .map(|query| {
+                let near = query.sources().filter_map(|place| writers.get(place)).flatten();
+                Vec::from_iter(near.copied().filter(|at| queries[*at].feeds(query)))
+            })
+            .collect();
         let relations = |(at, query): (usize, &&Query)| {
-            let (mut reached, mut open) = (BTreeSet::new(), vec![at]);
+            let mut reached = BTreeSet::new();
+            let mut open = vec![at];
             while let Some(next) = open.pop().filter(|_| !reached.contains(&at)) {
                 open.extend(upstream[next].iter().filter(|it| reached.insert(**it)));
             }

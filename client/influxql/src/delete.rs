@@ -109,7 +109,8 @@ async fn check(
     let drops = statement.condition.is_none() && policy.is_none();
     let has_names = drops || !measurements::is_all(&statement.from);
     let names = has_names.then(|| measurements.iter().map(|it| it.name.clone()).collect());
-    let (checked, condition) = (Checked { query, names, drops }, statement.condition.as_ref());
+    let checked = Checked { query, names, drops };
+    let condition = statement.condition.as_ref();
     if let Some(time) = condition.and_then(|it| plan::doubtful_time(it, context.now)) {
         check_start(client, &checked, time).await?;
     }

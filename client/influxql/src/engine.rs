@@ -123,8 +123,10 @@ impl Engine {
     /// An engine for any source. It cannot create, alter, drop or delete anything.
     #[must_use]
     pub fn over(source: Arc<dyn Source>, limits: Limits) -> Self {
-        let (governor, parsing) = (Governor::new(limits), Arc::new(Semaphore::new(1)));
-        let (running, started) = (Running::default(), SystemTime::now());
+        let governor = Governor::new(limits);
+        let parsing = Arc::new(Semaphore::new(1));
+        let running = Running::default();
+        let started = SystemTime::now();
         Self {
             source,
             client: None,
@@ -225,7 +227,8 @@ impl Engine {
             Ok(None) | Err(Error::Limit { .. }) => {}
             Err(error) => return Err(error),
         }
-        let (bytes, budget) = (text.len() + parameters.len(), self.governor.budget());
+        let bytes = text.len() + parameters.len();
+        let budget = self.governor.budget();
         let permit = match bytes {
             ..LONG_BYTES => None,
             _ => Arc::clone(&self.parsing).acquire_owned().await.ok(),
@@ -299,8 +302,8 @@ impl Engine {
 
     fn run_counted(&self, statement: &Statement, context: &Context) -> (Chunks, WriteCounter) {
         let counter = WriteCounter::default();
-        let (chunks, own) =
-            (self.run_plainly(statement, context, counter.clone()), counter.clone());
+        let chunks = self.run_plainly(statement, context, counter.clone());
+        let own = counter.clone();
         (chunks.map_err(move |error| own.explain(error)).boxed(), counter)
     }
 
@@ -326,7 +329,8 @@ impl Engine {
         if let Err(error) = held.set(Size::of(statement).tree + 3 * names.sum::<usize>()) {
             return stream::iter([Err(error)]).boxed();
         }
-        let (engine, mut copy) = (self.clone(), statement.clone());
+        let engine = self.clone();
+        let mut copy = statement.clone();
         copy.gather_chains();
         // The copy stays on the account until the answer is dropped.
         let chunks = engine.start(copy, context.clone(), counter).try_flatten_stream();
@@ -347,7 +351,9 @@ impl Engine {
                 .explain(command, explain, context)
                 .unwrap_or_else(|error| stream::iter([Err(error)]).boxed()),
             Command::Admin(admin) => {
-                let (engine, admin, own) = (self.clone(), admin.clone(), context.clone());
+                let engine = self.clone();
+                let admin = admin.clone();
+                let own = context.clone();
                 let chunks = async move {
                     let _wait = engine.wait_for_cluster();
                     let chunks = engine.administer(&admin, &own).await?;

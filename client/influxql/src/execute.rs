@@ -83,7 +83,8 @@ pub(crate) fn select(
 fn begin(source: Arc<dyn Source>, select: &Select, budget: Budget) -> Arc<Run> {
     let descending = select.order == Some(Order::Descending);
     let together = Together::new(budget.reading(source), budget.clone(), descending);
-    let (source, has_read) = (Arc::new(together.clone()), AtomicBool::new(false));
+    let source = Arc::new(together.clone());
+    let has_read = AtomicBool::new(false);
     Arc::new(Run { source, together, budget, descending, has_read, seeds: seed::Credit::default() })
 }
 
@@ -147,7 +148,8 @@ impl Answer {
         let names = names.into_iter();
         let measurements: Box<dyn Iterator<Item = _> + Send> =
             if run.descending { Box::new(names.rev()) } else { Box::new(names) };
-        let (run, zone) = (Arc::clone(run), select.zone);
+        let run = Arc::clone(run);
+        let zone = select.zone;
         Self {
             run,
             plan,
@@ -187,7 +189,8 @@ impl Answer {
                         .iter()
                         .cloned()
                         .zip(piece.group.iter().map(|value| text(value)));
-                    let (name, columns) = (Some(text(name)), Arc::clone(&self.columns));
+                    let name = Some(text(name));
+                    let columns = Arc::clone(&self.columns);
                     Arc::new(Series { name, tags: tags.collect(), columns, zone: self.zone })
                 };
                 let series = known.map_or_else(describe, |(_, series)| series);
@@ -196,10 +199,12 @@ impl Answer {
                 later.keep_exact(&name[..], &piece.group);
                 let (frame, held) = piece.into_frame();
                 self.last = Some(held);
-                let (times, columns) = (Some(frame.times), frame.columns);
+                let times = Some(frame.times);
+                let columns = frame.columns;
                 return Ok(Some(Chunk { series, continues, times, columns, later }));
             }
-            (self.current, self.series) = (None, None);
+            self.current = None;
+            self.series = None;
             let Some(name) = self.measurements.next() else { return Ok(None) };
             let stage = Staging::new(self.plan.tree(&name)?, 0, self.shares_chunks, &self.run);
             self.current = Some((name, stage));
@@ -214,7 +219,8 @@ fn setting<'a>(
     context: &'a Context,
     kinds: &'a Kinds,
 ) -> PlanContext<'a> {
-    let (database, policy) = (context.database.as_deref(), context.policy.as_deref());
+    let database = context.database.as_deref();
+    let policy = context.policy.as_deref();
     let Context { level, now, .. } = *context;
     let fill_floor = run.source.look_back_floor();
     PlanContext { map, database, policy, level, now, fill_floor, budget: &run.budget, kinds }

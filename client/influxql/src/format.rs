@@ -167,7 +167,8 @@ impl Encoder {
     /// Gives MessagePack up for an answer that is too large to hold. The whole answer is then [`Format::Json`].
     pub const fn release_as_json(&mut self) {
         if self.is_holding {
-            (self.is_holding, self.style.format) = (false, Format::Json);
+            self.is_holding = false;
+            self.style.format = Format::Json;
         }
     }
 
@@ -226,7 +227,9 @@ impl Encoder {
                 if !chunk.continues {
                     self.writer.begin_series(&mut self.out, &chunk.series);
                 }
-                (self.chunk, self.row, self.begun) = (chunk, 0, 0);
+                self.chunk = chunk;
+                self.row = 0;
+                self.begun = 0;
             }
             Part::End { warning, error } => {
                 self.writer.end_statement(&mut self.out, warning.as_deref(), error.as_deref());
@@ -259,7 +262,9 @@ impl Encoder {
             self.row += 1;
         }
         if self.row == rows {
-            (self.chunk.times, self.chunk.columns, self.row) = (None, Vec::new(), 0);
+            self.chunk.times = None;
+            self.chunk.columns = Vec::new();
+            self.row = 0;
             self.chunk.later = LaterSeries::default();
         }
     }

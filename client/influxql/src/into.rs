@@ -101,7 +101,8 @@ impl Writer {
         };
         let mut written = Column::new(FieldType::Integer);
         written.push(Some(Value::Integer(self.written as i64)));
-        let (series, columns) = (Arc::new(series), vec![written]);
+        let series = Arc::new(series);
+        let columns = vec![written];
         (
             self.batch,
             Chunk { series, continues: false, times: Some(vec![0]), columns, ..Chunk::default() },
@@ -190,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_long_answer_is_handed_out_in_bounded_batches() {
-        let (mut writer, mut rows) = (Writer::new(None, BATCH_BYTES), 0);
+        let mut writer = Writer::new(None, BATCH_BYTES);
+        let mut rows = 0;
         for start in (0..200_000).step_by(10_000) {
             let times: Vec<i64> = (start..start + 10_000).collect();
             let chunk = chunk(times.clone(), vec![Values::Integer(times).into()]);

@@ -22,7 +22,8 @@ const FIRST_POLICY: &str = "autogen";
 pub(crate) const DEFAULT_COPIES: u32 = 3;
 
 pub(crate) async fn run(client: &Client, statement: &Manage) -> Result<(), Error> {
-    let (admin, database) = (client.admin(), statement.database.as_str());
+    let admin = client.admin();
+    let database = statement.database.as_str();
     let done = match &statement.action {
         Action::CreateDatabase { policy, options } => {
             create_database(client, database, policy.as_deref(), &copies(options)).await
@@ -117,7 +118,8 @@ async fn create_with_policy(
     options: &PolicyOptions,
 ) -> Result<(), Error> {
     if fresh_map(client).await?.database_named(name).is_none() {
-        let (name, policy) = (name.to_owned(), spec(policy, options));
+        let name = name.to_owned();
+        let policy = spec(policy, options);
         match client.admin().change_metadata(Change::CreateDatabase { name, policy }).await {
             // Another client has just created the database.
             Err(error) if error.code() == Code::AlreadyExists => {}

@@ -136,7 +136,8 @@ impl Memory {
         let store = self.store.locked();
         let policy = store.policy(&query.database, query.policy.as_deref()).ok()?;
         let evaluator = Evaluator::new(query.selection(query.output()).grouped(grouping)).ok()?;
-        let (mut reducer, mut entries) = (Reducer::new(&evaluator)?, Vec::new());
+        let mut reducer = Reducer::new(&evaluator)?;
+        let mut entries = Vec::new();
         for ((_, key), parts) in store.series.iter().filter(|((id, _), _)| *id == policy) {
             reducer.begin(key.clone());
             reducer.push(Rows::merge(parts.clone()));
@@ -145,7 +146,8 @@ impl Memory {
         }
         entries.push(Vec::new());
         reducer.finish(entries.last_mut()?);
-        let (mut after, mut series) = (Bytes::new(), 0);
+        let mut after = Bytes::new();
+        let mut series = 0;
         let decode = |entry: Vec<u8>| {
             let answer = EncodedAnswer::parse(&entry.into()).ok()?;
             let mut table = answer.table().ok()??;
@@ -200,7 +202,9 @@ fn fold(key: &Bytes, times: &[i64], column: &Column, grid: &Grid) -> FieldWindow
         let one = Partial::one(*time, value.to_value());
         windows.entry(grid.bounds(*time).0).and_modify(|known| known.merge(&one)).or_insert(one);
     }
-    let (key, name, windows) = (key.clone(), column.name.clone(), windows.into_iter().collect());
+    let key = key.clone();
+    let name = column.name.clone();
+    let windows = windows.into_iter().collect();
     FieldWindows { key, field: column.field, name, kind: column.kind(), windows }
 }
 

@@ -86,7 +86,7 @@ impl Targets {
 pub fn conflict(kinds: &[FieldType], source: &str, known: Option<FieldType>) -> Option<String> {
     let main = known.or(kinds.first().copied())?;
     kinds.iter().any(|kind| *kind != main).then(|| {
-        let kinds = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" and ");
+        let kinds = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(" and ");
         let here = known.map(|kind| format!(", and {} in Quorate", kind.name()));
         format!("is {kinds} in {source}{}", here.unwrap_or_default())
     })

@@ -74,7 +74,8 @@ impl Statement {
 /// The needs for these databases, each once. `None` stands for the default one.
 fn needs_of(named: Vec<(Role, Option<&str>)>, default: Option<&str>) -> Vec<Need> {
     // Thousands of sources may stand for one long default, so repeats go before it is filled in.
-    let (named, default) = (BTreeSet::from_iter(named), default.filter(|it| !it.is_empty()));
+    let named = BTreeSet::from_iter(named);
+    let default = default.filter(|it| !it.is_empty());
     let need = |(role, database): (Role, Option<&str>)| {
         Some(Need { role, database: database.or(default)?.to_owned() })
     };

@@ -53,7 +53,8 @@ impl Drop for Listed {
 impl Running {
     /// Lists the query with this answer.
     pub(crate) fn track(&self, text: String, database: Option<&str>, chunks: Chunks) -> Chunks {
-        let ((chunks, handle), mut state) = (stream::abortable(chunks), self.0.locked());
+        let (chunks, handle) = stream::abortable(chunks);
+        let mut state = self.0.locked();
         state.begun += 1;
         // A request can name a database of any length.
         let database =
@@ -99,7 +100,7 @@ mod tests {
         let running = Running::default();
         let mut answer = running.track("SELECT".to_owned(), Some("db"), stream::pending().boxed());
         drop(running.track("abandoned".to_owned(), None, stream::pending().boxed()));
-        assert_eq!(Vec::from_iter(running.list().into_iter().map(|it| it.id)), [1]);
+        assert_eq!(running.list().into_iter().map(|it| it.id).collect::<Vec<_>>(), [1]);
         assert!(running.kill(2).is_err() && running.kill(1).is_ok());
         assert_eq!(answer.next().await.unwrap().unwrap_err().to_string(), "query interrupted");
         assert_eq!(running.counts(), (0, 2));

@@ -86,7 +86,8 @@ impl Schedule {
         let window = months.map_or(window, Months::shortest);
         let ns = |duration: Duration| i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
         let every = query.every.map_or(window, ns);
-        let (least, mut select) = (window.max(every), query.select.clone());
+        let least = window.max(every);
+        let mut select = query.select.clone();
         let span = query.span.map_or(least, ns);
         if span < least {
             let [least, span] =
@@ -95,8 +96,10 @@ impl Schedule {
                 "FOR duration must be >= GROUP BY time duration: must be a minimum of {least}, got {span}"
             )));
         }
-        let (reach, ahead) = (reach::behind(&select)?, reach::ahead(&select)?);
-        let (follows_now, fill_reach) = (reach::follows_now(&select), reach::fill_reach(&select));
+        let reach = reach::behind(&select)?;
+        let ahead = reach::ahead(&select)?;
+        let follows_now = reach::follows_now(&select);
+        let fill_reach = reach::fill_reach(&select);
         let has_subquery = select.from.iter().any(|input| matches!(input, Input::Subquery(_)));
         let reads_neighbours =
             has_subquery || ahead > 0 || matches!(select.fill, Fill::Previous | Fill::Linear);

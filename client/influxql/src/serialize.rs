@@ -30,7 +30,8 @@ impl Serialize for Chunk {
         let mut chunk = serializer.serialize_struct("Chunk", 5)?;
         chunk.serialize_field("name", &self.exact_name().map(text))?;
         chunk.serialize_field("tags", &TagsOf(self))?;
-        let columns = Vec::from_iter(self.series.columns.iter().map(|name| text(name.as_bytes())));
+        let columns: Vec<_> =
+            self.series.columns.iter().map(|name| text(name.as_bytes())).collect();
         chunk.serialize_field("columns", &columns)?;
         chunk.serialize_field("values", &RowsOf(self))?;
         chunk.serialize_field("continues", &self.continues)?;

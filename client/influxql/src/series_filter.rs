@@ -88,7 +88,8 @@ impl SeriesFilter {
     /// The list of values in parts that fit into a request, unless there is no list or a value is too long.
     fn parts(&self) -> Option<Vec<Part>> {
         let (key, values) = self.among.as_ref()?;
-        let (mut parts, mut start) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut start = 0;
         while start < values.len() {
             let mut bytes = key.len() + 2 * OVERHEAD;
             let fitting = values[start..].iter().take_while(|value| {
@@ -219,7 +220,8 @@ impl Filtered {
         if listed == Listed::Series {
             return Ok(keys);
         }
-        let (mut names, mut new) = (Names::new(&self.budget), Vec::new());
+        let mut names = Names::new(&self.budget);
+        let mut new = Vec::new();
         while let Some(key) = keys.try_next().await? {
             listed.names(&key, |name| new.push(name.to_vec()));
             new.drain(..).try_for_each(|name| names.insert(&name))?;
@@ -230,7 +232,9 @@ impl Filtered {
     /// Looks at keys until they end, or until the rejected ones have cost more than asking for the list would.
     async fn share(&self, query: &Query) -> Result<Share, Error> {
         let spare = SPARE_KEYS + self.filter.among.as_ref().map_or(0, |(_, values)| values.len());
-        let (mut keys, mut accepted, mut rejected) = (self.all_keys(query), 0_usize, 0_usize);
+        let mut keys = self.all_keys(query);
+        let mut accepted = 0_usize;
+        let mut rejected = 0_usize;
         while let Some(key) = keys.try_next().await? {
             *if (self.filter.accepts)(&key) { &mut accepted } else { &mut rejected } += 1;
             if rejected > accepted + spare {
@@ -336,7 +340,8 @@ impl KeyBatch {
         keys: &mut Peekable<Items<Bytes>>,
         budget: &Budget,
     ) -> Result<Option<Self>, Error> {
-        let (mut batch, mut bytes) = (Self { keys: Names::new(budget), tags: BTreeMap::new() }, 0);
+        let mut batch = Self { keys: Names::new(budget), tags: BTreeMap::new() };
+        let mut bytes = 0;
         while batch.keys.held.bytes() < BATCH_BYTES {
             if let Some(Ok(key)) = Pin::new(&mut *keys).peek().await {
                 bytes += batch.growth(key);

@@ -57,7 +57,8 @@ pub(crate) fn run(
     context: Context,
     budget: Budget,
 ) -> Chunks {
-    let (show, source) = (show.into(), budget.reading(source));
+    let show = show.into();
+    let source = budget.reading(source);
     let chunks = confirmed(source, show, context, budget.clone()).try_flatten_stream();
     let counted = move |chunk: Chunk| {
         ready(budget.count(usize::from(!chunk.continues), chunk.len()).map(|()| chunk))
@@ -169,7 +170,8 @@ fn series_keys(scope: &Scope, page: Page) -> Chunks {
     let most = scope.budget.most_bytes() / CHUNK_SHARE;
     let batches =
         stream::try_unfold((keys, scope.budget.hold()), move |(mut keys, mut held)| async move {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while batch.len() < LIST_ROWS
                 && bytes <= most
                 && let Some(key) = keys.try_next().await?
@@ -195,8 +197,10 @@ fn series_keys(scope: &Scope, page: Page) -> Chunks {
 
 /// Collects the first tag keys or tags of each measurement, at most `most` of them.
 async fn tags(scope: &Scope, listed: Listed, most: usize, held: &mut Held) -> Result<Lists, Error> {
-    let (mut lists, mut names) = (Lists::new(), scope.names(&listed));
-    let (mut measurement, mut rows) = (Vec::new(), Vec::<Row>::new());
+    let mut lists = Lists::new();
+    let mut names = scope.names(&listed);
+    let mut measurement = Vec::new();
+    let mut rows = Vec::<Row>::new();
     loop {
         let name = names.try_next().await?;
         // The names of a measurement follow each other.
@@ -210,7 +214,8 @@ async fn tags(scope: &Scope, listed: Listed, most: usize, held: &mut Held) -> Re
         }
         let Some(name) = name else { return Ok(lists) };
         let Some((key, value)) = tags_of(&name).last() else { continue };
-        let (key, value) = (unescaped_tag(key), unescaped_tag(value));
+        let key = unescaped_tag(key);
+        let value = unescaped_tag(value);
         if !scope.filter.shows(&key, &value) {
             continue;
         }
@@ -220,7 +225,8 @@ async fn tags(scope: &Scope, listed: Listed, most: usize, held: &mut Held) -> Re
             known.map_or_else(|| Bytes::copy_from_slice(&key), Bytes::clone),
             Bytes::copy_from_slice(&value),
         ];
-        let (others, texts) = (held.bytes() - capacity_bytes(&rows), text_bytes(&row));
+        let others = held.bytes() - capacity_bytes(&rows);
+        let texts = text_bytes(&row);
         held.reserve(held.bytes() + texts + growth(&rows, 1)).await?;
         rows.push(row);
         held.reserve(others + texts + capacity_bytes(&rows)).await?;

@@ -76,7 +76,8 @@ impl ContinuousQuery {
 
     /// The query with the names of all databases and policies, which must exist.
     fn resolved(&self, map: &ClusterMap) -> Result<Self, Error> {
-        let (mut query, own) = (self.clone(), source::database(map, Some(&self.database))?);
+        let mut query = self.clone();
+        let own = source::database(map, Some(&self.database))?;
         query.change_places(|database, policy| {
             let found =
                 source::database(map, Some(database.get_or_insert_with(|| own.name.clone())))?;
@@ -155,7 +156,8 @@ impl Engine {
         let due = from.map_or(now, |from| schedule.next_due(from).min(now));
         let continues = from.is_some();
         let from = from.unwrap_or_else(|| schedule.times(now).start);
-        let (name, database) = (query.name.clone(), query.database.clone());
+        let name = query.name.clone();
+        let database = query.database.clone();
         let text = owner.map_or_else(|| query.to_string(), |it| it.join(&query.to_string()));
         // A bound parameter can have a value that no literal can spell.
         ContinuousQuery::parse(&text)?;
@@ -179,7 +181,8 @@ impl Engine {
     async fn runs_already(&self, query: &ContinuousQuery) -> Result<bool, Error> {
         let client = self.cluster()?;
         let (known, map) = (client.admin().definitions().await?, client.map());
-        let (id, text) = (source::database(&map, Some(&query.database))?.id, query.to_string());
+        let id = source::database(&map, Some(&query.database))?.id;
+        let text = query.to_string();
         let stored = known.queries().find(|it| it.database == id && it.name == query.name);
         match stored.map(|it| Owner::split(&it.text)).filter(|it| it.1.eq_ignore_ascii_case(&text))
         {

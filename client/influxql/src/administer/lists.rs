@@ -128,7 +128,7 @@ fn subscriptions(database: &Database, known: &Definitions) -> Option<Chunk> {
 
 fn shards(database: &Database, all: &[ShardPlace<'_>]) -> Chunk {
     let owners = |place: &ShardPlace<'_>| {
-        Vec::from_iter(place.shard.owners.iter().map(ToString::to_string)).join(",")
+        place.shard.owners.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     };
     let columns = [
         ("id", numbers(all.iter().map(|it| it.shard.id.0))),

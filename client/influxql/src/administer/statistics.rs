@@ -79,7 +79,8 @@ impl Engine {
         }
         all.extend(map.shards().filter_map(|place| {
             let (bytes, series) = *sizes.get(&place.shard.id)?;
-            let (database, policy) = (place.database.name.clone(), place.policy.name.clone());
+            let database = place.database.name.clone();
+            let policy = place.policy.name.clone();
             let tags = vec![
                 ("database", database),
                 ("id", place.shard.id.to_string()),
@@ -96,8 +97,8 @@ impl Engine {
 
     pub(super) fn diagnostics(&self) -> Vec<Chunk> {
         let text = |text: String| texts([text].into_iter());
-        let (now, uptime) =
-            (std::time::SystemTime::now(), self.started.elapsed().unwrap_or_default());
+        let now = std::time::SystemTime::now();
+        let uptime = self.started.elapsed().unwrap_or_default();
         let system = [
             ("PID", Values::Unsigned(vec![std::process::id().into()])),
             ("currentTime", text(date(unix_ns(now)))),

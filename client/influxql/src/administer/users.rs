@@ -26,7 +26,8 @@ impl Engine {
             return Err(Error::statement("username required"));
         }
         let client = self.cluster()?;
-        let (admin, name) = (client.admin(), name.to_owned());
+        let admin = client.admin();
+        let name = name.to_owned();
         let known = admin.definitions().await?;
         let user = known.users().find(|user| user.rights.name == name);
         let edit = match (action, user) {

@@ -114,7 +114,8 @@ impl Frame {
 
     /// Keeps the rows within some times.
     pub(crate) fn retain(&mut self, times: &Range<i64>) {
-        let rows = Vec::from_iter((0..self.len()).filter(|row| times.contains(&self.times[*row])));
+        let rows: Vec<_> =
+            (0..self.len()).filter(|row| times.contains(&self.times[*row])).collect();
         if rows.len() < self.len() {
             *self = self.take(&rows);
         }

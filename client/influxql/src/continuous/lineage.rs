@@ -250,7 +250,7 @@ fn may_hold(condition: &Expr, tags: Tags<'_>) -> bool {
 fn decide(condition: &Condition, tags: Tags<'_>) -> Option<bool> {
     // One part with the `decisive` verdict decides the whole list.
     let list = |parts: &[Condition], decisive: bool| {
-        let verdicts = Vec::from_iter(parts.iter().map(|it| decide(it, tags)));
+        let verdicts: Vec<_> = parts.iter().map(|it| decide(it, tags)).collect();
         if verdicts.contains(&Some(decisive)) {
             return Some(decisive);
         }

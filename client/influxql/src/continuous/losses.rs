@@ -59,7 +59,7 @@ struct Expiry {
 
 impl Expiry {
     fn of(query: &Query, map: &ClusterMap, Present { now, defined, .. }: Present) -> Option<Self> {
-        let policies = Vec::from_iter(query.sources().filter_map(|it| Some(find(map, it)?.1)));
+        let policies: Vec<_> = query.sources().filter_map(|it| Some(find(map, it)?.1)).collect();
         let kept = policies.iter().map(|it| it.duration).filter(|it| *it > 0).min()?;
         let stones = policies.iter().flat_map(|it| &it.deleted).map(|it| signed(it.at_ns));
         // A version may be ahead of the clocks, and a restored policy does not list what it lost in its earlier life.
@@ -111,7 +111,8 @@ impl<'a> Losses<'a> {
         (begun, present): (MetaIndex, Present),
     ) -> Option<Self> {
         let of_place = |place: &Place| Some((find(map, place)?.1.id, &**recorded.get(&place.0)?));
-        let (read, mut of_source) = (query.schedule.read_by(times.clone(), true), Vec::new());
+        let read = query.schedule.read_by(times.clone(), true);
+        let mut of_source = Vec::new();
         let first_end = query.schedule.window(times.start).end;
         for origin in &query.lineage.origins {
             let Some((policy, set)) = of_place(&origin.place) else { continue };

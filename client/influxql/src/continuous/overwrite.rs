@@ -109,11 +109,13 @@ impl Overwrite {
         history: History,
         mode: Mode,
     ) -> Result<Self, Error> {
-        let (own, now, began) = (Query::parse(&query.text)?, signed(known.now_ns), Instant::now());
+        let own = Query::parse(&query.text)?;
+        let now = signed(known.now_ns);
+        let began = Instant::now();
         let trusted = client.admin().trusted_time(client.options().timeout).await;
         let trusted = trusted.map_or(i64::MIN, signed).min(now);
         let others = known.queries().filter(|it| it.id != query.id);
-        let others = Vec::from_iter(others.filter_map(|it| Query::parse(&it.text).ok()));
+        let others: Vec<_> = others.filter_map(|it| Query::parse(&it.text).ok()).collect();
         let relations =
             Relations::of(&Vec::from_iter([&own].into_iter().chain(&others))).swap_remove(0);
         let clock = move || {
@@ -147,9 +149,11 @@ impl Overwrite {
     /// # Cancel safety
     /// If the call is cancelled, some of the results may be written. It is safe to compute them again.
     pub async fn run(&self, writes: bool, mut progress: impl FnMut(u64)) -> Result<Outcome, Error> {
-        let (Range { start, end }, mut all) = (self.times.clone(), Outcome::default());
+        let Range { start, end } = self.times.clone();
+        let mut all = Outcome::default();
         self.client.read_version_floor().await;
-        let (mut done, mut stride) = (start, Stride::default());
+        let mut done = start;
+        let mut stride = Stride::default();
         while done < end {
             progress(
                 (100 * u128::from(done.abs_diff(start)) / u128::from(end.abs_diff(start))) as u64,

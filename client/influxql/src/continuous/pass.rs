@@ -121,7 +121,8 @@ impl Computer {
     }
 
     async fn deletions(&self, query: &Query, map: &ClusterMap) -> Result<Recorded, Error> {
-        let (mut all, as_of) = (Recorded::new(), (self.client.admin().map_reloads(), map.index));
+        let mut all = Recorded::new();
+        let as_of = (self.client.admin().map_reloads(), map.index);
         for (name, _) in query.sources().chain([&query.target]) {
             let Some(database) = map.database_named(name) else { continue };
             let known = self.deletions.locked().get(name).cloned();
@@ -309,8 +310,8 @@ impl Executor {
         let client = &self.computer.client;
         self.computer.check_owner(&self.query, &client.map()).await?;
         let Query { schedule, lineage, .. } = &self.query;
-        let (probe, statement) =
-            (Probe::new(Arc::new(client.clone())), schedule.widest_statement(times)?);
+        let probe = Probe::new(Arc::new(client.clone()));
+        let statement = schedule.widest_statement(times)?;
         self.execute(Arc::new(probe.clone()), &statement, now).await?;
         let floors = self.floors(Purpose::Again, times).await?.len();
         Ok(Found {

@@ -153,7 +153,8 @@ impl Comparison<'_> {
         measurement: Option<Bytes>,
         all: &mut [Series],
     ) -> Result<BTreeMap<i64, Version>, Error> {
-        let (schedule, mut windows) = (&self.query.schedule, BTreeMap::new());
+        let schedule = &self.query.schedule;
+        let mut windows = BTreeMap::new();
         let cells = all.iter().flat_map(|(_, _, cells)| cells.keys());
         let fields = BTreeSet::from_iter(cells.clone().map(|(_, field)| field.clone()));
         // The series of many measurements may have more names than fit into a request.
@@ -232,7 +233,8 @@ impl Comparison<'_> {
     ) -> Result<(), Error> {
         let times = || cells.keys().map(|(time, _)| *time);
         let span = (times().min().unwrap_or(0), times().max().unwrap_or(0));
-        let (schedule, losses) = (&self.query.schedule, self.losses.of_series(key, name, span));
+        let schedule = &self.query.schedule;
+        let losses = self.losses.of_series(key, name, span);
         let judged = Vec::from_iter(cells.iter().map(|((time, field), cell)| {
             let window = schedule.window(*time);
             let stored = cell.stored.map(|it| it.0);
@@ -249,7 +251,9 @@ impl Comparison<'_> {
             (*time, field, cell, judge(self.purpose, facts))
         }));
         for row in judged.chunk_by(|one, other| one.0 == other.0) {
-            let (time, mut values, mut written) = (row[0].0, Vec::new(), Tally::default());
+            let time = row[0].0;
+            let mut values = Vec::new();
+            let mut written = Tally::default();
             for &(_, field, cell, mut verdict) in row {
                 let stored = cell.stored.map(|it| it.0).unwrap_or_default();
                 // Even an equal result is written anew, so that the query counts its late points.
@@ -295,7 +299,8 @@ impl Comparison<'_> {
 }
 
 fn scan((database, policy): &Place, times: Range<i64>) -> quorate_client::Query {
-    let (policy, Range { start: from, end: to }) = (Some(policy.clone()), times);
+    let policy = Some(policy.clone());
+    let Range { start: from, end: to } = times;
     quorate_client::Query { policy, from, to, ..quorate_client::Query::all(database) }
 }
 
@@ -306,8 +311,9 @@ fn tag_in<V: AsRef<[u8]>>(key: &[u8], values: impl IntoIterator<Item = V>) -> Ta
 
 /// A condition that all of these series meet, and few others: on the tag of the first one that has the most values.
 fn narrowest_tag(all: &[Series]) -> Option<TagMatch> {
-    let values =
-        |key| BTreeSet::from_iter(all.iter().map(|(_, name, _)| name.tag(key).unwrap_or_default()));
+    let values = |key| {
+        all.iter().map(|(_, name, _)| name.tag(key).unwrap_or_default()).collect::<BTreeSet<_>>()
+    };
     let tags = all.first()?.1.tags.iter().map(|(key, _)| (key, values(key)));
     tags.max_by_key(|(_, values)| values.len()).map(|(key, values)| tag_in(key, values))
 }

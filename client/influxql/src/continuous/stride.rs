@@ -100,7 +100,8 @@ struct Known {
 
 impl Known {
     fn new(schedule: &Schedule, end: i64, found: &Found) -> Self {
-        let (Found { values, tests_fields, has_losses }, joining) = (found, schedule.joining());
+        let Found { values, tests_fields, has_losses } = found;
+        let joining = schedule.joining();
         let lasts = |&&(column, time): &&(u64, i64)| {
             joining.is_some_and(|it| {
                 let later =
@@ -114,7 +115,7 @@ impl Known {
             end,
             points: values.iter().map(|it| it.1).collect(),
             lasting: values.iter().filter(lasts).map(|it| it.1).collect(),
-            columns: BTreeSet::from_iter(values.iter().map(|it| it.0)).len(),
+            columns: values.iter().map(|it| it.0).collect::<BTreeSet<_>>().len(),
             crosses_points: !has_losses && joining.is_some_and(|it| it.crosses_points),
         }
     }
@@ -155,7 +156,8 @@ impl Stride {
     /// The first step through these times with the runs up to `until`, or the probe that it needs.
     pub(super) fn next(&mut self, schedule: &Schedule, times: Range<i64>, until: i64) -> Next {
         let usual = schedule.step_from(times.clone());
-        let (start, end) = (usual.start, schedule.window(times.end.saturating_sub(1)).end);
+        let start = usual.start;
+        let end = schedule.window(times.end.saturating_sub(1)).end;
         let step = |end, runs| Next::Step(Step::new(start..end, runs));
         let first_run = |time| schedule.runs_into(time..i64::MAX, until).next();
         let Some(first) = first_run(start) else { return step(end, Vec::new()) };
@@ -173,7 +175,8 @@ impl Stride {
         };
         let (before, after) = schedule.margins();
         let oldest = first.times.start.saturating_sub(before);
-        let (seen, point) = (known.end, known.points.range(oldest..).next().copied());
+        let seen = known.end;
+        let point = known.points.range(oldest..).next().copied();
         if schedule.is_separable() {
             let ends = point.zip(known.points.last());
             let windows =
@@ -205,10 +208,12 @@ impl Stride {
         end: i64,
         until: i64,
     ) -> Step {
-        let (mut windows, mut parts) = (first.windows.clone(), vec![first]);
+        let mut windows = first.windows.clone();
+        let mut parts = vec![first];
         let length = schedule.window(windows.start);
         let length = length.end.abs_diff(length.start).max(1);
-        let (mut runs, mut rows) = (0, 0_u64);
+        let mut runs = 0;
+        let mut rows = 0_u64;
         while let Some((known, last)) = self.known.as_ref().zip(parts.last()) {
             runs += last.runs.len();
             let written = last.runs.iter().map(|run| schedule.written_by(run));
@@ -242,7 +247,8 @@ impl Stride {
         if found.values.len() <= FEW_POINTS / GROWTH as usize {
             self.length = self.length.saturating_mul(GROWTH);
         }
-        (self.known, self.pause) = (Some(Known::new(schedule, end, &found)), 0);
+        self.known = Some(Known::new(schedule, end, &found));
+        self.pause = 0;
     }
 }
 
@@ -274,7 +280,9 @@ mod tests {
         points: &[i64],
         most: usize,
     ) -> (Vec<Step>, usize) {
-        let (mut stride, mut steps, mut probes) = (Stride::default(), Vec::<Step>::new(), 0);
+        let mut stride = Stride::default();
+        let mut steps = Vec::<Step>::new();
+        let mut probes = 0;
         loop {
             let done = steps.last().map_or(times.start, |it| it.windows.end);
             if done >= times.end {
@@ -335,8 +343,9 @@ mod tests {
             quarters in btree_set(-40..500_i64, 0..12),
             most in 0..14_usize,
         ) {
-            let (schedule, times) = (schedule(resample, call, fill), 0..120 * HOUR);
-            let points = Vec::from_iter(quarters.iter().map(|it| it * HOUR / 4));
+            let schedule = schedule(resample, call, fill);
+            let times = 0..120 * HOUR;
+            let points: Vec<_> = quarters.iter().map(|it| it * HOUR / 4).collect();
             let hours = (0..120).map(|it| Step::of(&schedule, it * HOUR..(it + 1) * HOUR, times.end));
             let expected = traces(&schedule, &Vec::from_iter(hours), &points);
             let (steps, _) = walk(&schedule, times, &points, most);
@@ -346,7 +355,7 @@ mod tests {
 
     #[test]
     fn runs_and_probes_follow_the_points() {
-        let points = Vec::from_iter((0..200).map(|day| day * 24 * HOUR));
+        let points: Vec<_> = (0..200).map(|day| day * 24 * HOUR).collect();
         for (fill, most) in [("none", 10), ("0", 200), ("previous, 30d", 12)] {
             let schedule = schedule("", "sum(v)", fill);
             let (steps, probes) = walk(&schedule, 0..4_800 * HOUR, &points, FEW_POINTS);
@@ -358,7 +367,7 @@ mod tests {
     #[test]
     fn dense_points_are_read_in_the_usual_steps_and_seldom_probed() {
         let schedule = schedule("", "sum(v)", "none");
-        let points = Vec::from_iter((3_000..4_000).map(|hour| hour * HOUR));
+        let points: Vec<_> = (3_000..4_000).map(|hour| hour * HOUR).collect();
         let (steps, probes) = walk(&schedule, 0..4_000 * HOUR, &points, 0);
         let mut runs = steps.iter().flat_map(|it| &it.runs);
         assert!(runs.all(|it| it.times.end - it.times.start == HOUR));

@@ -17,9 +17,9 @@ fn query(select: &str) -> Query {
 #[test]
 fn only_queries_that_would_give_other_rows_are_not_repeated() {
     let repeats = |selects: &[&str]| {
-        let queries = Vec::from_iter(selects.iter().map(|it| query(it)));
+        let queries: Vec<_> = selects.iter().map(|it| query(it)).collect();
         let relations = Relations::of(&Vec::from_iter(&queries));
-        Vec::from_iter(relations.iter().map(|it| it.unrepeatable.is_none()))
+        relations.iter().map(|it| it.unrepeatable.is_none()).collect::<Vec<_>>()
     };
     for (select, expected) in [
         ("SELECT sum(v) AS v INTO n FROM m GROUP BY time(1m)", true),

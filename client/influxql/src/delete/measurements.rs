@@ -27,7 +27,8 @@ const REPEATED_PATTERN_BYTES: usize = 96;
 
 /// The measurements that `FROM` selects, ascending by name.
 pub(super) fn selected<'d>(database: &'d Database, from: &[Matcher]) -> Vec<&'d Measurement> {
-    let (mut found, mut patterns) = (BTreeMap::new(), Vec::new());
+    let mut found = BTreeMap::new();
+    let mut patterns = Vec::new();
     for matcher in from {
         match matcher {
             Matcher::Name(name) => {
@@ -75,7 +76,8 @@ pub(super) async fn delete_together(
 fn condition(names: &[Bytes], from: &[Matcher], query: &DeleteQuery) -> Condition {
     let listed = |values| Condition::TagIn { key: Bytes::from_static(MEASUREMENT_KEY), values };
     let by_patterns = || {
-        let (mut named, mut any) = (Vec::new(), Vec::new());
+        let mut named = Vec::new();
+        let mut any = Vec::new();
         for matcher in from {
             match matcher {
                 Matcher::Name(name) => named.push(Bytes::from(name.clone())),

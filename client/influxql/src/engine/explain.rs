@@ -26,9 +26,11 @@ impl Engine {
         let mut select = Select { into: None, ..Select::clone(&explain.select) };
         select.gather_chains();
         let explain = Arc::new(Explain { select: Arc::new(select), analyze: explain.analyze });
-        let (source, context) = (Arc::clone(&self.source), context.clone());
+        let source = Arc::clone(&self.source);
+        let context = context.clone();
         let chunks = self.governor.run_repeatable(move |budget| {
-            let (source, explain) = (Arc::clone(&source), Arc::clone(&explain));
+            let source = Arc::clone(&source);
+            let explain = Arc::clone(&explain);
             stream::once(execute::explain(source, explain, context.clone(), budget))
         });
         // The copy stays on the account until the answer is dropped.

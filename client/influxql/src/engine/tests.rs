@@ -50,7 +50,7 @@ async fn a_short_text_that_stands_for_much_memory_is_refused() {
 
 #[tokio::test]
 async fn a_chain_keeps_about_the_memory_of_its_text() {
-    let hosts = Vec::from_iter((0..5_000).map(|n| format!("host = 'web-{n}.example.org'")));
+    let hosts: Vec<_> = (0..5_000).map(|n| format!("host = 'web-{n}.example.org'")).collect();
     let text = format!("SELECT f0 FROM m WHERE {}", hosts.join(" OR "));
     let engine = engine().await;
     assert!(engine.parse_short(&text, "null").unwrap().is_none());

@@ -93,9 +93,11 @@ enum Content {
 impl Collector {
     /// A collector for rows that cannot be read again.
     pub(super) fn new(work: Work, run: &Arc<Run>) -> Self {
-        let (held, run) = (run.budget.hold(), Arc::clone(run));
+        let held = run.budget.hold();
+        let run = Arc::clone(run);
         let headroom = Reservation { run, bytes: 0, held, can_repeat: false };
-        let (work, groups) = (Arc::new(work), BTreeMap::new());
+        let work = Arc::new(work);
+        let groups = BTreeMap::new();
         Self { work, has_cells: false, groups, output: None, headroom, dropped: Dropped::default() }
     }
 
@@ -148,12 +150,15 @@ impl Collector {
         if matches!(&input, Input::Rows(frame) if frame.is_empty()) {
             return Ok(true);
         }
-        let (count, mut taken, mut steps) = (input.len(), 0, 0);
+        let count = input.len();
+        let mut taken = 0;
+        let mut steps = 0;
         while self.takes(key, &mut input) {
             if steps == 0 {
                 taken = input.len();
             }
-            let (headroom, work) = (&mut self.headroom, &*self.work);
+            let headroom = &mut self.headroom;
+            let work = &*self.work;
             // Copying a known key in vain costs less than searching twice for a new one.
             let state = self.groups.entry(key.into()).or_insert_with(|| {
                 let state = State::new(work, self.has_cells);
@@ -161,7 +166,8 @@ impl Collector {
                 Box::new(state)
             });
             let is_divisible = when_full != WhenFull::Grow;
-            let (group, steps) = (&mut state.bytes, &mut steps);
+            let group = &mut state.bytes;
+            let steps = &mut steps;
             let mut room = Room { all: headroom, group, is_divisible, steps };
             let fits = match (work, &mut state.content, &mut input) {
                 (Work::Sort { keep }, Content::Rows(rows), Input::Rows(frame)) => {
@@ -200,7 +206,8 @@ impl Collector {
             self.output = self.finish_first().await?;
         }
         let Some((group, output)) = &mut self.output else { return Ok(None) };
-        let (group, frames) = (Arc::clone(group), output.next(&self.headroom.run));
+        let group = Arc::clone(group);
+        let frames = output.next(&self.headroom.run);
         let ends_group = output.has_ended();
         if ends_group {
             self.skip(&group);
@@ -214,8 +221,10 @@ impl Collector {
     fn pop_many(&mut self, sharing: &Sharing) -> Result<Option<Piece>, Error> {
         let Reservation { run, bytes, held, .. } = &mut self.headroom;
         let Work::Reduce { .. } = &*self.work else { return Ok(None) };
-        let (mut frames, mut later) = (Vec::new(), LaterSeries::default());
-        let (mut first, mut room) = (None, run.text_at_once().min(SHARED_BYTES).min(*bytes));
+        let mut frames = Vec::new();
+        let mut later = LaterSeries::default();
+        let mut first = None;
+        let mut room = run.text_at_once().min(SHARED_BYTES).min(*bytes);
         // The results take at most about as much as their states. If memory is short, each group waits for its own instead.
         let mut shared = run.budget.hold();
         if shared.set(room).is_err() {
@@ -225,7 +234,8 @@ impl Collector {
             let size = GROUP_BYTES + group::bytes_of(entry.key()) + entry.get().bytes;
             let Some(left) = room.checked_sub(size) else { break };
             let (key, state) = entry.remove_entry();
-            (room, *bytes) = (left, *bytes - size);
+            room = left;
+            *bytes = *bytes - size;
             let start = frames.first().map_or(0, Frame::len);
             state.content.finish_onto(&mut frames, &self.work, None)?;
             if !sharing.allows(&frames, start) {
@@ -252,7 +262,8 @@ impl Collector {
     }
 
     async fn finish_first(&mut self) -> Result<Option<(Group, Output)>, Error> {
-        let (descending, work) = (self.headroom.run.descending, Arc::clone(&self.work));
+        let descending = self.headroom.run.descending;
+        let work = Arc::clone(&self.work);
         let next = if descending { self.groups.pop_last() } else { self.groups.pop_first() };
         let Some((key, state)) = next else { return Ok(None) };
         let Reservation { bytes, held, .. } = &mut self.headroom;
@@ -320,7 +331,8 @@ impl Room<'_> {
         if *self.steps > 0 {
             return Ok(true);
         }
-        let (len, text) = (rows.len() + frame.len(), frame.text_bytes());
+        let len = rows.len() + frame.len();
+        let text = frame.text_bytes();
         let keep = keep.filter(|keep| len / 2 > keep.saturating_add(SPARE_ROWS));
         let copy = keep.map_or(0, |_| *self.group + frame.bytes());
         let growth = frame.slot_bytes() + rows.growth(frame.len()).max(len * SORT_BYTES);
@@ -332,7 +344,9 @@ impl Room<'_> {
         *self.steps = 1;
         self.resize(before, rows.slot_bytes() + text);
         if let Some(keep) = keep {
-            let (mut all, descending, before) = (take(rows), self.all.run.descending, *self.group);
+            let mut all = take(rows);
+            let descending = self.all.run.descending;
+            let before = *self.group;
             let first = move |_: &Budget| {
                 all.keep_first(keep, descending);
                 all
@@ -448,12 +462,13 @@ impl Input<'_> {
                 windows.len()
             }
             Self::Table(slots, table, range) => {
-                let (id, fields) = (id(slots), table.fields());
+                let id = id(slots);
+                let fields = table.fields();
                 let fields = &fields[fields.partition_point(|it| Some(it.field) < id)..];
                 let own = fields.iter().take_while(|it| Some(it.field) == id);
                 let added = own.map(|field| {
                     if let Some((cells, number)) = &mut target {
-                        cells.add_table((*number, it), (table.starts(), field), range.clone());
+                        cells.add_table((*number, it), table.starts(), field, range.clone());
                     }
                     range.clone().filter(|cell| field.count(*cell) > 0).count()
                 });
@@ -472,7 +487,7 @@ impl State {
                 let new = |it: &Reduction| {
                     Aggregator::new(it.aggregate, it.kind, grid.clone(), beside.len())
                 };
-                let all = Vec::from_iter(reductions.iter().map(new));
+                let all: Vec<_> = reductions.iter().map(new).collect();
                 (all.iter().map(Aggregator::bytes).sum(), Content::Aggregators(all))
             }
         };

@@ -108,7 +108,8 @@ impl Filler {
         budget: &Budget,
     ) -> Result<Held, Error> {
         let mut held = budget.hold();
-        let (end, mut is_on_line) = (starts.len() + position.wanted, false);
+        let end = starts.len() + position.wanted;
+        let mut is_on_line = false;
         loop {
             let row = self.rows.times.get(self.returned).copied();
             let follows = |(at, row)| are_neighbours(&filling.grid, at, row);

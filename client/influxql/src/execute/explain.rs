@@ -53,7 +53,9 @@ async fn planned(
 ) -> Result<Vec<String>, Error> {
     source.confirm(context.level).await?;
     let run = begin(Arc::clone(&source), select, budget.clone());
-    let (map, kinds, mut lookups) = (source.map(), Kinds::new(), Lookups::default());
+    let map = source.map();
+    let kinds = Kinds::new();
+    let mut lookups = Lookups::default();
     let plan = plan(&run, select, setting(&run, &map, context, &kinds), &mut lookups).await?;
     let mut lines = vec![format!("NUMBER OF MEASUREMENTS: {}", plan.measurements().len())];
     let (source, mut described) = (budget.reading(source), 0);
@@ -68,7 +70,8 @@ async fn planned(
                 return Ok(lines);
             }
             let Read { place, work, source, query } = read;
-            let (mut keys, mut count) = (source.list(query, Listed::Series), 0_u64);
+            let mut keys = source.list(query, Listed::Series);
+            let mut count = 0_u64;
             let most = budget.limits().max_series;
             while count <= most && keys.try_next().await?.is_some() {
                 count += 1;
@@ -94,7 +97,9 @@ async fn measured(
     budget: Budget,
 ) -> Result<Vec<String>, Error> {
     let (source, tally) = Tallied::over(source);
-    let (began, mut series, mut rows) = (Instant::now(), 0, 0);
+    let began = Instant::now();
+    let mut series = 0;
+    let mut rows = 0;
     let mut chunks = super::select(source, select, context, budget, crate::WriteCounter::default());
     while let Some(chunk) = chunks.try_next().await? {
         series += usize::from(!chunk.continues) + chunk.later.len();

@@ -76,7 +76,8 @@ impl Forecaster {
                 }
             }
             Phase::Giving(model, start) => {
-                let (mut times, mut values) = (Vec::new(), Vec::new());
+                let mut times = Vec::new();
+                let mut values = Vec::new();
                 let end = windows.saturating_add(forecast.count);
                 // The grid ends where times do.
                 let is_open = |model: &Model, start: i64| model.window() < end && start < i64::MAX;
@@ -135,12 +136,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_fit_returns_between_its_passes_and_gives_only_the_wanted_rows() {
-        let (grid, budget) = (Grid::new(10, 0), Governor::new(Limits::default()).budget());
+        let grid = Grid::new(10, 0);
+        let budget = Governor::new(Limits::default()).budget();
         let forecast = Forecast { count: 5, season: 1, with_fit: false };
         let position = Position { descending: false, is_last: true, wanted: 3 };
         let column = Column::collect([Some(1.0), Some(20_001.0)].into_iter());
         let mut input = Frame { times: vec![0, 200_000], columns: vec![column] };
-        let (mut forecaster, mut given) = (Forecaster::default(), Vec::new());
+        let mut forecaster = Forecaster::default();
+        let mut given = Vec::new();
         while given.is_empty() || forecaster.has_more() {
             let frame = std::mem::take(&mut input);
             given.push(forecaster.push(forecast, &grid, &frame, position, &budget).unwrap().times);

@@ -37,7 +37,7 @@ mod tests {
     proptest! {
         #[test]
         fn keys_keep_values_and_their_order(groups in vec(vec(vec(0..4_u8, 0..3), 3), 2)) {
-            let [one, other] = [0, 1].map(|at| Vec::from_iter(groups[at].iter().cloned().map(Bytes::from)));
+            let [one, other] = [0, 1].map(|at| groups[at].iter().cloned().map(Bytes::from).collect::<Vec<_>>());
             let keys = [key_of(&one), key_of(&other)];
             prop_assert_eq!(keys[0].cmp(&keys[1]), one.cmp(&other));
             prop_assert_eq!(shared(&keys[0], &keys[1]), zip(&one, &other).take_while(|(a, b)| a == b).count());

@@ -42,13 +42,15 @@ pub(super) async fn write(
 ) -> Result<Chunk, Error> {
     // An older map could lack fields, which the copy would then lack too.
     run.source.confirm(context.level).await?;
-    let (map, mut lookups, none) = (run.source.map(), Lookups::default(), Kinds::new());
+    let map = run.source.map();
+    let mut lookups = Lookups::default();
+    let none = Kinds::new();
     let shared =
         Arc::new(plan(run, select, setting(run, &map, context, &none), &mut lookups).await?);
     let database =
         source::database(&map, target.database.as_deref().or(context.database.as_deref()))?;
     let policy = source::policy(database, target.policy.as_deref().or(context.policy.as_deref()))?;
-    counter.lock().reads_target = reads(select, (policy.id, target), &map, context);
+    counter.lock().reads_target = reads(select, policy.id, target, &map, context);
     let parts = match target.measurement {
         Some(_) => [(Kinds::new(), shared.measurements().clone())].into(),
         None => shared.by_stored_kinds(),
@@ -133,12 +135,13 @@ pub(super) async fn write(
 /// Whether a statement or one of its subqueries reads a measurement of the target, which lies in this policy.
 fn reads(
     select: &Select,
-    (policy, target): (PolicyId, &Target),
+    policy: PolicyId,
+    target: &Target,
     map: &ClusterMap,
     context: &Context,
 ) -> bool {
     select.from.iter().any(|input| match input {
-        Input::Subquery(inner) => reads(inner, (policy, target), map, context),
+        Input::Subquery(inner) => reads(inner, policy, target, map, context),
         Input::Measurement(read) => {
             let found =
                 source::database(map, read.database.as_deref().or(context.database.as_deref()))
@@ -191,7 +194,8 @@ fn keep_floats(chunk: &mut Chunk, floats: &BTreeSet<&String>, target: &Measureme
 fn tagged(origin: &Origin, chunk: &Chunk, row: usize, tag_columns: &[usize]) -> (Origin, Chunk) {
     let mut origin = origin.clone();
     let mut names = chunk.series.columns.iter().cloned();
-    let (mut kept, mut columns) = (Vec::from_iter(names.next()), Vec::new());
+    let mut kept = Vec::from_iter(names.next());
+    let mut columns = Vec::new();
     for (number, (name, column)) in names.zip(&chunk.columns).enumerate() {
         if !tag_columns.contains(&number) {
             kept.push(name);

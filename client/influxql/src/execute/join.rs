@@ -87,7 +87,8 @@ impl Join {
         }
         self.bytes -= queue.bytes;
         if queue.taken > 0 && queue.taken * 2 >= queue.rows.len() {
-            (queue.rows, queue.taken) = (queue.rows.slice(queue.taken..queue.rows.len()), 0);
+            queue.rows = queue.rows.slice(queue.taken..queue.rows.len());
+            queue.taken = 0;
             queue.bytes = queue.rows.bytes();
         }
         queue.bytes += frame.bytes();
@@ -165,7 +166,8 @@ impl Queue {
             self.taken = rows.end;
             return self.rows.slice(rows);
         }
-        (self.taken, self.bytes) = (0, 0);
+        self.taken = 0;
+        self.bytes = 0;
         let all = std::mem::take(&mut self.rows);
         if rows.start == 0 { all } else { all.slice(rows) }
     }

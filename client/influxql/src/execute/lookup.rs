@@ -56,7 +56,7 @@ async fn answer_one(run: &Run, map: &ClusterMap, lookup: &mut Lookup) -> Result<
     let Lookup { query, wanted, is_open, found } = lookup;
     match &*wanted {
         Wanted::Measurements(pattern) => {
-            Box::pin(measurements(run, query, (schema_of(map, query)?, pattern), found)).await?
+            Box::pin(measurements(run, query, schema_of(map, query)?, pattern, found)).await?
         }
         Wanted::TagKeys(measurements) => {
             Box::pin(tag_keys(run, query, measurements, found)).await?
@@ -76,11 +76,14 @@ fn of(query: &Query, measurement: &Bytes) -> Query {
 async fn measurements(
     run: &Run,
     query: &Query,
-    (schema, pattern): (Schema<'_>, &Pattern),
+    schema: Schema<'_>,
+    pattern: &Pattern,
     found: &mut Found,
 ) -> Result<(), Error> {
     let mut candidates = pattern.candidates(schema.measurements).iter();
-    let (mut matching, mut most, mut held) = (Vec::new(), FIRST_MATCHES, run.budget.hold());
+    let mut matching = Vec::new();
+    let mut most = FIRST_MATCHES;
+    let mut held = run.budget.hold();
     while candidates.len() > 0 {
         held.reserve(2 * size_of::<&Bytes>() * most.min(schema.measurements.len())).await?;
         while matching.len() < most
@@ -89,7 +92,8 @@ async fn measurements(
             matching.extend(pattern.finds(&candidate.name).then_some(&candidate.name));
             run.budget.pause().await;
         }
-        let (limit, mut count) = (LISTED_PER_MATCH * matching.len(), 0);
+        let limit = LISTED_PER_MATCH * matching.len();
+        let mut count = 0;
         let limited = Query { limit: Some(limit), ..query.clone() };
         let mut names = run.reader(&*run.source).list(limited, Listed::Measurements);
         while let Some(name) = names.try_next().await? {

@@ -114,8 +114,8 @@ fn note_points(
     points: &mut Points,
 ) -> Frame {
     for (row, time) in frame.times.iter_mut().enumerate().filter(|it| *it.1 != Seeded::TIME) {
-        let (window, given) =
-            (windows.window(*time), frame.columns.get(1).and_then(|it| it.value(row)));
+        let window = windows.window(*time);
+        let given = frame.columns.get(1).and_then(|it| it.value(row));
         let point = match (inner.map(|it| it.window(*time)), given) {
             (None, _) => Some(*time),
             // A filled row has a number or the time of another window in that column.
@@ -130,7 +130,8 @@ fn note_points(
 }
 
 fn give_points(points: &mut Points) -> Frame {
-    let (mut times, mut column) = (Vec::new(), Column::new(FieldType::Integer));
+    let mut times = Vec::new();
+    let mut column = Column::new(FieldType::Integer);
     for (start, point) in points.drain(..) {
         times.push(start);
         column.push(point.map(Value::Integer));

@@ -106,7 +106,10 @@ impl Portions {
         let depth = next.map_or(0, |next| shared(first, next)).max(begun);
         let is_whole =
             |group: &&Key| next.is_none_or(|next| next != *group && shared(group, next) <= depth);
-        let (mut varying, mut bytes, mut count, mut last) = (Vec::new(), 0, 0, first);
+        let mut varying = Vec::new();
+        let mut bytes = 0;
+        let mut count = 0;
+        let mut last = first;
         for group in self.groups().take_while(is_whole) {
             if let Some(part) = parts(group).nth(depth).filter(|part| varying.last() != Some(part))
             {
@@ -116,14 +119,15 @@ impl Portions {
                 }
                 varying.push(part);
             }
-            (count, last) = (count + 1, group);
+            count = count + 1;
+            last = group;
         }
         let common = parts(first).take(depth).map(|part| vec![value_of(part)]);
         let values = common.chain([varying.into_iter().map(value_of).collect()]).collect();
         let can_cut =
             self.grid.every() > 0 && !self.cut.as_ref().is_some_and(|cut| cut.is_shortest);
-        let (ends, times) =
-            ([first.min(last), first.max(last)].map(Key::clone), self.current_times());
+        let ends = [first.min(last), first.max(last)].map(Key::clone);
+        let times = self.current_times();
         Some(Portion { count, ends, values, times, cuts: can_cut.then(|| self.grid.clone()) })
     }
 
@@ -152,7 +156,8 @@ impl Portions {
     pub(super) fn completed(&mut self, portion: &Portion, bytes: usize, fair: usize) {
         let factor =
             (fair / 2).checked_div(bytes).map_or(FACTOR * FACTOR, |it| it.clamp(1, FACTOR));
-        let (count, read) = (portion.count, &portion.times);
+        let count = portion.count;
+        let read = &portion.times;
         let Some(Cut { rest, anchor, .. }) = self.cut.take() else {
             (0..count).for_each(|_| self.pass_group());
             self.together = (count * factor).clamp(self.together, GROUPS);

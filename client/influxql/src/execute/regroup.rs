@@ -69,10 +69,8 @@ impl Regrouping {
                 shape,
             }),
         });
-        let (feeds, merges) = (
-            feeds.map(|feed| (feed, 0)).collect(),
-            keeps_groups && matches!(work, Work::Sort { .. }),
-        );
+        let feeds = feeds.map(|feed| (feed, 0)).collect();
+        let merges = keeps_groups && matches!(work, Work::Sort { .. });
         Self {
             run: Arc::clone(run),
             feeds,
@@ -106,7 +104,8 @@ impl Regrouping {
             let rows = head.frames.first().map(|frame| frame.slice(*taken..end));
             *taken = end;
             if end == head.times().len() {
-                (feed.head, *taken) = (None, 0);
+                feed.head = None;
+                *taken = 0;
             }
             self.collector.add(&key, Input::Rows(rows.unwrap_or_default()), WhenFull::Grow).await?;
         }

@@ -205,9 +205,11 @@ impl Scanning {
     /// Notes that a read has had at most so many series. Shards and portions may have the same ones, so the index decides
     /// once they could be too many.
     async fn count_series(&mut self, more: u64) -> Result<(), Error> {
-        let (limits, most) = (self.run.budget.limits(), self.most_series.saturating_add(more));
+        let limits = self.run.budget.limits();
+        let most = self.most_series.saturating_add(more);
         if (self.most_series..most).contains(&limits.max_series) {
-            let (mut keys, mut count) = (self.keys(&[]), 0);
+            let mut keys = self.keys(&[]);
+            let mut count = 0;
             while let Some(series) = keys.try_next().await? {
                 let is_read = self.page.as_ref().is_none_or(|(first, last)| {
                     (&first[..]..=&last[..]).contains(&self.grouper.of(&series))
@@ -319,7 +321,8 @@ impl Scanning {
             let (run, source, grouping, partials) = shared.clone();
             stretches.read(move |mut query| {
                 // A grid of months grows with its times, so each request gets only its own part.
-                let (source, times) = (run.reader(&*source), query.from..query.to);
+                let source = run.reader(&*source);
+                let times = query.from..query.to;
                 if let Some(pick) = &mut query.pick {
                     pick.grid = pick.grid.within(times.clone());
                 }
@@ -391,15 +394,24 @@ impl Scanning {
     }
 
     async fn try_read(&mut self, portion: Option<&Portion>) -> Result<Read, Error> {
-        let (mut items, expected) = (self.items(portion), self.scan.expected_fields());
+        let mut items = self.items(portion);
+        let expected = self.scan.expected_fields();
         let Self { run, scan, grouper, collector, .. } = self;
         collector.clear();
-        let (slots, limits) = (&scan.shape.slots, run.budget.limits());
+        let slots = &scan.shape.slots;
+        let limits = run.budget.limits();
         let mut seen = Seen { portion, has_place: false, earliest: i64::MAX, latest: i64::MIN };
-        let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
+        let mut count = 0;
+        let mut series = Bytes::new();
+        let mut key = &[][..];
+        let mut is_wanted = false;
         // A table counts the series of its shard so far. These are the greatest of those counts, and their sum.
-        let (mut greatest, mut sum, mut overflow) = (0_u64, 0_u64, None);
-        let (mut has_tables, mut is_outdated, mut ascending) = (false, false, 0);
+        let mut greatest = 0_u64;
+        let mut sum = 0_u64;
+        let mut overflow = None;
+        let mut has_tables = false;
+        let mut is_outdated = false;
+        let mut ascending = 0;
         while let Some((place, item)) = items.try_next().await? {
             run.budget.pause().await;
             if expected.as_ref().is_some_and(|fields| !has_only_fields(&item, fields)) {
@@ -415,7 +427,8 @@ impl Scanning {
                 }
                 // A series may come again in each stretch, and to correct a table. Only ascending keys are surely different.
                 ascending = if *next > series { ascending + 1 } else { 1 };
-                (count, series) = (count + 1, next.clone());
+                count = count + 1;
+                series = next.clone();
                 limits.check(Limit::Series, ascending)?;
                 key = grouper.of(&series);
                 is_wanted =

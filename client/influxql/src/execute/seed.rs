@@ -57,13 +57,15 @@ impl Pieces for Seeding {
 
 impl Seeding {
     pub(super) fn new(Seeded { range, earlier, window, filled }: Seeded, run: &Arc<Run>) -> Self {
-        let (range, earlier) = (start(range, None, run), start(earlier, None, run));
+        let range = start(range, None, run);
+        let earlier = start(earlier, None, run);
         Self { run: Arc::clone(run), range, earlier, window, filled, seeds: VecDeque::new() }
     }
 
     /// Finds the seeds of the next groups. Returns false if there are no more groups.
     async fn read_batch(&mut self) -> Result<bool, Error> {
-        let (mut batch, mut memory) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut memory = 0;
         while memory < self.run.text_at_once()
             && let Some(mut last) = last_rows(&mut self.earlier, &self.run, &mut |_| {}).await?
         {

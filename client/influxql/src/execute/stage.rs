@@ -84,8 +84,8 @@ impl Staging {
         let mut sharing = sharing(&stage).filter(|_| may_share && !run.descending);
         let Stage { branches, pipelines, fill, columns, rows, series } = stage;
         let branches = branches.into_iter().map(|branch| start(branch, sharing.take(), run));
-        let (branches, join) =
-            (branches.collect(), Join::new(&pipelines, fill, columns.len().max(width), run));
+        let branches = branches.collect();
+        let join = Join::new(&pipelines, fill, columns.len().max(width), run);
         let pipelines =
             pipelines.into_iter().map(|pipeline| (pipeline, Memory::default())).collect();
         let (run, held) = (Arc::clone(run), run.budget.hold());
@@ -135,8 +135,8 @@ impl Staging {
     async fn feed(&mut self, branch: usize, group: &Group, needs_input: bool) -> Result<(), Error> {
         let input = self.branches.get_mut(branch).filter(|_| needs_input);
         let head = input.and_then(|it| it.head.take_if(|head| head.group == *group));
-        let (is_last, wanted) =
-            (needs_input && head.as_ref().is_none_or(|head| head.ends_group), self.join.rows());
+        let is_last = needs_input && head.as_ref().is_none_or(|head| head.ends_group);
+        let wanted = self.join.rows();
         let position = Position { descending: self.run.descending, is_last, wanted };
         let (mut frames, _held) = head.map(|piece| (piece.frames, piece.held)).unzip();
         let mut remembered = 0;
@@ -159,7 +159,8 @@ impl Staging {
     /// Applies `LIMIT` and `OFFSET` to joined rows, and computes the columns of those that remain.
     async fn output(&mut self, frame: Frame) -> Result<Option<Piece>, Error> {
         let Some((group, page)) = &mut self.current else { return Ok(None) };
-        let (group, rows) = (Arc::clone(group), paged(page, frame.len()));
+        let group = Arc::clone(group);
+        let rows = paged(page, frame.len());
         if page.limit == Some(0) {
             self.join.reset();
             self.skip(&group);

@@ -101,7 +101,9 @@ impl Stretches {
             && scan.partials.is_none()
             && query.pick.is_none()
             && query.limit_per_series.is_none();
-        let (run, last, has_ended) = (Arc::clone(run), None, false);
+        let run = Arc::clone(run);
+        let last = None;
+        let has_ended = false;
         let grid = match &scan.work {
             Work::Reduce { grid, .. } if !takes_all_rows => grid.clone(),
             _ => None,
@@ -210,7 +212,8 @@ impl Stretches {
         let wanted = self.wanted(nearest).min(most);
         // A few more shards cost less than another round trip.
         let allowed = (wanted + (wanted / 2).max(NEAREST * nearest)).min(most);
-        let (mut sum, mut found) = (nearest, (nearest, 1));
+        let mut sum = nearest;
+        let mut found = (nearest, 1);
         for at in 1..groups.len() {
             sum += replicas(nth(at));
             if sum <= wanted {
@@ -225,7 +228,8 @@ impl Stretches {
 
     /// How many replicas the next stretch should have, if its first group has `nearest`.
     fn wanted(&self, nearest: usize) -> usize {
-        let (may_stop, budget) = (self.may_stop(), &self.run.budget);
+        let may_stop = self.may_stop();
+        let budget = &self.run.budget;
         let few = match self.takes_all_rows {
             true => (budget.row_bytes(&self.query) / ROWS_BYTES).clamp(1, FEW),
             false => FEW,

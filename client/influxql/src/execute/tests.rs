@@ -182,7 +182,8 @@ async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
     }
     let memory = Memory::new("db", &["autogen"]);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
-    let (tables, partials) = (memory.clone(), memory.without_pushdown());
+    let tables = memory.clone();
+    let partials = memory.without_pushdown();
     let [tables, partials] = [tables, partials].map(|it| Watched::new(it, 32 << 10));
     // No series has the tag `c`, so it makes one group.
     for (source, text) in [
@@ -197,7 +198,8 @@ async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
         (&partials, "SELECT mean(v) FROM m GROUP BY time(50ms) fill(none) ORDER BY time DESC"),
     ] {
         let (whole, few) = ask(source, Limits::default(), text).await.unwrap();
-        let (mut before, mut calls) = (source.delivered.swap(0, Relaxed), few);
+        let mut before = source.delivered.swap(0, Relaxed);
+        let mut calls = few;
         let sizes = std::iter::successors(Some(2 << 20), |bytes| Some(bytes * 10 / 11));
         for memory_bytes in sizes.take_while(|bytes| *bytes > 192 << 10) {
             let limits = Limits { memory_bytes, ..Limits::default() };
@@ -205,7 +207,8 @@ async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
             let read = source.delivered.swap(0, Relaxed);
             assert!(divided == whole, "{text}: {memory_bytes}");
             assert!(read * 10 <= before * 16, "{text}: {before}, then {read} at {memory_bytes}");
-            (before, calls) = (read, more);
+            before = read;
+            calls = more;
         }
         assert!(calls > few, "{text}");
     }
@@ -221,7 +224,8 @@ async fn groups_that_make_room_for_the_list_of_dropped_ones_are_read_again() {
     }
     let memory = Memory::new("db", &["autogen"]);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
-    let (source, text) = (Watched::new(memory, u32::MAX), "SELECT stddev(v) FROM m GROUP BY a");
+    let source = Watched::new(memory, u32::MAX);
+    let text = "SELECT stddev(v) FROM m GROUP BY a";
     let (whole, _) = ask(&source, Limits::default(), text).await.unwrap();
     assert_eq!(whole.len(), 1_200);
     for kib in [150, 160, 170] {
@@ -259,7 +263,8 @@ async fn a_long_gap_is_filled_in_pieces() {
 
 #[tokio::test]
 async fn a_long_expression_yields_within_one_piece_of_rows() {
-    let (memory, mut batch) = (Memory::new("db", &["autogen"]), Batch::new());
+    let memory = Memory::new("db", &["autogen"]);
+    let mut batch = Batch::new();
     for time in 0..2_000 {
         batch.push(&Point::builder("m").field("v", time).field("w", -1).at(time).unwrap());
     }

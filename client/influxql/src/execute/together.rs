@@ -144,9 +144,11 @@ impl Write for Short {
 
 impl Together {
     pub(super) fn new(source: Arc<dyn Source>, budget: Budget, descending: bool) -> Self {
-        let (directory, held) = (Directory::new(&budget), budget.hold());
+        let directory = Directory::new(&budget);
+        let held = budget.hold();
         let state = State { directory, questions: Vec::new(), fields: BTreeSet::new(), held };
-        let (is_on, state) = (AtomicBool::new(false), Mutex::new(state));
+        let is_on = AtomicBool::new(false);
+        let state = Mutex::new(state);
         Self(Arc::new(Shared { source, budget, descending, is_on, state }))
     }
 
@@ -173,7 +175,8 @@ impl Together {
     /// The waiting answer to a read if there is one, and otherwise what reading it `alone` gives.
     fn read<T: Send + 'static>(
         &self,
-        (query, grid): (Query, Option<Grid>),
+        query: Query,
+        grid: Option<Grid>,
         alone: fn(&dyn Source, Query, Grid) -> Items<T>,
         open: fn(Reduced) -> Option<T>,
     ) -> Items<T> {
@@ -227,20 +230,21 @@ impl Shared {
         let name = &state.directory.names()[at];
         let own = named(schema_of(&map, query)?, name, &state.fields);
         // The debug form has every part of a query, also those that are added later, and its size can be bounded.
-        let (wide, mut text) = (Query { measurement: None, ..query.clone() }, Short(String::new()));
+        let wide = Query { measurement: None, ..query.clone() };
+        let mut text = Short(String::new());
         if query.limit.is_some() || write!(text, "{wide:?}{own:?}").is_err() {
             return Ok(None);
         }
         state.questions.iter_mut().for_each(|question| _ = question.take(..step));
         let is_same = |it: &Question| it.text == text.0 && it.grid.as_ref() == grid;
         let Some(known) = state.questions.iter().rposition(is_same) else {
-            return self.note(state, (text.0, grid.cloned()), step).map(|()| None);
+            return self.note(state, text.0, grid.cloned(), step).map(|()| None);
         };
         let mut question = state.questions.remove(known);
         question.asked += 1;
         if step > question.reached {
             question.reached = step;
-            Box::pin(self.read_ahead(state, &mut question, (wide, grid))).await?;
+            Box::pin(self.read_ahead(state, &mut question, wide, grid)).await?;
         }
         let answer = question.take(step..=step);
         state.questions.push(question);
@@ -256,7 +260,8 @@ impl Shared {
     fn note(
         &self,
         state: &mut State,
-        (text, grid): (String, Option<Grid>),
+        text: String,
+        grid: Option<Grid>,
         step: usize,
     ) -> Result<(), Error> {
         if state.questions.len() == QUESTIONS {
@@ -275,7 +280,8 @@ impl Shared {
         &self,
         state: &mut State,
         question: &mut Question,
-        (query, grid): (Query, Option<&Grid>),
+        query: Query,
+        grid: Option<&Grid>,
     ) -> Result<(), Error> {
         let (series, steps) = self.choose(state, question, &query).await?;
         let mut items = if series.is_empty() {
@@ -316,11 +322,14 @@ impl Shared {
         question: &Question,
         query: &Query,
     ) -> Result<(BTreeMap<Bytes, usize>, Vec<usize>), Error> {
-        let (map, first) = (self.source.map(), question.reached);
+        let map = self.source.map();
+        let first = question.reached;
         let schema = schema_of(&map, query)?;
         let at = self.mirrored(state, first);
         state.directory.load(&*self.source, query, at).await?;
-        let (mut series, mut steps, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+        let mut series = BTreeMap::new();
+        let mut steps = Vec::new();
+        let mut bytes = 0;
         let State { directory, fields, .. } = &*state;
         if directory.keys(query, at).is_none() {
             return Ok((series, steps));
@@ -350,7 +359,8 @@ impl Shared {
         let Some(at) = directory.position(query) else { return Ok(None) };
         directory.load(&*self.source, query, at).await?;
         let Some(keys) = directory.keys(query, at) else { return Ok(None) };
-        let (mut names, mut held) = (BTreeSet::new(), self.budget.hold());
+        let mut names = BTreeSet::new();
+        let mut held = self.budget.hold();
         for key in keys {
             listed.names(key, |name| _ = names.insert(Bytes::copy_from_slice(name)));
         }
@@ -398,12 +408,12 @@ impl Source for Together {
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         let open =
             |item| if let Reduced::Rows(key, rows) = item { Some((key, rows)) } else { None };
-        self.read((query, None), |source, query, _| source.rows(query), open)
+        self.read(query, None, |source, query, _| source.rows(query), open)
     }
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         let open = |item| if let Reduced::Windows(it) = item { Some(it) } else { None };
-        self.read((query, Some(grid)), |source, query, grid| source.windows(query, grid), open)
+        self.read(query, Some(grid), |source, query, grid| source.windows(query, grid), open)
     }
 
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {

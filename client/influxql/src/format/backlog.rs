@@ -76,7 +76,8 @@ impl Backlog {
 
     /// Drops the chunks of the statements that have failed.
     pub(super) fn drop_failed_rows(&mut self) {
-        let (mut kept, mut has_failed) = (VecDeque::with_capacity(self.parts.len()), false);
+        let mut kept = VecDeque::with_capacity(self.parts.len());
+        let mut has_failed = false;
         while let Some(part) = self.parts.pop_back() {
             match &part {
                 Part::End { error, .. } => has_failed = error.is_some(),

@@ -39,7 +39,9 @@ pub(super) struct MessagePack {
 impl MessagePack {
     /// A writer that must be given exactly these parts, in which a failed statement has no chunks.
     pub(super) fn new(epoch: Option<Epoch>, parts: &VecDeque<Part>) -> Self {
-        let (mut heads, mut lengths, mut earlier_series) = (VecDeque::new(), VecDeque::new(), 0);
+        let mut heads = VecDeque::new();
+        let mut lengths = VecDeque::new();
+        let mut earlier_series = 0;
         for part in parts {
             match part {
                 Part::Chunk(chunk) => measure(chunk, &mut lengths),
@@ -68,7 +70,8 @@ impl MessagePack {
 /// Adds the rows of a chunk to the lengths of the series.
 fn measure(chunk: &Chunk, lengths: &mut VecDeque<usize>) {
     let ends = (0..).map_while(|number| chunk.later.start(number)).chain([chunk.len()]);
-    let (mut start, mut continues) = (0, chunk.continues);
+    let mut start = 0;
+    let mut continues = chunk.continues;
     for end in ends {
         let rows = end - replace(&mut start, end);
         match lengths.back_mut() {

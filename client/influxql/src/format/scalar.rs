@@ -56,7 +56,8 @@ pub(super) fn write_integer(out: &mut Vec<u8>, value: i64) {
 /// Appends a number. Numbers are most of a large answer, and formatters that copy them from a buffer of their own take
 /// three times as long.
 pub(super) fn write_unsigned(out: &mut Vec<u8>, value: u64) {
-    let (high, digits) = (value / 100_000_000, eight_digits(value % 100_000_000));
+    let high = value / 100_000_000;
+    let digits = eight_digits(value % 100_000_000);
     let zeros = match high {
         0 => (digits.trailing_zeros() / 8).min(7),
         _ => {

@@ -63,7 +63,8 @@ fn awkward() -> Chunk {
 }
 
 fn encode(style: Style, statements: Vec<(Vec<Chunk>, Option<&str>)>) -> String {
-    let (mut encoder, mut text) = (Encoder::new(style), Vec::new());
+    let mut encoder = Encoder::new(style);
+    let mut text = Vec::new();
     for (chunks, error) in statements {
         for chunk in chunks {
             encoder.push(chunk);
@@ -189,7 +190,8 @@ proptest! {
         let value = digits as f64 / 10_f64.powi(decimals);
         for value in [value, value.next_up()].into_iter().filter(|it| it.abs() < 1e12) {
             // If two last digits are equally near, InfluxDB takes the even one, and the standard library the greater.
-            let (ours, standard) = (written(|out| write_decimal(out, value)), value.to_string());
+            let ours = written(|out| write_decimal(out, value));
+            let standard = value.to_string();
             let is_tie = format!("{value:.80}").trim_end_matches('0') == format!("{ours}5");
             let is_even = ours.ends_with(['0', '2', '4', '6', '8']);
             prop_assert!(ours == standard || is_tie && is_even && ours.len() == standard.len(), "{} {}", ours, standard);

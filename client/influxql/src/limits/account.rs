@@ -85,7 +85,8 @@ impl Account {
     }
 
     pub(super) fn add(&mut self, more: u64) -> Result<(), Error> {
-        let (bytes, most) = (self.bytes.saturating_add(more), self.pools.most());
+        let bytes = self.bytes.saturating_add(more);
+        let most = self.pools.most();
         if bytes > most {
             return Err(Error::Limit { limit: Limit::Memory, most });
         }
@@ -144,7 +145,8 @@ impl Account {
 
     /// With what the query should start again after it has lacked memory, if that can help.
     pub(super) fn next_need(&self) -> Option<Need> {
-        let (lacked, allowance) = (self.lacked.max(self.peak), self.pools.allowance());
+        let lacked = self.lacked.max(self.peak);
+        let allowance = self.pools.allowance();
         // A query that lacked nothing has stayed too long in the pool in which it started.
         let (class, most) = match self.class {
             Class::Starting if self.lacked > 0 && lacked <= allowance => {
@@ -185,12 +187,14 @@ impl Account {
     }
 
     fn move_to(&mut self, class: Class, grant: u64) -> bool {
-        let (pool, is_query) = (self.pools.of(class), self.phase != Phase::Idle);
+        let pool = self.pools.of(class);
+        let is_query = self.phase != Phase::Idle;
         let rank = (self.phase == Phase::Repeatable).then(|| pool.rank(self.arrival, grant));
         let has_moved = pool.enter(grant, is_query, rank);
         if has_moved {
             self.pool().take_back(self.grant, is_query);
-            (self.class, self.grant) = (class, grant);
+            self.class = class;
+            self.grant = grant;
         }
         has_moved
     }

@@ -57,7 +57,8 @@ struct Shared {
 impl Budget {
     pub(super) fn new(pools: Arc<Pools>, account: Account) -> Self {
         let [series, rows] = [0; 2].map(AtomicU64::new);
-        let (account, step_end) = (Mutex::new(account), AtomicU64::new(STEP.as_micros() as u64));
+        let account = Mutex::new(account);
+        let step_end = AtomicU64::new(STEP.as_micros() as u64);
         Self(Arc::new(Shared { pools, account, series, rows, began: Instant::now(), step_end }))
     }
 
@@ -112,8 +113,10 @@ impl Budget {
     /// many large queries at once take more portions instead of waiting.
     #[must_use]
     pub fn fair_bytes(&self) -> usize {
-        let (pools, account) = (&self.0.pools, self.account());
-        let (most, share) = (pools.most(), pools.of(Class::Large).equal_share());
+        let pools = &self.0.pools;
+        let account = self.account();
+        let most = pools.most();
+        let share = pools.of(Class::Large).equal_share();
         let fair = match account.bytes > most / 2 || account.is_short {
             true => most / 32,
             false => (share / 3).clamp(most / 32, most / 4),
@@ -254,8 +257,10 @@ impl Held {
         let budget = self.budget.clone();
         let pool = budget.pools().of(Class::Large);
         let is_in_pool = !budget.has_ended() && budget.account().class == Class::Large;
-        let (_stalled, mut in_vain) = (pool.stall(is_in_pool), 0);
-        let (began, timeout) = (Instant::now(), Duration::from_millis(budget.limits().timeout_ms));
+        let _stalled = pool.stall(is_in_pool);
+        let mut in_vain = 0;
+        let began = Instant::now();
+        let timeout = Duration::from_millis(budget.limits().timeout_ms);
         loop {
             sleep(RETRY).await;
             in_vain = if pool.is_stuck() { in_vain + 1 } else { 0 };

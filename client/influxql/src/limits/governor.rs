@@ -151,7 +151,8 @@ impl Shared {
         mut query: impl FnMut(Budget) -> Items<T>,
         awaited: Arc<Mutex<Limit>>,
     ) -> Items<T> {
-        let (arrival, pools) = (Instant::now(), &self.pools);
+        let arrival = Instant::now();
+        let pools = &self.pools;
         let bytes = FIRST_BYTES.min(pools.allowance() / 4);
         let mut need = Need { class: Class::Starting, bytes, is_short: false };
         loop {

@@ -43,7 +43,8 @@ impl Budget {
     }
 
     fn buffer_bytes(&self, wanted: impl FnOnce(u64) -> u64) -> usize {
-        let (pools, account) = (self.pools(), self.account());
+        let pools = self.pools();
+        let account = self.account();
         let free = |class| pools.of(class).free().saturating_add(account.spare());
         let bytes = match account.class {
             Class::Large => free(Class::Large) / 16,
@@ -70,7 +71,8 @@ impl Counted {
         size: fn(&Budget, &Query) -> usize,
         start: impl FnOnce(&dyn Source, Query) -> Items<T> + Send + 'static,
     ) -> Items<T> {
-        let (source, budget) = (Arc::clone(&self.source), self.budget.clone());
+        let source = Arc::clone(&self.source);
+        let budget = self.budget.clone();
         let started = async move {
             let Some((bounded, bytes)) = source.within(&query, size(&budget, &query)) else {
                 return Ok(start(&*source, query));

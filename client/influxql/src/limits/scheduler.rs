@@ -129,16 +129,19 @@ impl Scheduler {
             if let Some(item) = step.await {
                 return item;
             }
-            (*awaited.locked(), lease.keeper) = (Limit::Running, JoinSet::new());
+            *awaited.locked() = Limit::Running;
+            lease.keeper = JoinSet::new();
             // The keeper also waits for the place, because a reader that cancels this call may not poll again for long.
-            let (places, (granted, grant)) = (Arc::clone(&self.0.places), oneshot::channel());
+            let places = Arc::clone(&self.0.places);
+            let (granted, grant) = oneshot::channel();
             lease.keeper.spawn(async move {
                 let _place = places.acquire_owned().await;
                 let _ = granted.send(());
                 sleep(LEASE).await;
             });
             let _ = grant.await;
-            (*awaited.locked(), lease.end) = (Limit::Time, Instant::now() + LEASE);
+            *awaited.locked() = Limit::Time;
+            lease.end = Instant::now() + LEASE;
         }
     }
 }
@@ -154,9 +157,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_query_that_is_no_longer_polled_while_it_waits_for_a_place_does_not_keep_it() {
-        let (scheduler, awaited) = (Scheduler::new(1), Mutex::new(Limit::Time));
+        let scheduler = Scheduler::new(1);
+        let awaited = Mutex::new(Limit::Time);
         let [mut first, mut second, mut third] = [(); 3].map(|()| Lease::new());
-        let (mut items, mut unread) = (stream::repeat(()), stream::repeat(()));
+        let mut items = stream::repeat(());
+        let mut unread = stream::repeat(());
         sleep(YOUNG).await;
         assert!(scheduler.next(&mut items, &mut first, &awaited).await.is_some());
         let mut cancelled = pin!(scheduler.next(&mut unread, &mut second, &awaited));
@@ -168,12 +173,14 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn queries_leave_a_thread_free_and_one_that_waits_holds_up_no_other() {
-        let (scheduler, computing) = (Scheduler::new(1), Arc::new(AtomicUsize::new(0)));
+        let scheduler = Scheduler::new(1);
+        let computing = Arc::new(AtomicUsize::new(0));
         let waiting = scheduler.clone();
         let waiting = tokio::spawn(async move { waiting.run(std::future::pending::<()>()).await });
         let mut queries = JoinSet::new();
         for _ in 0..8 {
-            let (scheduler, computing) = (scheduler.clone(), Arc::clone(&computing));
+            let scheduler = scheduler.clone();
+            let computing = Arc::clone(&computing);
             let work = async move {
                 for _ in 0..20 {
                     assert_eq!(computing.fetch_add(1, SeqCst), 0);

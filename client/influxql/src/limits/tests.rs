@@ -55,7 +55,8 @@ fn endless(governor: &Governor, bytes: usize) -> crate::source::Items<usize> {
 }
 
 fn assert_all_is_free(governor: &Governor) {
-    let (budget, total) = (governor.budget(), governor.limits().total_memory_bytes);
+    let budget = governor.budget();
+    let total = governor.limits().total_memory_bytes;
     let classes = [pool::Class::Starting, pool::Class::Small, pool::Class::Large];
     assert_eq!(classes.map(|class| budget.pools().of(class).free()).iter().sum::<u64>(), total);
 }
@@ -112,9 +113,11 @@ async fn queries_beyond_the_queue_or_the_time_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn unread_queries_hold_no_place_and_cannot_take_the_memory_of_cheap_ones() {
     let governor = Governor::new(Limits { max_running: 1, ..small() });
-    let (started, mut readers) = (Arc::new(AtomicUsize::new(0)), Vec::new());
+    let started = Arc::new(AtomicUsize::new(0));
+    let mut readers = Vec::new();
     for _ in 0..60 {
-        let (mut items, started) = (endless(&governor, 2 * MIB), Arc::clone(&started));
+        let mut items = endless(&governor, 2 * MIB);
+        let started = Arc::clone(&started);
         readers.push(tokio::spawn(async move {
             started.fetch_add(usize::from(items.next().await.unwrap().is_ok()), Relaxed);
             items

@@ -179,11 +179,12 @@ impl Expression {
                 }
                 Self::Matches { input, regex, negated } => {
                     let input = input.column(frame, budget).await?;
-                    let (mut passes, mut searched) = (vec![false; frame.len()], 0);
+                    let mut passes = vec![false; frame.len()];
+                    let mut searched = 0;
                     for (row, passes) in passes.iter_mut().enumerate() {
                         let Some(ValueRef::String(text)) = input.get(row) else { continue };
-                        (*passes, searched) =
-                            (regex.finds(text) != *negated, searched + text.len());
+                        *passes = regex.finds(text) != *negated;
+                        searched = searched + text.len();
                         if searched >= SEARCHED_BYTES {
                             searched = 0;
                             pause(budget).await;

@@ -65,7 +65,8 @@ fn previous(column: &Column, rows: &[usize]) -> Column {
 }
 
 fn constant(mut column: Column, rows: &[usize], value: &Value) -> Column {
-    let (kind, filler) = (column.kind(), column.len());
+    let kind = column.kind();
+    let filler = column.len();
     column.push(match kind {
         FieldType::Boolean => Some(Value::Boolean(false)),
         FieldType::String => Some(Value::String(Bytes::new())),

@@ -62,7 +62,8 @@ impl Model {
             *middle += (*window as f64 - *middle) / *count;
             *mean += (value - *mean) / *count;
         }
-        let (mut covariance, mut variance) = (0.0, 0.0);
+        let mut covariance = 0.0;
+        let mut variance = 0.0;
         for (window, value) in first {
             let (_, middle, mean) = places[window % season];
             covariance += (*window as f64 - middle) * (value - mean);
@@ -77,7 +78,8 @@ impl Model {
             let mean = if count > 0.0 { mean } else { line };
             if multiplies { mean / line } else { mean - line }
         };
-        let (season, level) = (places.iter().map(effect).collect(), start - trend);
+        let season = places.iter().map(effect).collect();
+        let level = start - trend;
         Self { weights: FIRST_WEIGHTS, multiplies, level, trend, season, window: 0, seen: 0 }
     }
 
@@ -142,7 +144,8 @@ impl Search {
         let mut trial = self.best.clone();
         // The first pass measures the first weights.
         if let Some(number) = self.passes.checked_sub(1).map(|pass| pass % MOVES) {
-            let (weight, least) = (&mut trial.weights[number / 2], LEAST_WEIGHTS[number / 2]);
+            let weight = &mut trial.weights[number / 2];
+            let least = LEAST_WEIGHTS[number / 2];
             let step = if number.is_multiple_of(2) { self.step } else { -self.step };
             *weight = (*weight + step * (1.0 - least)).clamp(least, 1.0);
         }
@@ -152,9 +155,12 @@ impl Search {
         let error = trial.learn(values);
         (self.passes, self.failures) = (self.passes + 1, self.failures + 1);
         if error < self.error {
-            (self.best.weights, self.error, self.failures) = (trial.weights, error, 0);
+            self.best.weights = trial.weights;
+            self.error = error;
+            self.failures = 0;
         } else if self.failures == MOVES {
-            (self.step, self.failures) = (self.step / 2.0, 0);
+            self.step = self.step / 2.0;
+            self.failures = 0;
         }
     }
 }

@@ -177,7 +177,8 @@ impl Analysis {
     /// The average of the values, the average of that, and the average of that in turn.
     fn nested(&mut self, mut value: f64) -> [f64; 3] {
         let Indicator { period, warm_up, .. } = self.indicator;
-        let (weight, mut is_fed) = (2.0 / (period as f64 + 1.0), true);
+        let weight = 2.0 / (period as f64 + 1.0);
+        let mut is_fed = true;
         self.averages.each_mut().map(|average| {
             if is_fed {
                 value = average.add(value, weight, period, warm_up);
@@ -190,8 +191,10 @@ impl Analysis {
     /// Wilder's averages of the rises and of the falls.
     fn gain_and_loss(&mut self, value: f64) -> (f64, f64) {
         let Indicator { period, warm_up, .. } = self.indicator;
-        let (change, weight) = (value - self.previous, 1.0 / period as f64);
-        let ([gain, loss, _], first) = (&mut self.averages, period.saturating_add(1));
+        let change = value - self.previous;
+        let weight = 1.0 / period as f64;
+        let [gain, loss, _] = &mut self.averages;
+        let first = period.saturating_add(1);
         (
             gain.add(change.max(0.0), weight, first, warm_up),
             loss.add((-change).max(0.0), weight, first, warm_up),

@@ -34,7 +34,7 @@ fn absent<'e>(expr: &'e Expr, scope: &Scope) -> Option<&'e String> {
 }
 
 fn rewritten(expr: &Expr, scope: &Scope) -> Expr {
-    let each = |parts: &[Expr]| Vec::from_iter(parts.iter().map(|it| rewritten(it, scope)));
+    let each = |parts: &[Expr]| parts.iter().map(|it| rewritten(it, scope)).collect::<Vec<_>>();
     match expr {
         Expr::And(parts) => Expr::And(each(parts)),
         Expr::Or(parts) => Expr::Or(each(parts)),

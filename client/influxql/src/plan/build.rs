@@ -54,7 +54,8 @@ impl Plan {
     pub(crate) fn tree(&self, measurement: &Bytes) -> Result<Stage, Error> {
         let mut held = self.tree_held.locked();
         *held = None;
-        let (dimensions, conditions) = (Vec::new(), Vec::new());
+        let dimensions = Vec::new();
+        let conditions = Vec::new();
         let paid = Allowance::new(&self.budget);
         let stage = self.stage(Demand {
             measurement,
@@ -98,7 +99,8 @@ impl Plan {
 
     fn raw(&self, demand: Demand<'_>) -> Result<(Vec<Node>, Vec<Pipeline>), Error> {
         let keep = self.rows.limit.map(|limit| limit.saturating_add(self.rows.offset));
-        let (variables, work) = (&self.outputs.variables.list[..], Work::Sort { keep });
+        let variables = &self.outputs.variables.list[..];
+        let work = Work::Sort { keep };
         let node = Input { demand, arguments: &[], variables, work }.node(self)?;
         let kinds = self.outputs.inputs().map(Role::kind).collect();
         let pipeline =
@@ -121,7 +123,9 @@ impl Plan {
     }
 
     fn computed(&self, demand: &Demand<'_>) -> Result<(Vec<Node>, Vec<Pipeline>), Error> {
-        let (mut needs, mut branches, mut pipelines) = (Vec::new(), Vec::new(), Vec::new());
+        let mut needs = Vec::new();
+        let mut branches = Vec::new();
+        let mut pipelines = Vec::new();
         for need in self.all_calls().map(|call| self.need(call)) {
             if !needs.contains(&need) {
                 branches.push(self.calls(need, demand, needs.len(), &mut pipelines)?);
@@ -147,7 +151,8 @@ impl Plan {
         });
         let grid = self.grid(&times, demand)?;
         let variables = need.beside;
-        let (mut arguments, mut reductions) = (Variables::default(), Vec::new());
+        let mut arguments = Variables::default();
+        let mut reductions = Vec::new();
         let calls = self.all_calls().enumerate();
         for (number, call) in calls.filter(|(_, call)| self.need(call) == need) {
             let column = arguments.number(call.argument.clone());

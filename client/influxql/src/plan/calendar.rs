@@ -71,7 +71,8 @@ impl Months {
     pub(super) fn grid(self, zone: Option<Tz>, times: Range<i64>) -> Grid {
         let [first, last] =
             [times.start, times.end.max(times.start)].map(|it| self.number(zone, it));
-        let starts = Vec::from_iter((first - 1..=last + 2).map(|number| self.start(zone, number)));
+        let starts: Vec<_> =
+            (first - 1..=last + 2).map(|number| self.start(zone, number)).collect();
         Grid::beginning_at(&starts, self.offset.rem_euclid(SECOND))
     }
 
@@ -94,7 +95,8 @@ impl Months {
     /// The second since the Unix epoch in which a window begins.
     fn start(self, zone: Option<Tz>, number: i64) -> i64 {
         let month = number * self.count + self.offset_months;
-        let (year, month) = (1970 + month.div_euclid(12), 1 + month.rem_euclid(12));
+        let year = 1970 + month.div_euclid(12);
+        let month = 1 + month.rem_euclid(12);
         let first = NaiveDate::from_ymd_opt(year as i32, month as u32, 1).unwrap_or_default();
         let midnight = first.and_time(NaiveTime::MIN).and_utc().timestamp();
         let local = midnight + self.offset.div_euclid(SECOND);
@@ -141,8 +143,10 @@ mod tests {
 
     #[test]
     fn windows_follow_the_calendar_and_the_local_clock() {
-        let (none, hour) = (Duration(0), DAY / 24);
-        let (january, april) = (CalendarOffset::Months(-12), CalendarOffset::Months(3));
+        let none = Duration(0);
+        let hour = DAY / 24;
+        let january = CalendarOffset::Months(-12);
+        let april = CalendarOffset::Months(3);
         for (months, offset, zone, start, end) in [
             (1, none, "UTC", "2024-02-01T00:00:00Z", "2024-03-01T00:00:00Z"),
             (1, none, "UTC", "1900-02-01T00:00:00Z", "1900-03-01T00:00:00Z"),
@@ -175,7 +179,8 @@ mod tests {
             ),
         ] {
             let windows = Months::new(Calendar { months, offset }).unwrap();
-            let (zone, times) = (Some(zone.parse::<Tz>().unwrap()), at(start)..at(end));
+            let zone = Some(zone.parse::<Tz>().unwrap());
+            let times = at(start)..at(end);
             for time in [times.start, times.end - 1] {
                 assert_eq!(windows.window(zone, time), times, "{start}");
                 assert_eq!(windows.grid(zone, time..time).bounds(time), (times.start, times.end));
@@ -189,7 +194,8 @@ mod tests {
         let zone = Some(chrono_tz::America::Juneau);
         for months in [1, 1_200] {
             let windows = Months::new(Calendar { months, offset: Duration(0) }).unwrap();
-            let (grid, mut time) = (windows.grid(zone, i64::MIN..i64::MAX), i64::MIN);
+            let grid = windows.grid(zone, i64::MIN..i64::MAX);
+            let mut time = i64::MIN;
             while time < i64::MAX {
                 let window = windows.window(zone, time);
                 assert_eq!(grid.bounds(time), (time, window.end));

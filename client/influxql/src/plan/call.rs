@@ -94,7 +94,8 @@ impl Call {
         if !matches!(call.argument.role, Role::Field(_)) && transform.result(call.result).is_none()
         {
             // The texts that `last` would pass on are of no use here, and a missing field is not an error.
-            (call.input, call.result) = (FieldType::Float, FieldType::Float);
+            call.input = FieldType::Float;
+            call.result = FieldType::Float;
         }
         if call.aggregate.is_some() && transform.result(call.result).is_none() {
             refuse!(
@@ -244,7 +245,8 @@ fn aggregate(name: &str, arguments: &[Expr]) -> Result<Aggregate, Error> {
         }
         "top" | "bottom" => {
             arity(name, arguments, 2, usize::MAX)?;
-            let (count, keys) = (count(name, arguments, 1)?, arguments.len() - 2);
+            let count = count(name, arguments, 1)?;
+            let keys = arguments.len() - 2;
             Ok(if name == "top" {
                 Aggregate::Top { count, keys }
             } else {
@@ -292,7 +294,8 @@ fn lookback(transforms: &[Transform]) -> usize {
 
 /// How many windows the range must have at least, for an expression to get a value.
 pub(crate) fn least_windows(expr: &Expr) -> usize {
-    let (mut transforms, mut inner) = (Vec::new(), expr);
+    let mut transforms = Vec::new();
+    let mut inner = expr;
     while let Expr::Call { name, arguments } = inner
         && let (Ok(Some(found)), Some(first)) = (transform(name, arguments, 1), arguments.first())
     {

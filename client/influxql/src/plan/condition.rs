@@ -125,7 +125,9 @@ impl<'p> Division<'p> {
         role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
     ) -> Self {
         let is_no_tag = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if !matches!(role(name, *cast), Some(Role::Tag | Role::Unknown)));
-        let (mut conditions, mut tests, mut rest) = (Vec::new(), Vec::new(), Vec::new());
+        let mut conditions = Vec::new();
+        let mut tests = Vec::new();
+        let mut rest = Vec::new();
         for part in parts {
             if let Some(left) = room_after(&part.expr, headroom, role)
                 && let Some(condition) = pushed(&part.expr, role)

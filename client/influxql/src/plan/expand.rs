@@ -98,7 +98,8 @@ impl Expansion<'_> {
         self.allowance.spend(SOURCE + bytes / 128)?;
         self.allowance.hold(bytes.min(8 * CONDITION_BYTES))?;
         let condition = Division::new(self.conditions, CONDITION_BYTES, &role).pushed;
-        let (select, allowance) = (self.select, self.allowance);
+        let select = self.select;
+        let allowance = self.allowance;
         let wanted = Wanted::Fields(measurement.name.clone());
         let names = self.ask(Query { condition, ..place.clone() }, wanted)?;
         let has_windows = select.calendar.is_some()

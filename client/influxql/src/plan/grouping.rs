@@ -72,7 +72,8 @@ impl Windows {
         }
         let zone = clock.zone;
         if let Some(months) = select.calendar.map(Months::new).transpose()? {
-            let (every, offset) = (months.longest(), months.offset);
+            let every = months.longest();
+            let offset = months.offset;
             return Ok(Some(Self {
                 every,
                 offset,

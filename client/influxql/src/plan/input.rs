@@ -59,8 +59,11 @@ pub(super) struct Input<'a> {
 
 impl Input<'_> {
     pub(super) fn node(self, plan: &Plan) -> Result<Node, Error> {
-        let (mut scans, mut subqueries, mut keeps_groups) = (Vec::new(), Vec::new(), true);
-        let (name, dimensions) = (self.demand.measurement, self.demand.dimensions.len());
+        let mut scans = Vec::new();
+        let mut subqueries = Vec::new();
+        let mut keeps_groups = true;
+        let name = self.demand.measurement;
+        let dimensions = self.demand.dimensions.len();
         let cost = self.cost(plan);
         for origin in plan.scope.origins.iter().filter(|_| !self.demand.times.is_empty()) {
             self.demand.allowance.spend(cost)?;
@@ -159,7 +162,8 @@ impl Input<'_> {
             to: self.demand.times.end,
             ..base.clone()
         };
-        let (dimensions, work) = (self.demand.dimensions.clone(), Work::Sort { keep: None });
+        let dimensions = self.demand.dimensions.clone();
+        let work = Work::Sort { keep: None };
         let series = Page::default();
         let listed = scope.listed_tags.as_ref();
         let listed = listed.filter(|(times, _)| times.start <= query.from && query.to <= times.end);
@@ -187,7 +191,8 @@ impl Input<'_> {
                 (Role::Field(kind), Some(stored)) if stored.kind != kind => None,
                 (role, _) => Some(role),
             };
-        let (parts, headroom) = (&self.demand.conditions, REQUEST_BYTES * 2 / 3);
+        let parts = &self.demand.conditions;
+        let headroom = REQUEST_BYTES * 2 / 3;
         let bytes: usize = parts.iter().map(|part| part.pushed_bytes).sum();
         self.demand.allowance.hold(bytes.min(GROWTH * headroom) + size_of_val(&parts[..]))?;
         Ok(Division::new(parts, headroom, &role))
@@ -197,7 +202,8 @@ impl Input<'_> {
     fn subquery(&self, inner: &Plan, scope: &Scope) -> Result<Option<Feed>, Error> {
         self.hold_source()?;
         let dimensions = inner.dimensions(&self.demand.dimensions);
-        let (dimensions, columns) = (positions(&dimensions), positions(&inner.names));
+        let dimensions = positions(&dimensions);
+        let columns = positions(&inner.names);
         let slot = |variable: &Variable| {
             let dimension = dimensions.get(&variable.name).copied().map(Slot::Dimension);
             let column =
@@ -225,7 +231,7 @@ impl Input<'_> {
             inner.series == Page::default() && part.expr.find(&is_other).is_none()
         };
         let (passed, rest): (Vec<_>, Vec<_>) = self.demand.conditions.iter().partition(passes);
-        let rest = Vec::from_iter(rest.into_iter().map(|part| &**part));
+        let rest: Vec<_> = rest.into_iter().map(|part| &**part).collect();
         let shape =
             self.shape(slots, &rest, scope, |variable| match (slot(variable), variable.role) {
                 (Some(slot), _) => slot,
@@ -246,7 +252,8 @@ impl Input<'_> {
         mut slot: impl FnMut(&Variable) -> Slot,
     ) -> Result<Shape, Error> {
         self.demand.allowance.hold(conditions.iter().map(|part| part.bytes).sum())?;
-        let (kept, mut tested) = (slots.len(), Variables::default());
+        let kept = slots.len();
+        let mut tested = Variables::default();
         let mut leaf = |expr: &Expr| match expr {
             Expr::Name { name, cast } => {
                 Ok(Expression::Column(kept + tested.number(scope.variable(name, *cast))))

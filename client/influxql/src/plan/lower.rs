@@ -62,7 +62,8 @@ pub(super) fn lower(
 
 /// Joins conditions with `OR` or `AND`. The comparisons of one column with numbers by one operator become one test.
 pub(super) fn joined(mut parts: Vec<Expression>, is_or: bool) -> Expression {
-    let (mut chains, mut places) = (Vec::new(), HashMap::new());
+    let mut chains = Vec::new();
+    let mut places = HashMap::new();
     parts.retain(|part| {
         let Some((test, number)) = comparison(part, is_or) else { return true };
         let place = *places.entry(test).or_insert(chains.len());

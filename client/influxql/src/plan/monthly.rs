@@ -73,7 +73,8 @@ impl Plan {
 
     /// Connects the derivatives of the statement to the calendar windows of its subqueries.
     pub(super) fn trace_months(&mut self, allowance: &Allowance) -> Result<(), Error> {
-        let (has_own, has_inner) = (self.months().is_some(), self.scope.has_months());
+        let has_own = self.months().is_some();
+        let has_inner = self.scope.has_months();
         for call in &mut self.outputs.calls {
             if has_inner && call.needs_points() && (has_own || call.aggregate.is_none()) {
                 call.monthly = self.scope.monthly(&call.argument.name, allowance)?;
@@ -90,7 +91,8 @@ impl Plan {
         points: &Variable,
         allowance: &Allowance,
     ) -> Result<Option<LocalMonths>, Error> {
-        let (own, is_new) = (self.months(), !self.names.contains(&points.name));
+        let own = self.months();
+        let is_new = !self.names.contains(&points.name);
         let Self { outputs, scope, names, .. } = self;
         let Some(input) = first_input(&outputs.expressions[column]) else { return Ok(None) };
         // A field beside a selector shares its rows.

@@ -197,7 +197,8 @@ impl Plan {
     }
 
     fn scope(expansion: &mut Expansion<'_>, heritage: &Heritage<'_>) -> Result<Scope, Error> {
-        let (select, setting) = (expansion.select, expansion.setting);
+        let select = expansion.select;
+        let setting = expansion.setting;
         let mut scope = Scope::default();
         let lists_all = select.fields.iter().any(|field| field.expr.find(&is_pattern).is_some());
         for input in &select.from {

@@ -95,7 +95,8 @@ impl Scope {
         lists_all: bool,
         expansion: &mut Expansion<'_>,
     ) -> Result<(), Error> {
-        let (setting, allowance) = (expansion.setting, expansion.allowance);
+        let setting = expansion.setting;
+        let allowance = expansion.allowance;
         let database =
             source::database(setting.map, from.database.as_deref().or(setting.database))?;
         let policy = source::policy(database, from.policy.as_deref().or(setting.policy))?;
@@ -165,7 +166,8 @@ impl Scope {
 
     /// Adds the tag keys that the measurements have at the times that are read.
     pub(super) fn add_tag_keys(&mut self, expansion: &mut Expansion<'_>) -> Result<(), Error> {
-        let (times, allowance) = (expansion.reach, expansion.allowance);
+        let times = expansion.reach;
+        let allowance = expansion.allowance;
         for origin in self.origins.iter().filter(|_| !times.is_empty()) {
             let Origin::Stored(query, measurements) = origin else { continue };
             if measurements.is_empty() {

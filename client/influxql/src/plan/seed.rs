@@ -56,7 +56,7 @@ impl Plan {
         let Input { arguments, variables, .. } = input;
         let floor = self.fill_floor.unwrap_or(i64::MIN);
         let times = start.saturating_sub(far).max(floor)..input.demand.times.start;
-        let filled = Vec::from_iter(reductions.iter().map(|it| it.aggregate.is_filled()));
+        let filled: Vec<_> = reductions.iter().map(|it| it.aggregate.is_filled()).collect();
         let is_needless = start == i64::MIN || times.is_empty() || input.demand.times.is_empty();
         if is_needless || !filled.contains(&true) {
             return input.node(self);

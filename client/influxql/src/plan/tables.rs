@@ -27,8 +27,8 @@ pub(super) fn grouping(scan: &Scan) -> Option<Grouping> {
         Some(pick) => &pick.grid,
         None => scan.partials.as_ref()?,
     };
-    let mut selectors =
-        Vec::from_iter(reductions.iter().flat_map(|it| it.aggregate.selectors()).copied());
+    let mut selectors: Vec<_> =
+        reductions.iter().flat_map(|it| it.aggregate.selectors()).copied().collect();
     selectors.cold_sort_by_key(|selector| *selector as u8);
     selectors.dedup();
     let has_text = reductions.iter().any(|it| it.kind == FieldType::String);

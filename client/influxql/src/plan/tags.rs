@@ -77,7 +77,8 @@ impl Test {
         if let Expr::Binary { op, left, right } = expr
             && let (Expr::Name { name, .. }, Expr::Regex(pattern)) = (&**left, &**right)
         {
-            let (key, wanted) = (name.clone().into(), *op == Operator::Matches);
+            let key = name.clone().into();
+            let wanted = *op == Operator::Matches;
             return Some(Self::Matches { key, pattern: pattern.clone(), wanted });
         }
         Some(match expr {

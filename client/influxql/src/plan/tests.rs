@@ -59,7 +59,8 @@ fn planned(text: &str, keys: &mut Lookups) -> Result<Plan, Error> {
     let Statement::Select(select) = parse(text, &Bound::default()).unwrap().remove(0) else {
         panic!("{text}")
     };
-    let (map, budget) = (&map(), &Governor::new(Limits::default()).budget());
+    let map = &map();
+    let budget = &Governor::new(Limits::default()).budget();
     Plan::new(
         &select,
         PlanContext {

@@ -167,8 +167,10 @@ impl Scan {
     /// Gives up that hope. The nodes then send all rows, and those that have only other fields are left out here.
     pub(crate) fn filter_rows(&mut self) {
         self.shape.filter = Some(Expression::All(Vec::new()));
-        (self.partials, self.grouping) = (None, None);
-        (self.query.pick, self.query.limit_per_series) = (None, None);
+        self.partials = None;
+        self.grouping = None;
+        self.query.pick = None;
+        self.query.limit_per_series = None;
         self.query.newest_first = false;
     }
 

@@ -83,7 +83,8 @@ impl<T> fmt::Debug for RowStream<T> {
 
 /// The rows of a chunk. Its values are not copied.
 fn split(chunk: Chunk) -> RowIter {
-    let (count, key) = (chunk.len(), key(&chunk));
+    let count = chunk.len();
+    let key = key(&chunk);
     let Chunk { series, times, columns, .. } = chunk;
     let names = series.columns.iter().skip(usize::from(times.is_some()));
     let columns = names.zip(columns).map(|(name, column)| Column {

@@ -57,7 +57,8 @@ pub(super) fn watched(
     let report = Report { span, began: Instant::now(), outcome: "dropped" };
     let first: Chunks = stream::empty().boxed();
     let mut running = Some((first, deadline.map(Deadline::passed), report));
-    let (mut held, mut failure): (Option<Chunk>, Option<Error>) = (None, None);
+    let mut held: Option<Chunk> = None;
+    let mut failure: Option<Error> = None;
     let mut counter = WriteCounter::default();
     let watched = stream::poll_fn(move |context| {
         while let Some((chunks, late, report)) = &mut running {

@@ -55,7 +55,8 @@ pub(super) struct Chain<'a> {
 
 impl<'a> Chain<'a> {
     pub(super) fn of(top: &'a Select) -> Option<Self> {
-        let (mut levels, mut outer) = (vec![top], top);
+        let mut levels = vec![top];
+        let mut outer = top;
         let mut windows = plan::windows_of(top).ok()??;
         while let [Input::Subquery(inner)] = &outer.from[..] {
             let fits = match plan::windows_of(inner).ok()? {
@@ -149,7 +150,8 @@ fn is_plain(select: &Select) -> bool {
 
 /// The calls and the names with which the columns of a level compute.
 fn operands(select: &Select) -> Vec<&Expr> {
-    let (mut all, mut open) = (Vec::new(), Vec::from_iter(select.fields.iter().map(|it| &it.expr)));
+    let mut all = Vec::new();
+    let mut open: Vec<_> = select.fields.iter().map(|it| &it.expr).collect();
     while let Some(expr) = open.pop() {
         match expr {
             Expr::Call { name, .. } if Math::named(name).is_none() => all.push(expr),

@@ -118,7 +118,8 @@ pub(super) fn too_short(
     let (length, offset) = plan::windows_of(select)?.unwrap_or(outer);
     // A range that cuts through windows touches one more of them.
     let touched = if outer.0 % length == 0 && outer.1 == offset { 1 } else { 2 };
-    let (mut inputs, mut gets_forecasts) = (Vec::new(), false);
+    let mut inputs = Vec::new();
+    let mut gets_forecasts = false;
     for input in &select.from {
         inputs.push(match input {
             Input::Measurement(_) => 0,

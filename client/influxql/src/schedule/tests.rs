@@ -72,7 +72,8 @@ fn runs_cover_whole_months() {
         ("RESAMPLE EVERY 1w", "1mo", "04-01T00", "04-04T00", "03-01T00", "05-01T00"),
     ] {
         let rest = format!("GROUP BY time({windows}) tz('Asia/Tokyo')");
-        let (schedule, due) = (schedule(resample, &rest).unwrap(), at(due));
+        let schedule = schedule(resample, &rest).unwrap();
+        let due = at(due);
         assert_eq!(schedule.next_due(at(now)), due, "{resample} {now}");
         assert_eq!(schedule.run(due, due).times, at(start)..at(end), "{resample} {now}");
     }

@@ -22,9 +22,12 @@ const LISTED_BYTES: usize = 4 << 20;
 /// The keys of the accepted series.
 pub(super) fn keys(of: &Filtered, query: &Query, parts: Vec<Part>) -> Items<Bytes> {
     let most = LISTED_BYTES.min(of.budget.limits().memory_bytes as usize / 8);
-    let (share, query) = (most / parts.len().max(1), Arc::new(for_keys(query)));
+    let share = most / parts.len().max(1);
+    let query = Arc::new(for_keys(query));
     let of_part = |part| {
-        let (of, query, after) = (of.clone(), Arc::clone(&query), Some(Bytes::new()));
+        let of = of.clone();
+        let query = Arc::clone(&query);
+        let after = Some(Bytes::new());
         let cursor = Cursor { of, query, part, share, after };
         stream::try_unfold(cursor, Cursor::advance).try_flatten().boxed()
     };
@@ -52,7 +55,8 @@ impl Cursor {
         let limit = later.is_some().then_some(self.share / KEY_BYTES + 1);
         let query = Query { limit, ..self.part.narrow(&self.query) };
         let mut keys = later.as_ref().unwrap_or(source).list(query, Listed::Series);
-        let (mut found, mut count) = (Names::new(budget), 0);
+        let mut found = Names::new(budget);
+        let mut count = 0;
         while let Some(key) = keys.try_next().await? {
             budget.pause().await;
             if key > after && (filter.accepts)(&key) {

@@ -49,7 +49,8 @@ impl Source for Strict {
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         query.check().unwrap();
-        let (after, limit) = (self.after.clone(), query.limit.unwrap_or(usize::MAX));
+        let after = self.after.clone();
+        let limit = query.limit.unwrap_or(usize::MAX);
         let all = self.memory.list(Query { limit: None, ..query }, listed);
         let later = all.try_filter(move |name| ready(Some(name) > after.as_ref()));
         counted(later.take(limit).boxed(), &self.keys)
@@ -99,7 +100,7 @@ async fn ask_within(source: &Arc<Strict>, limits: Limits, text: &str) -> (Vec<Va
 }
 
 fn joined(numbers: &[usize], separator: &str, term: impl Fn(usize) -> String) -> String {
-    Vec::from_iter(numbers.iter().map(|number| term(*number))).join(separator)
+    numbers.iter().map(|number| term(*number)).collect::<Vec<_>>().join(separator)
 }
 
 fn escaped(number: usize) -> String {
@@ -110,7 +111,7 @@ fn escaped(number: usize) -> String {
 #[ignore = "slow"]
 async fn a_long_list_reads_only_its_series() {
     let source = source().await;
-    let few = Vec::from_iter((0..HOSTS).step_by(11));
+    let few: Vec<_> = (0..HOSTS).step_by(11).collect();
     let list = joined(&few, "|", escaped);
     let equal = |number| format!("host = '{}'", host(number));
     let pair = |number| format!("(dc = '1' AND {})", equal(number));
@@ -131,9 +132,8 @@ async fn a_long_list_reads_only_its_series() {
         }),
     ];
     for (case, (condition, holds)) in cases.into_iter().enumerate() {
-        let wanted = Vec::from_iter(
-            few.iter().filter(|it| holds(**it)).map(|it| Value::Integer(*it as i64)),
-        );
+        let wanted: Vec<_> =
+            few.iter().filter(|it| holds(**it)).map(|it| Value::Integer(*it as i64)).collect();
         let (values, read) = ask(&source, &format!("SELECT v FROM m WHERE {condition}")).await;
         assert_eq!(values, wanted, "{case}");
         assert!(read <= 2 * wanted.len(), "{case} read {read} series");
@@ -148,7 +148,7 @@ async fn a_long_list_reads_only_its_series() {
 #[tokio::test]
 async fn long_lists_exclude_and_work_in_show_and_beside_fields() {
     let source = source().await;
-    let few = Vec::from_iter((0..HOSTS).step_by(11));
+    let few: Vec<_> = (0..HOSTS).step_by(11).collect();
     let list = joined(&few, "|", escaped);
     let unequal = joined(&few, " AND ", |number| format!("host != '{}'", host(number)));
     for (text, count) in [
@@ -160,7 +160,7 @@ async fn long_lists_exclude_and_work_in_show_and_beside_fields() {
     }
     let text =
         format!("SHOW TAG VALUES FROM /^(m|{list})$/ WITH KEY = host WHERE host =~ /^({list})$/");
-    let hosts = Vec::from_iter(few.iter().map(|it| Value::String(host(*it).into())));
+    let hosts: Vec<_> = few.iter().map(|it| Value::String(host(*it).into())).collect();
     assert_eq!(ask(&source, &text).await, (hosts, 0));
 }
 
@@ -169,7 +169,7 @@ async fn a_list_of_many_parts_lists_no_other_keys() {
     let plain = source().await;
     let source = Arc::new(Strict { after: Some(Bytes::new()), ..Strict::clone(&plain) });
     let (all, _) = ask(&source, "SHOW SERIES FROM m WHERE host =~ /[02468][.]/").await;
-    let even = Vec::from_iter((0..HOSTS).step_by(2));
+    let even: Vec<_> = (0..HOSTS).step_by(2).collect();
     let list = format!("FROM m WHERE host =~ /^({})$/", joined(&even, "|", escaped));
     source.keys.store(0, Relaxed);
     let (sum, read) = ask(&source, &format!("SELECT sum(v) {list}")).await;
@@ -187,14 +187,14 @@ async fn a_list_of_many_parts_lists_no_other_keys() {
 #[tokio::test]
 async fn portions_of_many_groups_do_not_each_send_the_whole_list() {
     let source = source().await;
-    let most = Vec::from_iter((0..HOSTS).filter(|number| number % 4 > 0));
+    let most: Vec<_> = (0..HOSTS).filter(|number| number % 4 > 0).collect();
     let list = joined(&most, "|", escaped);
     // The list has 36 parts, and the names of 300 groups need four or five portions.
     for (groups, reads) in [(20, 30..40), (300, 4..50)] {
         let text = format!(
             "SELECT sum(v) FROM m WHERE host =~ /^({list})$/ GROUP BY host SLIMIT {groups}"
         );
-        let sums = Vec::from_iter(most[..groups].iter().map(|it| Value::Integer(*it as i64)));
+        let sums: Vec<_> = most[..groups].iter().map(|it| Value::Integer(*it as i64)).collect();
         assert_eq!(ask(&source, &text).await, (sums, groups));
         let made = source.reads.swap(0, Relaxed);
         assert!(reads.contains(&made), "{groups}: {made}");

@@ -64,14 +64,16 @@ async fn tally(
     show: &Show,
     held: &mut Held,
 ) -> Result<BTreeMap<Group, Tally>, Error> {
-    let (dimensions, counted) = (dimensions(show)?, listed(&show.subject));
+    let dimensions = dimensions(show)?;
+    let counted = listed(&show.subject);
     let named = show.subject != Subject::Measurements && !is_estimate(show);
     // Only whole series keys tell the groups, and several of them can have the same name.
     let repeats = !dimensions.is_empty() && counted != Listed::Series;
     let mut keys = scope.names(if repeats { &Listed::Series } else { &counted });
     let mut tallies = BTreeMap::<Group, Tally>::new();
     while let Some(key) = keys.try_next().await? {
-        let (series, mut bytes) = (SeriesName::parse(&key), held.bytes());
+        let series = SeriesName::parse(&key);
+        let mut bytes = held.bytes();
         counted.names(&key, |name| {
             let weight = weight(scope, &show.subject, name);
             if weight == 0 {

@@ -56,7 +56,9 @@ impl Filter {
             let words = show.words();
             return Err(Error::statement(format!("{words} doesn't support time in WHERE clause")));
         }
-        let (mut measurements, mut tags, mut rest) = (Vec::new(), Vec::new(), Vec::new());
+        let mut measurements = Vec::new();
+        let mut tags = Vec::new();
+        let mut rest = Vec::new();
         for part in condition.into_iter().flat_map(conjuncts) {
             if names_only(&part, &[MEASUREMENT]) {
                 measurements.push(Test::new(&part)?);
@@ -229,7 +231,8 @@ impl Test {
             if key == MEASUREMENT {
                 return Some(matches(matcher, name));
             }
-            let (tags, key) = (tags?, Bytes::copy_from_slice(key.as_bytes()));
+            let tags = tags?;
+            let key = Bytes::copy_from_slice(key.as_bytes());
             let from_key = tags.range([key.clone(), Bytes::new()]..);
             let mut values = from_key.take_while(|[other, _]| *other == key).peekable();
             values.peek()?;

@@ -59,7 +59,8 @@ impl Scope {
         budget: Budget,
     ) -> Result<Self, Error> {
         let mut held = budget.reserve(Filter::most_bytes(show)).await?;
-        let (filter, level) = (Filter::new(show, context.now)?, context.level);
+        let filter = Filter::new(show, context.now)?;
+        let level = context.level;
         let source = filter.source(source, &budget);
         let mut selected = BTreeMap::<_, BTreeSet<Bytes>>::new();
         // An editor asks for the first measurements at each keystroke.
@@ -189,7 +190,7 @@ fn merge(lists: Vec<Items<Bytes>>, budget: Budget) -> Items<Bytes> {
 
 impl Merge {
     async fn start(mut lists: Vec<Items<Bytes>>, budget: Budget) -> Result<Self, Error> {
-        let firsts = Vec::from_iter(lists.iter_mut().map(TryStreamExt::try_next));
+        let firsts: Vec<_> = lists.iter_mut().map(TryStreamExt::try_next).collect();
         let firsts = try_join_all(firsts).await?.into_iter().enumerate();
         let heads = firsts.filter_map(|(at, name)| Some(Reverse((name?, at)))).collect();
         Ok(Self { lists, heads, budget })

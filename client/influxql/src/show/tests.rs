@@ -41,10 +41,10 @@ fn brief(chunk: &Chunk) -> String {
         ValueRef::Boolean(value) => value.to_string(),
         other => panic!("{other:?}"),
     };
-    let row = |at| Vec::from_iter(chunk.columns.iter().map(|it| cell(it.get(at)))).join("/");
+    let row = |at| chunk.columns.iter().map(|it| cell(it.get(at))).collect::<Vec<_>>().join("/");
     let tags: String =
         chunk.series.tags.iter().flat_map(|(_, value)| ["=", value.as_str()]).collect();
-    let rows = Vec::from_iter((0..chunk.len()).map(row)).join(", ");
+    let rows = (0..chunk.len()).map(row).collect::<Vec<_>>().join(", ");
     format!("{}{tags}: {rows}", chunk.series.name.as_deref().unwrap_or_default())
 }
 
@@ -52,7 +52,7 @@ async fn check(cases: &[(&str, &str)]) {
     let engine = engine(DEFAULT, Limits::default()).await;
     for (text, wanted) in cases {
         let answer = match chunks(&engine, &format!("SHOW {text}"), &context()).await {
-            Ok(chunks) => Vec::from_iter(chunks.iter().map(brief)).join("; "),
+            Ok(chunks) => chunks.iter().map(brief).collect::<Vec<_>>().join("; "),
             Err(error) => error.to_string().split(';').next().unwrap().to_owned(),
         };
         assert_eq!(answer, *wanted, "{text}");
@@ -126,7 +126,7 @@ async fn a_long_list_is_streamed_or_stays_within_the_memory_limit() {
     let engine = engine(&lines, Limits { memory_bytes: 100_000, ..Limits::default() }).await;
     let context = context();
     let series = chunks(&engine, "SHOW SERIES FROM /^m/", &context).await.unwrap();
-    let shape = Vec::from_iter(series.iter().map(|chunk| (chunk.len(), chunk.continues)));
+    let shape: Vec<_> = series.iter().map(|chunk| (chunk.len(), chunk.continues)).collect();
     assert_eq!(shape.iter().map(|(rows, _)| rows).sum::<usize>(), CHUNK_ROWS + 1);
     assert!(shape.len() > 1 && shape.iter().enumerate().all(|(at, it)| it.1 == (at > 0)));
     let first = chunks(&engine, "SHOW TAG VALUES WITH KEY = id LIMIT 5", &context).await;

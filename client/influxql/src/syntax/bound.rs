@@ -106,7 +106,9 @@ impl Bound {
 
     /// The most memory that [`Self::read`] takes for a text.
     pub(super) fn most_bytes(json: &str) -> usize {
-        let (mut bytes, mut is_quoted, mut sum) = (json.bytes(), false, 3 * json.len());
+        let mut bytes = json.bytes();
+        let mut is_quoted = false;
+        let mut sum = 3 * json.len();
         while let Some(byte) = bytes.next() {
             match byte {
                 b'\\' => _ = bytes.next(),

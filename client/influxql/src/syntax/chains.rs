@@ -77,9 +77,10 @@ fn gather(parts: &mut Vec<Expr>, is_or: bool) {
             by_name.entry(name).or_default().push(at);
         }
     }
-    let mut chains = Vec::from_iter(by_name.into_iter().filter(|(_, at)| at.len() >= FEWEST));
+    let mut chains: Vec<_> = by_name.into_iter().filter(|(_, at)| at.len() >= FEWEST).collect();
     chains.cold_sort_by_key(|(_, at)| at.first().copied());
-    let (mut sets, mut is_gathered) = (Vec::new(), vec![false; parts.len()]);
+    let mut sets = Vec::new();
+    let mut is_gathered = vec![false; parts.len()];
     for ((name, cast), members) in chains {
         members.iter().for_each(|at| is_gathered[*at] = true);
         let values = members.iter().filter_map(|at| member(&parts[*at], is_or));

@@ -57,7 +57,8 @@ impl<'a> DestinationUrl<'a> {
         let (place, parameters) = rest.split_once('?').unwrap_or((rest, ""));
         let authority = authority_of(place);
         let (host, port) = host_and_port(authority)?;
-        let (port, path) = (port.or(default_port).ok_or(FORM)?, &place[authority.len()..]);
+        let port = port.or(default_port).ok_or(FORM)?;
+        let path = &place[authority.len()..];
         Ok(Self {
             scheme,
             login: login.unwrap_or_default(),
@@ -79,7 +80,8 @@ fn split_login(text: &str) -> Result<(Option<&str>, &str), InvalidUrl> {
     };
     let has_value = |at: &usize| text[*at..].split('@').next().is_some_and(|it| it.contains('='));
     let parameters = text.match_indices('?').map(|(at, _)| at).find(has_value);
-    let (usual, last) = (split_before(parameters.unwrap_or(text.len())), split_before(text.len()));
+    let usual = split_before(parameters.unwrap_or(text.len()));
+    let last = split_before(text.len());
     match host_and_port(authority_of(usual.1)) {
         // Then the password itself looks like parameters.
         Err(error) if usual != last => match host_and_port(authority_of(last.1)) {

@@ -55,7 +55,8 @@ impl<'a> Lexer<'a> {
 
     fn read(&mut self) -> (Kind, Cow<'a, str>) {
         let mut characters = self.rest.chars();
-        let (first, second) = (characters.next(), characters.next());
+        let first = characters.next();
+        let second = characters.next();
         match first {
             None => (Kind::End, "".into()),
             Some('a'..='z' | 'A'..='Z' | '_') => self.word(),
@@ -92,7 +93,9 @@ impl<'a> Lexer<'a> {
     /// What stands in quotes, without them.
     fn quoted(&mut self, kind: Kind) -> (Kind, Cow<'a, str>) {
         let quote = self.take(1);
-        let (mut escaped, mut escapes, mut invalid) = (false, false, None);
+        let mut escaped = false;
+        let mut escapes = false;
+        let mut invalid = None;
         let end = self.rest.find(|it: char| {
             if escaped {
                 escaped = false;

@@ -75,7 +75,9 @@ pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
         Command::Statement(statement) => statement,
         Command::Admin(Admin::Show(List::Users)) => Statement::ShowUsers,
         other => {
-            let (text, none, mut meter) = (other.to_string(), Bound::default(), Meter::default());
+            let text = other.to_string();
+            let none = Bound::default();
+            let mut meter = Meter::default();
             let words = Parser::new(&text, &none, &mut meter)
                 .form()
                 .map(Form::to_string)
@@ -145,7 +147,8 @@ struct Parser<'a, 'h> {
 impl<'a, 'h> Parser<'a, 'h> {
     fn new(text: &'a str, bound: &'a Bound, meter: &'a mut Meter<'h>) -> Self {
         let next = Token { kind: Kind::End, text: "".into(), at: Position { line: 1, char: 1 } };
-        let (lexer, text_left) = (Lexer::new(text, bound), text.len() + MOST_INSERTED);
+        let lexer = Lexer::new(text, bound);
+        let text_left = text.len() + MOST_INSERTED;
         let mut parser = Self { lexer, next, secret: false, depth: 0, meter, text_left, cut: None };
         parser.take();
         parser

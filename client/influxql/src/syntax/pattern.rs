@@ -346,7 +346,8 @@ mod tests {
         fn a_text_with_escaped_punctuation_matches_itself(text in "[ -~ä]{0,12}") {
             let escape = |it: char| if it.is_ascii_punctuation() { format!("\\{it}") } else { it.into() };
             let escaped: String = text.chars().map(escape).collect();
-            let (whole, class) = (format!("^{escaped}$"), format!("^[a{escaped}]*$"));
+            let whole = format!("^{escaped}$");
+            let class = format!("^[a{escaped}]*$");
             prop_assert!(Pattern::new(&whole).unwrap().is_match(&text));
             prop_assert!(Pattern::new(&class).unwrap().is_match(&text));
         }

@@ -63,7 +63,8 @@ impl Cache {
         steps: &[Step],
         budget: &Budget,
     ) -> Self {
-        let (runs, (before, after)) = (steps.iter().flat_map(|it| &it.runs), schedule.margins());
+        let runs = steps.iter().flat_map(|it| &it.runs);
+        let (before, after) = schedule.margins();
         let start = runs.clone().map(|it| it.times.start.saturating_sub(before)).min();
         let end = runs.map(|it| it.times.end.saturating_add(after)).max();
         let room = MOST_BYTES.min(budget.most_bytes() / SHARE);
@@ -111,7 +112,8 @@ impl Cache {
     /// Evaluates a query over the cached rows, or else gives `uncached`, which reads nothing until it is polled.
     fn read<T: Send + 'static>(
         &self,
-        (query, output): (Query, Output),
+        query: Query,
+        output: Output,
         open: fn((Bytes, Content)) -> Option<T>,
         uncached: Items<T>,
     ) -> Items<T> {
@@ -152,12 +154,13 @@ impl Source for Cache {
     }
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.read((query.clone(), query.output()), rows_of, self.source.rows(query))
+        self.read(query.clone(), query.output(), rows_of, self.source.rows(query))
     }
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         self.read(
-            (query.clone(), Output::Windows(grid.clone())),
+            query.clone(),
+            Output::Windows(grid.clone()),
             windows_of,
             self.source.windows(query, grid),
         )
@@ -165,8 +168,9 @@ impl Source for Cache {
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         // The index knows no times, so the same shard groups give the same names.
-        let (cache, map) = (self.clone(), self.map());
-        let groups = Vec::from_iter(source::shard_groups(&map, &query).iter().map(|it| it.id));
+        let cache = self.clone();
+        let map = self.map();
+        let groups: Vec<_> = source::shard_groups(&map, &query).iter().map(|it| it.id).collect();
         let question =
             format!("{listed:?}{groups:?}{:?}", Query { from: 0, to: 0, ..query.clone() });
         let started = async move {
@@ -183,7 +187,8 @@ impl Source for Cache {
     }
 
     fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
-        let (from, to) = (query.from.min(self.times.start), query.to.max(self.times.end));
+        let from = query.from.min(self.times.start);
+        let to = query.to.max(self.times.end);
         let (source, bytes) = self.source.within(&Query { from, to, ..query.clone() }, bytes)?;
         Some((Arc::new(Self { source, ..self.clone() }), bytes))
     }

@@ -139,9 +139,10 @@ impl Running {
             reads_itself,
             import: computer.import,
         };
-        let mut all = Vec::from_iter(
-            all.into_iter().map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells)),
-        );
+        let mut all: Vec<_> = all
+            .into_iter()
+            .map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells))
+            .collect();
         all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
         let mut selected = Selected::default();
         let is_read = comparison.read_together(&map, &mut all).await?;
@@ -174,7 +175,8 @@ impl Running {
         let (database, policy) = &self.pass.executor.query.target;
         let map = self.client().map();
         let policy = source::policy(source::database(&map, Some(database))?, Some(policy))?;
-        let (retention_policy, version) = (Some(policy.name.clone()), Some(version));
+        let retention_policy = Some(policy.name.clone());
+        let version = Some(version);
         let options = WriteOptions {
             consistency,
             retention_policy,
@@ -192,8 +194,8 @@ impl Running {
             return Err(error.into());
         }
         for failed in &error.failed {
-            let mut measurements =
-                Vec::from_iter(failed.rows.iter().map(|row| row.measurement as usize));
+            let mut measurements: Vec<_> =
+                failed.rows.iter().map(|row| row.measurement as usize).collect();
             measurements.dedup();
             for measurement in
                 measurements.into_iter().filter_map(|at| batch.measurements().get(at))

@@ -91,7 +91,8 @@ fn cases() -> impl Iterator<Item = (u64, Query)> {
 
 /// Stores points of a time, a host, `v` and perhaps `w`.
 async fn stored(points: impl Iterator<Item = (i64, i64, i64, Option<i64>)>) -> Memory {
-    let (memory, mut batch) = (Memory::new("d", &["p"]), Batch::new());
+    let memory = Memory::new("d", &["p"]);
+    let mut batch = Batch::new();
     for (time, host, v, w) in points {
         let point = Point::builder("m").tag("h", host.to_string()).field("v", v);
         batch.push(&w.into_iter().fold(point, |it, w| it.field("w", w)).at(time).unwrap());
@@ -117,7 +118,8 @@ async fn results(source: Arc<dyn Source>, statement: Statement) -> Results {
     let Statement::Select(mut select) = statement else { panic!() };
     select.into = None;
     select.fill = if select.fill == Fill::Null { Fill::None } else { select.fill };
-    let (engine, mut all) = (Engine::over(source, Limits::default()), Results::new());
+    let engine = Engine::over(source, Limits::default());
+    let mut all = Results::new();
     let mut answer = engine.run(&Statement::Select(select), &Context::default());
     while let Some(chunk) = answer.try_next().await.unwrap() {
         for (row, time) in chunk.times.iter().flatten().enumerate() {
@@ -140,7 +142,8 @@ impl Source for Indexed {
         let map = self.0.map();
         let groups = source::shard_groups(&map, &query);
         if let Some((first, last)) = groups.first().zip(groups.last()) {
-            (query.from, query.to) = (first.start, last.end);
+            query.from = first.start;
+            query.to = last.end;
         }
         self.0.list(query, listed)
     }
@@ -164,8 +167,9 @@ async fn written(schedule: &Schedule, source: Arc<dyn Source>, steps: &[Step]) -
 }
 
 async fn backfill(query: &Query, memory: &Memory, end: i64) -> Vec<Step> {
-    let (schedule, mut stride, mut steps) =
-        (&query.schedule, Stride::default(), Vec::<Step>::new());
+    let schedule = &query.schedule;
+    let mut stride = Stride::default();
+    let mut steps = Vec::<Step>::new();
     while let Some(done) = Some(steps.last().map_or(0, |it| it.windows.end)).filter(|it| *it < end)
     {
         match stride.next(schedule, done..end, end) {
@@ -234,7 +238,8 @@ async fn a_cut_look_back_gives_each_result_unchanged_or_not_at_all() {
     for (columns, from, may_cut, _) in FORMS {
         assert_eq!(query("", columns, from, "1d").schedule.cut().is_some(), may_cut, "{from}");
     }
-    let (mut kept, mut lost) = (0, 0);
+    let mut kept = 0;
+    let mut lost = 0;
     for (seed, Query { schedule, .. }) in cases().filter(|it| it.1.schedule.cut().is_some()) {
         let memory = random(seed).await;
         for Run { times, .. } in schedule.runs_into(0..END, END).step_by(4) {
@@ -245,7 +250,8 @@ async fn a_cut_look_back_gives_each_result_unchanged_or_not_at_all() {
             let whole = results(Arc::new(memory.clone()), schedule.statement(&times)).await;
             let differs = cut.iter().find(|(place, value)| whole.get(place) != Some(value));
             assert_eq!(differs, None, "{seed}: {statement} from {floor}");
-            (kept, lost) = (kept + cut.len(), lost + whole.len() - cut.len());
+            kept = kept + cut.len();
+            lost = lost + whole.len() - cut.len();
         }
     }
     assert!(kept > 100 && lost > 100, "{kept} and {lost}");

@@ -53,7 +53,8 @@ impl Dropped {
 
     pub(super) fn note_forgotten(&mut self, key: &Key, group: &State) {
         self.kept_inputs -= group.inputs;
-        (self.first, self.kept_times) = (Some(key.clone()), None);
+        self.first = Some(key.clone());
+        self.kept_times = None;
     }
 
     /// Notes some input, whether it was kept or not, and returns whether the read is still worth finishing.
@@ -112,7 +113,8 @@ impl Collector {
 
     /// Whether the first quarter of the groups has had nothing from the later half of the read.
     fn arrive_in_order(&self) -> bool {
-        let (mut groups, count) = (self.groups.values(), self.groups.len().div_ceil(4));
+        let mut groups = self.groups.values();
+        let count = self.groups.len().div_ceil(4);
         let next = || if self.headroom.run.descending { groups.next_back() } else { groups.next() };
         std::iter::from_fn(next).take(count).all(|it| it.last_input <= self.dropped.inputs / 2)
     }
@@ -138,7 +140,8 @@ impl Collector {
         (state.bytes, state.content) = headroom.held.compute(before, retain).await?;
         headroom.bytes = headroom.bytes + state.bytes - before;
         headroom.held.force(headroom.bytes);
-        (dropped.first, dropped.kept_times) = (Some(key.clone()), Some(kept));
+        dropped.first = Some(key.clone());
+        dropped.kept_times = Some(kept);
         // A group without rows would count as part of the answer.
         Ok(state.content.finishing_bytes() > 0)
     }
@@ -147,8 +150,9 @@ impl Collector {
     fn three_quarters(&self, (earliest, latest): (i64, i64)) -> Option<KeptTimes> {
         let Range { start, end } =
             self.kept_times().map_or(i64::MIN..i64::MAX, |it| it.range.clone());
-        let (earliest, latest, grid) =
-            (earliest.max(start), latest.min(end - 1), self.work.windows());
+        let earliest = earliest.max(start);
+        let latest = latest.min(end - 1);
+        let grid = self.work.windows();
         let width = latest.abs_diff(earliest) / 4 * 3;
         let range = match self.headroom.run.descending {
             true => grid.bounds(latest.saturating_sub_unsigned(width)).1..i64::MAX,
@@ -167,7 +171,8 @@ impl Input<'_> {
                 fields.iter_mut().for_each(|it| it.windows.retain(|(at, _)| times.contains(at)));
             }
             Self::Table(_, table, cells) => {
-                let (first, starts) = (cells.start, &table.starts()[cells.clone()]);
+                let first = cells.start;
+                let starts = &table.starts()[cells.clone()];
                 let before = |time: i64| first + starts.partition_point(|start| *start < time);
                 *cells = before(times.start)..before(times.end);
             }

@@ -60,7 +60,7 @@ pub(super) fn of(
 fn find_scans<'s>(stage: &'s Stage, under_calls: bool, scans: &mut Vec<(&'s Scan, Reader)>) {
     let has_calls = stage.pipelines.iter().any(|pipeline| pipeline.is_call);
     let later = if has_calls || under_calls { Reader::LaterCalls } else { Reader::Rows };
-    let mut nodes = Vec::from_iter(stage.branches.iter().rev());
+    let mut nodes: Vec<_> = stage.branches.iter().rev().collect();
     while let Some(node) = nodes.pop() {
         match node {
             Node::Scan(scan) => {
@@ -82,11 +82,12 @@ fn find_scans<'s>(stage: &'s Stage, under_calls: bool, scans: &mut Vec<(&'s Scan
 }
 
 fn place(query: &Query, map: &ClusterMap) -> [String; 3] {
-    let (database, policy) = (&query.database, query.policy.as_deref().unwrap_or_default());
+    let database = &query.database;
+    let policy = query.policy.as_deref().unwrap_or_default();
     let name = text(query.measurement.as_deref().unwrap_or_default());
     let fields = match &query.fields[..] {
         [] => "all".to_owned(),
-        names => Vec::from_iter(names.iter().map(|it| text(it))).join(", "),
+        names => names.iter().map(|it| text(it)).collect::<Vec<_>>().join(", "),
     };
     let shards: usize = source::shard_groups(map, query).iter().map(|it| it.shards.len()).sum();
     [

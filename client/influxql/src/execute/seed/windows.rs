@@ -79,7 +79,8 @@ pub(super) async fn reduce(
     grid: &Grid,
     run: &Arc<Run>,
 ) -> Result<(), Error> {
-    let (mut wanted, mut newest) = (BTreeSet::new(), i64::MIN);
+    let mut wanted = BTreeSet::new();
+    let mut newest = i64::MIN;
     for (group, piece) in batch.iter_mut().enumerate() {
         for (reduction, frame) in piece.frames.iter_mut().enumerate() {
             if let Some(time) = std::mem::take(frame).times.pop() {
@@ -88,18 +89,20 @@ pub(super) async fn reduce(
             }
         }
     }
-    let (wanted, query) = (Vec::from_iter(wanted.into_iter().rev()), &scan.query);
+    let wanted: Vec<_> = wanted.into_iter().rev().collect();
+    let query = &scan.query;
     let is_quiet = query.to.abs_diff(newest).saturating_mul(QUIET) >= query.to.abs_diff(query.from);
     if !wanted.is_empty() && run.together.shares(query).await && run.seeds.allows(is_quiet) {
         run.seeds.pay(read(batch, &wanted, Box::new(scan.clone()), run).await?);
         return Ok(());
     }
-    let (mut rest, mut most) = (&wanted[..], 0_u128);
+    let mut rest = &wanted[..];
+    let mut most = 0_u128;
     while !rest.is_empty() {
         let Request { count, times, area, is_cramped } = Request::first_of(rest, batch, most);
         let some;
         (some, rest) = rest.split_at(count);
-        let groups = Vec::from_iter(some.iter().map(|it| &batch[it.group].group[..]));
+        let groups: Vec<_> = some.iter().map(|it| &batch[it.group].group[..]).collect();
         let narrow = narrowed(scan, times, &groups);
         let work = read(batch, some, narrow, run).await?;
         if work > REQUEST_WORK {
@@ -127,7 +130,9 @@ impl Request {
     fn first_of(wanted: &[Wanted], batch: &[Piece], most: u128) -> Self {
         let times = wanted.first().map_or((0, 0), |it| it.window);
         let mut request = Self { count: 0, times, area: 0, is_cramped: false };
-        let (mut groups, mut in_window, mut bytes) = (0_u128, 0, 0);
+        let mut groups = 0_u128;
+        let mut in_window = 0;
+        let mut bytes = 0;
         for same in
             wanted.chunk_by(|one, other| (one.window, one.group) == (other.window, other.group))
         {
@@ -142,8 +147,10 @@ impl Request {
                 break;
             }
             bytes += batch[group].group.iter().map(|it| it.len() + VALUE_OVERHEAD).sum::<usize>();
-            (groups, in_window) = (groups + 1, if is_older { 1 } else { in_window + 1 });
-            (request.times.0, request.area) = (start, area);
+            groups = groups + 1;
+            in_window = if is_older { 1 } else { in_window + 1 };
+            request.times.0 = start;
+            request.area = area;
             request.count += same.len();
         }
         request
@@ -157,10 +164,11 @@ async fn read(
     scan: Box<Scan>,
     run: &Arc<Run>,
 ) -> Result<i64, Error> {
-    let wanted =
-        BTreeMap::from_iter(wanted.iter().map(|it| ((it.group, it.reduction), it.window.0)));
+    let wanted: BTreeMap<_, _> =
+        wanted.iter().map(|it| ((it.group, it.reduction), it.window.0)).collect();
     let reductions = batch.first().map_or(0, |it| it.frames.len());
-    let (mut results, mut points) = (0_usize, 0.0_f64);
+    let mut results = 0_usize;
+    let mut points = 0.0_f64;
     let mut seen = |frames: &[Frame]| {
         results += frames.iter().take(reductions).map(Frame::len).sum::<usize>();
         if let Some(counts) = frames.get(reductions).and_then(|it| it.columns.first()) {
@@ -189,7 +197,7 @@ fn narrowed(scan: &Scan, (start, end): (i64, i64), groups: &[&[Bytes]]) -> Box<S
     let query = &mut narrow.query;
     (query.from, query.to) = (query.from.max(start), query.to.min(end));
     let tests = scan.dimensions.iter().enumerate().map(|(at, key)| {
-        let values = BTreeSet::from_iter(groups.iter().filter_map(|group| group.get(at)));
+        let values: BTreeSet<_> = groups.iter().filter_map(|group| group.get(at)).collect();
         Condition::TagIn { key: key.clone().into(), values: values.into_iter().cloned().collect() }
     });
     query.condition = query.condition.take().into_iter().chain(tests).reduce(Condition::and);

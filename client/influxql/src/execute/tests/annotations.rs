@@ -5,7 +5,8 @@ use quorate_protocol::line::{self, Options};
 use super::*;
 
 async fn stored(text: &str) -> Arc<Watched> {
-    let (memory, mut batch) = (Memory::new("db", &["autogen"]), Batch::new());
+    let memory = Memory::new("db", &["autogen"]);
+    let mut batch = Batch::new();
     line::parse_into(&mut batch, text.as_bytes(), Options::default());
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
     Watched::new(memory, u32::MAX)

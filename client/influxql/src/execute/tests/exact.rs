@@ -12,7 +12,8 @@ const HOUR: i64 = 3_600_000_000_000;
 
 /// A database with the policies `autogen` and `copy`, and these lines in the first.
 async fn stored(text: impl AsRef<[u8]>) -> Memory {
-    let (memory, mut batch) = (Memory::new("db", &["autogen", "copy"]), Batch::new());
+    let memory = Memory::new("db", &["autogen", "copy"]);
+    let mut batch = Batch::new();
     line::parse_into(&mut batch, text.as_ref(), Options::default());
     assert_eq!(batch.rows(), text.as_ref().trim_ascii().split(|byte| *byte == b'\n').count());
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
@@ -99,7 +100,8 @@ async fn a_copy_into_one_measurement_is_refused_if_the_types_differ() {
 
 #[tokio::test]
 async fn an_integer_that_does_not_fit_is_an_error() {
-    let (big, later) = (9_000_000_000_000_000_000_i64, 48 * HOUR);
+    let big = 9_000_000_000_000_000_000_i64;
+    let later = 48 * HOUR;
     let memory = stored(format!(
         "m,s=a n={big}i,u={big}u,z={big}i 1\nm,s=b n={big}i,u={}u,z=-{big}i {later}",
         u64::MAX

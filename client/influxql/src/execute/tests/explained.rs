@@ -61,7 +61,7 @@ async fn explain_analyze_counts_what_the_query_takes_and_writes_nothing() {
 
     let command = parse_commands(text, &Bound::default()).unwrap().remove(0);
     assert_eq!(command.to_string(), text);
-    let roles = Vec::from_iter(command.needs(Some("db")).iter().map(|need| need.role));
+    let roles: Vec<_> = command.needs(Some("db")).iter().map(|need| need.role).collect();
     assert_eq!(roles, [Role::Read, Role::Write]);
     assert!(!command.changes() && !command.needs_post());
     let visible: Arc<dyn Fn(&str) -> bool + Send + Sync> = Arc::new(|_| false);

@@ -27,7 +27,7 @@ async fn functions_use_the_real_length_of_each_month() {
     let source = days(YEAR - 40..YEAR + 100).await;
     let rest = "WHERE time >= '2024-01-01' AND time < '2024-04-01' GROUP BY time(1mo)";
     let months =
-        |values: [f64; 3]| Vec::from_iter([YEAR, YEAR + 31, YEAR + 60].into_iter().zip(values));
+        |values: [f64; 3]| [YEAR, YEAR + 31, YEAR + 60].into_iter().zip(values).collect::<Vec<_>>();
     for (select, expected) in [
         ("sum(v) FROM m", [31.0, 29.0, 31.0]),
         ("median(v) * count(v) FROM m", [31.0, 29.0, 31.0]),
@@ -67,13 +67,15 @@ async fn a_steady_counter_has_the_same_derivative_in_every_month() {
     let memory = Memory::new("db", &["autogen"]);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
     let rest = "WHERE time >= '2024-01-01' AND time < '2024-05-01' GROUP BY time(1mo)";
-    let steady = |days: &[i64]| Vec::from_iter(days.iter().map(|day| (YEAR + day, 10.0)));
-    let (all, with_gap) = (steady(&[0, 31, 60, 91]), steady(&[0, 31, 91]));
+    let steady = |days: &[i64]| days.iter().map(|day| (YEAR + day, 10.0)).collect::<Vec<_>>();
+    let all = steady(&[0, 31, 60, 91]);
+    let with_gap = steady(&[0, 31, 91]);
     // The filled March has half of the 610 from the end of February to that of April, and its middle is 30 and 30.5 days from theirs.
     let mut on_a_line = all.clone();
     on_a_line[2].1 = 305.0 / 30.0;
     let mut repeated = all.clone();
-    (repeated[2].1, repeated[3].1) = (0.0, 20.0);
+    repeated[2].1 = 0.0;
+    repeated[3].1 = 20.0;
     for source in [memory.clone(), memory.without_pushdown()].map(|it| Watched::new(it, u32::MAX)) {
         for (select, fill, expected) in [
             ("non_negative_derivative(last(v), 1d) FROM uneven", "null", &all),
@@ -127,7 +129,8 @@ async fn rows_of_a_subquery_outside_the_range_fall_into_their_own_months() {
         let midnight = text.parse::<chrono::NaiveDate>().unwrap().and_time(chrono::NaiveTime::MIN);
         midnight.and_utc().timestamp() / 86_400
     };
-    let (bounded, open) = ("time >= '2024-02-01' AND", "");
+    let bounded = "time >= '2024-02-01' AND";
+    let open = "";
     for (inner, start, first, last) in [
         ("sum(v) AS s FROM m GROUP BY time(10y)", bounded, "2020-01-01", "2020-01-01"),
         ("sum(v) AS s FROM m GROUP BY time(10y)", open, "2020-01-01", "2020-01-01"),

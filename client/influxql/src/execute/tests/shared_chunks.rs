@@ -32,7 +32,8 @@ async fn answer(
     let context = Context { database: Some("db".into()), shares_chunks, ..Context::default() };
     let statement = parse(text, &Bound::default()).unwrap().remove(0);
     let chunks: Vec<Chunk> = engine.run(&statement, &context).try_collect().await.unwrap();
-    let (count, mut encoder) = (chunks.len(), Encoder::new(Style { format, ..Style::default() }));
+    let count = chunks.len();
+    let mut encoder = Encoder::new(Style { format, ..Style::default() });
     chunks.into_iter().for_each(|chunk| encoder.push(chunk));
     encoder.end_statement(None, None);
     (String::from_utf8(encoder.finish()).unwrap(), count)

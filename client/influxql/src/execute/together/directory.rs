@@ -143,7 +143,9 @@ impl Directory {
         let mut open = BTreeMap::<Vec<u8>, (usize, Vec<Bytes>, usize)>::from_iter(open);
         let (database, policy, level, from, to) = page.place.clone();
         let query = Query { policy, level, from, to, ..Query::all(database) };
-        let (mut last, mut requests, mut found) = (Bytes::new(), 0, 0);
+        let mut last = Bytes::new();
+        let mut requests = 0;
+        let mut found = 0;
         while let Some(least) = open.keys().next()
             && requests < FREE_REQUESTS + found / FOUND_PER_REQUEST
         {
@@ -155,7 +157,8 @@ impl Directory {
                 source.list(Query { limit: Some(limit), ..query.clone() }, Listed::Series);
             let mut count = 0;
             while let Some(key) = keys.try_next().await? {
-                (count, last) = (count + 1, key.clone());
+                count = count + 1;
+                last = key.clone();
                 self.budget.pause().await;
                 let name = measurement_of(&last);
                 let Some((_, known, bytes)) = open.get_mut(name) else { continue };
@@ -173,7 +176,8 @@ impl Directory {
             open.retain(|name, (at, known, _)| {
                 let is_whole = count < limit || is_past(&last, name);
                 if is_whole {
-                    (page.keys[*at], found) = (Some(std::mem::take(known)), found + 1);
+                    page.keys[*at] = Some(std::mem::take(known));
+                    found = found + 1;
                 }
                 !is_whole
             });

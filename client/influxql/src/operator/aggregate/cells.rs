@@ -76,7 +76,8 @@ impl Cells {
     }
 
     fn capacity_for(&self, more: usize) -> Option<usize> {
-        let (needed, capacity) = (self.cells.len() + more, self.cells.capacity());
+        let needed = self.cells.len() + more;
+        let capacity = self.cells.capacity();
         (needed > capacity).then(|| needed.max(capacity + capacity / 2))
     }
 
@@ -84,19 +85,20 @@ impl Cells {
     pub(crate) fn add_table(
         &mut self,
         call: Call<'_>,
-        (starts, field): (&[i64], &FieldCells),
+        starts: &[i64],
+        field: &FieldCells,
         cells: Range<usize>,
     ) {
         for cell in cells {
             let selected = |selector| field.selected(selector, cell);
-            self.add(call, starts[cell], (field.count(cell), field.sum(cell)), selected);
+            self.add(call, starts[cell], field.count(cell), field.sum(cell), selected);
         }
     }
 
     /// Adds the windows of one series. A partial does not know the times of its smallest and its largest value.
     pub(crate) fn add_partials(&mut self, call: Call<'_>, windows: &[(i64, Partial)]) {
         for (start, it) in windows {
-            self.add(call, *start, (it.count, it.sum), |selector| {
+            self.add(call, *start, it.count, it.sum, |selector| {
                 Some(match selector {
                     Selector::Min => (it.first.0, it.min.clone()),
                     Selector::Max => (it.first.0, it.max.clone()),
@@ -111,8 +113,9 @@ impl Cells {
     pub(crate) fn add_rows(&mut self, call: Call<'_>, grid: &Grid, times: &[i64], column: &Column) {
         for (row, time) in times.iter().enumerate() {
             if let Some(value) = column.value(row) {
-                let (start, sum) = (grid.bounds(*time).0, Sum::of(value.as_ref()));
-                self.add(call, start, (1, sum), |_| Some((*time, value.clone())));
+                let start = grid.bounds(*time).0;
+                let sum = Sum::of(value.as_ref());
+                self.add(call, start, 1, sum, |_| Some((*time, value.clone())));
             }
         }
     }
@@ -122,7 +125,8 @@ impl Cells {
         &mut self,
         (number, it): Call<'_>,
         start: i64,
-        (count, sum): (u64, Sum),
+        count: u64,
+        sum: Sum,
         selected: impl Fn(Selector) -> Option<(i64, Value)>,
     ) {
         let key = |selector: Selector| {
@@ -267,7 +271,8 @@ impl Summary {
                 false
             }
             (Self::Spread(min, max), Self::Spread(least, greatest)) => {
-                (*min, *max) = ((*min).min(*least), (*max).max(*greatest));
+                *min = (*min).min(*least);
+                *max = (*max).max(*greatest);
                 false
             }
             (Self::Selected(order, time, rank), Self::Selected(_, at, other)) => {

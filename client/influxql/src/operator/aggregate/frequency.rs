@@ -86,7 +86,8 @@ impl State for Tally {
     }
 
     fn emit(self, output: &mut Output) {
-        let (kind, len) = (output.input, self.len());
+        let kind = output.input;
+        let len = self.len();
         let ranks = self.ranks.into_iter().map(|(rank, seen)| (Key::Rank(rank), seen));
         let values =
             ranks.chain(self.texts.into_iter().map(|(text, seen)| (Key::Text(text), seen)));

@@ -68,7 +68,8 @@ impl Reducer for Integral {
     fn retain(&mut self, starts: &Range<i64>) {
         self.ended.retain(|(start, _)| starts.contains(start));
         if !starts.contains(&self.window.start) {
-            (self.area, self.latest) = (0.0, None);
+            self.area = 0.0;
+            self.latest = None;
         }
     }
 

@@ -188,7 +188,8 @@ impl Several {
         if !self.has_room_for(score) {
             return;
         }
-        let (row, place) = (Row::of(run, row), (score, Reverse(self.arrivals)));
+        let row = Row::of(run, row);
+        let place = (score, Reverse(self.arrivals));
         if self.keys > 0 {
             let key = self.key(&row);
             match self.places.get(&key) {
@@ -258,7 +259,8 @@ impl State for Several {
     }
 
     fn growth(&self, rows: usize) -> usize {
-        let (len, more) = (self.kept.len(), rows.min(self.count.saturating_sub(self.kept.len())));
+        let len = self.kept.len();
+        let more = rows.min(self.count.saturating_sub(self.kept.len()));
         let places = if self.keys > 0 { table_growth(&self.places, more + 1) } else { 0 };
         tree_bytes::<(Place, Row)>(len + more) - tree_bytes::<(Place, Row)>(len) + places
     }

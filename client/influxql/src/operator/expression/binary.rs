@@ -72,7 +72,8 @@ fn checked(operator: Operator, left: &Column, right: &Column) -> Option<Result<C
 
 fn compute(operator: Operator, left: &Column, right: &Column) -> Column {
     let kind = result(operator, left.kind(), right.kind(), true).unwrap_or(FieldType::String);
-    let (left, right) = (converted(left, kind), converted(right, kind));
+    let left = converted(left, kind);
+    let right = converted(right, kind);
     let sides = Sides(&left, &right);
     macro_rules! integers {
         ($a:ident, $b:ident) => {

@@ -28,7 +28,8 @@ fn value_of(aggregate: Aggregate, column: &Column) -> Option<Value> {
 fn model(aggregate: Aggregate, mut points: Vec<(i64, i64)>) -> Vec<Option<f64>> {
     points.sort_by_key(|(time, value)| (*value, *time));
     let values: Vec<f64> = points.iter().map(|point| point.1 as f64).collect();
-    let (len, sum) = (values.len(), values.iter().sum::<f64>());
+    let len = values.len();
+    let sum = values.iter().sum::<f64>();
     let mean = sum / len as f64;
     let mut different = values.clone();
     different.dedup();
@@ -98,10 +99,11 @@ proptest! {
             if aggregate.takes_partials() {
                 // One call gets partials and the other one rows, and both in the order of the input.
                 let it = Reduction { aggregate, column: 0, kind, stamp: Stamp::Window(0) };
-                let (mut cells, mut frames) = (Cells::default(), [Frame::default(), Frame::default()]);
+                let mut cells = Cells::default();
+                let mut frames = [Frame::default(), Frame::default()];
                 for rows in rows.chunks(piece) {
                     let partial = |(time, value): &(i64, Option<i64>)| Some((GRID.bounds(*time).0, Partial::one(*time, typed((*value)?))));
-                    cells.add_partials((0, &it), &Vec::from_iter(rows.iter().filter_map(partial)));
+                    cells.add_partials((0, &it), &rows.iter().filter_map(partial).collect::<Vec<_>>());
                     let (times, values): (Vec<_>, Vec<_>) = rows.iter().copied().unzip();
                     cells.add_rows((1, &it), &GRID, &times, &sparse(&values).cast(kind));
                     if cells.is_merge_due() {
@@ -132,7 +134,8 @@ fn integers_stay_exact_beyond_the_range_of_floats() {
 
 #[test]
 fn a_selector_keeps_the_time_and_the_columns_of_its_row() {
-    let (times, values) = ([4, 1, 2, 3], full(&[7.0, 2.0, 7.0, 5.0]));
+    let times = [4, 1, 2, 3];
+    let values = full(&[7.0, 2.0, 7.0, 5.0]);
     let hosts = texts(&["a", "b", "c", "d"]);
     for (aggregate, time, value, host) in [
         (Aggregate::Max, 2, 7.0, "c"),
@@ -150,7 +153,8 @@ fn a_selector_keeps_the_time_and_the_columns_of_its_row() {
 
 #[test]
 fn top_with_a_key_selects_each_key_at_most_once() {
-    let (times, values) = ([1, 2, 3, 4, 5, 6], full(&[5_i64, 6, 1, 2, 9, 7]));
+    let times = [1, 2, 3, 4, 5, 6];
+    let values = full(&[5_i64, 6, 1, 2, 9, 7]);
     let hosts = texts(&["a", "b", "c", "c", "a", "a"]);
     let top = whole(Aggregate::Top { count: 2, keys: 1 }, &times, &values, &[&hosts]);
     assert_eq!(top, frame(&[2, 5], [full(&[6_i64, 9]), texts(&["b", "a"])]));
@@ -180,7 +184,8 @@ fn distinct_and_mode_count_values() {
 
 #[test]
 fn an_integral_is_cut_at_the_ends_of_windows_and_loses_no_area() {
-    let (times, values) = ([0, 5, 15, 35, 40], full(&[0.0, 2.0, 4.0, 4.0, 0.0]));
+    let times = [0, 5, 15, 35, 40];
+    let values = full(&[0.0, 2.0, 4.0, 4.0, 0.0]);
     let integral = Aggregate::Integral { unit: 1 };
     let mut aggregator = Aggregator::new(integral, values.kind(), Some(GRID.into()), 0);
     aggregator.push(&times, &values, &[]);

@@ -23,7 +23,8 @@ fn evaluated(expression: &Expression, columns: &[Column]) -> Column {
 
 #[test]
 fn arithmetic_has_the_types_of_influxdb_and_never_panics() {
-    let (min, max) = (i64::MIN, i64::MAX);
+    let min = i64::MIN;
+    let max = i64::MAX;
     for (left, operator, right, expected) in [
         (full(&[3_i64, 1]), Divide, full(&[2_i64, 0]), full(&[1.5, 0.0])),
         (full(&[3_u64, 1]), Divide, full(&[2_u64, 0]), full(&[1_u64, 0])),
@@ -54,7 +55,8 @@ fn a_comparison_is_exact_and_false_for_null_and_for_other_types() {
 #[test]
 fn null_is_false_in_lists_and_patterns() {
     let columns = [sparse(&[None, Some(true), Some(true)]), texts(&["a", "b"]).take(&[1, 0, 2])];
-    let (input, regex) = (Box::new(Expression::Column(1)), crate::Pattern::new("a").unwrap());
+    let input = Box::new(Expression::Column(1));
+    let regex = crate::Pattern::new("a").unwrap();
     let parts = vec![Expression::Column(0), Expression::Matches { input, regex, negated: true }];
     assert_eq!(evaluated(&Expression::All(parts.clone()), &columns), full(&[false; 3]));
     assert_eq!(evaluated(&Expression::Any(parts), &columns), full(&[true; 3]));

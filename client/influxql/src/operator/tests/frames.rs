@@ -18,7 +18,8 @@ fn a_column_takes_on_the_type_that_holds_its_values() {
 
 #[test]
 fn a_join_pairs_the_rows_of_a_time_in_both_directions() {
-    let (a, b) = (frame(&[1, 2, 2], [full(&[1.0, 2.0, 2.0])]), frame(&[2, 3], [full(&[4.0, 5.0])]));
+    let a = frame(&[1, 2, 2], [full(&[1.0, 2.0, 2.0])]);
+    let b = frame(&[2, 3], [full(&[4.0, 5.0])]);
     let left = sparse(&[Some(1.0), Some(2.0), Some(2.0), None]);
     let expected = frame(&[1, 2, 2, 3], [left, sparse(&[None, Some(4.0), None, Some(5.0)])]);
     assert_eq!(Frame::join(vec![a.clone(), b.clone()], false), expected);

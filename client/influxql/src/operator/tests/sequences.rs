@@ -11,7 +11,8 @@ use crate::{
 /// Transforms a frame, and checks that the result is the same wherever the frame is cut.
 fn transformed(transform: Transform, input: &Frame) -> Frame {
     let cut_at = |cut| {
-        let (mut transformer, mut result) = (Transformer::new(transform), Frame::default());
+        let mut transformer = Transformer::new(transform);
+        let mut result = Frame::default();
         for piece in [input.slice(0..cut), input.slice(cut..input.len())] {
             result.append(transformer.push(&piece.times, &piece.columns[0], &[]).unwrap());
         }
@@ -54,7 +55,8 @@ fn a_moving_average_forgets_a_huge_value() {
 
 #[test]
 fn windows_without_rows_are_filled_in_both_directions() {
-    let (starts, input) = ([0, 1, 2, 3, 4, 5], frame(&[1, 4], [full(&[2_i64, 9])]));
+    let starts = [0, 1, 2, 3, 4, 5];
+    let input = frame(&[1, 4], [full(&[2_i64, 9])]);
     for (how, expected) in [
         (Fill::Null, [None, Some(2_i64), None, None, Some(9), None]),
         (Fill::Previous, [None, Some(2), Some(2), Some(2), Some(9), Some(9)]),

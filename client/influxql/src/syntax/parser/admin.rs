@@ -50,8 +50,10 @@ impl Parser<'_, '_> {
 
     /// `name ON database [RESAMPLE [EVERY d] [FOR d]] BEGIN SELECT ... END`.
     fn continuous_query(&mut self) -> Parsed<ContinuousQuery> {
-        let (name, database) = (self.name()?, self.on()?);
-        let (mut every, mut span) = (None, None);
+        let name = self.name()?;
+        let database = self.on()?;
+        let mut every = None;
+        let mut span = None;
         if self.accept(Keyword::Resample) {
             (every, span) = (
                 self.behind(Keyword::Every, Self::length)?,
@@ -94,7 +96,8 @@ impl Parser<'_, '_> {
     }
 
     fn subscription_name(&mut self) -> Parsed<SubscriptionName> {
-        let (name, database) = (self.name()?, self.on()?);
+        let name = self.name()?;
+        let database = self.on()?;
         self.expect_symbol(Symbol::Dot)?;
         Ok(SubscriptionName { name, database, policy: self.name()? })
     }
@@ -106,7 +109,8 @@ impl Parser<'_, '_> {
         self.secret = true;
         self.expect(Keyword::With)?;
         self.expect(Keyword::Password)?;
-        let (password, admin) = (Password(self.text()?), self.accept(Keyword::With));
+        let password = Password(self.text()?);
+        let admin = self.accept(Keyword::With);
         if admin {
             self.expect(Keyword::All)?;
             self.expect(Keyword::Privileges)?;

@@ -12,7 +12,8 @@ use crate::syntax::{
 impl Parser<'_, '_> {
     /// The calendar windows of `GROUP BY`, and its other dimensions.
     pub(super) fn dimensions(&mut self) -> Parsed<(Option<Calendar>, Vec<Expr>)> {
-        let (mut calendar, mut others) = (None, Vec::new());
+        let mut calendar = None;
+        let mut others = Vec::new();
         if !self.accept(Keyword::Group) {
             return Ok((calendar, others));
         }

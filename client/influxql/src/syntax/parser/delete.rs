@@ -21,7 +21,8 @@ impl Parser<'_, '_> {
     }
 
     pub(super) fn drop_measurement(&mut self) -> Parsed<Statement> {
-        let (kind, from) = (DeleteKind::Measurement, vec![Matcher::Name(self.name()?)]);
+        let kind = DeleteKind::Measurement;
+        let from = vec![Matcher::Name(self.name()?)];
         Ok(Statement::Delete(Delete { kind, from, condition: None }))
     }
 

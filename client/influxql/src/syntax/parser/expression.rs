@@ -140,7 +140,8 @@ impl Parser<'_, '_> {
         level: Level,
         join: fn(Vec<Expr>) -> Expr,
     ) -> Parsed<Tree> {
-        let (mut list, mut below) = (vec![first.expr], first.height);
+        let mut list = vec![first.expr];
+        let mut below = first.height;
         while self.accept(word) {
             let next = self.above(level)?;
             below = below.max(next.height);

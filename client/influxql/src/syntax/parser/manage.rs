@@ -65,7 +65,8 @@ impl Parser<'_, '_> {
     /// At least one of `DURATION d`, `REPLICATION n`, `SHARD DURATION d` and `DEFAULT`, in any order.
     pub(super) fn alter_policy(&mut self, name: String) -> Parsed<Action> {
         let clauses = [Keyword::Duration, Keyword::Replication, Keyword::Shard, Keyword::Default];
-        let (mut options, mut given) = (PolicyOptions::default(), Vec::new());
+        let mut options = PolicyOptions::default();
+        let mut given = Vec::new();
         while let Some(word) = clauses.into_iter().find(|it| self.next.kind == Kind::Keyword(*it)) {
             if given.contains(&word) {
                 return Err(self.wrong(&format!("found duplicate {} option", word.text())));

@@ -48,7 +48,8 @@ impl Automaton {
         meter: &mut Meter<'_>,
     ) -> Result<Self, Fault> {
         meter.work(wide_classes.saturating_mul(WIDE_CLASS_WORK)).ok_or(Fault::TooLarge)?;
-        let (trees, before) = (tree_bytes(text) + wide_classes * PER_WIDE_CLASS, meter.bytes());
+        let trees = tree_bytes(text) + wide_classes * PER_WIDE_CLASS;
+        let before = meter.bytes();
         let mut limit = (48 * text.len()).clamp(16 << 10, MOST_NFA_BYTES);
         let nfa = loop {
             // The builder's list of states doubles as it grows, and is then copied.
@@ -88,7 +89,8 @@ impl Automaton {
     /// Whether the expression matches a part of a text, and roughly how many states that has visited.
     pub(super) fn search(&self, text: &[u8]) -> (bool, usize) {
         let mut caches = self.caches.locked();
-        let (input, mut work) = (Input::new(text).earliest(true), text.len());
+        let input = Input::new(text).earliest(true);
+        let mut work = text.len();
         if let Some(dfa) = &self.dfa {
             let cache = caches.0.get_or_insert_with(|| dfa.create_cache());
             let clears = cache.clear_count();
@@ -112,7 +114,8 @@ fn tree_bytes(text: &str) -> usize {
     if flags.any(|flags| flags.contains('i')) {
         return text.len() * PER_OPERATOR;
     }
-    let (mut bytes, mut sum) = (text.bytes(), 0);
+    let mut bytes = text.bytes();
+    let mut sum = 0;
     while let Some(byte) = bytes.next() {
         let is_escaped = byte == b'\\' && bytes.next().is_some();
         sum += if !is_escaped && SPECIAL.contains(&byte) { PER_OPERATOR } else { PER_CHARACTER };

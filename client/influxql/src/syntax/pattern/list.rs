@@ -43,8 +43,8 @@ impl List {
     /// Reads an expression, if it is a list.
     pub(super) fn read(pattern: &str) -> Option<Self> {
         let headroom = u32::try_from(headroom(pattern)).ok()? as usize;
-        let (bytes, values) =
-            (Vec::with_capacity(pattern.len()), Vec::with_capacity(values(pattern)));
+        let bytes = Vec::with_capacity(pattern.len());
+        let values = Vec::with_capacity(values(pattern));
         let mut reader = Reader { rest: pattern.as_bytes(), bytes, values, headroom };
         let (start, end) = reader.alternatives(Gap::Line, 0)?;
         let gap = |edge: Edge| if edge.is_anchored { edge.gap } else { Gap::Anything };
@@ -53,7 +53,8 @@ impl List {
 
     /// The list that matches exactly these texts.
     pub(super) fn of<'t>(texts: impl Iterator<Item = &'t str>) -> Self {
-        let (mut bytes, mut values) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut values = Vec::new();
         for text in texts {
             values.push(bytes.len() as u32..(bytes.len() + text.len()) as u32);
             bytes.extend_from_slice(text.as_bytes());
@@ -180,7 +181,8 @@ impl Reader<'_> {
 
     fn alternative(&mut self, dots: Gap, depth: usize) -> Option<(Edge, Edge)> {
         let start = Edge { is_anchored: self.accept("^"), gap: self.gap(dots) };
-        let (first, prefix) = (self.values.len(), self.text()?);
+        let first = self.values.len();
+        let prefix = self.text()?;
         let inner = if depth < MAX_DEPTH && self.accept("(") {
             let dots = if self.accept("?s:") {
                 Gap::Anything
@@ -193,7 +195,8 @@ impl Reader<'_> {
             self.values.push(prefix.clone());
             return Some((start, self.end(dots)));
         };
-        let (suffix, end) = (self.text()?, self.end(dots));
+        let suffix = self.text()?;
+        let end = self.end(dots);
         if !prefix.is_empty() || !suffix.is_empty() {
             for value in &mut self.values[first..] {
                 let from = self.bytes.len();
@@ -281,7 +284,7 @@ mod tests {
             || (select(vec!["", "", "^", ".*", "^.*"]), select(vec!["", "", "$", ".*", ".*$"]));
         let inner =
             (ends(), prop::collection::vec(word(), 1..5)).prop_map(|((start, end), words)| {
-                Vec::from_iter(words.iter().map(|word| format!("{start}{word}{end}"))).join("|")
+                words.iter().map(|word| format!("{start}{word}{end}")).collect::<Vec<_>>().join("|")
             });
         (ends(), word(), select(vec!["", "?:", "?s:"]), inner, word()).prop_map(
             |((start, end), prefix, flags, inner, suffix)| {

@@ -19,7 +19,8 @@ impl Pattern {
 
 fn prefix(text: &str) -> Vec<u8> {
     let anchored = text.strip_prefix('^').filter(|text| !may_have_branches(text));
-    let (mut rest, mut prefix) = (anchored.unwrap_or_default().as_bytes(), Vec::new());
+    let mut rest = anchored.unwrap_or_default().as_bytes();
+    let mut prefix = Vec::new();
     loop {
         match rest {
             [] => return prefix,
@@ -41,7 +42,9 @@ fn prefix(text: &str) -> Vec<u8> {
 
 /// Whether the expression may have a `|` outside of all parentheses.
 fn may_have_branches(text: &str) -> bool {
-    let (mut bytes, mut depth, mut is_sure) = (text.bytes(), 0_isize, true);
+    let mut bytes = text.bytes();
+    let mut depth = 0_isize;
+    let mut is_sure = true;
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => is_sure &= bytes.next() != Some(b'Q'),
