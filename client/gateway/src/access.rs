@@ -108,7 +108,8 @@ pub(crate) enum Caller {
 impl Access {
     /// Follows the tokens of the cluster for as long as this lives, unless nobody needs one.
     pub(crate) async fn start(client: &Client, config: &GatewayConfig) -> Self {
-        let (open, allowed_hosts) = (config.open, config.allowed_hosts.clone());
+        let open = config.open;
+        let allowed_hosts = config.allowed_hosts.clone();
         let (tell, mut known) = watch::channel(None);
         let following =
             (!open).then(|| tokio::spawn(token_cache::follow(client.clone(), tell).boxed()));

@@ -164,7 +164,8 @@ mod tests {
             let Ok(receiver) = UdpSocket::bind((hosts[0], 0)).await else { continue };
             let port = receiver.local_addr().unwrap().port();
             let found = [hosts[1], hosts[0]].map(|it| SocketAddr::new(it.parse().unwrap(), port));
-            let (mut sender, mut got) = (DatagramSender::default(), [0]);
+            let mut sender = DatagramSender::default();
+            let mut got = [0];
             for number in 0..3 {
                 sender.send(&found, &[number]).await.unwrap();
                 timeout(Duration::from_secs(20), receiver.recv(&mut got)).await.unwrap().unwrap();

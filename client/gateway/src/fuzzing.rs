@@ -26,7 +26,8 @@ pub use crate::{
 #[must_use]
 pub fn long_head(bytes: &[u8]) -> bool {
     // A longer head would be decoded on another thread.
-    let (bytes, config) = (&bytes[..bytes.len().min(128 << 10)], GatewayConfig::default());
+    let bytes = &bytes[..bytes.len().min(128 << 10)];
+    let config = GatewayConfig::default();
     head::read(bytes, MemoryBudget::new(1 << 20), &config)
         .now_or_never()
         .is_some_and(|it| it.is_ok())

@@ -64,7 +64,8 @@ pub(crate) fn run(
     stop: oneshot::Receiver<Instant>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let (client, clock) = (shared.store.client().clone(), Arc::new(Clock::default()));
+        let client = shared.store.client().clone();
+        let clock = Arc::new(Clock::default());
         let name = format!("{addr} (process {})", std::process::id());
         let mut contender = Contender::new(shared, name, Arc::clone(&clock));
         let deadline = tokio::select! {
@@ -77,7 +78,9 @@ pub(crate) fn run(
 }
 
 async fn compete(client: &Client, clock: &Clock, contender: &mut Contender) {
-    let (mut known, mut map, mut round) = (Definitions::default(), client.watch(), Instant::now());
+    let mut known = Definitions::default();
+    let mut map = client.watch();
+    let mut round = Instant::now();
     // Asking before the first map would only repeat the client's own attempts to connect.
     let _ = map.wait_for(|map| map.index.0 > 0).await;
     loop {

@@ -178,10 +178,12 @@ impl Bound {
         self,
         shared: &Arc<Shared>,
         tasks: &TaskTracker,
-        (stop, end): (&CancellationToken, &CancellationToken),
+        stop: &CancellationToken,
+        end: &CancellationToken,
     ) {
         let Listener { address, format, to, .. } = self.listener;
-        let (listener, database) = (format.setting(), &to.database);
+        let listener = format.setting();
+        let database = &to.database;
         tracing::warn!(listener, addr = %address, database, "taking points without authentication: everybody who reaches the address can write");
         let losses = Arc::new(Losses::new(listener, address, shared.store.client().clone()));
         let (queue, parcels) = Queue::new(&shared.memory_budget);

@@ -105,7 +105,8 @@ impl Gateway {
         let [lines, prometheus] = Allowance::pair(2 * config.known_series_bytes as usize);
         let others = Listener::all(&config)?.into_iter().map(|other| other.bind(&config));
         let others = others.collect::<Result<Vec<_>, _>>()?;
-        let (senders, counters) = (Arc::<Senders>::default(), Arc::<Counters>::default());
+        let senders = Arc::<Senders>::default();
+        let counters = Arc::<Counters>::default();
         let counted = (Arc::clone(&senders), Arc::clone(&counters));
         let engine = Engine::new(client.clone(), config.query.clone()).open(config.open);
         let shared = Arc::new(Shared {
@@ -133,20 +134,23 @@ impl Gateway {
         let gateway =
             Self { addr, service: service.clone(), connections: TaskTracker::new(), jobs };
         if let (Some(tls), Some(pair)) = (service.tls.clone(), pair) {
-            let (every, stop) = (service.shared.config.tls_poll(), service.stop.clone());
+            let every = service.shared.config.tls_poll();
+            let stop = service.stop.clone();
             let following =
                 stop.run_until_cancelled_owned(async move { tls.follow(pair, every).await });
             gateway.connections.spawn(following.map(drop).boxed());
         }
-        let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
+        let shared = Arc::clone(&service.shared);
+        let stop = service.stop.clone();
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
         gateway.connections.spawn(freeing.map(drop).boxed());
-        let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
+        let shared = Arc::clone(&service.shared);
+        let stop = service.stop.clone();
         let reporting = stop
             .run_until_cancelled_owned(async move { shared.refusals.log.keep_reporting().await });
         gateway.connections.spawn(reporting.map(drop).boxed());
         for other in others {
-            other.spawn(&service.shared, &gateway.connections, (&service.stop, &service.end));
+            other.spawn(&service.shared, &gateway.connections, &service.stop, &service.end);
         }
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
         // `stop` waits for this too, so that the port is free afterwards.
@@ -265,10 +269,8 @@ fn protection(addrs: &[SocketAddr], config: &GatewayConfig) -> Result<Option<Pai
 
 async fn accept_all(mut listeners: Vec<TcpListener>, service: Service, connections: TaskTracker) {
     let slots = service.shared.config.max_connections.max(1) as usize;
-    let (mut places, dismissals) = (
-        Places::new(slots, service.stop.clone()),
-        Arc::new(Semaphore::new(MAX_DISMISSALS.min(slots.max(128) / 4))),
-    );
+    let mut places = Places::new(slots, service.stop.clone());
+    let dismissals = Arc::new(Semaphore::new(MAX_DISMISSALS.min(slots.max(128) / 4)));
     let accepting = async {
         loop {
             let Some((stream, peer)) = accept(&mut listeners).await else { continue };
@@ -320,7 +322,8 @@ impl Service {
         // The boxes keep a task from taking the memory of all its states.
         let Some(tls) = &self.tls else { return Box::pin(connection.serve(stream)).await };
         // A connection is idle until its first byte.
-        let (limit, begun) = (self.shared.config.head_timeout(), Instant::now());
+        let limit = self.shared.config.head_timeout();
+        let begun = Instant::now();
         let first_byte = Box::pin(async { timeout(limit, stream.peek(&mut [0])).await });
         if stop.run_until_cancelled(first_byte).await.is_none() {
             return;

@@ -56,7 +56,8 @@ impl ListenAddress {
 
 /// The wildcards that together take every family of this machine.
 fn wildcards() -> Vec<IpAddr> {
-    let (four, six) = (Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
+    let four = Ipv4Addr::UNSPECIFIED.into();
+    let six = Ipv6Addr::UNSPECIFIED.into();
     match Socket::new(Domain::IPV6, Type::DGRAM, None).and_then(|socket| socket.only_v6()) {
         Ok(false) => vec![six],
         Ok(true) => vec![four, six],
@@ -70,7 +71,8 @@ pub(crate) fn bind_all<S>(
     addrs: &[SocketAddr],
     bind: impl Fn(SocketAddr) -> io::Result<(S, SocketAddr)>,
 ) -> Result<(Vec<S>, SocketAddr), GatewayError> {
-    let (mut sockets, mut first) = (Vec::new(), None::<SocketAddr>);
+    let mut sockets = Vec::new();
+    let mut first = None::<SocketAddr>;
     for mut addr in addrs.iter().copied() {
         addr.set_port(first.unwrap_or(addr).port());
         let (socket, local) = bind(addr).map_err(|source| GatewayError::Bind { addr, source })?;

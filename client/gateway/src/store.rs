@@ -389,7 +389,8 @@ mod tests {
     }
 
     fn to(database: &str, policy: Option<&str>) -> Destination {
-        let (database, policy) = (database.to_owned(), policy.map(str::to_owned));
+        let database = database.to_owned();
+        let policy = policy.map(str::to_owned);
         Destination { database, policy, level: Level::Quorum, convert_integers: true }
     }
 
@@ -410,7 +411,8 @@ mod tests {
 
     #[test]
     fn many_points_of_one_long_series_are_not_copied_for_sharing() {
-        let (mut batch, host) = (Batch::new(), "h".repeat(30_000));
+        let mut batch = Batch::new();
+        let host = "h".repeat(30_000);
         for time in 0..200 {
             batch.push(&Point::builder("m").tag("host", &host).field("v", 1.0).at(time).unwrap());
         }

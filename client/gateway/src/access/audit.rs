@@ -67,7 +67,8 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let (action, outcome) = (&*abridged(&self.action), &*abridged(&self.outcome));
+        let action = &*abridged(&self.action);
+        let outcome = &*abridged(&self.outcome);
         let token = self.author.caller.token_name().unwrap_or(NO_TOKEN);
         let address = self.author.address.to_string();
         tracing::info!(target: "quorate::audit", action, token, address, outcome, "change");

@@ -98,7 +98,8 @@ mod tests {
         let secret = Some(token_hash("s3cret"));
         assert_eq!(found("u=user&p=s3cret&db=x", None), secret);
         assert_eq!(found("p=s3cret", None), secret);
-        let (one, other) = (basic("user:s3cret"), basic(":s3cret"));
+        let one = basic("user:s3cret");
+        let other = basic(":s3cret");
         for header in [
             "Token user:s3cret",
             "Token s3cret",
@@ -139,7 +140,8 @@ mod tests {
 
     #[test]
     fn what_nobody_meant_or_can_read_is_no_secret() {
-        let (unset, empty) = (basic("root:root"), basic("user:"));
+        let unset = basic("root:root");
+        let empty = basic("user:");
         for header in [
             "",
             "Token",

@@ -134,7 +134,8 @@ impl Passwords {
         if login.secret.len() > LONGEST {
             return Ok(false);
         }
-        let (address, stamp) = (network(address), user.rights.hash);
+        let address = network(address);
+        let stamp = user.rights.hash;
         let number = u128::from_le_bytes(std::array::from_fn(|at| stamp[at]));
         let hash = token_hash(&format!("{} {number} {}", self.salt, login.secret));
         let claim = Claim { key: std::array::from_fn(|at| hash[at]), since: user.since };
@@ -266,7 +267,8 @@ impl State {
         if let Some(same) = queue.iter().find(|it| it.claim == login.claim) {
             return Ok((same.answer.subscribe(), false));
         }
-        let (answer, is_first) = (login.answer.subscribe(), queue.is_empty());
+        let answer = login.answer.subscribe();
+        let is_first = queue.is_empty();
         let most = if is_first { WAITING.0 } else { WAITING.0 / 2 };
         if all >= most || queue.len() >= WAITING.1 {
             return Err(Refusal::passing("too many passwords wait for their check; send it again"));

@@ -150,7 +150,8 @@ fn without_any_token_programs_on_this_machine_are_served_and_no_others() {
 #[test]
 fn without_any_token_a_get_is_served_only_for_a_host_that_no_stranger_controls() {
     let get = |access: &Access, host| admit(access, HERE, Some(("host", host)));
-    let (careful, open) = (access(false, Some(vec![])), access(true, Some(vec![])));
+    let careful = access(false, Some(vec![]));
+    let open = access(true, Some(vec![]));
     for own in
         ["localhost", "LocalHost:8086", "127.0.0.1", "127.3.2.1:80", "[::1]:9", "gateway.lan:1"]
     {
@@ -303,7 +304,8 @@ fn may_query(access: &Access, head: &str) -> bool {
     let (method, host) = lines.next().unwrap().split_once(' ').unwrap();
     let headers = lines.map(|line| line.split_once(": ").unwrap()).chain([("host", host)]);
     let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-    let (peer, method) = (HERE.parse().unwrap(), method.parse().unwrap());
+    let peer = HERE.parse().unwrap();
+    let method = method.parse().unwrap();
     let admitted = access.admit(peer, &method, &headers.collect(), &Parameters::default());
     admitted.and_then(|caller| caller.may_read("mine")).is_ok()
 }

@@ -64,7 +64,9 @@ impl Known {
         if news.index < self.index {
             return;
         }
-        (self.any, self.index, self.edition) = (news.any, news.index, news.edition);
+        self.any = news.any;
+        self.index = news.index;
+        self.edition = news.edition;
         if let Some(tokens) = news.tokens {
             let tokens = tokens.into_iter().map(|token| (token.hash, Arc::new(token)));
             self.tokens = Arc::new(tokens.collect());
@@ -87,8 +89,11 @@ async fn wait_for_current_map(client: &Client) {
 /// Asks for the tokens whenever they may have changed, and never ends.
 pub(super) async fn follow(client: Client, publish: watch::Sender<Option<Known>>) {
     wait_for_current_map(&client).await;
-    let (mut map, mut known, mut failing) = (client.watch(), Known::default(), false);
-    let (mut definitions, mut reloads) = (Definitions::default(), 0);
+    let mut map = client.watch();
+    let mut known = Known::default();
+    let mut failing = false;
+    let mut definitions = Definitions::default();
+    let mut reloads = 0;
     // Which list the users are from.
     let mut taken = (0, 0);
     loop {

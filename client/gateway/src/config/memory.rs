@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn the_default_memory_gives_writes_what_the_default_settings_do() {
-        let (derived, default) = (GatewayConfig::for_memory(492 << 20), GatewayConfig::default());
+        let derived = GatewayConfig::for_memory(492 << 20);
+        let default = GatewayConfig::default();
         assert!(derived.buffer_bytes >= default.buffer_bytes);
         assert!(derived.budget_bytes >= default.budget_bytes);
         assert!(2 * derived.known_series_bytes >= default.known_series_bytes);

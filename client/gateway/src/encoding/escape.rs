@@ -48,7 +48,8 @@ pub(crate) fn is_plain(name: &[u8], value: &[u8]) -> bool {
 /// The tags for labels of which at least one must be escaped.
 #[cold]
 fn tags<'a>(labels: &[(&'a [u8], &'a [u8])]) -> Vec<Tag<'a>> {
-    let (mut tags, mut escaped) = (Vec::<Tag<'a>>::new(), Vec::new());
+    let mut tags = Vec::<Tag<'a>>::new();
+    let mut escaped = Vec::new();
     for &(name, value) in labels {
         if is_plain(name, value) {
             tags.push((name.into(), value.into()));

@@ -171,7 +171,8 @@ pub(crate) fn varints(packed: &[u8]) -> impl Iterator<Item = Result<u64, Malform
 /// A name and what it stands for, in fields 1 and 2: a label, or an attribute.
 #[inline]
 pub(crate) fn pair(message: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
-    let (mut name, mut value): (&[u8], &[u8]) = (&[], &[]);
+    let mut name: &[u8] = &[];
+    let mut value: &[u8] = &[];
     for field in Fields::of(message) {
         match field? {
             (1, Value::Bytes(bytes)) => name = bytes,

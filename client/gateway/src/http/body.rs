@@ -92,7 +92,8 @@ pub(crate) async fn read(
     let deadline = Instant::now() + config.body_timeout();
     let packed = collect(headers, incoming, memory_budget, config, deadline).await?;
     let Some(encoding) = encoding else { return Ok(packed) };
-    let (memory_budget, limit) = (memory_budget.clone(), config.max_unpacked_bytes as usize);
+    let memory_budget = memory_budget.clone();
+    let limit = config.max_unpacked_bytes as usize;
     work(packed.bytes.len(), move || unpack(packed, encoding, &memory_budget, limit)).await
 }
 
@@ -102,7 +103,8 @@ pub(crate) async fn unpack_snappy(
     memory_budget: &MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<Body, Refusal> {
-    let (memory_budget, limit) = (memory_budget.clone(), config.max_unpacked_bytes as usize);
+    let memory_budget = memory_budget.clone();
+    let limit = config.max_unpacked_bytes as usize;
     work(packed.bytes.len(), move || unpack_block(&packed.bytes, &memory_budget, limit)).await
 }
 

@@ -144,7 +144,8 @@ impl Content {
             Self::Stream(pieces) => pieces,
         };
         // Hyper asks for a piece when it has less than a piece left to send, so it holds the last two.
-        let (fixed, mut last) = (usize::from(is_packed) * GZIP_BYTES, 0);
+        let fixed = usize::from(is_packed) * GZIP_BYTES;
+        let mut last = 0;
         let counted = pieces.inspect_ok(move |piece| {
             unsent.set(fixed + (last + piece.len()).max(2 * PIECE_BYTES));
             last = piece.len();
@@ -215,7 +216,8 @@ async fn gather(
     bytes: usize,
     mut count: impl FnMut(usize),
 ) -> (Bytes, Option<Result<(), Refusal>>) {
-    let (mut joined, mut end) = (Vec::new(), None);
+    let mut joined = Vec::new();
+    let mut end = None;
     while joined.len() < bytes && end.is_none() {
         match pieces.next().await {
             Some(Ok(piece)) if joined.is_empty() => joined = piece.into(),
@@ -318,7 +320,8 @@ mod tests {
 
     /// The bytes that a client gets, and whether the body was complete.
     async fn sent(content: Content) -> (Vec<u8>, bool) {
-        let (mut content, mut bytes) = (sending(content), Vec::new());
+        let mut content = sending(content);
+        let mut bytes = Vec::new();
         while let Some(frame) = content.frame().await {
             let Ok(frame) = frame else { return (bytes, false) };
             bytes.extend_from_slice(frame.data_ref().unwrap());
@@ -329,7 +332,7 @@ mod tests {
     #[test]
     fn a_kept_encoder_packs_each_body_alone_even_if_it_grows() {
         let noise = |at: u64| (at.wrapping_mul(at).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
-        for plain in [Vec::from_iter((0..200_000).map(noise)), Vec::new(), vec![7; 50_000]] {
+        for plain in [(0..200_000).map(noise).collect::<Vec<_>>(), Vec::new(), vec![7; 50_000]] {
             let mut unpacked = Vec::new();
             GzDecoder::new(&gzip(&plain)[..]).read_to_end(&mut unpacked).unwrap();
             assert!(unpacked == plain, "{} bytes", plain.len());

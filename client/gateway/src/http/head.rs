@@ -43,15 +43,18 @@ pub(crate) async fn read(
     memory_budget: MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<SplitHead, Refusal> {
-    let (mut buffer, mut piece) = (Buffer::new(&memory_budget, 0, usize::MAX), vec![0; STEP]);
-    let (mut scan, most) = (Scan::default(), max_bytes(config));
+    let mut buffer = Buffer::new(&memory_budget, 0, usize::MAX);
+    let mut piece = vec![0; STEP];
+    let mut scan = Scan::default();
+    let most = max_bytes(config);
     let end = loop {
         match stream.read(&mut piece).await {
             Ok(0) | Err(_) => return Err(Refusal::invalid("the head of the request ended early")),
             Ok(length) => buffer.push(&piece[..length])?,
         }
         let end = scan.advance(buffer.bytes());
-        let (query, line) = (scan.query.len(), scan.line_end.unwrap_or(scan.at));
+        let query = scan.query.len();
+        let line = scan.line_end.unwrap_or(scan.at);
         if query > MAX_ENCODED_BYTES || line - query > MAX_LINE {
             let text = "the URL is too long; a query may have 1 MiB, and a path 60 KiB";
             return Err(Refusal::new(StatusCode::URI_TOO_LONG, text));
@@ -65,7 +68,8 @@ pub(crate) async fn read(
         }
     };
     body::work(end, move || {
-        let (bytes, cut) = (buffer.bytes(), scan.query);
+        let bytes = buffer.bytes();
+        let cut = scan.query;
         let query = std::str::from_utf8(&bytes[cut.clone()]).ok();
         let query = query.filter(|query| !query.bytes().any(|byte| byte.is_ascii_control()));
         let query = query.ok_or_else(|| Refusal::invalid("the URL has an invalid character"))?;
@@ -107,7 +111,8 @@ impl Scan {
                 b' ' | b'\n' if self.is_in_query => self.is_in_query = false,
                 _ if self.is_in_query => self.query.end = self.at,
                 b'?' if self.line_end.is_none() && self.query.start == 0 => {
-                    (self.query, self.is_in_query) = (self.at..self.at, true);
+                    self.query = self.at..self.at;
+                    self.is_in_query = true;
                 }
                 _ => {}
             }

@@ -167,8 +167,9 @@ mod tests {
     #[test]
     fn a_request_is_too_large_by_its_own_bytes_and_busy_by_those_of_others() {
         let mine = MemoryBudget::new(100);
-        let (mut packed, mut unpacked, mut other) =
-            (mine.share(), mine.share(), mine.for_request().share());
+        let mut packed = mine.share();
+        let mut unpacked = mine.share();
+        let mut other = mine.for_request().share();
         assert_eq!([status(packed.grow(30)), status(other.grow(50))], [200, 200]);
         assert_eq!([status(unpacked.grow(71)), status(unpacked.grow(70))], [413, 503]);
         drop(other);

@@ -63,7 +63,8 @@ impl Parameters {
         memory_budget: &MemoryBudget,
         add: impl FnOnce(&mut Self, &str) -> T,
     ) -> Result<T, Refusal> {
-        let (mut share, before) = (memory_budget.share(), self.pairs.len());
+        let mut share = memory_budget.share();
+        let before = self.pairs.len();
         share.grow(decoded_length(encoded))?;
         let added = add(self, encoded);
         share.set(self.pairs[before..].iter().map(|it| it.0.capacity() + it.1.capacity()).sum())?;

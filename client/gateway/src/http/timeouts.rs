@@ -398,7 +398,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_query_may_run_for_long_but_ends_when_its_client_stops_reading() {
-        let (config, pace) = (GatewayConfig::default(), Pace::new());
+        let config = GatewayConfig::default();
+        let pace = Pace::new();
         let (_client, stream) = tokio::io::duplex(64);
         let mut stream = pace.clone().watch(stream);
         pace.query_begins();
@@ -412,10 +413,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_that_may_be_read_late_waits_as_long_as_a_query_may_take() {
-        let (config, pace) = (GatewayConfig::default(), Pace::new());
+        let config = GatewayConfig::default();
+        let pace = Pace::new();
         let late = Duration::from_millis(config.query.timeout_ms);
         for (is_allowed, patience) in [(true, late), (false, config.body_timeout())] {
-            let (answering, begun) = (pace.begins(), Instant::now());
+            let answering = pace.begins();
+            let begun = Instant::now();
             if is_allowed {
                 pace.allow_late_reading();
             }

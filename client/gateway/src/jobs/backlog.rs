@@ -221,8 +221,8 @@ impl Job {
         let (due, history) =
             (self.kept_due.unwrap_or_else(|| *self.done.borrow()), self.executor.history(map));
         let backlog = self.backlog.locked();
-        let failed =
-            Vec::from_iter(backlog.failed.iter().map(|(name, it)| (name.clone(), it.0.clone())));
+        let failed: Vec<_> =
+            backlog.failed.iter().map(|(name, it)| (name.clone(), it.0.clone())).collect();
         let first_failed =
             failed.iter().filter_map(|it| Some(it.1.as_slice().first()?.start)).min();
         let first_failed = first_failed.map(|start| self.executor.query.schedule.next_due(start));

@@ -58,7 +58,8 @@ impl Clock {
 
     /// Both times. Nothing is old until a node has told the trusted one.
     pub(super) fn times(&self) -> Times {
-        let (now, read) = (self.now(), *self.trusted.locked());
+        let now = self.now();
+        let read = *self.trusted.locked();
         let trusted =
             read.map_or(0, |(time, at)| time.saturating_add(signed(at.elapsed().as_nanos())));
         Times { now, trusted: trusted.min(now) }

@@ -160,7 +160,10 @@ async fn send_datagrams(
 
 /// Splits off the whole lines that fit into a datagram, or else one line. A newline in a string ends no line.
 fn datagram(lines: &[u8]) -> (&[u8], &[u8]) {
-    let (mut end, mut is_escaped, mut has_fields, mut is_quoted) = (0, false, false, false);
+    let mut end = 0;
+    let mut is_escaped = false;
+    let mut has_fields = false;
+    let mut is_quoted = false;
     for (at, byte) in lines.iter().enumerate() {
         if at >= DATAGRAM_BYTES && end > 0 {
             return lines.split_at(end);

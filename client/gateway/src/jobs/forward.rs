@@ -125,7 +125,8 @@ pub(super) struct Forwarding {
 
 impl Forwarding {
     pub(super) fn new(shared: &Shared, inherited: Inherited) -> Self {
-        let (client, budget) = (shared.store.client().clone(), &shared.memory_budget);
+        let client = shared.store.client().clone();
+        let budget = &shared.memory_budget;
         let options = SubscribeOptions::default();
         let remembered = options.remembered.min(budget.total() / 8 / NAME_BYTES);
         // After a change of the turn, the other owners name the whole backlog before the source has sent it.
@@ -159,7 +160,8 @@ impl Forwarding {
         }
         self.jobs.retain(|id, _| ids.contains(id));
         self.refused.clear();
-        let (inherited, mut new) = (std::mem::take(&mut self.inherited), BTreeMap::new());
+        let inherited = std::mem::take(&mut self.inherited);
+        let mut new = BTreeMap::new();
         for subscription in known.subscriptions() {
             let id = subscription.id;
             if self.jobs.contains_key(&id) {
@@ -215,7 +217,8 @@ impl Forwarding {
             new.targets.push(Arc::clone(&target));
         } else {
             let memory = self.idle_memory.take(FOLLOWER_BYTES).ok_or(NO_MEMORY)?;
-            let (place, targets) = (place.clone(), vec![Arc::clone(&target)]);
+            let place = place.clone();
+            let targets = vec![Arc::clone(&target)];
             new.insert(*policy, NewPolicy { oldest: subscription, place, targets, memory });
         }
         if *at_ns <= inherited.old_until && !target.outlets.iter().all(Outlet::is_continued) {
@@ -251,7 +254,7 @@ impl Forwarding {
         };
         let policies = self.outlets().into_iter().filter_map(|(policy, outlets)| {
             let (bookmark, queues) =
-                bookmarks::common(&Vec::from_iter(outlets.into_iter().filter_map(reached)))?;
+                bookmarks::common(&outlets.into_iter().filter_map(reached).collect::<Vec<_>>())?;
             Some((policy, bookmark, queues))
         });
         handover::of_policies(&self.client.map(), &Vec::from_iter(policies))
@@ -272,7 +275,7 @@ impl Forwarding {
         let has_backlog = || queues.iter().any(|(queue, _, _, end)| queue.counts().0 < *end);
         wait_while(deadline - 2 * sixth, has_backlog).await;
 
-        let followers = Vec::from_iter(std::mem::take(&mut self.followers).into_values());
+        let followers: Vec<_> = std::mem::take(&mut self.followers).into_values().collect();
         let mut ending = Vec::new();
         for (follower, _) in followers {
             ending.push(follower.finish(deadline - sixth));
@@ -296,7 +299,8 @@ impl Forwarding {
     /// another queue has delivered all its batches, and would get them twice.
     fn leave(mut self) -> (Vec<Progress>, Handovers) {
         self.jobs.values_mut().for_each(|job| job.senders.clear());
-        let (mut left, mut dropped) = (BTreeSet::new(), 0);
+        let mut left = BTreeSet::new();
+        let mut dropped = 0;
         for outlets in self.outlets().into_values() {
             let is_done = outlets.iter().any(|(outlet, _)| outlet.queue.is_empty());
             for (Outlet { queue, .. }, report) in outlets {
@@ -312,7 +316,8 @@ impl Forwarding {
                 "batches are dropped that the destinations of subscriptions had not taken within stop_timeout_ms"
             );
         }
-        let (mut handovers, batches) = (self.handovers(), self.all.recent.without(&left));
+        let mut handovers = self.handovers();
+        let batches = self.all.recent.without(&left);
         handovers.values_mut().for_each(|handover| handover.batches.clone_from(&batches));
         (self.progress(), handovers)
     }

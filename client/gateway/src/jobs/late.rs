@@ -48,7 +48,8 @@ impl LatePoints {
         horizon: Duration,
         cursors: Vec<Cursor>,
     ) -> Self {
-        let (horizon, cursors) = (signed(horizon.as_nanos()), Mutex::new(cursors));
+        let horizon = signed(horizon.as_nanos());
+        let cursors = Mutex::new(cursors);
         let reader = Reader { client, clock, horizon, cursors, jobs: Mutex::default() };
         Self { reader: Arc::new(reader), task: None }
     }
@@ -92,7 +93,9 @@ impl Reader {
 
     /// Marks the windows of what has arrived at a node since the time `read`.
     fn mark(&self, list: ArrivedTimesList, arrived: &[ArrivedTimes], read: i64) {
-        let (map, now, jobs) = (self.client.map(), self.clock.now(), self.jobs.locked().clone());
+        let map = self.client.map();
+        let now = self.clock.now();
+        let jobs = self.jobs.locked().clone();
         if !list.is_complete {
             return jobs.iter().for_each(|job| self.mark_horizon(job, read));
         }
@@ -122,7 +125,8 @@ impl Reader {
     }
 
     fn advance(&self, node: NodeId, position: u64, at_ns: i64) {
-        let (map, mut cursors) = (self.client.map(), self.cursors.locked());
+        let map = self.client.map();
+        let mut cursors = self.cursors.locked();
         cursors.retain(|it| it.node != node && map.node(it.node).is_none_or(|it| it.is_member()));
         cursors.push(Cursor { node, position, at_ns });
         cursors.cold_sort_by_key(|it| it.node);

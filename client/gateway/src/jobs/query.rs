@@ -53,7 +53,8 @@ pub(super) struct Slots {
 impl Slots {
     pub(super) fn new(limits: &Limits) -> Self {
         let running = (limits.max_running.saturating_add(limits.max_waiting) / 2).clamp(1, RUNNING);
-        let (beginning, idle) = (Semaphore::new(SLOTS.0), Semaphore::new(1));
+        let beginning = Semaphore::new(SLOTS.0);
+        let idle = Semaphore::new(1);
         Self { beginning, running: Semaphore::new(running as usize), idle }
     }
 
@@ -103,7 +104,8 @@ pub(super) async fn run(
     upstream: Vec<watch::Receiver<i64>>,
     done: Done,
 ) {
-    let (resumed_until, retry) = (job.resumed_until, (Instant::now(), (String::new(), i64::MIN)));
+    let resumed_until = job.resumed_until;
+    let retry = (Instant::now(), (String::new(), i64::MIN));
     let mut task = Task {
         job: &job,
         client,
@@ -156,7 +158,8 @@ impl<'a> Task<'a> {
 
     /// Takes back progress that lies in the future. Its runs have found their windows empty or unfinished.
     fn correct_progress(&mut self) {
-        let (due, now) = (self.due(), self.clock.now());
+        let due = self.due();
+        let now = self.clock.now();
         if due <= self.schedule().next_due(now.saturating_add(AHEAD)).max(self.job.first_due) {
             return;
         }
@@ -173,7 +176,9 @@ impl<'a> Task<'a> {
 
     /// Executes the next run if it is due, and returns whether it was.
     async fn run_due(&mut self) -> bool {
-        let (job, schedule, due) = (self.job, self.schedule(), self.due());
+        let job = self.job;
+        let schedule = self.schedule();
+        let due = self.due();
         let mut until = self.clock.now().saturating_sub(DELAY);
         if due > until {
             return false;
@@ -218,7 +223,8 @@ impl<'a> Task<'a> {
     /// The next step through the candidates that no run is still to finish. The newest come first, because they are the most
     /// likely to have changed.
     fn late_step(&self, only_urgent: bool) -> Option<Range<i64>> {
-        let (schedule, backlog) = (self.schedule(), self.job.backlog.locked());
+        let schedule = self.schedule();
+        let backlog = self.job.backlog.locked();
         let finished = schedule.open_before(self.due());
         let all = if only_urgent { &backlog.urgent } else { &backlog.candidates };
         let last = all.within(i64::MIN..finished).next_back()?;
@@ -275,12 +281,14 @@ impl<'a> Task<'a> {
         let outcome = self.repeat(Purpose::Retry, &windows, Some(&name)).await;
         let is_final = self.job.settle(&windows, Some(&name), &outcome);
         // A window that always fails must not keep the others from being computed, so a step that fails is halved.
-        let (length, mut pause) = (windows.end.saturating_sub(windows.start), Duration::ZERO);
+        let length = windows.end.saturating_sub(windows.start);
+        let mut pause = Duration::ZERO;
         let mut from = windows.end;
         if outcome.is_ok_and(|it| it.failures.is_empty()) {
             self.retry_length = length.saturating_mul(2);
         } else if is_final && self.schedule().window(windows.start).end < windows.end {
-            (self.retry_length, from) = ((length / 2).max(1), windows.start);
+            self.retry_length = (length / 2).max(1);
+            from = windows.start;
         } else {
             pause = RETRY.1;
         }
@@ -297,7 +305,8 @@ impl<'a> Task<'a> {
         if !self.job.backlog.locked().failed.is_empty() {
             wake = wake.min(self.retry.0);
         }
-        let (backfill, slots) = (self.open_backfill(), self.slots);
+        let backfill = self.open_backfill();
+        let slots = self.slots;
         let slot = tokio::select! {
             () = sleep_until(wake) => return,
             () = self.job.wake.notified() => return,
@@ -327,7 +336,9 @@ impl<'a> Task<'a> {
         if self.stride.0 != id {
             self.stride = (id, Stride::default());
         }
-        let (job, slots, due) = (self.job, self.slots, self.due());
+        let job = self.job;
+        let slots = self.slots;
+        let due = self.due();
         let step = slots.read(job.executor.next_step(&mut self.stride.1, (times, due))).await;
         let windows = step.windows.clone();
         // The user may just have removed the cause of a failure, and must not be told of it again.
@@ -362,7 +373,8 @@ impl<'a> Task<'a> {
         windows: &Range<i64>,
         only: Option<&str>,
     ) -> Result<Outcome, Error> {
-        let (step, only) = ((windows.clone(), self.due()), only.filter(|name| !name.is_empty()));
+        let step = (windows.clone(), self.due());
+        let only = only.filter(|name| !name.is_empty());
         self.slots.run(self.job.executor.repeat(purpose, step, only)).await
     }
 

@@ -95,8 +95,9 @@ struct State<T> {
 impl<T: Clone> Queue<T> {
     /// Adds a batch of so many bytes, unless it does not fit. An empty queue may exceed its share.
     pub(super) fn push(&self, batch: T, bytes: usize) -> Result<(), Full> {
-        let (bytes, limit, mut state) =
-            (bytes + BATCH_BYTES, self.pool.used.limit(), self.state.locked());
+        let bytes = bytes + BATCH_BYTES;
+        let limit = self.pool.used.limit();
+        let mut state = self.state.locked();
         if state.bytes > 0 && state.bytes + bytes > QUEUE_BYTES {
             return Err(Full::Queue);
         }
@@ -139,7 +140,8 @@ impl<T: Clone> Queue<T> {
         let bytes: usize =
             state.batches.drain(..count).map(|(_, taken)| taken.of_pool.bytes()).sum();
         state.bytes -= bytes;
-        (state.removed, state.moved) = (state.removed + count as u64, Instant::now());
+        state.removed = state.removed + count as u64;
+        state.moved = Instant::now();
         if state.batches.is_empty() {
             state.batches = VecDeque::new();
         }
@@ -172,7 +174,7 @@ mod tests {
     fn full_queues_leave_memory_for_requests_and_for_each_other() {
         let budget = MemoryBudget::new(16 << 20);
         let memory = QueueMemory::new(&budget);
-        let mut queues = Vec::from_iter((0..64).map(|_| memory.queue()));
+        let mut queues: Vec<_> = (0..64).map(|_| memory.queue()).collect();
         let fill = |queue: &Queue<()>| {
             (0..).take_while(|_| queue.push((), (16 << 10) - BATCH_BYTES).is_ok()).count()
         };

@@ -43,7 +43,9 @@ impl Changes {
 
     /// Divides the records among at least one command. A state goes before the progress that relies on it.
     pub(super) fn parts(&self) -> Vec<Self> {
-        let (mut parts, mut last, mut bytes) = (Vec::new(), Self::default(), 0);
+        let mut parts = Vec::new();
+        let mut last = Self::default();
+        let mut bytes = 0;
         let mut make_room = |last: &mut Self, more: usize| {
             bytes += more;
             if bytes > COMMAND_BYTES {
@@ -103,7 +105,8 @@ impl Records {
         let is_urgent = |new: &QueryState| {
             self.queries.get(&new.id).is_none_or(|old| {
                 let is_corrected = old.corrected_from != new.corrected_from;
-                let (old, new) = (&old.history, &new.history);
+                let old = &old.history;
+                let new = &new.history;
                 is_corrected
                     || (&old.policies, old.newest_node, &old.rolled_back)
                         != (&new.policies, new.newest_node, &new.rolled_back)

@@ -59,7 +59,8 @@ impl Runner {
         stored: (Runs, Checkpoint),
         (previous_end, inherited): (i64, Inherited),
     ) -> Self {
-        let (client, time) = (shared.store.client().clone(), Arc::clone(&clock));
+        let client = shared.store.client().clone();
+        let time = Arc::clone(&clock);
         let while_lasting = move || lease.lasts().then(|| time.times());
         let horizon = Duration::from_secs(shared.config.late_points_s);
         Self {
@@ -110,7 +111,8 @@ impl Runner {
     fn of_queries(&self, stores_states: bool) -> Changes {
         // The cursors come first, so that the states have the windows of all arrivals before them.
         let cursors = self.late.cursors().filter(|_| !self.jobs.is_empty());
-        let (map, now) = (self.client.map(), self.clock.now());
+        let map = self.client.map();
+        let now = self.clock.now();
         let records = self.jobs.values().map(|(job, _)| job.records(&map, now, stores_states));
         let (mut progress, queries): (Vec<_>, _) = records.unzip();
         progress.extend(self.unreadable.values().cloned());
@@ -132,16 +134,19 @@ impl Runner {
         }
         // A loss counts until the time at which it is noticed, so that must be soon.
         self.jobs.values().for_each(|(job, _)| drop(job.executor.history(map)));
-        let (ids, count) = (BTreeSet::from_iter(known.queries().map(|it| it.id)), self.jobs.len());
+        let ids = BTreeSet::from_iter(known.queries().map(|it| it.id));
+        let count = self.jobs.len();
         self.jobs.retain(|id, _| ids.contains(id));
         self.unreadable.retain(|id, _| ids.contains(id));
-        let (mut new, has_fewer) = (Vec::new(), self.jobs.len() < count);
+        let mut new = Vec::new();
+        let has_fewer = self.jobs.len() < count;
         for definition in ready(known, map) {
             if let Some((job, _)) = self.jobs.get(&definition.id) {
                 job.ask_for_backfill(definition.backfill);
                 continue;
             }
-            let (id, (runs, checkpoint)) = (definition.id, &self.stored);
+            let id = definition.id;
+            let (runs, checkpoint) = &self.stored;
             let query = match Query::parse(&definition.text) {
                 Ok(query) => query,
                 Err(error) => {
@@ -166,10 +171,11 @@ impl Runner {
 
     /// Starts the tasks of new queries, and tells all queries how they stand to each other.
     fn start(&mut self, new: Vec<((Arc<Job>, query::Done), bool)>) {
-        let mut all = Vec::from_iter(self.jobs.values().map(|(job, _)| Arc::clone(job)));
+        let mut all: Vec<_> = self.jobs.values().map(|(job, _)| Arc::clone(job)).collect();
         let running = all.len();
         all.extend(new.iter().map(|((job, _), _)| Arc::clone(job)));
-        let relations = Relations::of(&Vec::from_iter(all.iter().map(|job| &job.executor.query)));
+        let relations =
+            Relations::of(&all.iter().map(|job| &job.executor.query).collect::<Vec<_>>());
         for (job, relations) in all.iter().zip(&relations) {
             job.executor.relate(relations.clone());
         }

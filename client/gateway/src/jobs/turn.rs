@@ -154,15 +154,15 @@ impl Contender {
             return;
         };
         tracing::info!("this gateway runs the continuous queries and subscriptions");
-        let (now, stated) =
-            (self.clock.now(), known.runs.turn.as_ref().map_or(0, |it| it.until_ns));
+        let now = self.clock.now();
+        let stated = known.runs.turn.as_ref().map_or(0, |it| it.until_ns);
         let latest = |of: fn(&TurnKept) -> u64| {
             signed(answers.all.iter().map(of).max().unwrap_or(stated)).min(now)
         };
         // The first subscription of a cluster always waits a moment for a gateway.
         let heard = latest(|it| it.heard_ns);
         let old_until = heard.max(now.saturating_sub(signed(FIRST_WAIT.as_nanos())));
-        report_pause(known, (heard, old_until), now);
+        report_pause(known, heard, old_until, now);
         let inherited = Inherited::new(handovers, old_until.max(0).unsigned_abs());
         let records = Records::new(&runs, &checkpoint);
         let clock = (Arc::clone(&self.clock), Arc::clone(&lease));
@@ -173,7 +173,8 @@ impl Contender {
 
     async fn renew(&mut self) {
         let Some(Held { lease, runner, records }) = &mut self.held else { return };
-        let (asked, snapshot) = (Instant::now(), runner.snapshot(self.asker.is_upgraded));
+        let asked = Instant::now();
+        let snapshot = runner.snapshot(self.asker.is_upgraded);
         let changes = records.changes(snapshot, self.asker.is_upgraded);
         let is_renewed =
             self.asker.keep(changes.latest_progress(), &runner.handovers()).await.is_renewed();
@@ -199,7 +200,8 @@ impl Contender {
     /// Delivers the queues of subscriptions until the deadline, stores all records, and gives the turn up.
     pub(super) async fn hand_over(&mut self, deadline: Instant) {
         if let Some(Held { runner, mut records, .. }) = self.held.take() {
-            let (is_upgraded, handovers) = (self.asker.is_upgraded, runner.handovers());
+            let is_upgraded = self.asker.is_upgraded;
+            let handovers = runner.handovers();
             let mut finished = pin!(runner.finish(deadline, is_upgraded));
             let (snapshot, handovers) = tokio::select! {
                 last = &mut finished => last,
@@ -229,9 +231,8 @@ impl Asker {
 
     async fn keep(&mut self, progress: &[Progress], handovers: &Handovers) -> Answers {
         let map = self.client.map();
-        let voters = Vec::from_iter(
-            map.nodes.iter().filter(|it| it.state == NodeState::Active).map(|it| it.id),
-        );
+        let voters: Vec<_> =
+            map.nodes.iter().filter(|it| it.state == NodeState::Active).map(|it| it.id).collect();
         let answers: Vec<_> = self
             .client
             .admin()
@@ -261,7 +262,8 @@ impl Asker {
     async fn commit(&self, for_ns: u64, changes: &Changes, within: Duration) -> Result<(), Code> {
         let mut parts = changes.parts().into_iter().peekable();
         while let Some(Changes { progress, queries, cursors }) = parts.next() {
-            let (runner, name) = (self.id, self.name.clone());
+            let runner = self.id;
+            let name = self.name.clone();
             let for_ns = if parts.peek().is_some() { KeepTurn::LEASE_NS } else { for_ns };
             let change = match self.is_upgraded {
                 true => Change::Checkpoint { runner, name, for_ns, progress, queries, cursors },
@@ -289,7 +291,7 @@ impl Asker {
 }
 
 /// Logs and counts the time in which subscriptions had no gateway. The last one was heard at `heard`.
-fn report_pause(known: &Definitions, (heard, old_until): (i64, i64), now: i64) {
+fn report_pause(known: &Definitions, heard: i64, old_until: i64, now: i64) {
     let oldest = known.subscriptions().map(|it| signed(it.at_ns)).min();
     let Some(oldest) = oldest.filter(|oldest| *oldest <= old_until) else { return };
     let pause = Duration::from_nanos(now.saturating_sub(heard.max(oldest)).max(0).unsigned_abs());

@@ -121,7 +121,8 @@ impl Collectd {
     fn points(&self, subject: &Subject<'_>, values: &[f64], sink: Sink<'_>) -> Result<(), Dropped> {
         let text =
             |name| str::from_utf8(name).map_err(|_| Dropped::malformed("a name is not UTF-8"));
-        let (plugin, kind) = (text(subject.plugin)?, text(subject.kind)?);
+        let plugin = text(subject.plugin)?;
+        let kind = text(subject.kind)?;
         let tags = [
             ("host", text(subject.host)?),
             ("instance", text(subject.plugin_instance)?),
@@ -149,7 +150,7 @@ impl Collectd {
             );
         };
         if self.joins {
-            add(plugin, &Vec::from_iter(names.iter().map(String::as_str)), values);
+            add(plugin, &names.iter().map(String::as_str).collect::<Vec<_>>(), values);
         } else {
             for (name, value) in names.iter().zip(values) {
                 add(&format!("{plugin}_{name}"), &["value"], &[*value]);

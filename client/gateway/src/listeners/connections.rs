@@ -51,7 +51,8 @@ pub(super) async fn serve(mut listeners: Vec<TcpListener>, most: u32, inlet: Arc
         false => "raise `memory`",
     };
     let full = format!("it serves {most} connections, and has closed a further one; {advice}");
-    let (mut open, mut waiting) = (JoinSet::new(), Vec::new());
+    let mut open = JoinSet::new();
+    let mut waiting = Vec::new();
     loop {
         let (stream, sender) = match inlet.stop.run_until_cancelled(accept(&mut listeners)).await {
             Some(Some((stream, peer))) => (stream, peer.ip()),
@@ -71,7 +72,8 @@ pub(super) async fn serve(mut listeners: Vec<TcpListener>, most: u32, inlet: Arc
         let _ =
             SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_AFTER));
         let share = reserve(budget, TASK_BYTES as usize).await;
-        let (inlet, for_lines) = (Arc::clone(&inlet), for_lines.clone());
+        let inlet = Arc::clone(&inlet);
+        let for_lines = for_lines.clone();
         open.spawn(async move {
             read(&stream, sender, &inlet, &for_lines).await;
             drop(share);
@@ -98,7 +100,8 @@ fn next_waiting(sockets: &mut Vec<(std::net::TcpListener, u32)>) -> Option<(TcpS
 
 async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &MemoryBudget) {
     let Inlet { queue, losses, stop } = inlet;
-    let (mut lines, mut held) = (Lines::default(), Vec::<Share>::new());
+    let mut lines = Lines::default();
+    let mut held = Vec::<Share>::new();
     // After a stop, only what the kernel can have kept is read, so that a sender that goes on does not hold the gateway up.
     let mut left = None;
     while left != Some(0) {
@@ -162,8 +165,8 @@ impl Lines {
             let Some(end) = bytes.iter().position(is_newline) else { return (Vec::new(), false) };
             bytes = &bytes[end + 1..];
         }
-        let (mut whole, rest) =
-            (Vec::new(), bytes.iter().rposition(is_newline).map_or(0, |at| at + 1));
+        let mut whole = Vec::new();
+        let rest = bytes.iter().rposition(is_newline).map_or(0, |at| at + 1);
         if rest > 0 {
             whole = [&take(&mut self.unfinished)[..], &bytes[..rest]].concat();
         }

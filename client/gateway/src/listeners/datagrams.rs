@@ -28,7 +28,8 @@ const OVERFLOW: &str = "the kernel had no room for datagrams of this or other se
 pub(super) fn bind(addr: SocketAddr, buffer_bytes: u32) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(addr)?;
     socket.set_nonblocking(true)?;
-    let (options, wanted) = (SockRef::from(&socket), buffer_bytes.min(1 << 30) as usize);
+    let options = SockRef::from(&socket);
+    let wanted = buffer_bytes.min(1 << 30) as usize;
     if wanted > 0 {
         // Linux silently caps the size, and reports twice what it has granted. Other systems refuse a large size.
         let _ = options.set_recv_buffer_size(wanted);
@@ -43,7 +44,8 @@ pub(super) fn bind(addr: SocketAddr, buffer_bytes: u32) -> io::Result<UdpSocket>
 /// Receives until the gateway stops, and then empties the kernel's buffer.
 pub(super) async fn receive(socket: UdpSocket, inlet: Arc<Inlet>) {
     let local = socket.local_addr().map_or(IpAddr::from([0; 4]), |addr| addr.ip());
-    let (latest, mut buffer) = (watch::Sender::new(local), vec![0; 1 << 16]);
+    let latest = watch::Sender::new(local);
+    let mut buffer = vec![0; 1 << 16];
     let mut overflows = Overflows::of(&socket);
     let receiving = async {
         while let Some(got) = inlet.stop.run_until_cancelled(socket.recv_from(&mut buffer)).await {

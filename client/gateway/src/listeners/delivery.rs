@@ -72,7 +72,8 @@ impl Delivery {
     async fn deliver(&self, parcels: &mut Parcels, unwritten: &mut Option<(IpAddr, usize)>) {
         while let Some(first) = parcels.receiver.recv().await {
             let mut gathered = Gathered::default();
-            let (mut next, due) = (Some(first), Instant::now() + LINGER);
+            let mut next = Some(first);
+            let due = Instant::now() + LINGER;
             while let Some(parcel) = next {
                 let points = self.parse(&parcel);
                 let count = gathered.points + points.len();
@@ -93,7 +94,8 @@ impl Delivery {
     }
 
     fn parse(&self, parcel: &Parcel) -> Vec<Point> {
-        let (mut points, mut rejected) = (Vec::new(), Rejected::default());
+        let mut points = Vec::new();
+        let mut rejected = Rejected::default();
         self.format.parse(&parcel.bytes, parcel.arrived, &mut |parsed| match parsed {
             Ok(point) => points.extend(point_without_time(point, &mut rejected)),
             Err(dropped) => self.losses.count(dropped.loss, 1, parcel.sender, &dropped.why),

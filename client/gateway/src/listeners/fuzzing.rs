@@ -23,7 +23,8 @@ pub fn graphite(
     step: usize,
     each: &mut dyn FnMut(Point),
 ) -> Option<usize> {
-    let (format, mut lines) = (Format::Graphite(Graphite::new(config).ok()?), Lines::default());
+    let format = Format::Graphite(Graphite::new(config).ok()?);
+    let mut lines = Lines::default();
     let pieces = text.chunks(step.max(1)).map(|piece| lines.add(piece));
     Some(pieces.map(|(whole, is_long)| parse(&format, &whole, each) + usize::from(is_long)).sum())
 }

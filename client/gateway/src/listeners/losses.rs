@@ -91,13 +91,16 @@ impl Wording for Place {
 
     fn log(&self, latest: &Latest<Self>, dropped: u64) {
         let Latest { kind, sender, why } = latest;
-        let (listener, reason) = (self.listener, kind.label());
+        let listener = self.listener;
+        let reason = kind.label();
         tracing::warn!(listener, reason, dropped, %sender, why, "a listener has dropped data");
     }
 
     fn notice(&self, latest: &Latest<Self>, total: u64) -> Option<String> {
-        let (Self { listener, address }, Latest { kind, sender, why }) = (self, latest);
-        let (reason, advice) = (kind.label(), kind.advice());
+        let Self { listener, address } = self;
+        let Latest { kind, sender, why } = latest;
+        let reason = kind.label();
+        let advice = kind.advice();
         Some(format!(
             "the listener {listener} = \"{address}\" has dropped data ({total} {reason}), most recently from {sender}: {why}{advice}"
         ))

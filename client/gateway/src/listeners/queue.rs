@@ -59,7 +59,8 @@ pub(super) struct Room {
 impl Queue {
     pub(super) fn new(memory_budget: &MemoryBudget) -> (Self, Parcels) {
         let capacity = (memory_budget.total() / 16).clamp(1, QUEUE_BYTES);
-        let (free, (parcels, receiver)) = (Arc::new(Semaphore::new(capacity)), unbounded_channel());
+        let free = Arc::new(Semaphore::new(capacity));
+        let (parcels, receiver) = unbounded_channel();
         let other_end = Parcels { receiver, free: Arc::clone(&free), capacity };
         (Self { parcels, free, capacity, memory_budget: memory_budget.clone() }, other_end)
     }

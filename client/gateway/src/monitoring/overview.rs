@@ -50,7 +50,8 @@ pub(crate) async fn answer(shared: &Shared, caller: &Caller) -> Result<Answer, R
             .map(|it| json!({"id": it.id, "query": it.text, "database": it.database, "seconds": it.duration.as_secs_f64()}))
             .collect();
     }
-    let (client, mut known) = (shared.store.client(), Definitions::default());
+    let client = shared.store.client();
+    let mut known = Definitions::default();
     // Without an answer, the problems already say that no node is up.
     let _ = client.admin().update_definitions(&mut known, Duration::from_secs(1)).await;
     object["continuous_queries"] = continuous_queries(&known, &client.map()).into();

@@ -17,7 +17,8 @@ use crate::{
 
 /// Answers for the database that `db` names, or else for the first one that the caller may read.
 pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer, Refusal> {
-    let (caller, client) = (&request.caller, shared.store.client());
+    let caller = &request.caller;
+    let client = shared.store.client();
     let map = client.map();
     let names = map.databases.iter().map(|database| database.name.as_str());
     let mut readable: Vec<&str> = names.filter(|name| caller.may_read(name).is_ok()).collect();

@@ -138,10 +138,14 @@ async fn receive(shared: &Shared, request: Request) -> Result<Asked, Refusal> {
     let reader =
         if agent.starts_with(b"Prometheus/2.") { Reader::Prometheus2 } else { Reader::Current };
     let body = body::unpack_snappy(request.body, &request.memory_budget, &shared.config).await?;
-    let (body, begun, gone) = (Arc::new(body), Instant::now(), CancellationToken::new());
+    let body = Arc::new(body);
+    let begun = Instant::now();
+    let gone = CancellationToken::new();
     let _cancels = gone.clone().drop_guard();
     loop {
-        let (body, from, gone) = (Arc::clone(&body), from.clone(), gone.clone());
+        let body = Arc::clone(&body);
+        let from = from.clone();
+        let gone = gone.clone();
         let held = shared.engine.governor().budget().hold();
         // Even a short pattern can take long to compile.
         let decoding = move || Ok(decode(&body.bytes, &from, reader, held, &gone));
@@ -206,11 +210,13 @@ fn decode(
 
 /// Counts the matchers of a request without decoding it. A query without any counts as one, and so do 16 response types.
 fn count_matchers(body: &[u8]) -> Result<usize, Malformed> {
-    let (mut matchers, mut types) = (0, 0);
+    let mut matchers = 0;
+    let mut types = 0;
     for field in Fields::of(body) {
         match field? {
             (1, Value::Bytes(query)) => {
-                let (mut fields, mut own) = (Fields::of(query), 0);
+                let mut fields = Fields::of(query);
+                let mut own = 0;
                 while fields.next_bytes(3)?.is_some() {
                     own += 1;
                 }

@@ -61,7 +61,7 @@ pub(crate) fn of_metrics(
     needed: Access,
 ) -> Result<Destination, Refusal> {
     let level = level(config.consistency, parameters)?;
-    let database = database_of_metrics(config, (parameters, headers), Some(caller), needed);
+    let database = database_of_metrics(config, parameters, headers, Some(caller), needed);
     let Some(database) = database else {
         // Naming a database would not help a caller who has the right in none.
         caller.may_use_any(needed)?;
@@ -77,7 +77,8 @@ pub(crate) fn of_metrics(
 
 fn database_of_metrics<'a>(
     config: &'a GatewayConfig,
-    (parameters, headers): (&'a Parameters, &'a HeaderMap),
+    parameters: &'a Parameters,
+    headers: &'a HeaderMap,
     caller: Option<&Caller>,
     needed: Access,
 ) -> Option<Cow<'a, str>> {
@@ -93,7 +94,8 @@ fn database_of_metrics<'a>(
 /// The database or bucket that a write names, also if its other parameters are wrong. None if the endpoint takes no points.
 pub(crate) fn named<'a>(
     config: &'a GatewayConfig,
-    (parameters, headers): (&'a Parameters, &'a HeaderMap),
+    parameters: &'a Parameters,
+    headers: &'a HeaderMap,
     caller: Option<&Caller>,
     endpoint: Endpoint,
 ) -> Option<Cow<'a, str>> {
@@ -101,7 +103,7 @@ pub(crate) fn named<'a>(
         Endpoint::Lines(Dialect::V2) => parameters.get("bucket").map(Cow::Borrowed),
         Endpoint::Lines(_) => parameters.get("db").map(Cow::Borrowed),
         Endpoint::Prometheus | Endpoint::Otlp => {
-            database_of_metrics(config, (parameters, headers), caller, Access::WRITE)
+            database_of_metrics(config, parameters, headers, caller, Access::WRITE)
         }
         _ => return None,
     };
@@ -161,7 +163,7 @@ mod tests {
             let parameters = Parameters::read(query);
             let to = of_metrics(&config, (&parameters, &headers), &Caller::Anybody, Access::WRITE);
             assert_eq!(to.unwrap().database, expected);
-            let reported = named(&config, (&parameters, &headers), None, Endpoint::Otlp);
+            let reported = named(&config, &parameters, &headers, None, Endpoint::Otlp);
             assert_eq!(reported.as_deref(), Some(expected));
         }
     }

@@ -118,7 +118,8 @@ impl Connection<'_> {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Shared { connections, memory_budget, config, .. } = &**self.shared;
-        let (mut buffers, mut parameters) = (connections.buffers(memory_budget)?, None);
+        let mut buffers = connections.buffers(memory_budget)?;
+        let mut parameters = None;
         let mut head_bytes = 0;
         loop {
             match self.run_hyper(stream, pace, &buffers, parameters.take(), head_bytes).await {
@@ -154,7 +155,8 @@ impl Connection<'_> {
         let first = Mutex::new(first);
         let take_first = || first.locked().take();
         let service = service_fn(|request| {
-            let (answering, sender) = (pace.begins(), (self.peer, pace.clone()));
+            let answering = pace.begins();
+            let sender = (self.peer, pace.clone());
             let answer = exchange::answer(Arc::clone(self.shared), sender, request, take_first());
             answer.map(|it| Ok::<_, Infallible>(it.map(|body| body.for_sending(answering)))).boxed()
         });
@@ -171,7 +173,8 @@ impl Connection<'_> {
             .max_buf_size(buffers.head_bytes())
             .serve_connection(TokioIo::new(tokio::io::join(reader, stream.clone())), service);
         let mut idle = pin!(pace.idle_for(REST_AFTER));
-        let (mut stop, mut is_stopping) = (pin!(self.stop.cancelled()), false);
+        let mut stop = pin!(self.stop.cancelled());
+        let mut is_stopping = false;
         let ended = poll_fn(|context| {
             let mut served = connection.poll_without_shutdown(context);
             if served.is_pending() && !is_stopping && stop.as_mut().poll(context).is_ready() {

@@ -93,7 +93,7 @@ async fn at_endpoint(
         _ => {
             let admitted = shared.access.log_in(peer, &head.method, headers, &parameters).await;
             let caller = admitted.as_ref().ok();
-            origin = destination::named(&shared.config, (&parameters, headers), caller, endpoint)
+            origin = destination::named(&shared.config, &parameters, headers, caller, endpoint)
                 .map(|database| Origin::new((endpoint, &*database), (peer.ip(), headers), caller));
             let asked = (head.method.clone(), headers.clone(), parameters);
             serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
@@ -117,7 +117,8 @@ async fn at_endpoint(
     if !(endpoint == Endpoint::Page || is_anonymous_read && is_denied) {
         answer::share(&mut answer, headers);
     }
-    let (name, status) = (endpoint.name(), status.as_str().to_owned());
+    let name = endpoint.name();
+    let status = status.as_str().to_owned();
     metrics::counter!("quorate_gateway_requests_total", "endpoint" => name, "status" => status)
         .increment(1);
     metrics::histogram!("quorate_gateway_request_seconds", "endpoint" => name)
@@ -174,11 +175,9 @@ async fn serve(
     let mut body = body::read(&headers, incoming, &memory_budget, &shared.config).await?;
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     if endpoint == Endpoint::Query {
-        let (form, kind, memory_budget) = (
-            replace(&mut body, Body::empty(&memory_budget)),
-            kind.to_owned(),
-            memory_budget.clone(),
-        );
+        let form = replace(&mut body, Body::empty(&memory_budget));
+        let kind = kind.to_owned();
+        let memory_budget = memory_budget.clone();
         let adding = body::work(form.bytes.len(), move || {
             let added = add_form(&mut parameters, &kind, &form.bytes, &memory_budget);
             drop(form);
@@ -277,7 +276,8 @@ mod tests {
 
     #[test]
     fn the_time_that_a_body_takes_counts_and_leaves_some() {
-        let (begun, second) = (Instant::now(), Duration::from_secs(1));
+        let begun = Instant::now();
+        let second = Duration::from_secs(1);
         for (body, answer) in [(0, 4), (2, 4), (3, 4), (4, 5), (30, 31)] {
             let now = begun + body * second;
             assert_eq!(deadline(begun, now, 4 * second), begun + answer * second, "{body} s");
@@ -305,7 +305,8 @@ mod tests {
 
     #[test]
     fn a_form_is_read_up_to_a_bound() {
-        let (mut parameters, memory_budget) = (Parameters::default(), MemoryBudget::new(8 << 20));
+        let mut parameters = Parameters::default();
+        let memory_budget = MemoryBudget::new(8 << 20);
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
         let refused = add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES + 1), &memory_budget)
             .unwrap_err();

@@ -61,7 +61,8 @@ async fn answer(
     stream.shutdown().await?;
     // If this side closed before it has read everything, the sender would lose the answer.
     let rest = async {
-        let (mut piece, mut left) = (vec![0; 2 << 10], MOST);
+        let mut piece = vec![0; 2 << 10];
+        let mut left = MOST;
         while let Ok(length @ 1..) = stream.read(&mut piece).await
             && length <= left
         {

@@ -187,7 +187,8 @@ fn watch_end(pair: &Pair, warned: &mut Option<Instant>) {
     let is_late = left < end.duration_since(begin).unwrap_or_default() / 5;
     if is_late && warned.is_none_or(|at| at.elapsed() >= TELL_EVERY) {
         *warned = Some(Instant::now());
-        let (file, end) = (pair.file().display(), humantime::format_rfc3339_seconds(end));
+        let file = pair.file().display();
+        let end = humantime::format_rfc3339_seconds(end);
         tracing::warn!(
             "the certificate {file} ends on {end}, and then senders refuse it; renew it"
         );

@@ -96,7 +96,8 @@ impl<W: Wording> LossLog<W> {
 
     /// Tells the nodes of the recent losses, and logs those whose last line is at least `quiet` old.
     pub(crate) async fn report(&self, quiet: Duration) {
-        let (reports, admin) = (self.review(quiet), self.client.admin());
+        let reports = self.review(quiet);
+        let admin = self.client.admin();
         join_all(reports.iter().map(|it| admin.report_loss(it, W::IS_REFUSAL, REPORT_TIMEOUT)))
             .await;
     }
@@ -107,7 +108,8 @@ impl<W: Wording> LossLog<W> {
         self.entries.locked().retain_mut(|entry| {
             if entry.unlogged > 0 && entry.logged.elapsed() >= quiet {
                 self.wording.log(&entry.latest, entry.unlogged);
-                (entry.logged, entry.unlogged) = (Instant::now(), 0);
+                entry.logged = Instant::now();
+                entry.unlogged = 0;
             }
             let Some(left) = SHOWN_FOR.checked_sub(entry.at.elapsed()) else { return false };
             if let Some(detail) = self.wording.notice(&entry.latest, entry.total) {

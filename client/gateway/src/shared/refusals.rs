@@ -118,12 +118,15 @@ impl Wording for Http {
         if is_only_logged(kind.cause) {
             return None;
         }
-        let (unit, reason, database) = (kind.unit, kind.cause.label(), &sender.database);
+        let unit = kind.unit;
+        let reason = kind.cause.label();
+        let database = &sender.database;
         let unit = match total {
             1 => format!("{} was", unit.trim_end_matches('s')),
             _ => format!("{unit} were"),
         };
-        let (endpoint, address) = (sender.endpoint.name(), sender.address());
+        let endpoint = sender.endpoint.name();
+        let address = sender.address();
         let login = sender.login.as_ref().map(|name| format!(" as {name:?}")).unwrap_or_default();
         Some(format!(
             "{total} {unit} refused at the endpoint '{endpoint}' ({reason}). The last was for database {database:?} \

@@ -191,7 +191,8 @@ impl KnownSeries {
 
     /// Returns a batch to the cache, unless it has outgrown its share.
     pub(crate) fn keep(&self, cached: CachedBatch) {
-        let (bytes, mut kept) = (cached.known.bytes(&cached.batch), self.kept.locked());
+        let bytes = cached.known.bytes(&cached.batch);
+        let mut kept = self.kept.locked();
         if cached.known.is_on() && bytes <= self.share() {
             kept.batches.push((cached, bytes, Instant::now()));
         }

@@ -83,7 +83,8 @@ impl<'a> FieldTypes<'a> {
     fn disagreement(&self, measurement: &[u8], point: &Point, line: Line<'_>) -> Option<Conflict> {
         let new = self.new.get(measurement)?;
         let (field, given, (known, first)) = point.fields().iter().find_map(|(field, value)| {
-            let (given, earlier) = (value.field_type(), *new.get(&field[..])?);
+            let given = value.field_type();
+            let earlier = *new.get(&field[..])?;
             value.as_ref().convert_to(earlier.0).is_none().then_some((field, given, earlier))
         })?;
         let what = format!(
@@ -91,7 +92,8 @@ impl<'a> FieldTypes<'a> {
             quoted(field),
             quoted(measurement)
         );
-        let (known, given) = (known.name(), given.name());
+        let known = known.name();
+        let given = given.name();
         let [one, other] = [first, line]
             .map(|it| format!("line {} '{}'", it.number, quoted(it.text.trim_ascii())));
         Some(Conflict::Lines {
@@ -111,7 +113,8 @@ fn stored_conflict(
     convert_integers: bool,
 ) -> Option<String> {
     point.fields().iter().find_map(|(field, value)| {
-        let (known, given) = (schema.field(measurement, field)?.kind, value.field_type());
+        let known = schema.field(measurement, field)?.kind;
+        let given = value.field_type();
         let is_converted = convert_integers && value.as_ref().convert_to(known).is_some();
         (known != given && !is_converted).then(|| {
             format!(
@@ -331,7 +334,8 @@ mod tests {
 
     #[test]
     fn many_reasons_of_one_cause_hide_no_other_cause() {
-        let (mut all, mut batch) = (Rejected::default(), Rejected::default());
+        let mut all = Rejected::default();
+        let mut batch = Rejected::default();
         for number in 0..50 {
             batch.refuse(Cause::Limit, 2, || format!("series {number}"));
         }
@@ -339,7 +343,7 @@ mod tests {
         all.refuse(Cause::Limit, 1, || "first".to_owned());
         all.join(batch);
         let losses = all.losses();
-        let found = Vec::from_iter(losses.0.iter().map(|it| (it.points, it.why.as_str())));
+        let found: Vec<_> = losses.0.iter().map(|it| (it.points, it.why.as_str())).collect();
         assert_eq!(found, [(101, "first"), (1, "deleted")]);
     }
 

@@ -32,7 +32,8 @@ impl From<usize> for Allowance {
 impl Allowance {
     /// The allowances of two caches that share `total` bytes.
     pub(crate) fn pair(total: usize) -> [Self; 2] {
-        let (one, two) = (Arc::default(), Arc::default());
+        let one = Arc::default();
+        let two = Arc::default();
         let first = Self { total, own: Arc::clone(&one), other: Arc::clone(&two) };
         [first, Self { total, own: two, other: one }]
     }

@@ -70,7 +70,8 @@ pub(super) async fn push(
     let points: Vec<Point> = batch.points().collect();
     let pending = timeout_at(deadline, writer.push_together(&points)).await.map_err(|_| late())?;
     let pending = pending.map_err(|error| Refusal::passing(error.to_string()))?;
-    let (mut result, mut over) = (Ok(()), pin!(sleep_until(deadline)));
+    let mut result = Ok(());
+    let mut over = pin!(sleep_until(deadline));
     let mut is_in_doubt = false;
     // One late point does not end this loop: later points may be stored, and must be counted.
     for (point, pushed) in points.iter().zip(pending) {

@@ -122,7 +122,8 @@ impl Loan {
             return;
         }
         batch.clear_rows();
-        let (bytes, mut history) = (store::memory(&batch), take(&mut self.history));
+        let bytes = store::memory(&batch);
+        let mut history = take(&mut self.history);
         history.uses += 1;
         // Large batches are freed after the lock.
         let mut dropped = Vec::new();
@@ -208,7 +209,8 @@ mod tests {
 
     #[test]
     fn series_that_do_not_fit_stay_within_the_bound_and_are_seldom_learned() {
-        let (spare, mut lent) = (SpareBatches::new(32 << 10), 0);
+        let spare = SpareBatches::new(32 << 10);
+        let mut lent = 0;
         for at in 0..500 {
             lent += request(&spare, "a", at * 100..at * 100 + 100).iter().count();
             assert!(spare.state.locked().bytes <= 32 << 10);

@@ -33,7 +33,8 @@ impl Default for BatchLimits {
 impl BatchLimits {
     /// The limits for a batch that must fit into this room.
     pub(crate) fn within(memory_budget: &MemoryBudget) -> Self {
-        let (most, bytes) = (Self::default(), (memory_budget.total() / 4).max(1 << 20));
+        let most = Self::default();
+        let bytes = (memory_budget.total() / 4).max(1 << 20);
         Self { points: most.points.min(bytes / LONE_POINT), cost: most.cost.min(bytes) }
     }
 }
@@ -92,7 +93,8 @@ impl Intake {
     /// The batch as it is; the next one is empty.
     pub(crate) fn take(&mut self) -> Batch {
         self.was_full = self.is_full();
-        (self.points, self.cost) = (0, 0);
+        self.points = 0;
+        self.cost = 0;
         std::mem::take(&mut self.batch)
     }
 

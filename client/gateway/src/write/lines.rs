@@ -58,7 +58,8 @@ pub(crate) async fn write(
     let accepts_part = dialect != Dialect::V3 || accepts_partial(&request.parameters)?;
     let to = shared.store.find(to, &request.author(), deadline).await?;
     let default_time = now();
-    let (length, body) = (request.body.bytes.len(), request.body);
+    let length = request.body.bytes.len();
+    let body = request.body;
     let (body, is_utf8) = body::work(length, move || {
         let body = cleaned(body)?;
         let is_utf8 = body.bytes.is_ascii() || std::str::from_utf8(&body.bytes).is_ok();
@@ -71,7 +72,9 @@ pub(crate) async fn write(
     let portion = Portion { lines: points, bytes: cost / 4, fields: FIELDS, only_utf8: !is_utf8 };
     let settings = ParseSettings { options, portion, guesses_unit: precision.is_none() };
     if !accepts_part {
-        let (text, map, to) = (body.bytes.clone(), shared.store.client().map(), to.clone());
+        let text = body.bytes.clone();
+        let map = shared.store.client().map();
+        let to = to.clone();
         body::work(length, move || {
             Lines::new(&text, settings).check(map.schema_named(&to.database, to.policy.as_deref()))
         })
@@ -167,7 +170,8 @@ struct Lines<'a> {
 
 impl<'a> Lines<'a> {
     fn new(text: &'a [u8], settings: ParseSettings) -> Self {
-        let (bad, intake) = (Vec::new(), Intake::default());
+        let bad = Vec::new();
+        let intake = Intake::default();
         Self { rest: text, settings, spare: None, loan: None, points: 0, bad, more: 0, intake }
     }
 
@@ -200,7 +204,9 @@ impl<'a> Lines<'a> {
     /// Parses the rest of the text, and notes its conflicts of types. Returns whether lines disagree with each other. Those
     /// are named rightly only if each batch has one line.
     fn note_conflicts(&mut self, schema: Schema<'_>) -> bool {
-        let (mut types, mut number, mut disagree) = (FieldTypes::new(schema), 1, false);
+        let mut types = FieldTypes::new(schema);
+        let mut number = 1;
+        let mut disagree = false;
         loop {
             let before = self.rest;
             let Ok(Some(batch)) = self.next_batch() else { return disagree };
@@ -224,7 +230,9 @@ impl<'a> Lines<'a> {
 
     /// Parses the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
     fn check(mut self, schema: Option<Schema<'_>>) -> Result<(), Refusal> {
-        let (text, mut settings, schema) = (self.rest, self.settings, schema.unwrap_or_default());
+        let text = self.rest;
+        let mut settings = self.settings;
+        let schema = schema.unwrap_or_default();
         if self.note_conflicts(schema) {
             // A batch does not know the lines of its points, so the text is read again, a line at a time.
             settings.portion.bytes = 1;
@@ -235,9 +243,10 @@ impl<'a> Lines<'a> {
         if faults.is_empty() {
             return Ok(());
         }
-        let (rejected, told) =
-            (&self.intake.rejected, "nothing is stored, because accept_partial=false");
-        let (mut losses, hint) = (rejected.losses(), rejected.hint());
+        let rejected = &self.intake.rejected;
+        let told = "nothing is stored, because accept_partial=false";
+        let mut losses = rejected.losses();
+        let hint = rejected.hint();
         if self.points > rejected.points {
             losses.add(Cause::AllOrNothing, self.points - rejected.points, || told.to_owned());
         }
@@ -262,7 +271,9 @@ impl<'a> Lines<'a> {
         if self.bad.is_empty() && rejected.is_empty() {
             return Ok(answer::done());
         }
-        let (faults, dropped, hint) = (self.faults(), rejected.points, rejected.hint());
+        let faults = self.faults();
+        let dropped = rejected.points;
+        let hint = rejected.hint();
         let text = match self.points {
             0 => faults,
             _ => format!("partial write: {faults} dropped={dropped}{hint}"),
@@ -391,8 +402,8 @@ mod tests {
             ("\u{feff}a v=1 1\n", "a v=1 1\n", false),
             ("a v=1 1\n", "a v=1 1\n", false),
         ] {
-            let (sent, memory_budget) =
-                (Bytes::from(sent.as_bytes().to_vec()), MemoryBudget::new(100));
+            let sent = Bytes::from(sent.as_bytes().to_vec());
+            let memory_budget = MemoryBudget::new(100);
             let mut body = Body::empty(&memory_budget);
             body.share.grow(sent.len()).unwrap();
             body.bytes = sent.clone();

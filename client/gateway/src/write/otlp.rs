@@ -49,7 +49,8 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<Intake, Refusal> {
     let to = request.metrics_destination(&shared.config, Access::WRITE)?;
     request.caller.may_write(&to.database)?;
-    let (author, mut body) = (request.author(), request.body);
+    let author = request.author();
+    let mut body = request.body;
     if encoding == Encoding::Json {
         let memory_budget = request.memory_budget.clone();
         body =

@@ -98,8 +98,9 @@ impl<'a> Pipeline<'a> {
             let is_last = !request.intake().was_full;
             let version = request.intake().version;
             request.intake().version = version.map(|it| Version(it.0.saturating_add(1)));
-            let (loan, kept_bytes) = (request.loan(), request.kept_bytes());
-            if let Err(refusal) = self.begin((batch, loan), kept_bytes, version, is_last) {
+            let loan = request.loan();
+            let kept_bytes = request.kept_bytes();
+            if let Err(refusal) = self.begin(batch, loan, kept_bytes, version, is_last) {
                 self.failure = Some(refusal);
             }
             if is_last {
@@ -118,7 +119,8 @@ impl<'a> Pipeline<'a> {
 
     fn begin(
         &mut self,
-        (batch, loan): (Batch, Option<Loan>),
+        batch: Batch,
+        loan: Option<Loan>,
         kept_bytes: usize,
         version: Option<Version>,
         is_last: bool,
@@ -126,7 +128,9 @@ impl<'a> Pipeline<'a> {
         if batch.is_empty() {
             return Ok(());
         }
-        let (store, to, begun) = (&self.shared.store, self.to, Instant::now());
+        let store = &self.shared.store;
+        let to = self.to;
+        let begun = Instant::now();
         let all = store::memory(&batch);
         let bytes = all.saturating_sub(loan.as_ref().map_or(0, Loan::bytes));
         // An encoded part waits for the client's budget before that counts it.
@@ -255,8 +259,11 @@ impl UnderWay {
         deadline: Instant,
         attempt: &mut Attempt,
     ) -> Result<bool, Refusal> {
-        let (mut is_stored, mut in_time) = (!self.is_cut_short, Ok(()));
-        let (mut as_sent, mut raised, mut is_covered) = (None, None, false);
+        let mut is_stored = !self.is_cut_short;
+        let mut in_time = Ok(());
+        let mut as_sent = None;
+        let mut raised = None;
+        let mut is_covered = false;
         for (sent, rows) in self.sent {
             as_sent = as_sent.max(Some(sent.version()));
             let (outcome, mut written) = (sent.outcome().await, Written::default());

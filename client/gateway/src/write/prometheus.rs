@@ -66,13 +66,15 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let version = version(&request.headers)?;
     let to = request.metrics_destination(&shared.config, Access::WRITE)?;
     request.caller.may_write(&to.database)?;
-    let (memory_budget, caller, author) =
-        (&request.memory_budget, &request.caller, request.author());
+    let memory_budget = &request.memory_budget;
+    let caller = &request.caller;
+    let author = request.author();
     let mut body = body::unpack_snappy(request.body, memory_budget, &shared.config).await?;
     let to = shared.store.find(to, &author, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
-    let (context, mut first) = ((shared, memory_budget, caller), Attempt::default());
+    let context = (shared, memory_budget, caller);
+    let mut first = Attempt::default();
     if let Some(answer) =
         write_known(context, &to, (version, &bytes[..]), deadline, &mut first).await?
     {
@@ -178,10 +180,11 @@ fn answer(mapping: &Mapping<'_>, version: Version, written: Result<(), Refusal>)
 /// Fails if parts of a request will never be stored, and names those parts.
 fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
     let Mapping { intake, histograms, exemplars, .. } = mapping;
-    let (mut lost, mut losses) = (Vec::new(), intake.rejected.losses());
+    let mut lost = Vec::new();
+    let mut losses = intake.rejected.losses();
     if !intake.rejected.is_empty() || *histograms > 0 {
-        let (samples, reasons) =
-            (intake.rejected.points, intake.rejected.reasons() + &intake.rejected.hint());
+        let samples = intake.rejected.points;
+        let reasons = intake.rejected.reasons() + &intake.rejected.hint();
         lost.push(format!(
             "{samples} samples and {histograms} native histograms are refused for good: {reasons}"
         ));

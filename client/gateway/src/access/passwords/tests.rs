@@ -47,7 +47,7 @@ impl Scene {
     }
 
     /// The status of a login from a host, as a user who was last changed at an index.
-    async fn status_at(&self, host: u32, (user, since): (u32, u64), secret: &str) -> u16 {
+    async fn status_at(&self, host: u32, user: u32, since: u64, secret: &str) -> u16 {
         let login = Login { user: user.to_string(), secret: secret.to_owned() };
         let rights = Arc::new(Token { hash: token_hash(&login.user), ..Token::lock() });
         let account = Account { rights, since: MetaIndex(since) };
@@ -59,7 +59,7 @@ impl Scene {
     }
 
     async fn status(&self, host: u32, user: u32, secret: &str) -> u16 {
-        self.status_at(host, (user, 1), secret).await
+        self.status_at(host, user, 1, secret).await
     }
 
     /// Sends so many different wrong passwords at once, and then the right one.
@@ -161,8 +161,8 @@ async fn a_check_that_fails_is_no_wrong_password_and_no_faster_guess() {
 async fn a_change_of_a_user_ends_only_the_wrong_answers() {
     let scene = Scene::new();
     for (since, hashes) in [(1, 2), (1, 2), (2, 3)] {
-        assert_eq!(scene.status_at(1, (0, since), "right").await, 204);
-        assert_eq!((scene.status_at(1, (0, since), "other").await, scene.hashes()), (401, hashes));
+        assert_eq!(scene.status_at(1, 0, since, "right").await, 204);
+        assert_eq!((scene.status_at(1, 0, since, "other").await, scene.hashes()), (401, hashes));
     }
 }
 

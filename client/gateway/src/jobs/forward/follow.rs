@@ -70,9 +70,11 @@ impl Follower {
         {
             outlet.bookmark(first);
         }
-        let (all, targets, bookmarks) = (Arc::clone(all), Mutex::new(targets), AtomicU64::new(1));
-        let (policy, (finish, deadline)) =
-            (Arc::new(Policy { place, all, targets, first, bookmarks }), oneshot::channel());
+        let all = Arc::clone(all);
+        let targets = Mutex::new(targets);
+        let bookmarks = AtomicU64::new(1);
+        let policy = Arc::new(Policy { place, all, targets, first, bookmarks });
+        let (finish, deadline) = oneshot::channel();
         let task = tokio::spawn(Arc::clone(&policy).run(deadline).boxed());
         Self { policy, finish, task: AbortOnDropHandle::new(task) }
     }
@@ -116,7 +118,8 @@ impl Policy {
     /// Follows the policy for ever. The subscription outlives this future in `current`.
     async fn follow(&self, current: &mut Option<Subscription>) {
         let (database, policy) = &self.place;
-        let (mut from, mut is_first) = (self.first.as_ref().map(|it| &it.position[..]), true);
+        let mut from = self.first.as_ref().map(|it| &it.position[..]);
+        let mut is_first = true;
         loop {
             let error = match Box::pin(self.all.group.forward((database, policy), from)).await {
                 Ok(subscription) => {
@@ -128,7 +131,8 @@ impl Policy {
                 }
                 Err(error) => error,
             };
-            (*current, is_first) = (None, false);
+            *current = None;
+            is_first = false;
             self.interruption(Some(&error));
             sleep(PAUSE).await;
         }
@@ -136,7 +140,8 @@ impl Policy {
 
     /// Takes the events of a subscription, and returns why it has ended.
     async fn read(&self, subscription: &mut Subscription) -> Error {
-        let (mut looks, mut was_interrupted) = (interval_at(Instant::now() + PAUSE, PAUSE), false);
+        let mut looks = interval_at(Instant::now() + PAUSE, PAUSE);
+        let mut was_interrupted = false;
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut next_bookmark = Instant::now();
         loop {

@@ -45,7 +45,9 @@ impl Lines {
         enough: usize,
         spelling: Spelling,
     ) -> Self {
-        let (mut all, mut text, mut lines) = (Self::default(), Vec::new(), Vec::new());
+        let mut all = Self::default();
+        let mut text = Vec::new();
+        let mut lines = Vec::new();
         for batch in batches {
             let is_whole = all.write(&batch, spelling, &mut text, &mut lines);
             all.batches += 1;
@@ -78,7 +80,8 @@ impl Lines {
         let Ok(series) = batch.series() else { return false };
         let mut is_whole = true;
         for (key, rows) in series {
-            let (mut columns, mut fields) = (Vec::from_iter(&rows.columns), Vec::new());
+            let mut columns = Vec::from_iter(&rows.columns);
+            let mut fields = Vec::new();
             columns.sort_by(|one, other| one.name.cmp(&other.name));
             for (row, time) in rows.times.iter().copied().enumerate() {
                 let mut has_unsigned = false;

@@ -81,7 +81,9 @@ impl Senders {
             spelling: if url.starts_with("udp:") { Spelling::Apart } else { Spelling::Unsigned },
             open: None,
         };
-        let (senders, target, place) = (Arc::clone(self), Arc::clone(target), place.clone());
+        let senders = Arc::clone(self);
+        let target = Arc::clone(target);
+        let place = place.clone();
         let sender =
             Sender { senders, target, queue, place, links: urls.iter().map(link).collect() };
         AbortOnDropHandle::new(tokio::spawn(sender.run().boxed()))
@@ -114,9 +116,13 @@ struct Sent {
 
 impl Sender {
     async fn run(mut self) {
-        let (target, count) = (Arc::clone(&self.target), self.links.len());
-        let (queue, report) = (&target.outlets[self.queue].queue, &target.report);
-        let (mut backoff, mut attempts, mut refusals) = (Backoff::new(PAUSES.0, PAUSES.1), 0, 0);
+        let target = Arc::clone(&self.target);
+        let count = self.links.len();
+        let queue = &target.outlets[self.queue].queue;
+        let report = &target.report;
+        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+        let mut attempts = 0;
+        let mut refusals = 0;
         // So many of the next batches are sent alone. A destination that may be down gets one, which holds little memory.
         let mut alone = 1;
         for at in (0..count).cycle() {
@@ -152,7 +158,9 @@ impl Sender {
                     report.dropped(queue.remove(batches));
                 }
             }
-            (backoff, attempts, refusals) = (Backoff::new(PAUSES.0, PAUSES.1), 0, 0);
+            backoff = Backoff::new(PAUSES.0, PAUSES.1);
+            attempts = 0;
+            refusals = 0;
             alone = alone.saturating_sub(1);
         }
     }
@@ -186,16 +194,19 @@ impl Sender {
             Lines::of((0..batches).map_while(|at| waiting.get(at)), REQUEST_BYTES, spelling)
         };
         let mut lines = render(batches);
-        let (batches, bytes) = (lines.batches, lines.bytes());
+        let batches = lines.batches;
+        let bytes = lines.bytes();
         let wanted = u32::try_from(bytes).unwrap_or(u32::MAX).min(senders.most);
-        let (mut permits, mut has_waited) = (Vec::new(), false);
+        let mut permits = Vec::new();
+        let mut has_waited = false;
         let retries = target.report.is_failing(*queue).then_some(&senders.retries);
         for room in [retries, Some(&senders.lines)].into_iter().flatten() {
             permits.push(match room.try_acquire_many(wanted) {
                 Ok(permit) => Some(permit),
                 Err(_) => {
                     // A request that waits for room holds no lines.
-                    (lines.bodies, has_waited) = (Vec::new(), true);
+                    lines.bodies = Vec::new();
+                    has_waited = true;
                     room.acquire_many(wanted).await.ok()
                 }
             });

@@ -88,14 +88,17 @@ impl Template {
         if filter.is_some_and(|filter| filter.split('.').any(is_wrong)) {
             return Err("each part of a filter must be a word or *".into());
         }
-        let roles = Vec::from_iter(pattern.split('.').map(|part| match part {
-            "" => Role::Skipped,
-            "measurement" => Role::Measurement,
-            "measurement*" => Role::RestAsMeasurement,
-            "field" => Role::Field,
-            "field*" => Role::RestAsField,
-            key => Role::Tag(key.to_owned()),
-        }));
+        let roles: Vec<_> = pattern
+            .split('.')
+            .map(|part| match part {
+                "" => Role::Skipped,
+                "measurement" => Role::Measurement,
+                "measurement*" => Role::RestAsMeasurement,
+                "field" => Role::Field,
+                "field*" => Role::RestAsField,
+                key => Role::Tag(key.to_owned()),
+            })
+            .collect();
         let count = |role: Role| roles.iter().filter(|it| **it == role).count();
         if count(Role::Measurement) + count(Role::RestAsMeasurement) == 0 {
             return Err("the pattern needs measurement or measurement*".into());
@@ -118,7 +121,9 @@ impl Template {
 
 impl Templates {
     pub(super) fn new(texts: &[String], separator: &str) -> Result<Self, String> {
-        let (mut all, mut filters, mut default) = (Vec::new(), Filter::default(), None);
+        let mut all = Vec::new();
+        let mut filters = Filter::default();
+        let mut default = None;
         let mut seen = BTreeSet::new();
         for (index, text) in texts.iter().enumerate() {
             let (filter, template) =
@@ -139,7 +144,8 @@ impl Templates {
 
     pub(super) fn apply(&self, name: &str) -> Named<'_> {
         let parts = Vec::from_iter(name.split('.'));
-        let (mut measurement, mut field) = (Vec::new(), &parts[..0]);
+        let mut measurement = Vec::new();
+        let mut field = &parts[..0];
         let mut tags = BTreeMap::new();
         if let Some(index) = self.filters.find(&parts).or(self.default) {
             let template = &self.all[index];

@@ -22,7 +22,8 @@ impl Buffer {
 
     /// Makes room for `more` bytes.
     pub(super) async fn reserve(&mut self, more: usize) -> Result<(), Error> {
-        let (needed, old) = (self.bytes.len() + more, self.bytes.capacity());
+        let needed = self.bytes.len() + more;
+        let old = self.bytes.capacity();
         if needed > old {
             let capacity = needed.max(old + old / 2);
             self.held.reserve(old + capacity).await?;

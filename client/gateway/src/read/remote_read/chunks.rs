@@ -27,7 +27,8 @@ const INTERVAL_CODES: [(u64, u32, u32); 3] = [(0b10, 2, 14), (0b110, 3, 17), (0b
 
 /// The frames of a series that answers the query at this position.
 pub(super) async fn frames(query: usize, series: Series, budget: &Budget) -> Result<Bytes, Error> {
-    let (mut out, mut body) = (Buffer::new(budget), Buffer::new(budget));
+    let mut out = Buffer::new(budget);
+    let mut body = Buffer::new(budget);
     let labels = ChunkedSeries { labels: series.labels, chunks: Vec::new() };
     let tail = ChunkedReadResponse { series: None, query: query as u64 }.encode_to_vec();
     for samples in pieces(&series.samples, FRAME_SAMPLES) {
@@ -60,7 +61,8 @@ fn chunk(samples: &[Sample]) -> Option<Chunk> {
     encoder.put(samples.len() as u64, 16);
     encoder.put_varint(((first.time << 1) ^ (first.time >> 63)).cast_unsigned());
     encoder.put(first.bits, 64);
-    let (mut previous, mut previous_interval) = (first, None);
+    let mut previous = first;
+    let mut previous_interval = None;
     for sample in rest {
         let interval = sample.time - previous.time;
         match previous_interval {
@@ -68,7 +70,8 @@ fn chunk(samples: &[Sample]) -> Option<Chunk> {
             Some(before) => encoder.put_interval_change(interval - before),
         }
         encoder.put_difference(sample.bits ^ previous.bits);
-        (previous, previous_interval) = (sample, Some(interval));
+        previous = sample;
+        previous_interval = Some(interval);
     }
     let data = encoder.finish();
     Some(Chunk { first_time: first.time, last_time: previous.time, encoding: XOR, data })
@@ -116,7 +119,8 @@ impl Encoder {
         if difference == 0 {
             return self.put(0, 1);
         }
-        let (leading, trailing) = (difference.leading_zeros().min(31), difference.trailing_zeros());
+        let leading = difference.leading_zeros().min(31);
+        let trailing = difference.trailing_zeros();
         let reusable = self.window.filter(|window| window.0 <= leading && window.1 <= trailing);
         let (leading, trailing) = *self.window.insert(reusable.unwrap_or((leading, trailing)));
         let width = 64 - leading - trailing;

@@ -118,7 +118,8 @@ impl Matcher {
 
     /// A tag key and values, one of which every matching series has. `keys` are as for [`Self::condition`].
     pub(super) fn stored_values(&self, keys: &BTreeSet<Vec<u8>>) -> Option<(Bytes, Arc<[Bytes]>)> {
-        let (key, values) = (self.source(keys)?, self.values()?);
+        let key = self.source(keys)?;
+        let values = self.values()?;
         let is_stored_as_is = |value: &Bytes| {
             escape::is_plain(key, value)
                 && !String::from_utf8_lossy(value).contains(char::REPLACEMENT_CHARACTER)

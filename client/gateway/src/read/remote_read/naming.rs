@@ -90,9 +90,11 @@ pub(super) fn metrics(measurement: &Measurement, reader: Reader) -> impl Iterato
 pub(super) async fn ambiguous_names(
     schema: Schema<'_>,
     reader: Reader,
-    (budget, held): (&Budget, &mut Held),
+    budget: &Budget,
+    held: &mut Held,
 ) -> Result<HashSet<String>, Error> {
-    let (mut spellings, mut ambiguous) = (HashMap::new(), HashSet::new());
+    let mut spellings = HashMap::new();
+    let mut ambiguous = HashSet::new();
     for is_first_pass in [true, false] {
         for measurement in schema.measurements {
             for Metric { name, spelled, .. } in metrics(measurement, reader) {
@@ -142,7 +144,8 @@ fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Read
         && field.name == BITS_FIELD
         && field.kind == FieldType::Integer;
     let is_main = is_bits || matches!(&field.name[..], FIELD | b"gauge" | b"counter");
-    let (base, suffix) = (&measurement.name[..], text(&field.name));
+    let base = &measurement.name[..];
+    let suffix = text(&field.name);
     let has = |name: &[u8]| measurement.field(name).is_some();
     // OTLP and Telegraf name the fields of histograms and summaries after their bounds and quantiles.
     let is_part = has(b"count") && suffix.parse::<f64>().is_ok_and(|number| !number.is_nan());

@@ -98,7 +98,9 @@ pub(super) struct Listing {
 
 impl Listing {
     pub(super) fn new(budget: Budget, only_labels: bool, totals: Totals) -> Self {
-        let (series, slots, scans) = (BTreeMap::new(), Vec::new(), VecDeque::new());
+        let series = BTreeMap::new();
+        let slots = Vec::new();
+        let scans = VecDeque::new();
         let deltas = BTreeMap::new();
         let sorter = Sorter {
             series,
@@ -137,7 +139,8 @@ impl Listing {
         let bytes = SERIES_BYTES + FEED_BYTES + allocated(labels.0.len() + key.len()) + scan_bytes;
         held.reserve(held.bytes() + bytes).await?;
         let position = position.unwrap_or_else(|| {
-            let (measurement, first) = (measurement.clone(), labels.clone());
+            let measurement = measurement.clone();
+            let first = labels.clone();
             scans.push_back(Scan {
                 measurement,
                 fields: BTreeSet::new(),
@@ -155,7 +158,8 @@ impl Listing {
         self.sorter.slots[slot].open += 1;
         let scan = &mut self.sorter.scans[position];
         scan.fields.insert(metric.field.clone());
-        let (field, meaning) = (metric.field.clone(), metric.meaning);
+        let field = metric.field.clone();
+        let meaning = metric.meaning;
         scan.fields.extend(meaning.companions());
         scan.feeds.push_back(Feed { key: key.into(), field, meaning, is_live: false, slot });
         Ok(())
@@ -217,7 +221,8 @@ impl Sorter {
                 if feed.meaning.is_bits != is_bits {
                     continue;
                 }
-                let (mut absolute_count, mut delta_count) = (0, 0);
+                let mut absolute_count = 0;
+                let mut delta_count = 0;
                 feed.meaning.read(rows, &feed.field, feed.is_live, |found| match found {
                     Found::Absolute(_) => absolute_count += 1,
                     Found::Delta(_) => delta_count += 1,
@@ -292,7 +297,8 @@ impl Sorter {
         let before = samples.len();
         grow(samples, count, &mut self.held).await?;
         samples.resize(before + count, Sample::default());
-        let ((stored, room), mut at) = (samples.split_at_mut(before), 0);
+        let (stored, room) = samples.split_at_mut(before);
+        let mut at = 0;
         self.totals.add_up(&deltas, stored, |sample| {
             room[at] = sample;
             at += 1;
@@ -303,7 +309,8 @@ impl Sorter {
 
 /// Makes room for `more` samples, which `held` counts first.
 async fn grow<T>(samples: &mut Vec<T>, more: usize, held: &mut Held) -> Result<(), Error> {
-    let (before, old) = (samples.len(), samples.capacity());
+    let before = samples.len();
+    let old = samples.capacity();
     if before + more > old {
         let capacity = (before + more).max(old + old / 4);
         held.reserve(held.bytes() + capacity * size_of::<T>()).await?;

@@ -117,10 +117,12 @@ impl Answer {
 
     /// Begins a read at the present position, and waits for its first series.
     async fn begin(&mut self) -> Result<(Option<(Bytes, Position)>, Frames), Error> {
-        let (selectors, source) = (Arc::clone(&self.selectors), Arc::clone(&self.source));
+        let selectors = Arc::clone(&self.selectors);
+        let source = Arc::clone(&self.source);
         let position = self.position.clone();
         let mut frames = self.governor.run_repeatable(move |budget| {
-            let (selectors, source) = (Arc::clone(&selectors), budget.reading(Arc::clone(&source)));
+            let selectors = Arc::clone(&selectors);
+            let source = budget.reading(Arc::clone(&source));
             let read = Read { selectors, source, budget, position: position.clone(), open: None };
             let counted = read.budget.count(position.series, position.samples).err().map(Err);
             let next = |mut read: Read| async { Ok(read.next().await?.map(|it| (it, read))) };
@@ -128,7 +130,8 @@ impl Answer {
         });
         let first = frames.try_next().await?;
         self.patience = self.patience.saturating_mul(2).min(self.deadline - Instant::now());
-        let (waiting, is_unread) = (Arc::clone(&self.waiting), Arc::clone(&self.is_unread));
+        let waiting = Arc::clone(&self.waiting);
+        let is_unread = Arc::clone(&self.is_unread);
         let watchdog = tokio::spawn(drop_unread(waiting, is_unread, self.patience).boxed());
         self.watchdog = Some(AbortOnDropHandle::new(watchdog));
         Ok((first, frames))

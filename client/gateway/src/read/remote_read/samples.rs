@@ -27,10 +27,12 @@ pub(super) async fn answer(
     source: Arc<dyn Source>,
     budget: Budget,
 ) -> Result<Vec<Bytes>, Error> {
-    let (mut packer, mut total) = (Packer::new(&budget), 0);
+    let mut packer = Packer::new(&budget);
+    let mut total = 0;
     for selector in selectors.iter() {
         let mut reading = selector.read(Arc::clone(&source), budget.clone(), None).await?;
-        let (first, mut length) = (packer.packed.len(), 0);
+        let first = packer.packed.len();
+        let mut length = 0;
         while let Some((_, series)) = reading.next().await? {
             length += packer.add(series).await?;
         }
@@ -58,7 +60,8 @@ struct Packer {
 
 impl Packer {
     fn new(budget: &Budget) -> Self {
-        let (plain, encoder) = (Buffer::new(budget), snap::raw::Encoder::new());
+        let plain = Buffer::new(budget);
+        let encoder = snap::raw::Encoder::new();
         Self { plain, packed: Vec::new(), encoder, budget: budget.clone() }
     }
 

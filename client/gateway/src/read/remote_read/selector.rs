@@ -102,7 +102,9 @@ impl Selector {
         after: Option<SortKey>,
     ) -> Result<Reading, Error> {
         source.confirm(self.query.level).await?;
-        let (map, mut query, mut held) = (source.map(), self.query.clone(), budget.hold());
+        let map = source.map();
+        let mut query = self.query.clone();
+        let mut held = budget.hold();
         let database = source::database(&map, Some(&query.database))?;
         let policy = source::policy(database, query.policy.as_deref())?;
         let schema = map.schema(database, policy.id);
@@ -113,7 +115,8 @@ impl Selector {
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
         let mut listing = Listing::new(budget.clone(), self.only_labels, self.totals.clone());
-        let (mut queries, mut known) = (HashMap::new(), HashMap::<Tags, Narrowed>::new());
+        let mut queries = HashMap::new();
+        let mut known = HashMap::<Tags, Narrowed>::new();
         for scope in scopes {
             let whole = Query { measurement: scope.clone(), ..query.clone() };
             let tags = self.tags(&*source, whole, &candidates).await?;
@@ -146,7 +149,8 @@ impl Selector {
         budget: &Budget,
         held: &mut Held,
     ) -> Result<Candidates, Error> {
-        let (mut candidates, mut ambiguous) = (Candidates::new(), None);
+        let mut candidates = Candidates::new();
+        let mut ambiguous = None;
         if self.query.from >= self.query.to {
             return Ok(candidates);
         }
@@ -170,7 +174,7 @@ impl Selector {
             if is_in_doubt {
                 let names = match ambiguous.take() {
                     Some(names) => names,
-                    None => naming::ambiguous_names(schema, self.reader, (budget, held)).await?,
+                    None => naming::ambiguous_names(schema, self.reader, budget, held).await?,
                 };
                 metrics = self.metrics_of(measurement, |name| names.contains(name));
                 ambiguous = Some(names);
@@ -242,7 +246,9 @@ impl Selector {
         budget: &Budget,
         held: &mut Held,
     ) -> Result<Narrowed, Error> {
-        let (mut left, mut conditions, mut large) = (CONDITION_BYTES, Vec::new(), Vec::new());
+        let mut left = CONDITION_BYTES;
+        let mut conditions = Vec::new();
+        let mut large = Vec::new();
         for matcher in positions.iter().map(|at| &self.matchers[*at]) {
             match matcher.request_bytes().filter(|bytes| *bytes <= left) {
                 Some(bytes) => {
@@ -262,7 +268,8 @@ impl Selector {
         if large.is_empty() {
             return Ok(Arc::new((query, Arc::clone(source))));
         }
-        let (among, reader) = (large.iter().find_map(|it| it.stored_values(keys)), self.reader);
+        let among = large.iter().find_map(|it| it.stored_values(keys));
+        let reader = self.reader;
         let mut filter = SeriesFilter::new(move |key| {
             let labels = naming::shared_labels(SeriesName::parse(key), reader);
             large.iter().all(|it| it.accepts(labels.get(&it.name).map_or("", String::as_str)))
@@ -316,7 +323,8 @@ impl<'a> Matches<'a> {
         }
         drop(first);
         for (measurement, fields) in in_doubt {
-            let (measurement, fields) = (Some(measurement.clone()), named(fields));
+            let measurement = Some(measurement.clone());
+            let fields = named(fields);
             let mut counted =
                 source.windows(Query { measurement, fields, ..query.clone() }, Grid::WHOLE);
             while let Some(series) = counted.try_next().await? {
@@ -348,7 +356,7 @@ impl<'a> Matches<'a> {
             metrics.iter().filter(|it| it.origin == origin).partition(|it| has(&it.field));
         if !lacking.is_empty() {
             // Several fields can feed one metric, as `value` and `value_bits` do.
-            let shown = BTreeSet::from_iter(present.iter().map(|it| (&it.name, &it.part)));
+            let shown: BTreeSet<_> = present.iter().map(|it| (&it.name, &it.part)).collect();
             lacking.retain(|it| !shown.contains(&(&it.name, &it.part)));
         }
         for metric in present {

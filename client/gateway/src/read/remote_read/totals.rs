@@ -79,14 +79,17 @@ impl Totals {
     /// sender has changed its temporality, or an earlier version has stored deltas without their annotation.
     pub(super) fn add_up(&self, deltas: &[Delta], stored: &[Sample], mut each: impl FnMut(Sample)) {
         let mut emit = |time, total: f64| each(Sample { bits: total.to_bits(), time });
-        let (mut total, mut stored) = (self.first_total(deltas), stored.iter().peekable());
+        let mut total = self.first_total(deltas);
+        let mut stored = stored.iter().peekable();
         // The time of the latest sample that has a value, and the earliest time that a further sample may have.
-        let (mut latest, mut floor) = (i64::MIN, *self.times.start());
+        let mut latest = i64::MIN;
+        let mut floor = *self.times.start();
         for (at, delta) in deltas.iter().enumerate() {
             while let Some(earlier) = stored.next_if(|it| it.time <= delta.time) {
                 let value = f64::from_bits(earlier.bits);
                 if value.is_finite() {
-                    (total, latest) = (value, earlier.time);
+                    total = value;
+                    latest = earlier.time;
                 }
                 floor = earlier.time;
             }
@@ -122,7 +125,7 @@ impl Totals {
             return SUBQUERY_STEP;
         }
         let near = &deltas[at.saturating_sub(2)..deltas.len().min(at + 3)];
-        let mut intervals = Vec::from_iter(near.iter().map(|delta| delta.interval));
+        let mut intervals: Vec<_> = near.iter().map(|delta| delta.interval).collect();
         intervals.sort_unstable();
         intervals[intervals.len() / 2].max(self.reach / MOST_IN_RANGE).max(1)
     }

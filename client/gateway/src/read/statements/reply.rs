@@ -108,8 +108,8 @@ impl Reply {
         options: Options,
         memory: impl Send + 'static,
     ) -> Self {
-        let (encoder, waiting) =
-            (Encoder::with_dates(options.style, options.dates), statements.into_iter());
+        let encoder = Encoder::with_dates(options.style, options.dates);
+        let waiting = statements.into_iter();
         let budget = encoder.is_holding().then(|| engine.governor().budget());
         Self {
             engine,
@@ -163,7 +163,8 @@ impl Reply {
         loop {
             if let Err(refusal) = self.count_held() {
                 self.log(Some(&refusal.text));
-                (self.encoder, self.state) = (Encoder::new(self.options.style), State::Ended);
+                self.encoder = Encoder::new(self.options.style);
+                self.state = State::Ended;
                 return Some(Err(refusal));
             }
             let is_running = matches!(self.state, State::Running { .. });
@@ -202,7 +203,8 @@ impl Reply {
 
     fn begin(&mut self, statement: Command) -> State {
         self.has_written |= reads_data(&statement) && statement.changes();
-        let (database, map) = (self.context.database.as_deref(), self.options.map.borrow().clone());
+        let database = self.context.database.as_deref();
+        let map = self.options.map.borrow().clone();
         self.entry = self.options.author.begin_statement(&statement, database, &map);
         if let Command::Admin(Admin::User(_, action)) = &statement
             && matches!(action, UserAction::Create { .. } | UserAction::SetPassword(_))

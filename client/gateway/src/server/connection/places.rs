@@ -61,7 +61,9 @@ impl Places {
             Err(_) => self.make_room().await?,
         };
         self.last_id += 1;
-        let (id, pace, stop) = (self.last_id, Pace::new(), self.stop.child_token());
+        let id = self.last_id;
+        let pace = Pace::new();
+        let stop = self.stop.child_token();
         self.taken.locked().insert(id, (pace.clone(), stop.clone()));
         Some(Place { pace, stop, id, taken: Arc::clone(&self.taken), _permit: permit })
     }

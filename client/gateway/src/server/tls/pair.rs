@@ -170,7 +170,8 @@ impl Pair {
         }
         match found.and_then(|texts| self.files.certified(&texts)) {
             Ok(new) => {
-                (self.taken, self.unusable) = (fingerprint, None);
+                self.taken = fingerprint;
+                self.unusable = None;
                 self.current = Arc::clone(&new);
                 Ok(Some(new))
             }

@@ -31,7 +31,8 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (config, now) = (Config::default(), UnixTime::now());
+        let config = Config::default();
+        let now = UnixTime::now();
         let ca = Authority::create(dir.path(), "prod", config, now, Existing::Refuse).unwrap();
         let fixture = Self { dir, ca };
         fixture.renew();
@@ -40,7 +41,8 @@ impl Fixture {
 
     /// Another certificate, with another key.
     fn renew(&self) {
-        let (dir, now) = (self.dir.path(), UnixTime::now());
+        let dir = self.dir.path();
+        let now = UnixTime::now();
         let names = ["localhost".to_owned()];
         self.ca.issue_node(dir, "h1", &names, now, Existing::Replace).unwrap();
     }
@@ -127,7 +129,8 @@ fn half_of_a_renewal_changes_nothing_and_is_told_once() {
 #[test]
 fn a_certificate_is_taken_from_a_directory_from_two_files_or_from_one() {
     let fixture = Fixture::new();
-    let (cert, key) = (fixture.file(LEAF_CERT), fixture.file(LEAF_KEY));
+    let cert = fixture.file(LEAF_CERT);
+    let key = fixture.file(LEAF_KEY);
     let in_directory = fixture.pair().current();
     assert_eq!(Pair::open(&cert, Some(&key)).unwrap().current().cert, in_directory.cert);
     let alone = Pair::open(&cert, None).unwrap_err().to_string();
@@ -137,7 +140,8 @@ fn a_certificate_is_taken_from_a_directory_from_two_files_or_from_one() {
     assert_eq!(Pair::open(&cert, None).unwrap().current().cert, in_directory.cert);
 
     let role = Role::Write.into();
-    let (dir, now) = (fixture.dir.path(), UnixTime::now());
+    let dir = fixture.dir.path();
+    let now = UnixTime::now();
     fixture.ca.issue_client(dir, "app", role, now, Existing::Refuse).unwrap();
     let client = Pair::open(&dir.join("app"), None).unwrap_err().to_string();
     assert!(client.contains("'quorate certs node'"), "{client}");

@@ -26,7 +26,8 @@ const LENGTH: usize = 5;
 
 /// Turns a body into the same request in protobuf.
 pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Refusal> {
-    let (body, most) = (Body::empty(memory_budget), memory_budget.most());
+    let body = Body::empty(memory_budget);
+    let most = memory_budget.most();
     let measures = json.len().saturating_mul(GROWTH) > most;
     let mut packer =
         Packer { body, bytes: Vec::new(), memory_budget, most, measures, skipped: 0, full: None };
@@ -36,7 +37,8 @@ pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Re
         return Err(refusal);
     }
     read.and_then(|()| source.end()).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         let reason = quoted(error.to_string().as_bytes());
         Refusal::invalid(format!(
             "the body is no OTLP in JSON, line {line}, column {column}: {reason}"
@@ -65,8 +67,8 @@ struct Packer<'r> {
 impl Packer<'_> {
     /// Begins a field; so many bytes will follow at most.
     fn key<E: Error>(&mut self, number: u32, wire_type: u8, follow: usize) -> Result<(), E> {
-        let (needed, held) =
-            (self.skipped + self.bytes.len() + follow + LENGTH, self.body.share.bytes());
+        let needed = self.skipped + self.bytes.len() + follow + LENGTH;
+        let held = self.body.share.bytes();
         if needed > self.most {
             self.full = Some(self.memory_budget.too_small());
             return Err(E::custom("no room"));

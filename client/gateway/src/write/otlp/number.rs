@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn a_number_takes_the_type_of_its_field_if_it_stays_the_same() {
-        let (odd, two_63) = ((1 << 53) + 1, 9_223_372_036_854_775_808.0);
+        let odd = (1 << 53) + 1;
+        let two_63 = 9_223_372_036_854_775_808.0;
         let cases = [
             (Value::Integer(7), None, Ok(Value::Float(7.0))),
             (Value::Float(0.5), None, Ok(Value::Float(0.5))),

@@ -57,7 +57,10 @@ impl DataPoint {
     }
 
     fn clear(&mut self, kind: Kind) {
-        (self.time, self.start, self.empty, self.number) = (0, 0, false, None);
+        self.time = 0;
+        self.start = 0;
+        self.empty = false;
+        self.number = None;
         // Zeros are not sent, except where a field can be absent.
         self.totals = match kind {
             Kind::Histogram => [Some(0.0), None, None, None],
@@ -88,7 +91,8 @@ impl DataPoint {
             (4, Wire::Fixed64(count)) => self.totals[0] = Some(count as f64),
             (5, Wire::Fixed64(bits)) => self.totals[1] = Some(f64::from_bits(bits)),
             (6, Wire::Bytes(quantile)) if self.at.len() <= MOST => {
-                let (mut at, mut value) = (0, 0.0);
+                let mut at = 0;
+                let mut value = 0.0;
                 for field in Fields::of(quantile) {
                     match field? {
                         (1, Wire::Fixed64(bits)) => at = bits,

@@ -30,7 +30,8 @@ fn line(point: &Point) -> String {
 }
 
 fn map(body: &[u8]) -> Result<Outcome, Malformed> {
-    let (mut mapping, mut outcome) = (Mapping::new(body, None), Outcome::default());
+    let mut mapping = Mapping::new(body, None);
+    let mut outcome = Outcome::default();
     while let Some(batch) = mapping.next_batch()? {
         outcome.batches.push(batch.rows());
         let points = batch.rows_iter().map(|(at, row, ..)| line(&batch.point(at, row).unwrap()));

@@ -108,7 +108,8 @@ impl<'a> Walk<'a> {
 
     fn enter_resource(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
         self.resource.clear();
-        let (mut about, mut made) = (Fields::of(message), 0);
+        let mut about = Fields::of(message);
+        let mut made = 0;
         while let Some(resource) = about.next_bytes(1)? {
             attributes::read(&mut self.resource, &mut made, resource, 1)?;
         }
@@ -119,7 +120,8 @@ impl<'a> Walk<'a> {
 
     fn enter_scope(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
         self.tags.clone_from(&self.resource);
-        let (mut about, mut made) = (Fields::of(message), 0);
+        let mut about = Fields::of(message);
+        let mut made = 0;
         while let Some(scope) = about.next_bytes(1)? {
             // Its name and its version stand in fields 1 and 2.
             let (name, version) = protobuf::pair(scope)?;
@@ -136,7 +138,8 @@ impl<'a> Walk<'a> {
     }
 
     fn enter_metric(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
-        (self.metric, self.points) = (Metric::default(), Fields::default());
+        self.metric = Metric::default();
+        self.points = Fields::default();
         for field in Fields::of(message) {
             let (kind, is_delta, data) = match field? {
                 (1, Value::Bytes(name)) => {
@@ -154,7 +157,8 @@ impl<'a> Walk<'a> {
                 (11, Value::Bytes(data)) => (Kind::Summary, false, data),
                 _ => continue,
             };
-            (self.metric.kind, self.metric.is_delta) = (kind, is_delta);
+            self.metric.kind = kind;
+            self.metric.is_delta = is_delta;
             self.points = Fields::of(data);
         }
         Ok(())
@@ -163,7 +167,8 @@ impl<'a> Walk<'a> {
 
 /// The temporality of a sum or a histogram, and whether a sum is monotonic.
 fn aggregation(message: &[u8]) -> Result<(u64, bool), Malformed> {
-    let (mut temporality, mut monotonic) = (0, false);
+    let mut temporality = 0;
+    let mut monotonic = false;
     for field in Fields::of(message) {
         match field? {
             (2, Value::Varint(value)) => temporality = value,

@@ -35,7 +35,9 @@ pub(super) struct Labels<'a> {
 impl<'a> Labels<'a> {
     pub(super) fn clear(&mut self) {
         self.pairs.clear();
-        (self.name, self.bytes, self.fault) = (&[], 0, None);
+        self.name = &[];
+        self.bytes = 0;
+        self.fault = None;
     }
 
     #[inline]

@@ -109,7 +109,9 @@ impl<'a> Mapping<'a> {
                 (Message::split(message, expected.map_or(0, |(_, labels)| labels)), expected)
             }
         };
-        (self.raw_labels, self.unread, self.slot) = (split.map(|(labels, _)| labels), None, None);
+        self.raw_labels = split.map(|(labels, _)| labels);
+        self.unread = None;
+        self.slot = None;
         if let Some((labels, samples)) = split {
             let key = self.spelled.as_deref().unwrap_or(labels);
             self.slot = match expected.is_some_and(|(_, length)| length == key.len()) {
@@ -118,13 +120,15 @@ impl<'a> Mapping<'a> {
             };
             if self.slot.is_some() {
                 self.intake.spend(batching::SERIES + key.len().max(labels.len()));
-                (self.samples, self.unread) = (samples, Some(labels));
+                self.samples = samples;
+                self.unread = Some(labels);
                 return Ok(());
             }
         }
         let series = self.message.read_series(message, &mut self.labels)?;
         self.intake.spend(batching::SERIES + self.labels.bytes());
-        let (labels, rejected) = (&self.labels, &mut self.intake.rejected);
+        let labels = &self.labels;
+        let rejected = &mut self.intake.rejected;
         if series.histograms > 0 {
             self.histograms += series.histograms;
             let reason = || format!("{}: native histograms are not stored", labels.text());
@@ -147,7 +151,9 @@ impl<'a> Mapping<'a> {
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), Malformed> {
         let Self { raw_labels, spelled, labels, samples, slot, known, intake, .. } = self;
-        let (mut seen, mut refused, mut reason) = (0, 0, None);
+        let mut seen = 0;
+        let mut refused = 0;
+        let mut reason = None;
         let mut samples = samples.by_ref().take(intake.headroom()).peekable();
         if samples.peek().is_some() {
             let found = slot.map_or_else(|| find(&mut intake.batch, labels), Ok);
@@ -214,7 +220,8 @@ impl Batches for Mapping<'_> {
         let mut lent = std::mem::take(&mut self.lent);
         // Otherwise a long request would keep all of its series until its end.
         if lent.recycle(&mut batch) {
-            (self.intake.batch, self.known) = (batch, lent);
+            self.intake.batch = batch;
+            self.known = lent;
         } else {
             self.known = lent.emptied();
         }

@@ -118,7 +118,8 @@ impl<'a> Message<'a> {
         spelled.clear();
         let mut symbols = protobuf::varints(packed).map(|reference| self.symbol(reference.ok()?));
         while let Some(name) = symbols.next() {
-            let (name, value) = (name?, symbols.next()??);
+            let name = name?;
+            let value = symbols.next()??;
             // This is no label. Copying its name would be work that no limit counts.
             if value.is_empty() {
                 continue;
@@ -138,7 +139,8 @@ impl<'a> Message<'a> {
         labels: &mut Labels<'a>,
     ) -> Result<Series<'a>, Malformed> {
         labels.clear();
-        let (mut series, mut half) = (Series::default(), None);
+        let mut series = Series::default();
+        let mut half = None;
         let mut fields = Fields::of(message);
         loop {
             let here = fields;

@@ -38,7 +38,8 @@ fn map(version: Version, body: &[u8]) -> Result<Outcome, Malformed> {
 
 /// Reads everything, as if each batch were written.
 fn read(mapping: &mut Mapping<'_>) -> Result<Outcome, Malformed> {
-    let (mut lines, mut batches) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut batches = Vec::new();
     while let Some(batch) = mapping.next_batch()? {
         batches.push(batch.rows());
         lines.extend(batch.rows_iter().map(|(at, row, ..)| line(&batch.point(at, row).unwrap())));
@@ -46,7 +47,8 @@ fn read(mapping: &mut Mapping<'_>) -> Result<Outcome, Malformed> {
     }
     lines.sort();
     let Mapping { histograms, intake, .. } = mapping;
-    let (refused, reasons) = (intake.rejected.points, intake.rejected.reasons());
+    let refused = intake.rejected.points;
+    let reasons = intake.rejected.reasons();
     Ok(Outcome { lines, batches, refused, histograms: *histograms, reasons })
 }
 
@@ -243,7 +245,8 @@ fn a_label_that_is_repeated_takes_no_more_memory_than_a_batch_may() {
 #[test]
 fn series_that_were_learnt_become_the_same_points() {
     let of = |at: i64, samples: i64| {
-        let (name, host) = (format!("m{}", at % 7), format!("host_{at}"));
+        let name = format!("m{}", at % 7);
+        let host = format!("host_{at}");
         let labels = [("__name__", name.as_str()), ("host", &host), ("site", "a")];
         let samples: Vec<_> = (0..samples).map(|time| (time as f64, 1_000 * at + time)).collect();
         // One in ten has nothing but its name, as others do.
@@ -311,11 +314,13 @@ async fn what_is_learnt_is_freed_when_nobody_uses_it() {
 
 #[tokio::test(start_paused = true)]
 async fn further_requests_wait_a_moment_for_what_is_learnt() {
-    let (kept, wait) = (KnownSeries::new(4 << 20, 4), Duration::from_millis(50));
+    let kept = KnownSeries::new(4 << 20, 4);
+    let wait = Duration::from_millis(50);
     // Tiny requests share batches with other requests, so they do not use the cache.
     assert!(kept.permit(1_000, wait).await.is_none());
     assert!(kept.permit(2_000, wait).await.is_some());
-    let (begun, mut permits) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut permits = Vec::new();
     while permits.len() < 10
         && let Some(permit) = kept.permit(1 << 20, wait).await
     {
@@ -488,7 +493,8 @@ proptest! {
             let timeseries = vec![series(&[("a", "1")], &[(1.0, 1)]), series(&[("a", "2")], &[sample])];
             Request1 { timeseries, metadata: Vec::new() }.encode_to_vec()
         };
-        let (first, mut second) = (body((1.0, 1)), body((value, time)));
+        let first = body((1.0, 1));
+        let mut second = body((value, time));
         let cached = KnownSeries::new(1 << 24, 4).take();
         let mut mapping = Mapping::new(Message::read(Version::V1, &first), cached);
         read(&mut mapping).unwrap();

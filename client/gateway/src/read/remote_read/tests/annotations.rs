@@ -35,13 +35,13 @@ fn only_the_sums_counts_and_buckets_of_annotated_points_become_running_totals() 
 fn a_total_begins_with_the_read_and_has_every_delta_once() {
     // The deltas arrive newest first, and two of them share each millisecond. One export is repeated.
     let export = |half: i64| format!("m gauge=1i,{DELTA} {}", half * 500_000);
-    let memory = lines(Vec::from_iter((0..3_000).rev().map(export)).join("\n"));
+    let memory = lines((0..3_000).rev().map(export).collect::<Vec<_>>().join("\n"));
     let mut again = Batch::new();
     line::parse_into(&mut again, export(700).as_bytes(), Options::default());
     memory.write("db", "default", Level::Quorum, &again).now_or_never().unwrap().unwrap();
     let found = read_all(&memory, vec![ReadQuery { start: 100, ..query(&[]) }], Reader::Current);
     let total = |ms: i64| (ms, (2.0 * (ms - 99) as f64).to_bits());
-    assert_eq!(found[0][0].1, Vec::from_iter((100..1_500).map(total)));
+    assert_eq!(found[0][0].1, (100..1_500).map(total).collect::<Vec<_>>());
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_staleness_marker_ends_the_metrics_that_its_series_has() {
 #[test]
 fn each_delta_counts_as_one_row() {
     let export = |ms: i64| format!("m gauge=1,{DELTA} {ms}000000");
-    let memory = lines(Vec::from_iter((1..=100).map(export)).join("\n"));
+    let memory = lines((1..=100).map(export).collect::<Vec<_>>().join("\n"));
     let request = ReadRequest { queries: vec![query(&[])], accepted: vec![SAMPLES] };
     for (max_rows, is_answered) in [(99, false), (100, true)] {
         let limits = Limits { max_rows, ..Limits::default() };
@@ -107,11 +107,11 @@ fn deltas(points: &[(i64, i64, u32)]) -> String {
         };
         format!("m gauge={increase},{DELTA}{start} {time}000000000")
     };
-    Vec::from_iter(points.iter().map(line)).join("\n")
+    points.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// The seconds and values of `m` that a function gets for a selector with this range.
-fn selected(text: &str, function: &str, range: i64, (start, end): (i64, i64)) -> Vec<(i64, f64)> {
+fn selected(text: &str, function: &str, range: i64, start: i64, end: i64) -> Vec<(i64, f64)> {
     let hints =
         ReadHints { function: function.into(), range: range * 1_000, ..ReadHints::default() };
     let asked = ReadQuery {
@@ -133,7 +133,7 @@ fn rare_deltas_get_the_idle_exports_that_share_a_range_with_them() {
     let text = deltas(&[(100, 110, 2), (130, 140, 1), (140, 150, 4), (300, 310, 3)]);
     let plain =
         [(100, 0.0), (110, 2.0), (130, 2.0), (140, 3.0), (150, 7.0), (300, 7.0), (310, 10.0)];
-    assert_eq!(selected(&text, "sum", 0, (0, 1_000)), plain);
+    assert_eq!(selected(&text, "sum", 0, 0, 1_000), plain);
     let exports = [85..=170, 280..=325];
     let total = |time| {
         [110, 140, 150, 310]
@@ -146,7 +146,7 @@ fn rare_deltas_get_the_idle_exports_that_share_a_range_with_them() {
     let times = exports.into_iter().flatten().filter(|time| time % 10 == 0);
     // The totals begin at twice their sum, so that Prometheus does not cut its extrapolation at zero.
     let expected = Vec::from_iter(times.map(|time| (time, 20.0 + total(time))));
-    assert_eq!(selected(&text, "rate", 20, (85, 325)), expected);
+    assert_eq!(selected(&text, "rate", 20, 85, 325), expected);
 }
 
 #[test]
@@ -155,24 +155,25 @@ fn idle_exports_keep_the_usual_interval_and_end_with_their_series() {
     let text = deltas(&[(99, 100, 1), (120, 130, 1), (130, 140, 1), (140, 150, 1), (170, 172, 1)]);
     let ended = format!("{text}\nm {ENDED} 192000000000");
     let expected = [79, 89, 99, 100, 110, 120, 130, 140, 150, 160, 170, 172, 182, 192];
-    assert_eq!(seconds(&selected(&ended, "rate", 25, (0, 1_000))), expected);
+    assert_eq!(seconds(&selected(&ended, "rate", 25, 0, 1_000)), expected);
     // Without start times, the least distance stands for the interval.
     let text = deltas(&[(0, 100, 1), (0, 110, 1), (0, 150, 1)]);
     assert_eq!(
-        seconds(&selected(&text, "rate", 20, (90, 160))),
-        Vec::from_iter((90..=160).step_by(10))
+        seconds(&selected(&text, "rate", 20, 90, 160)),
+        (90..=160).step_by(10).collect::<Vec<_>>()
     );
 }
 
 #[test]
 fn idle_exports_are_bounded_and_never_lie_in_the_future() {
     let month = 30 * 86_400;
-    let found = selected(&deltas(&[(month, month + 1, 5)]), "increase", month, (0, 9 * month));
+    let found = selected(&deltas(&[(month, month + 1, 5)]), "increase", month, 0, 9 * month);
     assert_eq!(found.len(), 102);
     let now = crate::write::lines::now() / 1_000_000_000;
     for (age, idle) in [(1_800, 0), (9_000, 2)] {
-        let (start, time) = (now - age - 3_600, now - age);
-        let found = selected(&deltas(&[(start, time, 5)]), "rate", 36_000, (start, now + month));
+        let start = now - age - 3_600;
+        let time = now - age;
+        let found = selected(&deltas(&[(start, time, 5)]), "rate", 36_000, start, now + month);
         assert_eq!(found.len(), 2 + idle, "{age}");
     }
 }

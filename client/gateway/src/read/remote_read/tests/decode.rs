@@ -42,7 +42,8 @@ pub(super) fn frames(mut body: &[u8]) -> Vec<(usize, Decoded)> {
     let mut all = Vec::new();
     while !body.is_empty() {
         let mut head = Bits { bytes: body, at: 0 };
-        let (length, checksum) = (head.varint() as usize, head.take(32));
+        let length = head.varint() as usize;
+        let checksum = head.take(32);
         let (frame, rest) = body[head.at / 8..].split_at(length);
         assert_eq!(u64::from(crc32c::crc32c(frame)), checksum);
         let [series] = messages(frame, 1)[..] else { panic!("a frame must have one series") };
@@ -56,9 +57,13 @@ pub(super) fn frames(mut body: &[u8]) -> Vec<(usize, Decoded)> {
 fn chunk(chunk: &[u8]) -> Vec<(i64, u64)> {
     assert_eq!(number(chunk, 3), 1, "the encoding must be XOR");
     let mut bits = Bits { bytes: messages(chunk, 4)[0], at: 0 };
-    let (count, zigzag) = (bits.take(16), bits.varint());
+    let count = bits.take(16);
+    let zigzag = bits.varint();
     let mut time = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
-    let (mut value, mut interval, mut width, mut shift) = (bits.take(64), 0, 0, 0);
+    let mut value = bits.take(64);
+    let mut interval = 0;
+    let mut width = 0;
+    let mut shift = 0;
     let mut samples = vec![(time, value)];
     for at in 1..count {
         interval += if at == 1 { bits.varint().cast_signed() } else { bits.interval_change() };
@@ -92,7 +97,8 @@ impl Bits<'_> {
     }
 
     fn varint(&mut self) -> u64 {
-        let (has_more, low) = (self.take(1) == 1, self.take(7));
+        let has_more = self.take(1) == 1;
+        let low = self.take(7);
         if has_more { low | (self.varint() << 7) } else { low }
     }
 

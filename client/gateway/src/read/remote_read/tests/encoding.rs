@@ -34,7 +34,8 @@ fn a_frame_is_the_one_that_prometheus_sends() {
     // The changes of the interval lie on both sides of the ends of each code.
     let changes = [0, 0, 8_192, -8_191, 8_193, -8_192, 65_536, -65_535, 65_537, -65_536];
     let changes = changes.into_iter().chain([524_288, -524_287, 524_289, -524_288]);
-    let (mut times, mut interval) = (vec![1_700_000_000_000], 15_000);
+    let mut times = vec![1_700_000_000_000];
+    let mut interval = 15_000;
     for (at, change) in changes.enumerate() {
         interval += change;
         times.push(times[at] + interval);
@@ -57,7 +58,8 @@ proptest! {
         start in -9_000_000_000_000..9_000_000_000_000_i64,
         steps in prop::collection::vec((0..34_u32, any::<u64>(), 0..=64_u32, 0..64_u32), 1..300),
     ) {
-        let (mut time, mut bits) = (start, 0);
+        let mut time = start;
+        let mut bits = 0;
         let samples: Vec<(i64, u64)> = steps.into_iter().map(|(scale, random, narrow, shift)| {
             time += 1 + (random % (1 << scale)).cast_signed();
             bits ^= random.unbounded_shr(narrow) << shift;

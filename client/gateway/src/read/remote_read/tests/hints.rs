@@ -14,7 +14,7 @@ fn listing(query: ReadQuery) -> ReadQuery {
 #[test]
 fn the_times_of_the_hints_narrow_the_range_and_never_widen_it() {
     let memory =
-        lines(Vec::from_iter((1..=9).map(|ms| format!("m value=1 {ms}000000"))).join("\n"));
+        lines((1..=9).map(|ms| format!("m value=1 {ms}000000")).collect::<Vec<_>>().join("\n"));
     for ((start, end), expected) in [
         ((4, 5), &[4, 5][..]),
         ((0, 0), &[3, 4, 5, 6, 7]),
@@ -51,7 +51,7 @@ fn a_list_of_series_counts_no_rows() {
 #[tokio::test]
 async fn a_list_has_exactly_the_series_that_have_a_sample_in_the_range() {
     // The names of these fields do not fit into a request.
-    let wide = Vec::from_iter((0..13).map(|n| format!("f{n:01000}=1"))).join(",");
+    let wide = (0..13).map(|n| format!("f{n:01000}=1")).collect::<Vec<_>>().join(",");
     let memory = lines(format!(
         "prometheus,url=db pg_up=1 1000000\n\
          prometheus,url=db pg_size=1 5000000\n\
@@ -85,7 +85,7 @@ async fn a_list_has_exactly_the_series_that_have_a_sample_in_the_range() {
             );
             let bytes = pieces.unwrap().map_ok(|piece| piece.to_vec()).try_concat().await.unwrap();
             let results = decode::samples(&bytes);
-            let labels = Vec::from_iter(results[0].iter().map(|it| (it.0.clone(), Vec::new())));
+            let labels: Vec<_> = results[0].iter().map(|it| (it.0.clone(), Vec::new())).collect();
             assert_eq!(results[1], labels, "{name} from {start} to {end}");
             assert!(start > 1 || !labels.is_empty(), "{name}");
         }

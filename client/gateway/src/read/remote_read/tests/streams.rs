@@ -9,7 +9,8 @@ use super::*;
 /// 100 series whose labels take 200 kB, and whose order as labels is not that of their keys.
 fn long_labels() -> Arc<dyn Source> {
     let line = |at: usize| {
-        let (name, tag) = (["m", "m.n"][at % 2], ["A", "b"][at % 3 / 2]);
+        let name = ["m", "m.n"][at % 2];
+        let tag = ["A", "b"][at % 3 / 2];
         format!("{name},{tag}={at}{} value={at},other=1 0", "x".repeat(1_000))
     };
     Arc::new(lines((0..50).map(line).collect::<Vec<_>>().join("\n")).without_pushdown())

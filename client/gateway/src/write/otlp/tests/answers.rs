@@ -27,7 +27,8 @@ fn intake(stored: usize, refused: usize) -> Intake {
 fn answers_have_the_encoding_of_their_request() {
     let protobuf = |outcome| read(response::of(Encoding::Protobuf, outcome));
     let json = |outcome| read(response::of(Encoding::Json, outcome));
-    let (binary, text) = ("application/x-protobuf".to_owned(), "application/json".to_owned());
+    let binary = "application/x-protobuf".to_owned();
+    let text = "application/json".to_owned();
 
     assert_eq!(protobuf(Ok(intake(3, 0))), (200, binary.clone(), Vec::new()));
     assert_eq!(json(Ok(intake(3, 0))), (200, text.clone(), b"{}\n".to_vec()));

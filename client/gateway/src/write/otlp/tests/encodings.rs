@@ -198,7 +198,9 @@ proptest! {
             0..10,
         ),
     ) {
-        let (mut metrics, mut values, mut lines) = (Vec::new(), Vec::new(), Vec::new());
+        let mut metrics = Vec::new();
+        let mut values = Vec::new();
+        let mut lines = Vec::new();
         for (at, value, tags) in &points {
             let (metric, json, line) = three_ways(*at, *value, tags);
             metrics.push(metric);

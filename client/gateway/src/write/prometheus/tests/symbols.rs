@@ -7,7 +7,8 @@ fn both_versions_find_the_series_that_either_has_left() {
     let long = "x".repeat(300);
     let timeseries = vec![series(&[("__name__", "up"), ("host", &long)], &[(1.0, 1)])];
     let request = Request1 { timeseries, metadata: Vec::new() };
-    let (plain, mut wire) = (request.encode_to_vec(), translated(&request).encode_to_vec());
+    let plain = request.encode_to_vec();
+    let mut wire = translated(&request).encode_to_vec();
     // Prometheus ends each series with its metadata, which is empty here.
     let length = translated(&request).timeseries[0].encoded_len();
     let at = wire.len() - length - 1;
