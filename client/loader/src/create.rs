@@ -100,7 +100,8 @@ async fn manage(client: &Client, database: &str, action: Action) -> Result<(), E
 /// Returns the statements before the first point, each with its line number. The input still begins with them.
 fn peek_head(input: &mut Input) -> io::Result<Vec<(usize, String)>> {
     let mut source = BufReader::new(std::mem::replace(&mut input.source, Box::new(io::empty())));
-    let (mut text, mut statements) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut statements = Vec::new();
     let mut head = source.by_ref().take(MAX_HEAD);
     for number in 1.. {
         let start = text.len();

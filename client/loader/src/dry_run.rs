@@ -51,12 +51,15 @@ pub async fn dry_run(
     mut out: impl Write,
 ) -> Result<Report, Error> {
     let input = Input::open(source, &options.reading)?;
-    let (started, parsing) = (Instant::now(), options.parsing());
+    let started = Instant::now();
+    let parsing = options.parsing();
     let guesses_times = input.reading.guesses_times();
     let mut rejects = Rejects::open(options)?;
-    let (mut tally, mut next_line, mut canonical) = (Tally::default(), 1, Vec::new());
+    let mut tally = Tally::default();
+    let mut next_line = 1;
+    let mut canonical = Vec::new();
     let (moves, mut survey) = match input.for_survey()? {
-        Some(whole) => (Moves::find(whole, (options, parsing), None).await?, None),
+        Some(whole) => (Moves::find(whole, options, parsing, None).await?, None),
         None => (Moves::default(), Some(Survey::default())),
     };
     let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;

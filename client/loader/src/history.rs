@@ -33,7 +33,8 @@ impl Seen {
             let values: usize = measurement.columns().iter().map(|column| column.len()).sum();
             let each = values.div_ceil(measurement.len().max(1)) as u64;
             // The first time, the last time and the values of consecutive rows within one week.
-            let (mut run, mut week) = (None::<(i64, i64, u64)>, 0..0);
+            let mut run = None::<(i64, i64, u64)>;
+            let mut week = 0..0;
             for (_, series, time) in measurement.rows() {
                 self.series.insert(measurement.series_hash(series));
                 match run {
@@ -62,7 +63,8 @@ impl Seen {
 /// Makes the groups for all of `input`. Its lines go to the policy `named`, unless the input names one.
 pub(crate) async fn create_groups(
     client: &Client,
-    (database, named): (&Database, Option<&str>),
+    database: &Database,
+    named: Option<&str>,
     input: Input,
     parsing: Options,
 ) {
@@ -107,7 +109,8 @@ mod tests {
     use super::*;
 
     fn is_large(lines: impl Iterator<Item = String>) -> bool {
-        let (mut batch, mut seen) = (Batch::new(), Seen::default());
+        let mut batch = Batch::new();
+        let mut seen = Seen::default();
         parse_into(&mut batch, String::from_iter(lines).as_bytes(), Options::default());
         seen.add(&batch);
         seen.is_large
@@ -117,7 +120,7 @@ mod tests {
     fn many_series_or_dense_values_make_a_load_large() {
         let series = |count| (0..count).map(|id: usize| format!("m,id={id} v=1 1\n"));
         assert!(!is_large(series(MOST_SERIES)) && is_large(series(MOST_SERIES + 1)));
-        let fields = Vec::from_iter((0..100).map(|number| format!("f{number}=1"))).join(",");
+        let fields = (0..100).map(|number| format!("f{number}=1")).collect::<Vec<_>>().join(",");
         let every = |seconds: u64| {
             is_large((0..1_300).map(|row| format!("m {fields} {}000000000\n", row * seconds)))
         };

@@ -112,7 +112,8 @@ impl Input {
         }
         let (source, raw_bytes) = Decompressor::new(source);
         let source = Box::new(Decoded::new(source, reading.decoder(), reading.returns()));
-        let (checkpoint, hash) = (Checkpoint::start(), Xxh3::new());
+        let checkpoint = Checkpoint::start();
+        let hash = Xxh3::new();
         Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, content })
     }
 

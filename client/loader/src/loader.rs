@@ -133,7 +133,8 @@ impl Loader {
             }
             let database = find_database(client, &options.database, options.write.timeout).await?;
             // The types of a table's columns are those of the policy that it goes to.
-            let (map, policy) = (client.map(), options.write.retention_policy.as_deref());
+            let map = client.map();
+            let policy = options.write.retention_policy.as_deref();
             let fields =
                 map.schema_named(&options.database, policy).unwrap_or_else(|| database.schema());
             let typed = Database {
@@ -149,7 +150,9 @@ impl Loader {
             };
             aim(&mut input);
             sender.start(Some(client));
-            let (whole, again, parsing) = (input.for_survey()?, input.reopen(), sender.parsing);
+            let whole = input.for_survey()?;
+            let again = input.reopen();
+            let parsing = sender.parsing;
             let prepared = async {
                 let mut moves = Moves::default();
                 if let Some(mut whole) = whole {
@@ -157,11 +160,11 @@ impl Loader {
                     // An older map could lack the type that a sender has given a field.
                     let map = client.current_map(options.write.timeout).await;
                     let map = map.map_err(|error| Error::Client(Box::new(error)))?;
-                    moves = Moves::find(whole, (&options, parsing), Some(&map)).await?;
+                    moves = Moves::find(whole, &options, parsing, Some(&map)).await?;
                 }
                 if let Some(mut again) = again {
                     aim(&mut again);
-                    history::create_groups(client, (&*database, policy), again, parsing).await;
+                    history::create_groups(client, &*database, policy, again, parsing).await;
                 }
                 Ok::<_, Error>(moves)
             };
@@ -223,7 +226,8 @@ async fn run(
     interrupts: &Notify,
 ) -> Result<(), Error> {
     let mut batches = read::start(input, sender.batch_size.clone(), sender.parsing)?;
-    let (mut read_error, mut interrupted) = (None, false);
+    let mut read_error = None;
+    let mut interrupted = false;
     while !interrupted {
         let next = tokio::select! {
             next = batches.recv() => next,

@@ -220,7 +220,8 @@ fn rows_of_lines(chunks: Vec<Chunk>, options: Options) -> impl Iterator<Item = (
         if let Some(count) = rows.get_mut(at) {
             *count += 1;
         }
-        let (measurement, row) = (u32::try_from(at).ok()?, u32::try_from(row).ok()?);
+        let measurement = u32::try_from(at).ok()?;
+        let row = u32::try_from(row).ok()?;
         Some((line, RowId { measurement, row }))
     })
 }
@@ -244,7 +245,8 @@ mod tests {
         }
         rejects.unreadable(&parsed).unwrap();
         rejects.finish().unwrap();
-        let (mut decoder, mut text) = (Decoder::new(Encoding::Latin1), Vec::new());
+        let mut decoder = Decoder::new(Encoding::Latin1);
+        let mut text = Vec::new();
         decoder.push(&std::fs::read(&path).unwrap(), &mut text);
         decoder.finish(&mut text);
         let text = String::from_utf8(text).unwrap();

@@ -148,9 +148,11 @@ impl Sender {
 
     /// The results so far. `guesses_times` says whether the input is CSV without a time format.
     pub(crate) fn report(&self, guesses_times: bool) -> Report {
-        let (saved, elapsed) = (self.checkpointer.as_ref(), self.elapsed());
+        let saved = self.checkpointer.as_ref();
+        let elapsed = self.elapsed();
         let seconds = saved.map_or(elapsed.as_secs_f64(), |saved| saved.seconds(elapsed));
-        let (tally, precision) = (self.tally.clone(), self.parsing.precision);
+        let tally = self.tally.clone();
+        let precision = self.parsing.precision;
         Report {
             state: saved.map(Checkpointer::describe),
             ..Report::new(tally, seconds, self.next_line(), precision, guesses_times)
@@ -190,7 +192,8 @@ impl Sender {
         let Some(client) = self.client.clone().filter(|_| !parsed.batch.is_empty()) else {
             return self.answered(Some(Ok(Answered { number, parsed, sent: None })));
         };
-        let (database, mut options) = (self.database.clone(), Arc::clone(&self.options));
+        let database = self.database.clone();
+        let mut options = Arc::clone(&self.options);
         if let Some(policy) = &parsed.policy {
             Arc::make_mut(&mut options).retention_policy = Some(policy.clone());
         }
@@ -250,7 +253,8 @@ impl Sender {
             self.count(next)?;
         }
         if self.counted > before {
-            let (points, elapsed) = (self.tally.points - self.points_before, self.elapsed());
+            let points = self.tally.points - self.points_before;
+            let elapsed = self.elapsed();
             self.observer.emit(Event::Progress(Progress {
                 bytes: self.raw_bytes,
                 points,

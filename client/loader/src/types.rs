@@ -79,13 +79,14 @@ impl Survey {
         options: &LoadOptions,
         map: Option<&ClusterMap>,
     ) -> (Moves, Vec<String>) {
-        let (mut moves, mut described, way) =
-            (Moves::default(), Vec::new(), options.reading.mixed_types);
+        let mut moves = Moves::default();
+        let mut described = Vec::new();
+        let way = options.reading.mixed_types;
         for (place, fields) in self.0 {
             let policy = place.0.as_deref().or(options.write.retention_policy.as_deref());
             let schema = map.and_then(|map| map.schema_named(&options.database, policy));
             let stored = schema.and_then(|it| it.measurement(&place.1));
-            let mut names = BTreeSet::from_iter(fields.keys().cloned());
+            let mut names: BTreeSet<_> = fields.keys().cloned().collect();
             let stored_kind = |name: &str| Some(stored?.field(name.as_bytes())?.kind);
             // A wanted name ends with its type. A stored field of that type is used, because an earlier load may have made it.
             let mut unused = |wanted: String| {
@@ -102,11 +103,11 @@ impl Survey {
                     continue;
                 }
                 kinds.cold_sort_by_key(|it| Reverse(it.1));
-                let kinds = Vec::from_iter(kinds.iter().map(|it| it.0));
+                let kinds: Vec<_> = kinds.iter().map(|it| it.0).collect();
                 let known = stored.and_then(|it| it.field(&field)).map(|it| it.kind);
                 let Some(conflict) = conflict(&kinds, "the input", known) else { continue };
-                let (name, of) =
-                    (String::from_utf8_lossy(&field), String::from_utf8_lossy(&place.1));
+                let name = String::from_utf8_lossy(&field);
+                let of = String::from_utf8_lossy(&place.1);
                 let targets = Targets::new(
                     &kinds,
                     (&name, known),
@@ -137,14 +138,17 @@ impl Moves {
     /// Reads all of an input, and warns of each field whose values will move. It leaves faults of the input for the load to report.
     pub(crate) async fn find(
         input: Input,
-        (options, parsing): (&LoadOptions, Options),
+        options: &LoadOptions,
+        parsing: Options,
         map: Option<&ClusterMap>,
     ) -> Result<Self, Error> {
-        let (mut survey, started) = (Survey::default(), Instant::now());
+        let mut survey = Survey::default();
+        let started = Instant::now();
         let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;
         while let Some(Ok(parsed)) = batches.recv().await {
             survey.add(&parsed);
-            let (bytes, elapsed) = (parsed.end.map(|it| it.1), started.elapsed());
+            let bytes = parsed.end.map(|it| it.1);
+            let elapsed = started.elapsed();
             options.observer.emit(Event::Progress(Progress { bytes, points: 0, elapsed }));
         }
         let (moves, described) = survey.plan(options, map);
@@ -180,7 +184,7 @@ fn copy(
     batch: &mut Batch,
 ) -> Result<(), PointError> {
     let to = batch.measurement(from.name())?;
-    let targets = Vec::from_iter(from.columns().iter().map(|it| moves?.get(it.name())));
+    let targets: Vec<_> = from.columns().iter().map(|it| moves?.get(it.name())).collect();
     let mut copies = vec![None; from.series_count()];
     for (old, series, time) in from.rows() {
         let copy = match &mut copies[series.index() as usize] {

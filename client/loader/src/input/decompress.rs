@@ -76,7 +76,8 @@ fn detect(mut source: Source) -> io::Result<Codec> {
             Err(error) => return Err(error),
         }
     }
-    let (gzip, zstd) = (head == GZIP, head == ZSTD);
+    let gzip = head == GZIP;
+    let zstd = head == ZSTD;
     let all: Source = Box::new(Cursor::new(head).chain(source));
     Ok(match (gzip, zstd) {
         (true, _) => Codec::Gzip(Box::new(MultiGzDecoder::new(all))),

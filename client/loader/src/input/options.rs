@@ -119,7 +119,8 @@ impl ReadOptions {
     pub(crate) fn by(words: &[&str]) -> Self {
         let mut reading = Self::default();
         for pair in words.chunks(2) {
-            let (csv, value) = (reading.csv.clone(), pair[1]);
+            let csv = reading.csv.clone();
+            let value = pair[1];
             let list = value.split(',');
             match pair[0] {
                 "--format" => reading.format = serde_json::from_value(value.into()).unwrap(),

@@ -50,7 +50,8 @@ impl Chunk {
         if ends.last().copied().unwrap_or(0) < self.text.len() {
             ends.push(self.text.len());
         }
-        let (mut begin, mut line) = (0, self.first_line);
+        let mut begin = 0;
+        let mut line = self.first_line;
         ends.into_iter().map(move |end| {
             let found = (begin..end, line);
             line += newlines(self.text.get(begin..end).unwrap_or_default());
@@ -128,7 +129,8 @@ mod tests {
                 (outcome.lines, outcome.points)
             };
             let whole = Chunk { text: text.clone().into(), first_line: 1, ..Chunk::default() };
-            let (mut lines, mut points) = (0, 0);
+            let mut lines = 0;
+            let mut points = 0;
             for line in whole.into_lines() {
                 let found = parse(&line.text);
                 lines += found.0;

@@ -205,7 +205,8 @@ impl Contexts {
             None => now.database != INTERNAL,
         };
         if !wanted {
-            let (name, line) = (now.name(), now.line);
+            let name = now.name();
+            let line = now.line;
             if !others.contains(&name) && others.len() < MAX_NAMED {
                 let how = format!("{} loads them", shell::option("--context", &name));
                 notes.push(format!("the points of {name} (line {line}) are passed over; {how}"));
@@ -245,7 +246,8 @@ impl Contexts {
 
 /// Why a load that has written the points of `other` ends at the context `now`.
 fn mixed(now: &Context, other: &str) -> String {
-    let (name, line) = (now.name(), now.line);
+    let name = now.name();
+    let line = now.line;
     let or_create = if now.has_database_of(other) { ", or use --create without --rp" } else { "" };
     format!(
         "the points from line {line} on are of {name}, those before it of {other}; load {} \
@@ -312,7 +314,8 @@ till,no=1 sum=99 1
     fn load(chosen: Option<&str>, lines: usize) -> (Vec<String>, Vec<String>, Option<String>) {
         let mut contexts = Contexts::new(chosen.map(str::to_owned));
         let all: Vec<&str> = EXPORT.split_inclusive('\n').collect();
-        let (mut sums, mut notes) = (Vec::new(), Vec::new());
+        let mut sums = Vec::new();
+        let mut notes = Vec::new();
         for (number, piece) in all.chunks(lines).enumerate() {
             let text = piece.concat();
             let first_line = number * lines + 1;

@@ -224,7 +224,8 @@ mod tests {
         };
         let mut cutter = Cutter::default();
         cutter.push(b"a v=1\nb s=\"x\nc v=1\nd s=\"y\"\n");
-        let (mut points, mut errors) = (0, 0);
+        let mut points = 0;
+        let mut errors = 0;
         loop {
             while let Some(chunk) = cutter.take(100) {
                 let (good, bad) = parse(&chunk);
@@ -253,7 +254,8 @@ mod tests {
         let overlong = "x".repeat(2 * MAX_LINE + 5);
         for (end, piece) in [("\nb v=1\n", 1 << 20), ("\nb v=1\n", 3 * MAX_LINE), ("", 1 << 20)] {
             let text = format!("a v=1\n{overlong}{end}");
-            let (mut cutter, mut taken) = (Cutter::default(), Vec::new());
+            let mut cutter = Cutter::default();
+            let mut taken = Vec::new();
             for piece in text.as_bytes().chunks(piece) {
                 cutter.push(piece);
                 while cutter.is_full(2) {
@@ -291,7 +293,9 @@ mod tests {
             take in 1usize..4,
         ) {
             let expected: Vec<Chunk> = chunk(text.as_bytes(), 1).into_lines().collect();
-            let (mut cutter, mut rest, mut out) = (Cutter::default(), text.as_bytes(), Vec::new());
+            let mut cutter = Cutter::default();
+            let mut rest = text.as_bytes();
+            let mut out = Vec::new();
             for cut in cuts.iter().cycle() {
                 if rest.is_empty() {
                     break;

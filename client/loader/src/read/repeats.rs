@@ -41,7 +41,8 @@ impl Repeats {
 
     /// Like [`Self::count`], but a row repeats another one only if they also have a field in common.
     pub(crate) fn count_by_field(&mut self, batch: &Batch) -> usize {
-        let (mut others, mut repeats) = (Hashes::default(), HashSet::new());
+        let mut others = Hashes::default();
+        let mut repeats = HashSet::new();
         for (at, measurement) in batch.measurements().iter().enumerate() {
             let rows: Vec<_> = measurement.rows().collect();
             for column in measurement.columns() {

@@ -206,7 +206,8 @@ mod tests {
 
     #[test]
     fn a_torn_or_changed_file_is_refused() {
-        let (disk, whole) = (memory(), state(5).encode().unwrap());
+        let disk = memory();
+        let whole = state(5).encode().unwrap();
         store(disk.clone()).save(&state(5)).unwrap();
         for length in 0..whole.len() {
             disk.replace(Path::new(PATH), whole[..length].to_vec());

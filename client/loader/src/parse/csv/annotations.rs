@@ -72,7 +72,8 @@ impl HeaderCell {
             return Self { name: name.to_owned(), kind: ColumnType::read("field"), default: None };
         }
         let typed = text.match_indices('|').find_map(|(bar, _)| {
-            let (name, rest) = (text.get(..bar)?, text.get(bar + 1..)?);
+            let name = text.get(..bar)?;
+            let rest = text.get(bar + 1..)?;
             let (kind, default) = rest.split_once('|').map_or((rest, None), |(k, d)| (k, Some(d)));
             let (kind, default) = (ColumnType::read(kind.trim()), default.map(str::to_owned));
             (kind.is_some() || rest.starts_with('|')).then_some((name, kind, default))

@@ -46,7 +46,8 @@ fn length_of(text: &str, separator: u8) -> usize {
 
 /// Reads a quoted cell from the text after its opening quote. Returns its content and the bytes that it took.
 fn unquote(text: &str, separator: u8) -> Option<(Cow<'_, str>, usize)> {
-    let (mut out, mut at) = (String::new(), 0);
+    let mut out = String::new();
+    let mut at = 0;
     loop {
         let rest = text.get(at..)?;
         let quote = rest.find('"')?;

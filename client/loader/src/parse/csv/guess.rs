@@ -218,7 +218,8 @@ fn is_number(column: &Column) -> bool {
 /// Refuses a column with both `1.250` and `980` in a table with semicolons, unless another number shows a decimal
 /// point. Spreadsheets use semicolons in the locales where a point separates thousands.
 fn check_points(table: &Table, all: &[(&str, usize)]) -> Result<(), String> {
-    let (mut grouped, mut small) = (BTreeMap::new(), BTreeSet::new());
+    let mut grouped = BTreeMap::new();
+    let mut small = BTreeSet::new();
     let reads =
         |text, comma| matches!(number(text, DecimalMark { comma, is_given: true }), Number::Is(_));
     let rows: Vec<_> = all.iter().filter_map(|(row, _)| cells(row, table.separator)).collect();

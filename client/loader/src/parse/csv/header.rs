@@ -292,7 +292,8 @@ pub(super) fn describe(columns: &[Column], separator: u8) -> String {
             "" => String::new(),
             text => format!("{mark}{text}"),
         };
-        let (format, default) = (before(':', &column.format), before('|', &column.default));
+        let format = before(':', &column.format);
+        let default = before('|', &column.default);
         quote(&format!("{}|{role}{format}{default}", column.name), separator)
     };
     let cells: Vec<String> = columns.iter().map(cell).collect();

@@ -82,7 +82,8 @@ fn is_grouped<'t>(
     mut groups: impl DoubleEndedIterator<Item = &'t str>,
     marks: DecimalMark,
 ) -> bool {
-    let (first, last) = (groups.next().unwrap_or_default(), groups.next_back().unwrap_or_default());
+    let first = groups.next().unwrap_or_default();
+    let last = groups.next_back().unwrap_or_default();
     let middle: Vec<usize> = groups.map(str::len).collect();
     let all = |length| middle.iter().all(|other| *other == length);
     (1..=3).contains(&first.len())

@@ -39,7 +39,8 @@ impl Order {
         }
         let (last, direction) = self.0.entry(series).or_insert((i64::MIN, None));
         if first == second {
-            (*last, *direction) = (first, None);
+            *last = first;
+            *direction = None;
             return None;
         }
         // A series may have no row between the repeated hours of two years.

@@ -124,7 +124,8 @@ pub(super) fn of_layout(layout: &str) -> String {
     if layout.contains('%') {
         return layout.to_owned();
     }
-    let (mut pattern, mut rest) = (String::new(), layout);
+    let mut pattern = String::new();
+    let mut rest = layout;
     while let Some(next) = rest.chars().next() {
         let part = LAYOUT.iter().find_map(|(part, item)| Some((rest.strip_prefix(part)?, *item)));
         let Some((behind, item)) = part else {

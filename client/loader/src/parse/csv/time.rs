@@ -171,7 +171,9 @@ fn number(text: &str, unit: Precision) -> Result<Option<i64>, String> {
 /// Whether digits look like a date from 1970 to 2099: 20240131, or 2024013123 up to 20240131235959 with a clock time.
 fn is_date(digits: &str) -> bool {
     let part = |range| digits.get(range).and_then(|part: &str| part.parse().ok()).unwrap_or(0);
-    let (year, month, day) = (part(0..4), part(4..6), part(6..8));
+    let year = part(0..4);
+    let month = part(4..6);
+    let day = part(6..8);
     matches!(digits.len(), 8 | 10 | 12 | 14)
         && digits.bytes().all(|byte| byte.is_ascii_digit())
         && (1970..2100).contains(&year)

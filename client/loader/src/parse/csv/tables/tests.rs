@@ -16,7 +16,8 @@ fn read_in(
     text: &str,
     lines: usize,
 ) -> (Vec<String>, Vec<String>, Option<String>) {
-    let (mut points, mut errors) = (Vec::new(), Vec::new());
+    let mut points = Vec::new();
+    let mut errors = Vec::new();
     let mut heading = TableContext::default();
     let mut cutter = Cutter::new(tables.form().scan()).at(1, tables.form());
     cutter.push(text.as_bytes());
