@@ -84,7 +84,8 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
     let groups = shard_groups(influx, options).await?;
     let mut databases = Vec::new();
     for name in names {
-        let (mut policies, mut tags) = (Vec::new(), BTreeMap::new());
+        let mut policies = Vec::new();
+        let mut tags = BTreeMap::new();
         for spec in policy_specs(influx, &name).await? {
             let own = groups.as_ref().map(|all| all.get(&(name.clone(), spec.name.clone())));
             let (own, shards) = match own.map(|own| own.cloned().unwrap_or_default()) {
@@ -106,8 +107,8 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
                     .iter()
                     .filter(|key| fields.contains_key(&key[..]))
                 {
-                    let (key, of) =
-                        (String::from_utf8_lossy(key), String::from_utf8_lossy(&measurement));
+                    let key = String::from_utf8_lossy(key);
+                    let of = String::from_utf8_lossy(&measurement);
                     options.emit(Event::Warning(&format!(
                         "in database {name:?}, policy {:?}, measurement {of:?}, {key:?} is both a tag and a field; \
                          queries mean the field unless they say {key:?}::tag",
@@ -177,7 +178,8 @@ async fn listed_groups(influx: &Influx) -> Result<Groups, Error> {
 fn group_span(start: &str, end: &str) -> Option<Span> {
     const SECOND: i64 = 1_000_000_000;
     let seconds = |text: &str| Some(DateTime::parse_from_rfc3339(text).ok()?.timestamp());
-    let (start, end) = (seconds(start)?, seconds(end)?);
+    let start = seconds(start)?;
+    let end = seconds(end)?;
     // The start of the earliest possible group overflows when InfluxDB stores it.
     let first = if start < end { start.saturating_mul(SECOND) } else { i64::MIN };
     let last = if end < i64::MAX / SECOND { end.saturating_mul(SECOND) } else { i64::MAX };
@@ -231,7 +233,8 @@ fn is_excluded(options: &ImportOptions, measurement: &[u8]) -> bool {
 /// matches, so that serves only if the empty name gives no row.
 async fn show(
     influx: &Influx,
-    (database, policy): (&str, &str),
+    database: &str,
+    policy: &str,
     what: &str,
     mut each: impl FnMut(&Row) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -273,7 +276,7 @@ async fn field_types(
         }
         Ok(())
     };
-    show(&sides.influx, (database, policy), "FIELD KEYS", add).await?;
+    show(&sides.influx, database, policy, "FIELD KEYS", add).await?;
     measurements.retain(|name, _| !is_excluded(&sides.options, name));
     Ok(measurements)
 }
@@ -285,7 +288,7 @@ async fn series(influx: &Influx, database: &str, policy: &str) -> Result<Series,
         series.entry(key::measurement(&key).into_owned()).or_default().push(key);
         Ok(())
     };
-    show(influx, (database, policy), "SERIES", add).await?;
+    show(influx, database, policy, "SERIES", add).await?;
     Ok(series)
 }
 
@@ -302,7 +305,8 @@ fn find_odd_tags(
         }
         let odd_value = (*value != *fix_tag(&value)).then(|| Bytes::from(value.into_owned()));
         if odd_value.is_some() || *key != *fix_tag(&key) {
-            let (measurement, key) = (measurement.clone(), Bytes::from(key.into_owned()));
+            let measurement = measurement.clone();
+            let key = Bytes::from(key.into_owned());
             let place = tags.entry((measurement.clone(), key.clone()));
             let tag = place.or_insert(Tag { measurement, key, odd_value: None });
             tag.odd_value = tag.odd_value.take().or(odd_value);
@@ -322,7 +326,8 @@ async fn put_newest_types_first(
             mixed.push((field, kinds));
         }
     }
-    let (mut spans, mut periods) = (spans.to_vec(), Vec::new());
+    let mut spans = spans.to_vec();
+    let mut periods = Vec::new();
     while !mixed.is_empty() {
         let Some(period) = periods.pop() else {
             let Some(span) = spans.pop() else { break };
@@ -331,7 +336,7 @@ async fn put_newest_types_first(
         };
         let scope = reader.scope(sides, period).await?;
         for (field, kinds) in std::mem::take(&mut mixed) {
-            match last_value(sides, &scope, (field, kinds), period.span).await? {
+            match last_value(sides, &scope, field, kinds, period.span).await? {
                 Some(last) => {
                     let newest = last.kind(kinds);
                     kinds.cold_sort_by_key(|kind| Some(*kind) != newest);
@@ -350,7 +355,8 @@ async fn put_newest_types_first(
 async fn last_value(
     sides: &Sides,
     scope: &Scope,
-    (field, kinds): (&str, &[FieldType]),
+    field: &str,
+    kinds: &[FieldType],
     span: Span,
 ) -> Result<Option<Token>, Error> {
     let column = |cast: &str| Column::new(format!("last({}::{cast})", quote(field)), kinds);
@@ -371,7 +377,8 @@ async fn last_in(
     column: Column,
     span: Span,
 ) -> Result<Option<(i64, Token)>, Error> {
-    let (columns, mut last) = ([column], None::<(i64, Token)>);
+    let columns = [column];
+    let mut last = None::<(i64, Token)>;
     let mut read = scope.read(&columns, span, "*");
     while let Some(mut part) = read.next(sides).await? {
         while let Some(row) = part.next().await? {
@@ -391,7 +398,8 @@ pub(crate) async fn last_time(
     fields: &[&Field],
     within: Span,
 ) -> Result<Option<i64>, Error> {
-    let (columns, mut last) = (Vec::from_iter(fields.iter().map(|field| field.column())), None);
+    let columns: Vec<_> = fields.iter().map(|field| field.column()).collect();
+    let mut last = None;
     for span in table.spans.iter().rev() {
         let Some(span) = span.clip(within.first, within.last) else { continue };
         for period in table.reader.periods(sides, span).await?.into_iter().rev() {

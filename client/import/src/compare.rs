@@ -36,7 +36,8 @@ impl Found {
     fn against(&self, expected: &Tally) -> Counts {
         let found = |column| self.tally.get(column).copied().unwrap_or(0);
         let lacks = expected.iter().map(|(column, count)| count.saturating_sub(found(column)));
-        let (influx, missing) = (expected.values().sum(), lacks.sum());
+        let influx = expected.values().sum();
+        let missing = lacks.sum();
         Counts { influx, quorate: self.values, missing, ..Counts::default() }
     }
 }
@@ -53,7 +54,8 @@ pub(crate) async fn compare(
     found: &Found,
 ) -> Result<Counts, Error> {
     if found.census == portion.census || found.values == 0 {
-        let (influx, quorate) = (portion.values, found.values);
+        let influx = portion.values;
+        let quorate = found.values;
         let missing = influx.saturating_sub(quorate);
         return Ok(Counts { influx, quorate, missing, ..Counts::default() });
     }
@@ -89,7 +91,9 @@ async fn find_columns(sides: &Sides, portion: &Portion, wanted: &Tally) -> Resul
 
 async fn find_once(client: &Client, portion: &Portion, wanted: &Tally) -> Result<Found, Error> {
     let Portion { table, span, .. } = portion;
-    let (target, map, mut found) = (&table.target, client.map(), Found::default());
+    let target = &table.target;
+    let map = client.map();
+    let mut found = Found::default();
     let database = map.database_named(&target.database);
     if database.and_then(|database| database.policy_named(Some(&target.policy))).is_none() {
         return Ok(found);
@@ -128,7 +132,8 @@ fn hash(partial: &Partial, column: u64) -> u64 {
         Sum::Float { high, .. } => high.to_bits(),
         Sum::Integer(sum) => sum as u64,
     };
-    let (first, last) = (partial.first.0.cast_unsigned(), partial.last.0.cast_unsigned());
+    let first = partial.first.0.cast_unsigned();
+    let last = partial.last.0.cast_unsigned();
     let words = [partial.count, sum, first, last].map(u64::to_le_bytes);
     xxh3_64_with_seed(words.as_flattened(), column)
 }

@@ -93,9 +93,11 @@ async fn copy_once(
     advance: &(dyn Fn(u64) + Sync),
 ) -> Result<Counts, Error> {
     let table = &portion.table;
-    let columns = Vec::from_iter(table.fields.iter().map(Field::column));
+    let columns: Vec<_> = table.fields.iter().map(Field::column).collect();
     let mut parts = portion.scope.read(&columns, portion.span, "*");
-    let (mut filling, mut writes, mut read) = (Filling::default(), Pool::new(1), 0);
+    let mut filling = Filling::default();
+    let mut writes = Pool::new(1);
+    let mut read = 0;
     while let Some(mut part) = parts.next(sides).await? {
         let fields = part.columns.clone();
         while let Some(row) = part.next().await? {
@@ -124,7 +126,8 @@ async fn store(
 ) -> Result<(), WriteError> {
     let options = WriteOptions::default().retention_policy(&table.target.policy).retry_for(OUTAGE);
     let options = WriteOptions { version: Some(version), ..options };
-    let (client, mut round) = (&sides.client, 1);
+    let client = &sides.client;
+    let mut round = 1;
     loop {
         let Err(error) = client.write(&table.target.database, batch, &options).await else {
             return Ok(());

@@ -23,7 +23,8 @@ use crate::{
 pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error> {
     let name = &schema.name;
     for policy in &schema.policies {
-        let (map, policy) = (client.map(), left_open(&policy.spec));
+        let map = client.map();
+        let policy = left_open(&policy.spec);
         let change = match map.database_named(name) {
             None => Change::CreateDatabase { name: name.clone(), policy },
             Some(known) if known.policy_named(Some(&policy.name)).is_some() => continue,
@@ -84,7 +85,8 @@ async fn register(client: &Client, name: &str, policy: &Policy) -> Result<(), Er
     let Some((database, own)) =
         database.zip(database.and_then(|it| it.policy_named(Some(&policy.spec.name))))
     else {
-        let (code, detail) = (Code::DatabaseNotFound, name.to_owned());
+        let code = Code::DatabaseNotFound;
+        let detail = name.to_owned();
         return Err(quorate_client::Error::Refused { code, detail }.into());
     };
     let is_missing = |map: &ClusterMap, new: &NewField| {

@@ -25,8 +25,10 @@ pub(crate) async fn lacking_rights(
     client: &Client,
     schemas: &[Schema],
 ) -> Result<Vec<String>, Error> {
-    let (map, admin) = (client.map(), client.admin());
-    let (mut lacking, mut lacks_admin) = (Vec::new(), None);
+    let map = client.map();
+    let admin = client.admin();
+    let mut lacking = Vec::new();
+    let mut lacks_admin = None;
     for Schema { name, policies, .. } in schemas {
         let is_ready = |known: &&quorate_protocol::map::Database| {
             policies.iter().all(|policy| known.policy_named(Some(&policy.spec.name)).is_some())

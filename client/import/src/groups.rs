@@ -22,7 +22,8 @@ struct Counted<'a> {
 /// Makes the groups for these portions.
 pub(crate) async fn create(sides: &Sides, portions: &[Portion]) {
     let growth = sides.client.admin().growth().await;
-    let (map, mut policies) = (sides.client.map(), BTreeMap::<PolicyId, Counted<'_>>::new());
+    let map = sides.client.map();
+    let mut policies = BTreeMap::<PolicyId, Counted<'_>>::new();
     for Portion { table, span, values, .. } in portions {
         let Place { database, policy, measurement } = &table.target;
         let known = map.database_named(database).and_then(|it| it.policy_named(Some(policy)));

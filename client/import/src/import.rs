@@ -163,7 +163,8 @@ impl Import {
         }
         partials.extend(self.rehearse(lacking).await?);
         if !self.queries.is_empty() || !self.users.is_empty() {
-            let (queries, users) = (self.queries.len(), self.users.len());
+            let queries = self.queries.len();
+            let users = self.users.len();
             let note = format!(
                 "the import also copies continuous queries ({queries}) and users ({users})"
             );
@@ -191,7 +192,8 @@ impl Import {
         let state = self.sides.options.state.as_deref().map(State::open).transpose()?;
         let state = Arc::new(state.unwrap_or_default());
         self.create().await?;
-        let (sides, queries) = (&*self.sides, &self.queries[..]);
+        let sides = &*self.sides;
+        let queries = &self.queries[..];
         let switches = switch::find(sides, &self.plan, queries).await?;
         let Division { tables, tails } =
             switch::divide(sides, &self.plan, queries, &switches).await?;
@@ -217,7 +219,8 @@ impl Import {
 
     /// The tails whose values are copied wherever the cluster has none by now.
     fn rest_of(&self, tails: Vec<Tail>, created: &[bool], failed: &[usize]) -> Vec<Arc<Table>> {
-        let (mut rest, mut left_out) = (Vec::new(), 0);
+        let mut rest = Vec::new();
+        let mut left_out = 0;
         for Tail { table, writers, results } in tails {
             match results.filter(|_| writers.iter().all(|at| created[*at])) {
                 Some(results) => left_out += results,
@@ -255,7 +258,8 @@ impl Import {
     async fn count(&self, tables: &[Arc<Table>]) -> Result<(Vec<Portion>, Vec<Partial>), Error> {
         let steps = tables.iter().map(|table| table.spans.len() as u64).sum();
         let mut pool = self.begin(Phase::Counting, steps);
-        let (mut portions, mut partials) = (Vec::new(), Vec::new());
+        let mut portions = Vec::new();
+        let mut partials = Vec::new();
         let mut keep = |(found, expired): (Vec<Portion>, Option<Partial>)| {
             portions.extend(found);
             partials.extend(expired);
@@ -277,7 +281,8 @@ impl Import {
         due.retain(|portion| !is_skipped(&self.sides, portion, state));
         let mut pool = self.begin(Phase::Copying, portions::values(&due));
         for portion in due {
-            let (sides, state) = (Arc::clone(&self.sides), Arc::clone(state));
+            let sides = Arc::clone(&self.sides);
+            let state = Arc::clone(state);
             let copy = async move {
                 Ok((portion.table.index, copy_portion(&sides, &portion, 0, &state).await?))
             };
@@ -359,8 +364,10 @@ async fn count_span(
     table: Arc<Table>,
     span: Span,
 ) -> Result<(Vec<Portion>, Option<Partial>), Error> {
-    let (horizon, reader) = (sides.horizon(table.retention), &table.reader);
-    let (mut portions, mut expired) = (Vec::new(), 0);
+    let horizon = sides.horizon(table.retention);
+    let reader = &table.reader;
+    let mut portions = Vec::new();
+    let mut expired = 0;
     let periods = sides.retry(|| reader.periods(&sides, span)).await;
     for period in periods.map_err(|error| table.explain(error))? {
         let scope = sides.retry(|| reader.scope(&sides, period)).await;
@@ -424,10 +431,12 @@ fn key_of_result(key: u64, found: &Found) -> u64 {
 /// Identifies a portion in the state file. A policy that is dropped and created again gets a new id, and thus new keys.
 fn key(sides: &Sides, portion: &Portion) -> u64 {
     let Portion { table, span, fingerprint, .. } = portion;
-    let (Table { source, target, .. }, map) = (&**table, sides.client.map());
+    let Table { source, target, .. } = &**table;
+    let map = sides.client.map();
     let database = map.database_named(&target.database);
     let policy = database.and_then(|database| database.policy_named(Some(&target.policy)));
-    let (cluster, policy) = (map.cluster.0, policy.map_or(0, |policy| policy.id.0));
+    let cluster = map.cluster.0;
+    let policy = policy.map_or(0, |policy| policy.id.0);
     let from = format!("{} {:?} {source}", sides.influx, source.database);
     xxh3_64(format!("{from} {cluster} {policy} {target} {span} {fingerprint}").as_bytes())
 }

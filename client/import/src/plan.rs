@@ -142,7 +142,8 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn database(&mut self, source: &catalog::Database, name: String, map: &ClusterMap) {
-        let (known, measurements) = (map.database_named(&name), self.measurements(source));
+        let known = map.database_named(&name);
+        let measurements = self.measurements(source);
         self.tags(source);
         let mut names = Names::new(source.policies.iter().map(|it| it.spec.name.as_bytes()));
         let what = format!("in database {:?}, policy", source.name);
@@ -151,8 +152,8 @@ impl Planner<'_> {
             let policy_name = self.name(&mut names, &policy.spec.name, fix_label, &what);
             let spec = PolicySpec { name: policy_name, ..policy.spec.clone() };
             let retention = self.retention(&name, &spec, known);
-            let (present, mut new) =
-                (map.schema_named(&name, Some(&spec.name)).unwrap_or_default(), Vec::new());
+            let present = map.schema_named(&name, Some(&spec.name)).unwrap_or_default();
+            let mut new = Vec::new();
             let spans: Arc<[Span]> = policy.spans.as_slice().into();
             for (key, catalog::Measurement { fields, reader }) in &policy.measurements {
                 let Some((from, to)) = measurements.get(key) else { continue };
@@ -188,7 +189,8 @@ impl Planner<'_> {
 
     /// The names of each measurement in InfluxDB and in Quorate, which are the same in all policies.
     fn measurements(&mut self, source: &catalog::Database) -> BTreeMap<Bytes, (String, String)> {
-        let all = BTreeSet::from_iter(source.policies.iter().flat_map(|it| it.measurements.keys()));
+        let all: BTreeSet<_> =
+            source.policies.iter().flat_map(|it| it.measurements.keys()).collect();
         let mut names = Names::new(all.iter().map(|name| &name[..]));
         let what = format!("in database {:?}, measurement", source.name);
         let mut planned = BTreeMap::new();
@@ -215,7 +217,7 @@ impl Planner<'_> {
             let target = self.name(&mut names, name, fix_field, what);
             let known = known.and_then(|known| known.field(target.as_bytes())).map(|it| it.kind);
             let way = self.options.mixed_types;
-            let field = Field::new(name, kinds, (target, known), way, &mut names);
+            let field = Field::new(name, kinds, target, known, way, &mut names);
             if let Some(conflict) = conflict(kinds, "InfluxDB", known) {
                 let text = format!("{what} {name:?} {conflict}");
                 match way {
@@ -247,13 +249,16 @@ impl Planner<'_> {
     /// The retention of a policy in the cluster. An existing policy keeps its own.
     fn retention(&mut self, name: &str, spec: &PolicySpec, known: Option<&map::Database>) -> u64 {
         let known = known.and_then(|known| known.policy_named(Some(&spec.name)));
-        let (retention, wanted) = (known.map_or(spec.duration, |it| it.duration), spec.duration);
+        let retention = known.map_or(spec.duration, |it| it.duration);
+        let wanted = spec.duration;
         if retention != wanted {
             let say = |retention| match retention {
                 0 => "ever".to_owned(),
                 ns => format_duration(Duration::from_nanos(ns)).to_string(),
             };
-            let (policy, here, there) = (&spec.name, say(retention), say(wanted));
+            let policy = &spec.name;
+            let here = say(retention);
+            let there = say(wanted);
             let text = format!(
                 "in database {name:?}, policy {policy:?} keeps points for {here} in Quorate, but \
                  for {there} in InfluxDB"
@@ -273,7 +278,9 @@ impl Planner<'_> {
         if let Some((known, wanted)) = known.zip(wanted)
             && let Some(default) = known.policy_named(None).filter(|it| it.name != wanted.name)
         {
-            let (database, default, wanted) = (&known.name, &default.name, &wanted.name);
+            let database = &known.name;
+            let default = &default.name;
+            let wanted = &wanted.name;
             self.plan.warnings.push(format!(
                 "the default policy of database {database:?} is {default:?} in Quorate, but \
                  {wanted:?} in InfluxDB; 'quorate rp alter {}' changes it",

@@ -75,7 +75,7 @@ pub(crate) fn column(series: u64, field: &str) -> u64 {
 
 /// Identifies the series that a row gets in Quorate.
 fn series_of(table: &Table, row: &Row) -> u64 {
-    let tags = Vec::from_iter(row.tags.iter().map(|(key, value)| (fix_tag(key), fix_tag(value))));
+    let tags: Vec<_> = row.tags.iter().map(|(key, value)| (fix_tag(key), fix_tag(value))).collect();
     // The cluster can have no series whose key is invalid, so all of those count as one that is missing.
     series(&series_key(table.target.measurement.as_bytes(), &tags).unwrap_or_default())
 }
@@ -94,7 +94,7 @@ pub(crate) async fn count(
     ];
     for (first, last) in parts {
         if let Some(part) = span.and_then(|span| span.clip(first, last)) {
-            let counted = sides.retry(|| count_once(sides, (table, scope), part)).await;
+            let counted = sides.retry(|| count_once(sides, table, scope, part)).await;
             portions.extend(counted.map_err(|error| table.explain(error))?);
         }
     }
@@ -119,8 +119,9 @@ pub(crate) async fn tally(
 
 async fn tally_once(sides: &Sides, portion: &Portion, span: Span) -> Result<Tally, Error> {
     let Portion { table, scope, .. } = portion;
-    let calls = Vec::from_iter(table.fields.iter().flat_map(calls).filter(|call| call.is_count));
-    let (columns, mut tally) = (columns(&calls), Tally::new());
+    let calls: Vec<_> = table.fields.iter().flat_map(calls).filter(|call| call.is_count).collect();
+    let columns = columns(&calls);
+    let mut tally = Tally::new();
     let mut read = scope.read(&columns, span, "*");
     while let Some(mut part) = read.next(sides).await? {
         let calls = &calls[part.columns.clone()];
@@ -138,12 +139,15 @@ async fn tally_once(sides: &Sides, portion: &Portion, span: Span) -> Result<Tall
 
 async fn count_once(
     sides: &Sides,
-    (table, scope): (&Arc<Table>, &Scope),
+    table: &Arc<Table>,
+    scope: &Scope,
     span: Span,
 ) -> Result<Vec<Portion>, Error> {
     let calls: Vec<Call<'_>> = table.fields.iter().flat_map(calls).collect();
     let groups = if is_edge(span) { "*" } else { "time(1h), * fill(none)" };
-    let (columns, mut hours, mut series) = (columns(&calls), BTreeMap::<Span, Portion>::new(), 0);
+    let columns = columns(&calls);
+    let mut hours = BTreeMap::<Span, Portion>::new();
+    let mut series = 0;
     let mut read = scope.read(&columns, span, groups);
     while let Some(mut part) = read.next(sides).await? {
         let calls = &calls[part.columns.clone()];
@@ -151,7 +155,7 @@ async fn count_once(
             if row.begins_series {
                 series = series_of(table, row);
             }
-            let hour = hour((table, scope), span, calls, series, row)?;
+            let hour = hour(table, scope, span, calls, series, row)?;
             hours.entry(hour.span).and_modify(|others| others.add(&hour)).or_insert(hour);
         }
     }
@@ -188,7 +192,8 @@ fn calls(field: &Field) -> Vec<Call<'_>> {
 
 /// The portion for one row of the counts, which has one hour of one series.
 fn hour(
-    (table, scope): (&Arc<Table>, &Scope),
+    table: &Arc<Table>,
+    scope: &Scope,
     within: Span,
     calls: &[Call<'_>],
     series: u64,
@@ -201,7 +206,9 @@ fn hour(
         within.clip(time, time.saturating_add(HOUR - 1))
     };
     let span = span.ok_or_else(Error::malformed)?;
-    let (mut values, mut fingerprint, mut census) = (0_u64, 0_u64, 0_u64);
+    let mut values = 0_u64;
+    let mut fingerprint = 0_u64;
+    let mut census = 0_u64;
     for (call, cell) in calls.iter().zip(cells) {
         let bits = match *cell {
             // A count of 0 appears only beside another count of the same statement, so it depends on the division of the read.
@@ -259,14 +266,17 @@ mod tests {
             retention: 0,
             superseded: Vec::new(),
         });
-        let (scope, kind) = (Scope::of(1, &[]), FieldType::Float);
+        let scope = Scope::of(1, &[]);
+        let kind = FieldType::Float;
         let call =
             |text: &str, is_count| Call { text: text.to_owned(), field: "f", kind, is_count };
-        let (calls, mut portions) = ([call("count(f)", true), call("sum(f)", false)], Vec::new());
+        let calls = [call("count(f)", true), call("sum(f)", false)];
+        let mut portions = Vec::new();
         for &(time, count, sum) in rows {
-            let (time, count) = (Token::Integer(time.into()), Token::Integer(count.into()));
+            let time = Token::Integer(time.into());
+            let count = Token::Integer(count.into());
             let row = Row { cells: vec![time, count, Token::Float(sum)], ..Row::default() };
-            append(&mut portions, hour((&table, &scope), Span::ALL, &calls, series, &row).unwrap());
+            append(&mut portions, hour(&table, &scope, Span::ALL, &calls, series, &row).unwrap());
         }
         portions
     }

@@ -115,7 +115,9 @@ impl Precedence {
         }
         let (doubtful, free): (Vec<Point>, Vec<Point>) =
             batch.points().partition(|point| self.is_guarded(point.key(), point.time()));
-        let (mut sifted, mut counts, mut rest) = (Batch::new(), Counts::default(), &doubtful[..]);
+        let mut sifted = Batch::new();
+        let mut counts = Counts::default();
+        let mut rest = &doubtful[..];
         for point in free {
             sifted.push(&point);
         }
@@ -132,7 +134,8 @@ impl Precedence {
 
     /// Finds the values of these points in whose place the cluster has one that stays.
     async fn compare(&self, client: &Client, points: &[Point]) -> Result<Cells, Error> {
-        let (mut cells, mut times) = (Cells::new(), Span { first: i64::MAX, last: i64::MIN });
+        let mut cells = Cells::new();
+        let mut times = Span { first: i64::MAX, last: i64::MIN };
         for point in points {
             let time = point.time();
             times = Span { first: times.first.min(time), last: times.last.max(time) };
@@ -168,7 +171,8 @@ pub(crate) async fn has_written(
     table: &Table,
     times: Span,
 ) -> Result<bool, Error> {
-    let (map, target) = (client.map(), &table.target);
+    let map = client.map();
+    let target = &table.target;
     let database = map.database_named(&target.database);
     if database.and_then(|database| database.policy_named(Some(&target.policy))).is_none() {
         return Ok(false);
@@ -209,7 +213,8 @@ fn scan(Table { target, .. }: &Table, times: Span) -> Query {
 
 /// How many of the first points have series that one request can name. It is at least one.
 fn first_request(points: &[Point]) -> usize {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for series in points.chunk_by(|one, other| one.key() == other.key()) {
         bytes += series[0].key().len();
         if count > 0 && bytes > KEY_BYTES {
@@ -224,9 +229,9 @@ fn first_request(points: &[Point]) -> usize {
 fn narrowest_tag(points: &[Point]) -> Option<TagMatch> {
     let series = points.chunk_by(|one, other| one.key() == other.key());
     let names = Vec::from_iter(series.map(|it| SeriesName::parse(it[0].key())));
-    let keys = BTreeSet::from_iter(names.iter().flat_map(|it| &it.tags).map(|(key, _)| &key[..]));
+    let keys: BTreeSet<_> = names.iter().flat_map(|it| &it.tags).map(|(key, _)| &key[..]).collect();
     let tags = keys.into_iter().map(|key| {
-        (key, BTreeSet::from_iter(names.iter().map(|name| name.tag(key).unwrap_or_default())))
+        (key, names.iter().map(|name| name.tag(key).unwrap_or_default()).collect::<BTreeSet<_>>())
     });
     let (key, values) = tags.max_by_key(|(_, values)| values.len())?;
     let values = values.into_iter().map(Bytes::copy_from_slice).collect();

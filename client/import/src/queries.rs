@@ -71,7 +71,8 @@ impl Query {
 
     /// Whether its results go into this field.
     pub(crate) fn writes(&self, Table { target, .. }: &Table, field: &Field) -> bool {
-        let (select, (database, policy)) = (&self.statement.select, self.parsed.target());
+        let select = &self.statement.select;
+        let (database, policy) = self.parsed.target();
         let name = &target.measurement;
         let is_read = || self.statement.sources().iter().any(|source| source.name.matches(name));
         (database, policy) == (&target.database, &target.policy)
@@ -106,7 +107,8 @@ fn gives_name(column: &ast::Field, name: &str) -> bool {
 
 /// The positions of the queries, each after those that feed it.
 pub(crate) fn in_order(queries: &[Query]) -> Vec<usize> {
-    let (mut order, mut is_placed) = (Vec::new(), vec![false; queries.len()]);
+    let mut order = Vec::new();
+    let mut is_placed = vec![false; queries.len()];
     // Each circle has a query that reads its own results, so some query is always ready.
     while let Some(at) = (0..queries.len()).find(|at| {
         let Relations { upstream, reads_itself, .. } = &queries[*at].relations;
@@ -127,14 +129,15 @@ pub(crate) fn sort_out<T>(
             Err(error.into())
         }
         Err(error) if error.retryable() => {
-            let (code, detail) = (Code::Unavailable, error.to_string());
+            let code = Code::Unavailable;
+            let detail = error.to_string();
             Err(quorate_client::Error::Refused { code, detail }.into())
         }
         outcome => Ok(outcome),
     }
 }
 
-fn not_copied(sides: &Sides, (name, database): (&str, &str), why: &dyn fmt::Display) {
+fn not_copied(sides: &Sides, name: &str, database: &str, why: &dyn fmt::Display) {
     let text =
         format!("the continuous query {name:?} of database {database:?} is not copied: {why}");
     sides.options.emit(Event::Warning(&text));
@@ -152,7 +155,7 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
         let mut query = match ContinuousQuery::parse(&row.text(1)?) {
             Ok(query) => ContinuousQuery { database: own.name.clone(), ..query },
             Err(error) => {
-                not_copied(sides, (&row.text(0)?, &own.source), &error);
+                not_copied(sides, &row.text(0)?, &own.source, &error);
                 continue;
             }
         };
@@ -170,10 +173,10 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
         });
         match continuous::Query::parse(&query.to_string()) {
             Ok(parsed) => queries.push((query, Arc::new(parsed))),
-            Err(error) => not_copied(sides, (&query.name, &own.source), &error),
+            Err(error) => not_copied(sides, &query.name, &own.source, &error),
         }
     }
-    let relations = Relations::of(&Vec::from_iter(queries.iter().map(|(_, parsed)| &**parsed)));
+    let relations = Relations::of(&queries.iter().map(|(_, parsed)| &**parsed).collect::<Vec<_>>());
     let all = queries.into_iter().zip(relations);
     Ok(all.map(|((statement, parsed), relations)| Query { statement, parsed, relations }).collect())
 }
@@ -186,7 +189,7 @@ pub(crate) async fn prepare(
 ) -> Result<Earlier, Error> {
     let admin = sides.client.admin();
     let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
-    let starts = Vec::from_iter(queries.iter().map(|query| Some(query.among(&known)?.from)));
+    let starts: Vec<_> = queries.iter().map(|query| Some(query.among(&known)?.from)).collect();
     let are_dropped = known.is_admin
         && starts.iter().zip(switches).any(|(from, switch)| from.is_some() && switch.start > *from);
     if are_dropped {
@@ -210,14 +213,15 @@ pub(crate) async fn create(
     queries: &[Query],
     switches: &[Switch],
 ) -> Result<Vec<bool>, Error> {
-    let (engine, mut created) = (Engine::new(sides.client.clone(), Limits::default()), Vec::new());
+    let engine = Engine::new(sides.client.clone(), Limits::default());
+    let mut created = Vec::new();
     for (Query { statement: query, .. }, Switch { start, .. }) in queries.iter().zip(switches) {
         let attempt = || async {
             sort_out(engine.create_continuous_query(query, sides.options.now(), *start).await)
         };
         let outcome = sides.retry(attempt).await?;
         if let Err(error) = &outcome {
-            not_copied(sides, (&query.name, &query.database), error);
+            not_copied(sides, &query.name, &query.database, error);
         }
         created.push(outcome.is_ok());
     }

@@ -138,7 +138,8 @@ impl Reader {
             usual: (STATEMENT / width).saturating_sub(CHUNKS).max(SMALLEST_GROUP),
             most: CURSORS / weights.into_iter().max().unwrap_or(1) - CHUNKS,
         };
-        let (database, groups) = (database.to_owned(), groups::divide(keys, sizes).into());
+        let database = database.to_owned();
+        let groups = groups::divide(keys, sizes).into();
         Self { database, source, shards, width, sizes, series: keys.len(), groups }
     }
 
@@ -148,7 +149,8 @@ impl Reader {
             return Ok(vec![Period { span, shards: 1 }]);
         };
         let few = (STATEMENT / (self.width * (self.series + CHUNKS))).max(1);
-        let (mut periods, mut open) = (Vec::<Period>::new(), vec![span]);
+        let mut periods = Vec::<Period>::new();
+        let mut open = vec![span];
         while let Some(span) = open.pop() {
             let shards = self.count_shards(sides, span).await?;
             match (halves(span, duration).filter(|_| shards > few), periods.last_mut()) {
@@ -261,7 +263,8 @@ impl Read<'_> {
     fn next_statement(&mut self) -> Option<(String, Range<usize>, usize)> {
         let Self { scope, span, group_by, next: (position, first), .. } = *self;
         let Group { condition, page, series } = scope.groups.get(position)?;
-        let (mut texts, mut cursors) = (Vec::new(), 0);
+        let mut texts = Vec::new();
+        let mut cursors = 0;
         for column in self.columns.get(first..).filter(|rest| !rest.is_empty())? {
             let more = column.weight * ((*series).max(1) * scope.shards + CHUNKS);
             if cursors > 0 && cursors + more > STATEMENT {
@@ -272,7 +275,8 @@ impl Read<'_> {
         }
         let end = first + texts.len();
         self.next = if end < self.columns.len() { (position, end) } else { (position + 1, 0) };
-        let (texts, source) = (texts.join(", "), &scope.reader.source);
+        let texts = texts.join(", ");
+        let source = &scope.reader.source;
         let statement = format!(
             "SELECT {texts} FROM {source} WHERE {span}{condition} GROUP BY {group_by}{page}"
         );
@@ -284,8 +288,8 @@ impl Read<'_> {
 impl Scope {
     /// The scope of so many series with fields of these types, in one shard.
     pub(crate) fn of(series: usize, kinds: &[FieldType]) -> Self {
-        let keys =
-            Vec::from_iter((0..series).map(|n| format!("m,a={},b={}", n / 50, n % 50).into()));
+        let keys: Vec<_> =
+            (0..series).map(|n| format!("m,a={},b={}", n / 50, n % 50).into()).collect();
         let fields = kinds.iter().map(std::slice::from_ref);
         let reader = Arc::new(Reader::new(("d", "m".to_owned()), Shards::One, fields, &keys));
         Self { groups: Arc::clone(&reader.groups), reader, shards: 1 }
@@ -301,7 +305,8 @@ mod tests {
         for kind in [FieldType::Float, FieldType::String] {
             for (series, fields) in [(1, 1_024), (600, 20), (1_000, 1), (10_000, 1), (10_000, 10)] {
                 let scope = Scope::of(series, &vec![kind; fields]);
-                let columns = Vec::from_iter((0..fields).map(|_| Column::new("f".into(), &[kind])));
+                let columns: Vec<_> =
+                    (0..fields).map(|_| Column::new("f".into(), &[kind])).collect();
                 let (mut read, mut cells, mut statements) =
                     (scope.read(&columns, Span::ALL, "*"), 0, 0);
                 while let (group, Some((_, columns, cursors))) =
@@ -309,7 +314,8 @@ mod tests {
                 {
                     let own = scope.groups[group].series * columns.len();
                     assert!(own * weight(&[kind]) < cursors && cursors <= CURSORS);
-                    (cells, statements) = (cells + own, statements + 1);
+                    cells = cells + own;
+                    statements = statements + 1;
                 }
                 assert_eq!(cells, series * fields);
                 let least = (series + CHUNKS) * fields * weight(&[kind]) / STATEMENT;

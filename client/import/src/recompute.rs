@@ -54,12 +54,15 @@ struct Due {
 impl Recomputation<'_> {
     /// Computes the windows of the queries that were created.
     pub(crate) async fn run(&self) -> Result<Findings, Error> {
-        let (sides, due, mut findings) = (self.sides, self.due(), Findings::default());
+        let sides = self.sides;
+        let due = self.due();
+        let mut findings = Findings::default();
         if !due.is_empty() {
             sides.options.emit(Event::Began(Phase::Computing, due.len() as u64));
         }
         for Due { at, windows, start, times } in due {
-            let (query, ran_from) = (&self.queries[at], self.earlier.starts[at]);
+            let query = &self.queries[at];
+            let ran_from = self.earlier.starts[at];
             let (tally, mut failure) = self.compute(at, times.clone()).await?;
             if failure.is_none() {
                 let deleted = sides.retry(|| deleted_from(sides, query, windows.end)).await?;
@@ -111,7 +114,8 @@ impl Recomputation<'_> {
 
     fn due(&self) -> Vec<Due> {
         let due = |at: usize| {
-            let (windows, start) = (self.switches[at].windows.clone()?, self.switches[at].start?);
+            let windows = self.switches[at].windows.clone()?;
+            let start = self.switches[at].start?;
             // Before the switch, only an earlier run can have left a wrong result. The gateway makes up for missing ones.
             let has_run = self.earlier.starts[at].is_some();
             let first = if has_run { start } else { start.max(windows.start) };
@@ -127,7 +131,8 @@ impl Recomputation<'_> {
         at: usize,
         times: Range<i64>,
     ) -> Result<(Tally, Option<String>), Error> {
-        let (sides, query) = (self.sides, &self.queries[at]);
+        let sides = self.sides;
+        let query = &self.queries[at];
         let has_history = self.earlier.starts[at].is_some() && !self.earlier.are_dropped;
         let outcome = sides.retry(|| compute(sides, query, times.clone(), has_history)).await?;
         let (tally, why) = match outcome {
@@ -150,7 +155,8 @@ async fn deleted_from(
     query: &Query,
     first: i64,
 ) -> Result<Option<Range<i64>>, Error> {
-    let (map, mut all) = (sides.client.map(), None::<Range<i64>>);
+    let map = sides.client.map();
+    let mut all = None::<Range<i64>>;
     let Some((database, policy)) = find(&map, query.parsed.target()) else { return Ok(None) };
     let deletions = sides.client.admin().deletions(&database.name).await?;
     for deletion in &deletions {
@@ -195,7 +201,8 @@ async fn compute(
     times: Range<i64>,
     has_history: bool,
 ) -> Result<Result<Outcome, quorate_influxql::Error>, Error> {
-    let (client, mut history) = (&sides.client, None);
+    let client = &sides.client;
+    let mut history = None;
     let known = client.admin().definitions().await?;
     let Some(stored) = query.among(&known) else { return Ok(Ok(Outcome::default())) };
     if has_history {
@@ -212,7 +219,8 @@ async fn compute(
 }
 
 fn unrepeatable(query: &Query, why: &str, times: &Range<i64>) -> String {
-    let (from, to) = (date(times.start), date(times.end));
+    let from = date(times.start);
+    let to = date(times.end);
     format!(
         "{query} cannot be computed twice, because {why}. Its results from {from} to {to} may come \
          from a part of their points. After the last import, delete them, and run {}",
@@ -222,8 +230,10 @@ fn unrepeatable(query: &Query, why: &str, times: &Range<i64>) -> String {
 
 /// The command that computes these windows from what their source has now.
 fn backfill(query: &Query, times: &Range<i64>) -> String {
-    let (from, to) = (date(times.start), date(times.end));
-    let (database, name) = (&query.statement.database, &query.statement.name);
+    let from = date(times.start);
+    let to = date(times.end);
+    let database = &query.statement.database;
+    let name = &query.statement.name;
     let options = format!("--overwrite --from {from} --to {to}");
     format!("'quorate cq backfill {}'", shell::arguments(&[database, name], &options))
 }

@@ -12,7 +12,8 @@ const REFUSALS: [&str; 2] = ["authorization failed: token '", "authorization fai
 
 /// Whether the source is a gateway, by its answer to `SHOW DIAGNOSTICS`. Fails if it is one of the cluster itself.
 pub(crate) fn check(sides: &Sides, diagnostics: &Result<Value, Error>) -> Result<bool, Error> {
-    let (url, own) = (&sides.influx, format!("{:032x}", sides.client.map().cluster.0));
+    let url = &sides.influx;
+    let own = format!("{:032x}", sides.client.map().cluster.0);
     let is_gateway = match diagnostics {
         // Under another name, the import copies a database within the cluster.
         Ok(answer)

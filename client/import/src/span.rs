@@ -19,7 +19,8 @@ impl Span {
 
     /// The part of this range from `first` to `last`; none if that is empty.
     pub(crate) fn clip(self, first: i64, last: i64) -> Option<Self> {
-        let (first, last) = (self.first.max(first), self.last.min(last));
+        let first = self.first.max(first);
+        let last = self.last.min(last);
         (first <= last).then_some(Self { first, last })
     }
 }

@@ -68,7 +68,8 @@ impl State {
             return Ok(());
         };
         // The newline comes first, so that a torn line does not spoil the next one.
-        let (mut file, line) = (file, format!("\n{key:016x}"));
+        let mut file = file;
+        let line = format!("\n{key:016x}");
         file.write_all(line.as_bytes())
             .map_err(|source| Error::State { path: path.clone(), source })
     }

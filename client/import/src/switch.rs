@@ -73,20 +73,21 @@ async fn last_windows(
     switches: &[Switch],
     at: usize,
 ) -> Result<Option<(i64, Range<i64>)>, Error> {
-    let (query, mut sources) = (&queries[at], Vec::new());
+    let query = &queries[at];
+    let mut sources = Vec::new();
     for table in &plan.tables {
         if query.reads(table) {
             let is_raw = |field: &&Field| writers(queries, table, field).is_empty();
-            sources.push((&**table, Vec::from_iter(table.fields.iter().filter(is_raw))));
+            sources.push((&**table, table.fields.iter().filter(is_raw).collect::<Vec<_>>()));
         }
     }
     // A point with a time in the future says nothing about the switch.
     let now = sides.options.now();
     let raw = last_time(sides, sources, now).await?;
     let upstream = query.relations.upstream.iter().filter(|_| !query.relations.reads_itself);
-    let fed = Vec::from_iter(upstream.filter_map(|at| {
-        Some((&queries[*at], switches[*at].last?, switches[*at].windows.clone()?))
-    }));
+    let fed: Vec<_> = upstream
+        .filter_map(|at| Some((&queries[*at], switches[*at].last?, switches[*at].windows.clone()?)))
+        .collect();
     let Some(last) = fed.iter().map(|it| it.1).chain(raw).max() else { return Ok(None) };
     let pending = |it: &Query| match it.relations.unrepeatable {
         Some(_) => it.schedule().window(last).start,
@@ -133,7 +134,7 @@ async fn has_gone_on(
 fn targets<'p>(plan: &'p Plan, query: &Query) -> Vec<(&'p Table, Vec<&'p Field>)> {
     let mut targets = Vec::new();
     for table in &plan.tables {
-        let fields = Vec::from_iter(table.fields.iter().filter(|it| query.writes(table, it)));
+        let fields: Vec<_> = table.fields.iter().filter(|it| query.writes(table, it)).collect();
         targets.push((&**table, fields));
     }
     targets
@@ -146,7 +147,8 @@ async fn with_start(
     query: &Query,
     found: Option<(i64, Range<i64>)>,
 ) -> Result<Switch, Error> {
-    let (schedule, mut complete) = (query.schedule(), i64::MIN);
+    let schedule = query.schedule();
+    let mut complete = i64::MIN;
     for table in &plan.tables {
         if table.retention > 0 && query.reads(table) {
             complete = complete.max(schedule.window(sides.horizon(table.retention)).end);
@@ -226,7 +228,7 @@ pub(crate) async fn divide(
             };
             division.tables.push(within(&whole, i64::MIN, start.saturating_sub(1)));
             let table = within(&whole, start, i64::MAX);
-            let own = Vec::from_iter(writers.iter().map(|at| (&queries[*at], &switches[*at])));
+            let own: Vec<_> = writers.iter().map(|at| (&queries[*at], &switches[*at])).collect();
             let results = if own.iter().any(|(query, _)| query.relations.unrepeatable.is_some()) {
                 let results = sides.retry(|| count_results(sides, &table, &own)).await;
                 results.map_err(|error| table.explain(error))?
@@ -259,7 +261,8 @@ async fn count_results(
     table: &Table,
     writers: &[(&Query, &Switch)],
 ) -> Result<Option<u64>, Error> {
-    let (columns, mut count) = (Vec::from_iter(table.fields.iter().map(Field::column)), 0);
+    let columns: Vec<_> = table.fields.iter().map(Field::column).collect();
+    let mut count = 0;
     for span in table.spans.iter() {
         for period in table.reader.periods(sides, *span).await? {
             let scope = table.reader.scope(sides, period).await?;

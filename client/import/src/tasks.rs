@@ -59,7 +59,8 @@ impl Sides {
         F: Future<Output = Result<T, Error>>,
     {
         let retries = |patience| Retries::new(Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), patience);
-        let (mut outages, mut refusals) = (retries(OUTAGE), retries(REFUSAL));
+        let mut outages = retries(OUTAGE);
+        let mut refusals = retries(REFUSAL);
         loop {
             let error = match attempt().await {
                 Ok(done) => return Ok(done),

@@ -30,14 +30,16 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error>
     let (mut answer, mut users) = (sides.influx.query("", "SHOW USERS").await?, Vec::new());
     while let Some(row) = answer.next().await? {
         let was_admin = row.cells.get(1) == Some(&Token::Boolean(true));
-        let (admin, is_demoted) = (was_admin && takes_all, was_admin && !takes_all);
+        let admin = was_admin && takes_all;
+        let is_demoted = was_admin && !takes_all;
         users.push(User { name: row.text(0)?, admin, is_demoted, grants: Vec::new() });
     }
     for user in &mut users {
         let mut answer =
             sides.influx.query("", &format!("SHOW GRANTS FOR {}", quote(&user.name))).await?;
         while let Some(row) = answer.next().await? {
-            let (database, privilege) = (row.text(0)?, row.text(1)?);
+            let database = row.text(0)?;
+            let privilege = row.text(1)?;
             let has = |word| privilege == word || privilege == "ALL PRIVILEGES";
             let access = Access { read: has("READ"), write: has("WRITE") };
             let schema =
@@ -97,7 +99,8 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
     let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
     let mut locked = Vec::new();
     for user in users {
-        let (name, present) = (&user.name, known.users().find(|it| it.rights.name == user.name));
+        let name = &user.name;
+        let present = known.users().find(|it| it.rights.name == user.name);
         if present.is_some_and(|it| !it.is_locked()) {
             continue;
         }

@@ -26,7 +26,8 @@ impl Field {
     pub(super) fn new(
         source: &str,
         kinds: &[FieldType],
-        (name, known): (String, Option<FieldType>),
+        name: String,
+        known: Option<FieldType>,
         way: Option<MixedTypes>,
         names: &mut Names,
     ) -> Self {

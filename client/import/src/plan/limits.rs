@@ -40,7 +40,8 @@ pub(super) fn database<'a>(
     measurements: impl Iterator<Item = &'a (String, String)>,
     known: Option<&map::Database>,
 ) -> Vec<Problem> {
-    let (name, mut problems) = (&schema.source, Vec::new());
+    let name = &schema.source;
+    let mut problems = Vec::new();
     let is_new =
         |name: &str| known.is_none_or(|known| known.measurement(name.as_bytes()).is_none());
     let new = Vec::from_iter(measurements.filter(|it| is_new(&it.1)).map(|it| it.0.as_str()));
@@ -48,7 +49,7 @@ pub(super) fn database<'a>(
     let text = excess(name, "measurements", present, &new, MAX_MEASUREMENTS);
     problems.extend(text.map(|text| Problem { text, remedy: EXCLUDE }));
 
-    let mut new = Vec::from_iter(schema.policies.iter().map(|policy| policy.spec.name.as_str()));
+    let mut new: Vec<_> = schema.policies.iter().map(|policy| policy.spec.name.as_str()).collect();
     new.retain(|name| known.is_none_or(|known| known.policy_named(Some(name)).is_none()));
     let present = known.map_or(0, |known| known.policies.len());
     let text = excess(name, "policies", present, &new, MAX_POLICIES);
@@ -65,7 +66,7 @@ fn excess(
     limit: usize,
 ) -> Option<String> {
     let over = new.get(limit.saturating_sub(present)..).filter(|over| !over.is_empty())?;
-    let mut names = Vec::from_iter(over.iter().take(NAMED).map(|name| format!("{name:?}")));
+    let mut names: Vec<_> = over.iter().take(NAMED).map(|name| format!("{name:?}")).collect();
     names.extend((over.len() > NAMED).then(|| format!("and {} more", over.len() - NAMED)));
     Some(format!(
         "database {database:?} would have {} {what}, and Quorate allows {limit}; there is no room for {}",

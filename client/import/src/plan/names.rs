@@ -31,7 +31,7 @@ impl Names {
 pub(super) fn fix_label(name: &str) -> String {
     let fix = |c: char| if name::is_printable(c) && !"/\\".contains(c) { c } else { '_' };
     let mut fixed =
-        String::from_iter(name.chars().map(fix)).replace(RESTORING, &RESTORING.replace('@', "_"));
+        name.chars().map(fix).collect::<String>().replace(RESTORING, &RESTORING.replace('@', "_"));
     if fixed.len() > name::MAX_BYTES {
         fixed.truncate((0..=CUT_LABEL).rfind(|at| fixed.is_char_boundary(*at)).unwrap_or(0));
     }

@@ -15,7 +15,8 @@ const DAY: u64 = 86_400_000_000_000;
 /// A policy for 30 days whose measurement `m` has these fields.
 fn policy(name: &str, fields: &[(&'static str, &[FieldType])]) -> catalog::Policy {
     let fields = fields.iter().map(|(name, kinds)| (Bytes::from(*name), kinds.to_vec()));
-    let (name, duration) = (name.to_owned(), 30 * DAY);
+    let name = name.to_owned();
+    let duration = 30 * DAY;
     catalog::Policy {
         spec: PolicySpec { name, duration, group_duration: DAY, replication: 0 },
         spans: Vec::new(),
@@ -155,12 +156,14 @@ fn limits_are_problems_that_count_what_the_cluster_has() {
 #[test]
 fn points_that_may_stay_longer_than_in_influxdb_are_announced() {
     let said = |map: &ClusterMap, grows, days: u64, group_days: u64| {
-        let (duration, group_duration) = (days * DAY, group_days * DAY);
+        let duration = days * DAY;
+        let group_duration = group_days * DAY;
         let spec =
             PolicySpec { name: "autogen".to_owned(), duration, group_duration, replication: 0 };
         crate::create::overstay(map, &[(PolicyId(1), grows)].into(), "db", &spec)
     };
-    let (empty, known) = (ClusterMap::default(), cluster(Float, 365 * DAY));
+    let empty = ClusterMap::default();
+    let known = cluster(Float, 365 * DAY);
     let text = said(&empty, false, 730, 7).unwrap();
     assert!(text.contains("10 weeks") && text.contains("db autogen --shard-duration 7d"), "{text}");
     for (days, group_days) in [(0, 7), (730, 14), (179, 7), (30, 1)] {

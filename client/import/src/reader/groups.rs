@@ -46,7 +46,7 @@ pub(super) fn divide(keys: &[Bytes], sizes: Sizes) -> Vec<Group> {
     if keys.len() <= sizes.usual {
         return vec![Group { series: keys.len(), ..Group::default() }];
     }
-    let tags = Vec::from_iter(keys.iter().map(|key| Tags::of(key)));
+    let tags: Vec<_> = keys.iter().map(|key| Tags::of(key)).collect();
     let all = Vec::from_iter(&tags);
     let mut divider = Divider { sizes, all: census(&all), groups: Vec::new() };
     if tags.iter().any(|tags| tags.is_ambiguous) {
@@ -71,7 +71,9 @@ impl Divider<'_> {
         };
         let mut by_value = BTreeMap::<&[u8], Vec<&Tags<'_>>>::new();
         series.iter().for_each(|tags| by_value.entry(tags.value(key)).or_default().push(tags));
-        let (mut values, mut count, mut bytes) = (Vec::new(), 0, 0);
+        let mut values = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0;
         for (value, series) in by_value {
             if series.len() > self.sizes.most {
                 let within = self.condition(within, key, &[value], series.len());
@@ -80,10 +82,13 @@ impl Divider<'_> {
             }
             if count + series.len() > self.sizes.usual || bytes > MAX_BYTES {
                 self.group(within, key, &values, count);
-                (values, count, bytes) = (Vec::new(), 0, 0);
+                values = Vec::new();
+                count = 0;
+                bytes = 0;
             }
             values.push(value);
-            (count, bytes) = (count + series.len(), bytes + value.len());
+            count = count + series.len();
+            bytes = bytes + value.len();
         }
         self.group(within, key, &values, count);
     }
@@ -158,7 +163,7 @@ mod tests {
 
     /// The groups for series with these tags, of usually two series and at most three.
     fn groups(series: &str) -> Vec<String> {
-        let keys = Vec::from_iter(series.split(' ').map(|tags| Bytes::from(format!("m,{tags}"))));
+        let keys: Vec<_> = series.split(' ').map(|tags| Bytes::from(format!("m,{tags}"))).collect();
         let groups = divide(&keys, Sizes { usual: 2, most: 3 });
         assert_eq!(groups.iter().map(|group| group.series).sum::<usize>(), keys.len());
         let text = |group: &Group| format!("{}{}", group.condition, group.page);
