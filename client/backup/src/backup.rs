@@ -59,12 +59,15 @@ pub async fn backup(
     dir: &Path,
     options: &BackupOptions,
 ) -> Result<Snapshot, Error> {
-    let (run, only) = (Run::new(client, &options.transfer), options.database.as_deref());
+    let run = Run::new(client, &options.transfer);
+    let only = options.database.as_deref();
     let began_ns = run.now_ns();
     let mut metadata = export(&run, only).await?;
-    let (root, cluster) = (dir.to_owned(), metadata.cluster);
+    let root = dir.to_owned();
+    let cluster = metadata.cluster;
     let target = blocking(move || Target::new(Directory::for_backup(&root, cluster)?)).await?;
-    let (mut copies, mut due) = (BTreeMap::new(), shards(&metadata, |_, _, _| true));
+    let mut copies = BTreeMap::new();
+    let mut due = shards(&metadata, |_, _, _| true);
     let mut dropped_databases = Vec::new();
     for _ in 0..PASSES {
         if !due.is_empty() {
@@ -115,8 +118,8 @@ async fn export(run: &Run, only: Option<&str>) -> Result<Metadata, Error> {
     let kept = Metadata { databases: metadata.databases.clone(), ..Metadata::default() };
     metadata.schemas.retain(|schema| has(&kept, schema.database));
     metadata.definitions.retain(|it| it.database().is_none_or(|id| has(&kept, id)));
-    let queries =
-        Vec::from_iter(metadata.definitions.iter().filter_map(|it| Some(it.as_query()?.id)));
+    let queries: Vec<_> =
+        metadata.definitions.iter().filter_map(|it| Some(it.as_query()?.id)).collect();
     metadata.query_states.retain(|state| queries.binary_search(&state.id).is_ok());
     Ok(metadata)
 }

@@ -178,7 +178,8 @@ impl Directory {
 
     /// Reads a whole file, and compares it with the checksum in its name. `read` is told the size of each piece.
     pub(crate) fn check(&self, name: FileName, mut read: impl FnMut(u64)) -> Result<(), Error> {
-        let (file, mut hash) = (self.open(name)?, Xxh3::new());
+        let file = self.open(name)?;
+        let mut hash = Xxh3::new();
         loop {
             let chunk = self.chunk(name, &file)?;
             if chunk.is_empty() {

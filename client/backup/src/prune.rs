@@ -44,7 +44,9 @@ pub struct Pruned {
 pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Error> {
     let directory =
         if dry_run { Directory::for_reading(dir) } else { Directory::for_pruning(dir) }?;
-    let (mut pruned, mut kinds, mut used) = (Pruned::default(), BTreeMap::new(), BTreeSet::new());
+    let mut pruned = Pruned::default();
+    let mut kinds = BTreeMap::new();
+    let mut used = BTreeSet::new();
     for number in directory.snapshots()?.into_iter().rev() {
         let manifest = directory.manifest(number)?;
         let (count, lacking) =
@@ -62,7 +64,8 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
         pruned.kept.insert(0, number);
         manifest.shards.iter().try_for_each(|entry| mark(&directory, entry.index(), &mut used))?;
     }
-    let (files, newest) = (directory.files()?, pruned.kept.last().copied().unwrap_or(0));
+    let files = directory.files()?;
+    let newest = pruned.kept.last().copied().unwrap_or(0);
     for name in files.iter().filter(|name| matches!(name.kind, Kind::Index(it) if it > newest)) {
         // No snapshot needs these files, so damaged ones may go.
         let _ = or_damage(mark(&directory, *name, &mut used))?;

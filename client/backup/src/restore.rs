@@ -117,7 +117,9 @@ impl Restore {
         options: RestoreOptions,
     ) -> Result<Self, Error> {
         let run = Run::new(client, &options.transfer);
-        let (root, number, database) = (dir.to_owned(), options.snapshot, options.database.clone());
+        let root = dir.to_owned();
+        let number = options.snapshot;
+        let database = options.database.clone();
         let chosen = blocking(move || choose(&root, number, database.as_deref())).await?;
         let map = run.retry(|| client.current_map(CALL_TIMEOUT)).await?;
         let format = chosen.shards.values().map(|it| it.index.shard_format()).max().unwrap_or(1);
@@ -172,7 +174,8 @@ impl Restore {
     /// than [`Transfer::patience`]. The unfinished databases then stay under their working names.
     #[boxed]
     pub async fn run(self) -> Result<Restored, Error> {
-        let (run, admin) = (&self.run, self.run.client.admin());
+        let run = &self.run;
+        let admin = self.run.client.admin();
         let restores = self.begin().await?;
         // Every shard of the metadata has an index; `choose` has checked that.
         let stored =
@@ -251,8 +254,8 @@ impl Restore {
             let policies = wanted.iter_mut().flat_map(|database| &mut database.policies);
             policies.for_each(|policy| Arc::make_mut(policy).duration = 0);
         }
-        let sources =
-            Vec::from_iter(wanted.iter().map(|it| (it, self.name_of(it), self.chosen.origin(it))));
+        let sources: Vec<_> =
+            wanted.iter().map(|it| (it, self.name_of(it), self.chosen.origin(it))).collect();
         let admin = self.run.client.admin();
         if self.is_new_cluster {
             self.run.retry(|| admin.stay_new()).await?;
@@ -269,8 +272,8 @@ impl Restore {
             .collect();
         run.reached(Phase::Copying, shards.len() - loads.len(), shards.len());
         let batch = loads.len().div_ceil(MARKED_BATCHES);
-        let (mut ended, mut loaded) =
-            (stream::iter(loads).buffer_unordered(SHARDS_AT_ONCE), Vec::new());
+        let mut ended = stream::iter(loads).buffer_unordered(SHARDS_AT_ONCE);
+        let mut loaded = Vec::new();
         let mut due = Instant::now() + MARK_AFTER;
         loop {
             let next = if loaded.is_empty() {

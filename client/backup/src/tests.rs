@@ -40,7 +40,8 @@ fn rows(times: &[i64], values: Values) -> Rows {
 
 /// The rows file for one series, in buckets of 16 ns.
 fn encode(rows: &Rows) -> (Vec<u8>, Piece) {
-    let (mut encoder, mut file) = (Encoder::new(Windows::new(16)), Vec::new());
+    let mut encoder = Encoder::new(Windows::new(16));
+    let mut file = Vec::new();
     encoder.add(b"m,t=a", rows, &mut file);
     let content = Content { bytes: file.len() as u64, checksum: xxh3_128(&file) };
     (file, encoder.finish(content))
@@ -65,8 +66,8 @@ fn backup_of(snapshots: &[(Option<&str>, &[i64])]) -> TempDir {
     let root = TempDir::new().unwrap();
     let directory = Directory::for_backup(root.path(), CLUSTER).unwrap();
     for (number, (only, times)) in (1..).zip(snapshots) {
-        let (only, shards) =
-            (only.map(str::to_owned), vec![write_shard(&directory, number, times)]);
+        let only = only.map(str::to_owned);
+        let shards = vec![write_shard(&directory, number, times)];
         directory
             .write_manifest(number, &Manifest { only, shards, ..Manifest::default() })
             .unwrap();
@@ -136,7 +137,7 @@ fn the_files_are_those_of_the_specification() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let vectors = spec::vectors("backup");
     assert_eq!(
-        Vec::from_iter(vectors.iter().map(|it| (it.one("path").to_owned(), hex(&it.bytes)))),
+        vectors.iter().map(|it| (it.one("path").to_owned(), hex(&it.bytes))).collect::<Vec<_>>(),
         expected.map(|(path, bytes)| (path, hex(&bytes)))
     );
 }
@@ -177,7 +178,7 @@ fn verify_finds_a_flipped_bit_in_every_byte_and_every_missing_file() {
         let original = fs::read(&path).unwrap();
         let is_found = || {
             let verified = verify(root.path(), |_| {}).unwrap();
-            Vec::from_iter(verified.damage.iter().map(|it| &it.path)) == [&path]
+            verified.damage.iter().map(|it| &it.path).collect::<Vec<_>>() == [&path]
                 && !verified.broken.is_empty()
         };
         for at in 0..original.len() {
@@ -255,7 +256,9 @@ fn database(id: u32, shards: &[u64]) -> Arc<Database> {
         groups: vec![Arc::new(group)],
         deleted: Vec::new(),
     };
-    let (name, default_policy, policies) = (id.to_string(), policy.id, vec![Arc::new(policy)]);
+    let name = id.to_string();
+    let default_policy = policy.id;
+    let policies = vec![Arc::new(policy)];
     Arc::new(Database {
         id: DatabaseId(id),
         name,
@@ -267,7 +270,9 @@ fn database(id: u32, shards: &[u64]) -> Arc<Database> {
 
 #[test]
 fn prune_keeps_the_last_complete_snapshot_of_the_cluster_of_each_database_and_of_each_shard() {
-    let (two, three, four): (&[u64], &[u64], &[u64]) = (&[1, 2], &[1, 2, 3], &[1, 2, 3, 4]);
+    let two: &[u64] = &[1, 2];
+    let three: &[u64] = &[1, 2, 3];
+    let four: &[u64] = &[1, 2, 3, 4];
     let history: [(&[u64], &[u64]); 8] = [
         (two, &[]),
         (two, &[]),

@@ -128,7 +128,8 @@ impl Run {
 
     /// Reports that `done` of `total` shards have passed a phase.
     pub(crate) fn reached(&self, phase: Phase, done: usize, total: usize) {
-        let (done, total) = (done as u64, total as u64);
+        let done = done as u64;
+        let total = total as u64;
         self.report(|progress| *progress = Progress { phase, done, total, ..*progress });
     }
 

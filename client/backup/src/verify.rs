@@ -44,7 +44,8 @@ pub fn verify(dir: &Path, mut on_progress: impl FnMut(Progress)) -> Result<Verif
 fn verify_all(dir: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Verified, Error> {
     let directory = Directory::for_reading(dir)?;
     // A backup may be running. In this order, the list of files includes all files of the listed snapshots.
-    let (snapshots, files) = (directory.snapshots()?, directory.files()?);
+    let snapshots = directory.snapshots()?;
+    let files = directory.files()?;
     let total = files.iter().filter_map(|name| directory.length(*name).ok()).sum();
     let mut progress = Progress { phase: Phase::Verifying, done: 0, total, bytes: 0 };
     let mut check =

@@ -63,9 +63,11 @@ impl<'a> Owners<'a> {
     pub(super) async fn are_too_few_sound(&self) -> bool {
         let owners = &self.shard.owners;
         let marks = join_all(owners.iter().map(|node| self.own_marks(*node))).await;
-        let up = Vec::from_iter(
-            owners.iter().zip(marks).filter_map(|(node, marks)| Some((*node, marks.ok()?))),
-        );
+        let up: Vec<_> = owners
+            .iter()
+            .zip(marks)
+            .filter_map(|(node, marks)| Some((*node, marks.ok()?)))
+            .collect();
         if up.len() < self.quorum() {
             return false;
         }
@@ -105,7 +107,8 @@ impl<'a> Owners<'a> {
 
     /// The digests of each owner whose copy counts for a quorum.
     pub(super) async fn digests(&self, grid: Windows) -> Result<Vec<(NodeId, Buckets)>, Error> {
-        let (admin, range) = (self.client.admin(), DigestRange::default().bucket(grid.every()));
+        let admin = self.client.admin();
+        let range = DigestRange::default().bucket(grid.every());
         let answers = self
             .ask(|node| admin.quorum_digest(self.shard.id, node, range, DIGEST_TIMEOUT))
             .await?;
@@ -119,10 +122,10 @@ impl<'a> Owners<'a> {
     /// The digest of the whole shard on which a quorum agrees, and those owners. Each has every acknowledged value.
     pub(super) async fn agreed(&self) -> Result<Option<(Sum, Vec<NodeId>)>, Error> {
         let answers = self.digests(Windows::new(0)).await?;
-        let sums =
-            Vec::from_iter(answers.into_iter().map(|(node, all)| (node, total(all.into_values()))));
+        let sums: Vec<_> =
+            answers.into_iter().map(|(node, all)| (node, total(all.into_values()))).collect();
         let holders =
-            |sum: Sum| Vec::from_iter(sums.iter().filter(|it| it.1 == sum).map(|it| it.0));
+            |sum: Sum| sums.iter().filter(|it| it.1 == sum).map(|it| it.0).collect::<Vec<_>>();
         Ok(sums
             .iter()
             .map(|(_, sum)| (*sum, holders(*sum)))
@@ -137,7 +140,7 @@ impl<'a> Owners<'a> {
     {
         let Shard { id, epoch, owners } = &self.shard;
         let answered = &watch::Sender::new(0);
-        let calls = Vec::from_iter(owners.iter().copied().map(|node| {
+        let calls: Vec<_> = owners.iter().copied().map(|node| {
             let answer = call(node);
             let stalled = async move {
                 let _ = answered.subscribe().wait_for(|count| *count >= self.quorum()).await;
@@ -150,8 +153,9 @@ impl<'a> Owners<'a> {
                     error = stalled => Err(error),
                 }
             }
-        }));
-        let (mut answers, mut errors) = (Vec::new(), Vec::new());
+        }).collect();
+        let mut answers = Vec::new();
+        let mut errors = Vec::new();
         for (answer, node) in join_all(calls).await.into_iter().zip(owners) {
             match answer {
                 Ok(answer) => answers.push((*node, answer)),
@@ -180,8 +184,8 @@ impl<'a> Owners<'a> {
 
 /// The texts of the errors of several owners. A clause that they share, such as advice, stands only in its last place.
 fn joined(errors: &[Error]) -> String {
-    let texts = Vec::from_iter(errors.iter().map(Error::to_string));
-    let clauses = Vec::from_iter(texts.iter().flat_map(|text| text.split("; ")));
+    let texts: Vec<_> = errors.iter().map(Error::to_string).collect();
+    let clauses: Vec<_> = texts.iter().flat_map(|text| text.split("; ")).collect();
     let last = clauses.iter().enumerate().filter(|(at, it)| !clauses[at + 1..].contains(it));
     Vec::from_iter(last.map(|(_, clause)| *clause)).join("; ")
 }

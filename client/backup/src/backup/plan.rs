@@ -169,7 +169,9 @@ mod tests {
 
     #[test]
     fn a_growing_shard_is_copied_little_more_than_once() {
-        let (mut model, mut shard, mut copied) = (Model::default(), Replica::new(), 0);
+        let mut model = Model::default();
+        let mut shard = Replica::new();
+        let mut copied = 0;
         for hour in 0..40 {
             shard.extend(written(hour * 100..hour * 100 + 100));
             copied += model.run([&shard, &shard]);
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn a_file_with_deleted_values_is_given_up() {
-        let (mut model, mut shard) = (Model::default(), Replica::from_iter(written(0..1_000)));
+        let mut model = Model::default();
+        let mut shard = Replica::from_iter(written(0..1_000));
         model.run([&shard, &shard]);
         shard.remove(&500);
         assert_eq!(model.run([&shard, &shard]), 999);
@@ -205,7 +208,8 @@ mod tests {
         fn every_run_has_exactly_what_the_owners_have(
             steps in prop::collection::vec((0_u8..4, -600_i64..600, 1_i64..60, any::<u128>()), 1..10),
         ) {
-            let (mut model, mut owners) = (Model::default(), [Replica::new(), Replica::new()]);
+            let mut model = Model::default();
+            let mut owners = [Replica::new(), Replica::new()];
             for (kind, from, length, salt) in steps {
                 let times = BTreeSet::from_iter(from..from + length);
                 // The second owner misses some writes.

@@ -74,7 +74,8 @@ pub(super) async fn copy(
 ) -> Result<Option<Copied>, Error> {
     let entry = earlier.map(|it| it.entry).or_else(|| target.newest.get(&shard).copied());
     let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
-    let (before, mut retries) = (index.clone(), run.retries_of_shard());
+    let before = index.clone();
+    let mut retries = run.retries_of_shard();
     let mut copy = ShardCopy { run, target, shard, saved, index };
     while let Some(owners) = Owners::of(&run.client, shard) {
         let (is_lost, unread) = match copy.attempt(&owners).await {
@@ -162,7 +163,8 @@ impl ShardCopy<'_> {
         // Different shards begin with different owners, so that all nodes share the work.
         let first = (self.shard.0 as usize).checked_rem(holders.len()).unwrap_or(0);
         holders.rotate_left(first);
-        let (client, has_choice) = (self.run.client.clone(), holders.len() > 1);
+        let client = self.run.client.clone();
+        let has_choice = holders.len() > 1;
         for node in holders {
             let downloaded = tokio::select! {
                 biased;
@@ -205,8 +207,8 @@ impl ShardCopy<'_> {
             Index::Image { .. } => Vec::new(),
         };
         let grid = plan::grid(&owners.span().await?, &pieces);
-        let digests =
-            Vec::from_iter(owners.digests(grid).await?.into_iter().map(|(_, buckets)| buckets));
+        let digests: Vec<_> =
+            owners.digests(grid).await?.into_iter().map(|(_, buckets)| buckets).collect();
         for times in plan::plan(&mut pieces, grid, &digests, owners.quorum()) {
             pieces.extend(self.copy_piece(times, grid).await?);
             self.index = Index::Rows(pieces.clone());
@@ -234,7 +236,9 @@ impl ShardCopy<'_> {
 
     /// Writes the index if it has changed.
     async fn save(&mut self) -> Result<ShardEntry, Error> {
-        let (shard, number, index) = (self.shard, self.target.number, self.index.clone());
+        let shard = self.shard;
+        let number = self.target.number;
+        let index = self.index.clone();
         let superseded = match &self.saved {
             Some((entry, saved)) if *saved == index => return Ok(*entry),
             // No snapshot can name an index that was written for the one that is being made.
@@ -252,7 +256,8 @@ impl ShardCopy<'_> {
 
 /// The next few series, or `None` after the last.
 async fn next_batch(rows: &mut StoredRows) -> Result<Option<Vec<(Bytes, Rows)>>, Error> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while bytes < BATCH_BYTES
         && let Some((key, series)) = rows.next().await?
     {

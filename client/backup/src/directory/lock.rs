@@ -29,7 +29,8 @@ pub(super) enum Lock {
 impl Lock {
     /// Excludes other writers. It locks a file, because only those locks reach other hosts over NFS.
     pub(super) fn writer(root: &Path) -> Result<Self, Error> {
-        let (file, held) = (open_or_create(&root.join(LOCK))?, root.join(HELD));
+        let file = open_or_create(&root.join(LOCK))?;
+        let held = root.join(HELD);
         let how = Sharing::Exclusive;
         match Self::take(root, file, how, "a backup or a prune")? {
             Self::Unavailable => {

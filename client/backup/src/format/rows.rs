@@ -91,12 +91,15 @@ pub(crate) fn read_entries(
     bytes: usize,
 ) -> io::Result<Vec<(Bytes, Bytes)>> {
     let is_whole = piece.sum().values == piece.values;
-    let (mut entries, mut size) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut size = 0;
     while size < bytes && !file.fill_buf()?.is_empty() {
-        let (key, mut block) = (take(file)?, take(file)?);
+        let key = take(file)?;
+        let mut block = take(file)?;
         if !is_whole {
             let rows = Rows::decode(&block).map_err(io::Error::other)?;
-            let rows = rows.filter(&Vec::from_iter(rows.times.iter().map(|time| piece.has(*time))));
+            let rows =
+                rows.filter(&rows.times.iter().map(|time| piece.has(*time)).collect::<Vec<_>>());
             if rows.is_empty() {
                 continue;
             }

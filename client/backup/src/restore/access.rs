@@ -120,15 +120,16 @@ impl<'a> Judge<'a> {
 
     fn client(&self, client: &str) -> ClientGrants {
         let all = |entry: Option<&ClientGrants>| entry.map_or(Access::ALL, |it| it.all);
-        let (old, newest) = (self.old.limits(client), self.newest.limits(client));
+        let old = self.old.limits(client);
+        let newest = self.newest.limits(client);
         let mut left =
             ClientGrants { all: all(old).and(all(newest)), ..ClientGrants::nothing(client) };
         for (id, last) in &self.last {
             let last = newest.and_then(|newest| last.clients.get(&newest.client));
-            let (old_single, last_single) =
-                (old.map(|it| it.single(*id)), last.map(|it| it.single(*id)));
-            let (old_single, last_single) =
-                (old_single.unwrap_or_default(), last_single.unwrap_or_default());
+            let old_single = old.map(|it| it.single(*id));
+            let last_single = last.map(|it| it.single(*id));
+            let old_single = old_single.unwrap_or_default();
+            let last_single = last_single.unwrap_or_default();
             let both = old_single.with(all(old)).and(last_single.with(all(newest)));
             left.set(*id, both.and(old_single.with(last_single)));
         }

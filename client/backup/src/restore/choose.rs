@@ -37,7 +37,8 @@ pub(super) struct Stored {
 impl Chosen {
     /// Identifies a database of this snapshot, also in a copy of the directory.
     pub(super) fn origin(&self, database: &Database) -> u64 {
-        let (began, id) = (self.snapshot.began_ns.to_le_bytes(), database.id.0.to_le_bytes());
+        let began = self.snapshot.began_ns.to_le_bytes();
+        let id = database.id.0.to_le_bytes();
         xxh3_64(&[&self.metadata.cluster.0.to_le_bytes()[..], &began, &id].concat())
     }
 }

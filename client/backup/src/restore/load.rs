@@ -82,7 +82,8 @@ async fn ingest(
     shard: RestoredShard,
     piece: &Piece,
 ) -> Result<(), Error> {
-    let (name, piece) = (piece.file.name(shard.source, Kind::Rows), piece.clone());
+    let name = piece.file.name(shard.source, Kind::Rows);
+    let piece = piece.clone();
     let open = move |directory: &Arc<Directory>| {
         directory.check(name, |_| {})?;
         Ok((BufReader::with_capacity(CHUNK_BYTES, directory.open(name)?), piece))

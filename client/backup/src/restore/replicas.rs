@@ -26,7 +26,8 @@ const STALL: Duration = Duration::from_secs(1800);
 
 /// Waits until all `shards` have the replicas that the nodes which are up can give them.
 pub(super) async fn wait(run: &Run, restores: &[Restore], shards: usize) -> Result<(), Error> {
-    let (mut fewest, mut since) = (usize::MAX, Instant::now());
+    let mut fewest = usize::MAX;
+    let mut since = Instant::now();
     loop {
         let left =
             run.retry(|| run.client.admin().unreplicated_shards(restores, CALL_TIMEOUT)).await?;
@@ -34,7 +35,8 @@ pub(super) async fn wait(run: &Run, restores: &[Restore], shards: usize) -> Resu
         if left == 0 {
             return Ok(());
         } else if left < fewest {
-            (fewest, since) = (left, Instant::now());
+            fewest = left;
+            since = Instant::now();
         } else if since.elapsed() > STALL {
             return Err(Error::Unreplicated(left));
         }
@@ -61,8 +63,8 @@ pub(super) async fn compare_all(
     for &(shard, stored) in shards {
         comparisons.push(run.retry(move || compare(run, shard.id, stored)));
     }
-    let (mut all, mut ended) =
-        (Compared::default(), stream::iter(comparisons).buffer_unordered(SHARDS_AT_ONCE));
+    let mut all = Compared::default();
+    let mut ended = stream::iter(comparisons).buffer_unordered(SHARDS_AT_ONCE);
     while let Some(one) = ended.try_next().await? {
         all.values += one.values;
         all.replicas += one.replicas;
@@ -73,15 +75,17 @@ pub(super) async fn compare_all(
 }
 
 async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared, Error> {
-    let (map, admin) = (run.client.map(), run.client.admin());
+    let map = run.client.map();
+    let admin = run.client.admin();
     let refused = |code, what| ClusterError::Refused {
         code,
         detail: format!("restored shard {shard} {what}"),
     };
     let place = admin.find_shard(&map, shard).ok_or_else(|| refused(Code::ShardGone, "is gone"))?;
     let ask = |node| admin.shard_digest(shard, node, DigestRange::default(), DIGEST_TIMEOUT);
-    let answers = join_all(Vec::from_iter(place.shard.owners.iter().copied().map(ask))).await;
-    let (mut expected, mut replicas) = (stored.index.sum(), 0);
+    let answers = join_all(place.shard.owners.iter().copied().map(ask).collect::<Vec<_>>()).await;
+    let mut expected = stored.index.sum();
+    let mut replicas = 0;
     for (answer, node) in answers.into_iter().zip(&place.shard.owners) {
         let found = match answer {
             Err(ClusterError::Unreachable { .. }) => continue,
@@ -92,7 +96,9 @@ async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared,
             expected = found;
         }
         if found != expected {
-            let (node, expected, found) = (map.name_of(*node), expected.values, found.values);
+            let node = map.name_of(*node);
+            let expected = expected.values;
+            let found = found.values;
             return Err(Error::Differs { shard, node, expected, found });
         }
         replicas += 1;
