@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
     let runner = known.runs.turn_at(known.now_ns).map(|turn| &turn.name);
     let parsed = Vec::from_iter(known.queries().map(|query| Query::parse(&query.text).ok()));
-    let mut relations = Relations::of(&Vec::from_iter(parsed.iter().flatten())).into_iter();
+    let mut relations = Relations::of(&parsed.iter().flatten().collect::<Vec<_>>()).into_iter();
     let described = known.queries().zip(&parsed).filter_map(|(query, parsed)| {
         let unrepeatable = parsed.as_ref().and_then(|_| relations.next()?.unrepeatable);
         let backfill = query

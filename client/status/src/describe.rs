@@ -23,7 +23,7 @@ pub fn describe(status: &Snapshot) -> Value {
         "leader": survey.leader(),
         "asked": survey.asked,
         "joining": survey.joining,
-        "unreached": Vec::from_iter(survey.failing.iter().map(direction)),
+        "unreached": survey.failing.iter().map(direction).collect::<Vec<_>>(),
         "slow": survey.slow,
         "shards": shards,
         "hints": accounting(&survey.hints()),

@@ -58,7 +58,7 @@ impl Survey {
         let sentences = all.into_iter().map(|((node, reason), mut diallers)| {
             diallers.cold_sort();
             let is_only_this_client = diallers == [Dialler::Client] && reason.is_none();
-            let diallers = Vec::from_iter(diallers.into_iter().map(|it| self.dialler(it)));
+            let diallers: Vec<_> = diallers.into_iter().map(|it| self.dialler(it)).collect();
             let addr = self.map.node(node).map_or("", |node| &node.addr);
             let sentence = cannot_reach(&diallers, &self.name(node), addr, reason);
             if is_only_this_client && !self.once_reached.contains(&node) {

@@ -21,7 +21,8 @@ impl Snapshot {
         let mut drains = Vec::new();
         let Some(plan) = &self.moves else { return self.survey.undrained() };
         for draining in &plan.draining {
-            let (node, name) = (draining.node, self.survey.name(draining.node));
+            let node = draining.node;
+            let name = self.survey.name(draining.node);
             let owned = self.survey.map.shards().filter(|it| it.shard.owners.contains(&node));
             // A former owner keeps its copy until the move has ended.
             let moving =
@@ -48,8 +49,9 @@ impl Snapshot {
         if making > 0 {
             all.push(format!("{} still to be made", count(making, "copy is", "copies are")));
         } else if let Some(first) = short().next() {
-            let (database, policy, wanted) =
-                (&first.database.name, &first.policy.name, first.policy.replication);
+            let database = &first.database.name;
+            let policy = &first.policy.name;
+            let wanted = first.policy.replication;
             let remedy = if map.active_nodes().count() < wanted as usize {
                 format!("{database}.{policy} needs {wanted} nodes")
             } else {
@@ -82,9 +84,13 @@ impl Snapshot {
         let gap = |node: &NodeForecast| fullest.bytes - node.bytes;
         let roomy = nodes.filter(|node| node.free_bytes > Some(gap(node)));
         let emptiest = roomy.min_by_key(|node| node.bytes)?;
-        let (from, to, gap) = (fullest.node, emptiest.node, gap(emptiest));
+        let from = fullest.node;
+        let to = emptiest.node;
+        let gap = gap(emptiest);
         (gap >= LEAST_GAP.max(fullest.bytes / 5) && self.can_give(from, to, gap / 2)).then(|| {
-            let (from, to, gib) = (self.survey.name(from), self.survey.name(to), gap >> 30);
+            let from = self.survey.name(from);
+            let to = self.survey.name(to);
+            let gib = gap >> 30;
             format!(
                 "a rebalance would help, because {from} has {gib} GiB more than {to}; see 'quorate node-ctl rebalance --dry-run'"
             )

@@ -98,7 +98,8 @@ fn unusable_replicas(status: &Snapshot) -> impl Iterator<Item = String> {
         }
     }
     found.into_iter().map(|((node, word), shards)| {
-        let (node, shards) = (status.survey.name(node), shards.describe());
+        let node = status.survey.name(node);
+        let shards = shards.describe();
         format!("{node} has {word} replicas of {shards}; see 'quorate shard ls'")
     })
 }
@@ -114,7 +115,8 @@ fn replicas_behind(status: &Snapshot) -> impl Iterator<Item = String> {
         }
     }
     found.into_iter().map(|(node, shards)| {
-        let (node, shards) = (status.survey.name(node), shards.describe());
+        let node = status.survey.name(node);
+        let shards = shards.describe();
         format!("{node} is behind in {shards}; see 'quorate hints ls'")
     })
 }

@@ -53,7 +53,8 @@ impl Snapshot {
             let unusable =
                 unusable.filter(|(_, health)| !health.is_usable() && *health != Health::Down);
             all.extend(unusable.map(|(node, health)| {
-                let (node, shard) = (self.survey.name(node), place.shard.id);
+                let node = self.survey.name(node);
+                let shard = place.shard.id;
                 format!("shard {shard} on node {node} is {}", health.word())
             }));
         }

@@ -98,7 +98,9 @@ impl Snapshot {
                 Some(format!("{} {fault}", self.survey.name(node)))
             });
             let faults = faults.collect::<Vec<_>>().join(", ");
-            let (id, database, policy) = (place.shard.id, &place.database.name, &place.policy.name);
+            let id = place.shard.id;
+            let database = &place.database.name;
+            let policy = &place.policy.name;
             format!("  shard {id} ({database}.{policy}): {faults}")
         };
         unsound.iter().map(line).collect()

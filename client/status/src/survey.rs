@@ -105,7 +105,8 @@ impl Survey {
         for node in map.active_nodes() {
             survey.nodes.insert(node.id, None);
         }
-        let (members, asked) = (report.members, report.node);
+        let members = report.members;
+        let asked = report.node;
         for (node, answer) in members {
             if map.node(node).is_none_or(|node| !node.is_member()) {
                 continue;
@@ -207,9 +208,10 @@ impl Survey {
     /// Says that an upgrade is unfinished, if the nodes that answered differ in their version or their protocol.
     pub fn unfinished_upgrade(&self) -> Option<String> {
         let numbers = |node: &NodeStatus| {
-            Vec::from_iter(node.version.split('.').map(|it| it.parse::<u32>().ok()))
+            node.version.split('.').map(|it| it.parse::<u32>().ok()).collect::<Vec<_>>()
         };
-        let (version, minor) = (self.answers().map(numbers).max()?, self.minors.values().max());
+        let version = self.answers().map(numbers).max()?;
+        let minor = self.minors.values().max();
         let is_older = |node: &&NodeStatus| {
             numbers(node) < version
                 || self.minors.get(&node.node).is_some_and(|own| Some(own) < minor)
@@ -228,7 +230,7 @@ impl Survey {
     #[doc(hidden)]
     pub fn slow_line(&self) -> Option<String> {
         let has_notice = self.notices.values().flatten().any(|it| it.kind == "slow_node");
-        let names = Vec::from_iter(self.slow.iter().map(|node| self.name(*node)));
+        let names: Vec<_> = self.slow.iter().map(|node| self.name(*node)).collect();
         (!has_notice && !names.is_empty()).then(|| {
             format!(
                 "this client finds {} much slower than the other nodes, and asks there last: check the link and the disk",
@@ -300,7 +302,8 @@ impl Survey {
             down.map(|(id, _)| format!("node {} is down", self.name(*id))).collect();
         let full = self.queues().filter(|(_, queue)| queue.pending > 0);
         all.extend(full.map(|(holder, queue)| {
-            let (holder, target) = (self.name(holder), self.name(queue.target));
+            let holder = self.name(holder);
+            let target = self.name(queue.target);
             let hints =
                 count(usize::try_from(queue.pending).unwrap_or(usize::MAX), "hint", "hints");
             format!("{holder} has {hints} for {target}")
@@ -311,7 +314,8 @@ impl Survey {
 
 /// A node tells its protocol only in the greeting of a connection.
 async fn minors(client: &Client, nodes: Vec<NodeId>) -> BTreeMap<NodeId, u16> {
-    let (admin, deadline) = (client.admin(), Instant::now() + CONNECT_TIMEOUT);
+    let admin = client.admin();
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
     for node in nodes.iter().filter(|node| admin.minor_version(**node).is_none()) {
         let _ = timeout_at(deadline, admin.node_status(*node, CONNECT_TIMEOUT)).await;
     }

@@ -43,7 +43,8 @@ fn advise(database: &str, measurement: &MeasurementUsage) -> Option<Advice> {
     if values.value < MANY_VALUES.max(measurement.series.value / 2) {
         return None;
     }
-    let (key, name) = (String::from_utf8_lossy(tag), String::from_utf8_lossy(&measurement.name));
+    let key = String::from_utf8_lossy(tag);
+    let name = String::from_utf8_lossy(&measurement.name);
     let text = format!(
         "The tag {key:?} has {} values, and makes most series of {name:?}.\nIf that is a mistake, write it as a \
          field, and delete the series that have the tag.",
@@ -65,7 +66,8 @@ fn deletion(database: &str, measurement: &[u8], tag: &[u8]) -> Option<String> {
 pub fn gaps(usage: &DatabaseUsage) -> Vec<String> {
     let mut gaps = Vec::new();
     if let Some((shard, reason)) = usage.unmeasured.first() {
-        let (missing, all) = (usage.unmeasured.len(), count(usage.shards, "shard", "shards"));
+        let missing = usage.unmeasured.len();
+        let all = count(usage.shards, "shard", "shards");
         gaps.push(format!(
             "the measurements leave out {missing} of {all}; shard {shard}: {reason}"
         ));
