@@ -38,7 +38,9 @@ pub(crate) async fn run(
     piece: u64,
 ) -> Result<(usize, usize), Box<dyn Error>> {
     let options = LineOptions::from(&WriteOptions::at(Level::Quorum));
-    let (mut written, mut rejected, mut lines_before) = (0, 0, 0);
+    let mut written = 0;
+    let mut rejected = 0;
+    let mut lines_before = 0;
     let mut text = Vec::new();
     loop {
         text.clear();
@@ -52,7 +54,8 @@ pub(crate) async fn run(
             Ok(loaded) => loaded,
             // The failure is temporary, so the failed rows are sent once more.
             Err(error) if error.write.retryable() => {
-                let (batch, failed) = (&error.batch, &error.write);
+                let batch = &error.batch;
+                let failed = &error.write;
                 let receipt = client.resend("metrics", batch, failed, &options.write).await?;
                 written += failed.receipt.rows();
                 LinesReceipt { receipt, lines: error.lines, rejected: error.rejected }

@@ -43,7 +43,9 @@ pub(crate) async fn run(
     file: impl BufRead,
 ) -> Result<(usize, usize), Box<dyn Error>> {
     let options = WriteOptions { retry_for: RETRY_FOR, ..client.options().clone() };
-    let (mut batch, mut written, mut skipped) = (Batch::new(), 0, 0);
+    let mut batch = Batch::new();
+    let mut written = 0;
+    let mut skipped = 0;
     for (number, line) in (1..).zip(file.lines()).skip(1) {
         match point(&line?) {
             Ok(point) => batch.push(&point),

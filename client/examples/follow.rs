@@ -31,7 +31,8 @@ pub(crate) async fn run(
     subscription: &mut Subscription,
     batches: usize,
 ) -> Result<usize, Box<dyn Error>> {
-    let (mut rows, mut received) = (0, 0);
+    let mut rows = 0;
+    let mut received = 0;
     while received < batches
         && let Some(event) = subscription.next().await
     {

@@ -82,7 +82,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn serve(device: TcpStream, writer: Writer, mut stop: watch::Receiver<()>) -> io::Result<()> {
     let mut device = BufReader::new(device);
     loop {
-        let (mut line, mut limited) = (String::new(), (&mut device).take(LONGEST_LINE));
+        let mut line = String::new();
+        let mut limited = (&mut device).take(LONGEST_LINE);
         tokio::select! {
             biased;
             _ = stop.changed() => return Ok(()),

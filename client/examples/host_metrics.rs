@@ -49,7 +49,8 @@ pub(crate) async fn run(
     let series = load.series(&[("host", host)])?;
     let mut ticks = interval(Duration::from_secs(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut batch, mut written) = (Batch::new(), 0);
+    let mut batch = Batch::new();
+    let mut written = 0;
     for _ in 0..samples {
         ticks.tick().await;
         let (one, five, fifteen) = averages()?;

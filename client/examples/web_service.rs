@@ -68,7 +68,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn serve(listener: TcpListener, client: &Client, writer: &Writer) -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let (client, writer) = (client.clone(), writer.clone());
+        let client = client.clone();
+        let writer = writer.clone();
         tokio::spawn(async move {
             if let Err(error) = answer(stream, &client, &writer).await {
                 eprintln!("{error}");
@@ -125,7 +126,8 @@ async fn report(client: &Client, age: Duration) -> Result<String, quorate_client
     let rows: Vec<Minute> = client.influxql("metrics", REPORT).bind("age", age).fetch_all().await?;
     let line = |Minute { route, requests, slowest, since_1970 }| {
         let minute = since_1970.as_secs() / 60;
-        let (hour, minute) = (minute / 60 % 24, minute % 60);
+        let hour = minute / 60 % 24;
+        let minute = minute % 60;
         format!("{hour:02}:{minute:02} {route} {requests} requests, slowest {slowest:.3} s\n")
     };
     Ok(rows.into_iter().map(line).collect())

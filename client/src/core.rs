@@ -210,7 +210,8 @@ impl Core {
     fn unreached(&self) -> Error {
         let silent = || format!("no answer; {}", self.advice_for_all());
         let reason = self.lockout().or_else(|| self.last_failure()).unwrap_or_else(silent);
-        let seeds = Vec::from_iter(self.seeds.iter().map(|seed| self.with_local(seed))).join(",");
+        let seeds =
+            self.seeds.iter().map(|seed| self.with_local(seed)).collect::<Vec<_>>().join(",");
         Error::Unreachable { seeds, reason }
     }
 
@@ -233,7 +234,8 @@ impl Core {
     }
 
     pub(crate) fn next_batch_id(&self) -> BatchId {
-        let (high, low) = (self.env.entropy.next_u64(), self.env.entropy.next_u64());
+        let high = self.env.entropy.next_u64();
+        let low = self.env.entropy.next_u64();
         BatchId(u128::from(high) << 64 | u128::from(low))
     }
 }

@@ -254,7 +254,9 @@ mod tests {
         assert_eq!(format!("{error:?}"), "database not found: \"x\"; create it");
         assert!(format!("{error:#?}").contains("code: DatabaseNotFound"));
 
-        let (owner, shard, reason) = (NodeId(1), ShardId(2), Lacking::Refused);
+        let owner = NodeId(1);
+        let shard = ShardId(2);
+        let reason = Lacking::Refused;
         let push = PushError {
             code: Code::Busy,
             certainty: Certainty::Definite,
@@ -275,7 +277,8 @@ mod tests {
         }
 
         let rows: Vec<RowId> = (0..20_000).map(|row| RowId { measurement: 1, row }).collect();
-        let (code, certainty) = (Code::Busy, Certainty::Definite);
+        let code = Code::Busy;
+        let certainty = Certainty::Definite;
         let failed = vec![FailedRows { rows, shard: None, code, certainty, detail: String::new() }];
         let receipt = Box::new(Receipt {
             version: Version(7),

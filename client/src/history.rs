@@ -315,7 +315,8 @@ impl Notes {
     pub(crate) fn note(&self, owner: Option<NodeId>, step: impl FnOnce() -> Option<Step>) {
         let Some(recorder) = &self.recorder else { return };
         let Some(step) = step() else { return };
-        let (at, bytes) = (recorder.started.elapsed(), step.bytes());
+        let at = recorder.started.elapsed();
+        let bytes = step.bytes();
         let mut kept = recorder.kept.locked();
         if kept.bytes + bytes > recorder.most_bytes {
             kept.left_out += 1;

@@ -145,7 +145,7 @@ pub(crate) async fn query(
         evaluator => evaluator,
     };
     let start = |outset| rows::start(core, query, evaluator.as_ref(), bytes, outset);
-    prepared(core, query, "rows", (time, bytes), start).await
+    prepared(core, query, "rows", time, bytes, start).await
 }
 
 pub(crate) async fn query_versions(
@@ -158,7 +158,7 @@ pub(crate) async fn query_versions(
         return Err(Error::refused(quorate_protocol::code::Code::Invalid, detail));
     }
     let start = |outset| rows::scanned(core, query, scan::Scanned::versioned, outset);
-    prepared(core, query, "rows", (time, None), start).await
+    prepared(core, query, "rows", time, None, start).await
 }
 
 pub(crate) async fn aggregate(
@@ -172,7 +172,7 @@ pub(crate) async fn aggregate(
     query.check_without_rows()?;
     let evaluator = keys.compile(query, Output::Windows(grid))?;
     let start = |outset| aggregate::start(core, query, &evaluator, bytes, outset);
-    prepared(core, query, "windows", (time, bytes), start).await
+    prepared(core, query, "windows", time, bytes, start).await
 }
 
 pub(crate) async fn list(
@@ -190,5 +190,5 @@ pub(crate) async fn list(
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;
     let listed = (listed, keys.names_after.as_ref());
     let start = |outset| names::start(core, query, &evaluator, listed, bytes, outset);
-    prepared(core, query, "names", (time, bytes), start).await
+    prepared(core, query, "names", time, bytes, start).await
 }

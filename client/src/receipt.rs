@@ -234,7 +234,7 @@ mod tests {
             rows: 10,
             reached,
             copies: vec![stored(1), stored(2), OwnerCopy { owner: NodeId(3), state: hinted }],
-            tracker: Record::new(3).tracker((0, 0)),
+            tracker: Record::new(3).tracker(0, 0),
             resend: None,
         };
         let mut receipt = Receipt {

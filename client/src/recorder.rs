@@ -123,7 +123,9 @@ impl Recorder {
     /// writer at a time: each sample of a histogram goes into only one report.
     pub fn report_every(&self, interval: Duration, writer: &Writer) {
         let interval = interval.clamp(Duration::from_millis(1), FOREVER);
-        let (recorder, last, target) = (self.clone(), self.clone(), writer.clone());
+        let recorder = self.clone();
+        let last = self.clone();
+        let target = writer.clone();
         let reports = async move {
             let mut ticks = interval_at(Instant::now() + interval, interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -162,7 +164,8 @@ impl Recorder {
         let points = registry.take_points(writer.now());
         let pushes: Vec<_> = points.into_iter().map(|point| writer.try_push(&point?)).collect();
         async move {
-            let (mut lost, mut last_error) = (0, None);
+            let mut lost = 0;
+            let mut last_error = None;
             for push in pushes {
                 if let Err(error) = async { push?.await }.await {
                     lost += 1;

@@ -362,7 +362,8 @@ async fn start(
     policy: Option<&str>,
     kind: Kind<'_>,
 ) -> Result<Subscription, Error> {
-    let (core, options) = (&group.client.core, group.options.clone());
+    let core = &group.client.core;
+    let options = group.options.clone();
     if core.cancel.is_cancelled() {
         return Err(Error::Closed);
     }
@@ -379,7 +380,8 @@ async fn start(
         let detail = format!("{policy:?} in database {database:?}");
         Error::refused(Code::PolicyNotFound, detail)
     })?;
-    let (mut shards, mut limit) = (Shards::new(&options, group.seen.join()), options.buffer_bytes);
+    let mut shards = Shards::new(&options, group.seen.join());
+    let mut limit = options.buffer_bytes;
     if let Kind::Forwarding(position) = kind {
         shards.forward_from(position);
         // The sources pause instead.

@@ -144,7 +144,8 @@ mod tests {
         };
         let text = r#"door_event,house=a\ b state="open",type="front" 7"#;
         assert_eq!(line(event.to_point()), text);
-        (event.floor, event.temperature) = (Some(2), Some(20.5));
+        event.floor = Some(2);
+        event.temperature = Some(20.5);
         let text = r#"door_event,floor=2,house=a\ b state="open",temp=20.5,type="front" 7"#;
         assert_eq!(line(event.to_point()), text);
     }
@@ -194,7 +195,8 @@ mod tests {
             #[point(time)]
             at: Duration,
         }
-        let (from, to) = ([10, 0, 0, 1].into(), "::1".parse().ok());
+        let from = [10, 0, 0, 1].into();
+        let to = "::1".parse().ok();
         let ping = Ping { from, to, took: Duration::from_micros(3), at: 7 };
         assert_eq!(line(ping.to_point()), r#"ping,from=10.0.0.1 to="::1",took=3000i 7"#);
         let too_late = Err(PointError::TimeOutOfRange(i64::MAX));

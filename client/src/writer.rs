@@ -177,7 +177,8 @@ impl Writers {
         let cluster = core.pool.dialer().identity().cluster;
         let owner = Owner { cluster, database: database.clone() };
         let (store, found) = Store::open(&spool, &owner, core.env.entropy.next_u64())?;
-        let (store, config) = (core.attach_spool(store, &found), spool.writer);
+        let store = core.attach_spool(store, &found);
+        let config = spool.writer;
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
         let target = Arc::new(Target::new(core, database, spool.create_database));

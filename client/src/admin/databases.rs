@@ -169,7 +169,7 @@ impl Admin<'_> {
         name: &str,
         options: &PolicyOptions,
     ) -> Result<(), Error> {
-        self.ensure((name, None), options, options.new_database(name)).await
+        self.ensure(name, None, options, options.new_database(name)).await
     }
 
     /// Creates a retention policy. If the policy exists, checks that it has these settings. Writes and queries use it
@@ -187,9 +187,10 @@ impl Admin<'_> {
         name: &str,
         options: &PolicyOptions,
     ) -> Result<(), Error> {
-        let (policy, default) = (options.spec(name), false);
+        let policy = options.spec(name);
+        let default = false;
         let change = Change::CreatePolicy { database: database.to_owned(), policy, default };
-        self.ensure((database, Some(name)), options, change).await
+        self.ensure(database, Some(name), options, change).await
     }
 
     /// Changes the given settings of a retention policy. They apply to shard groups that are created from now on; a
@@ -208,7 +209,8 @@ impl Admin<'_> {
         name: &str,
         options: &PolicyOptions,
     ) -> Result<(), Error> {
-        let (database, name) = (database.to_owned(), name.to_owned());
+        let database = database.to_owned();
+        let name = name.to_owned();
         let change = Change::AlterPolicy { database, name, change: options.change() };
         self.change_metadata(change).await.map(drop)
     }
@@ -222,7 +224,8 @@ impl Admin<'_> {
     /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn set_default_policy(self, database: &str, name: &str) -> Result<(), Error> {
-        let (database, name) = (database.to_owned(), name.to_owned());
+        let database = database.to_owned();
+        let name = name.to_owned();
         self.change_metadata(Change::SetDefaultPolicy { database, name }).await.map(drop)
     }
 
@@ -235,7 +238,8 @@ impl Admin<'_> {
     /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn drop_policy(self, database: &str, name: &str) -> Result<(), Error> {
-        let (database, name) = (database.to_owned(), name.to_owned());
+        let database = database.to_owned();
+        let name = name.to_owned();
         self.change_metadata(Change::DropPolicy { database, name }).await.map(drop)
     }
 
@@ -270,7 +274,8 @@ impl Admin<'_> {
     /// Applies `change` unless the policy exists already. A `policy` of `None` means the database's default policy.
     async fn ensure(
         self,
-        (database, policy): (&str, Option<&str>),
+        database: &str,
+        policy: Option<&str>,
         options: &PolicyOptions,
         change: Change,
     ) -> Result<(), Error> {

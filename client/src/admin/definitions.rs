@@ -118,7 +118,8 @@ impl Admin<'_> {
         if std::mem::replace(&mut known.map_reloads, reloads) != reloads {
             known.index = known.index.min(self.core.topology.map().index);
         }
-        let (index, edition) = (known.index, known.edition);
+        let index = known.index;
+        let edition = known.edition;
         let request = |own: MetaIndex| ListDefinitions { meta_index: own.max(index), edition };
         let (reply, payload) =
             match self.core.ask_any(ListDefinitions::MINOR, request, timeout).await {
@@ -133,8 +134,11 @@ impl Admin<'_> {
         if reply.edition != edition {
             known.list = postcard::from_bytes(list).map_err(malformed)?;
         }
-        (known.index, known.edition, known.runs) = (reply.index, reply.edition, runs);
-        (known.now_ns, known.is_admin) = (reply.now_ns, reply.is_admin);
+        known.index = reply.index;
+        known.edition = reply.edition;
+        known.runs = runs;
+        known.now_ns = reply.now_ns;
+        known.is_admin = reply.is_admin;
         Ok(())
     }
 
@@ -152,7 +156,8 @@ impl Admin<'_> {
         }
         let [salt, one, other] = [(); 3].map(|()| self.core.env.next_u128().to_le_bytes());
         let stamp = std::array::from_fn(|at| if at < 16 { one[at] } else { other[at - 16] });
-        let (rounds, password) = (PasswordHash::ROUNDS, password.to_owned());
+        let rounds = PasswordHash::ROUNDS;
+        let password = password.to_owned();
         let hashed = tokio::task::spawn_blocking(move || {
             let mut key = [0; 32];
             let iterations = NonZeroU32::new(rounds).unwrap_or(NonZeroU32::MIN);
@@ -180,7 +185,8 @@ impl Admin<'_> {
             return Ok(None);
         }
         let request = |meta_index, _| CheckPassword { meta_index, name: name.to_owned() };
-        let (password, deadline) = (Bytes::from(password.to_owned()), deadline_in(timeout));
+        let password = Bytes::from(password.to_owned());
+        let deadline = deadline_in(timeout);
         let (_, (checked, _)) =
             self.core.ask_until(ListDefinitions::MINOR, request, password, deadline).await?;
         Ok(checked.stamp)

@@ -227,12 +227,13 @@ impl Admin<'_> {
         of: &Database,
         known: Option<Arc<Deletions>>,
     ) -> Result<Arc<Deletions>, Error> {
-        let (database, minor) = (of.id, ListNewDeletions::MINOR);
+        let database = of.id;
+        let minor = ListNewDeletions::MINOR;
         let is_spoken = self.core.pool.up().iter().all(|it| it.welcome().minor >= minor);
         if let Some(known) = known.clone().filter(|_| is_spoken) {
             self.fresh_map().await?;
-            let (after, deadline) =
-                (known.newest(), Instant::now() + self.core.config.meta_timeout);
+            let after = known.newest();
+            let deadline = Instant::now() + self.core.config.meta_timeout;
             let request = |meta_index, _| ListNewDeletions { database, meta_index, after };
             let (connection, (answer, list)) =
                 self.core.ask_until(minor, request, Bytes::new(), deadline).await?;

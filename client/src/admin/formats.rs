@@ -26,7 +26,8 @@ impl Admin<'_> {
     /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn check_shard_format(self, format: u32, node: Option<NodeId>) -> Result<(), Error> {
-        let (request, timeout) = (CheckFormat { format }, self.core.config.meta_timeout);
+        let request = CheckFormat { format };
+        let timeout = self.core.config.meta_timeout;
         match node {
             // Every version takes the first format, and the earlier ones cannot be asked.
             _ if format <= 1 => Ok(()),

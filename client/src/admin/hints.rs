@@ -223,7 +223,8 @@ fn take(buffer: &mut BytesMut) -> Result<(HintInfo, Bytes), EntryError> {
     let (info, rest) = piece(buffer)?;
     let (batch, _) = piece(rest)?;
     let decoded = postcard::from_bytes(info).map_err(|_| EntryError::Malformed)?;
-    let (info, batch) = (info.len(), batch.len());
+    let info = info.len();
+    let batch = batch.len();
     buffer.advance(4 + info + 4);
     Ok((decoded, buffer.split_to(batch).freeze()))
 }
@@ -269,7 +270,8 @@ mod tests {
         let entries = [entry(1, b"one"), entry(2, b""), entry(300, &[9; 500])];
         let whole: Vec<u8> = entries.iter().flat_map(|(_, bytes)| bytes.clone()).collect();
         for step in [1, 2, 7, 100, whole.len()] {
-            let (mut buffer, mut found) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut found = Vec::new();
             for chunk in whole.chunks(step) {
                 buffer.extend_from_slice(chunk);
                 while let Ok((info, batch)) = take(&mut buffer) {

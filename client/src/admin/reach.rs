@@ -64,7 +64,8 @@ impl Admin<'_> {
 
     /// Says so if the node of this host answers only at its local address, which no other host can use.
     async fn only_locally(self, node: NodeId) -> Option<String> {
-        let (peer, dialer) = (self.peer(node)?, self.core.pool.dialer());
+        let peer = self.peer(node)?;
+        let dialer = self.core.pool.dialer();
         let connection = peer.connection()?;
         let error = dialer.try_advertised(&peer.addr(), &connection).await.err()?;
         Some(format!("it answers only at {}; {error}", connection.remote_addr()))

@@ -115,7 +115,8 @@ impl Admin<'_> {
             return Err(Error::refused(Code::Unsupported, detail));
         }
         let RepairRange { from, to, up_to, mode, with } = range;
-        let (meta_index, with) = (core.topology.map().index, with.unwrap_or(NodeId(0)));
+        let meta_index = core.topology.map().index;
+        let with = with.unwrap_or(NodeId(0));
         let request = Repair { shard, meta_index, from, to, up_to, with, mode };
         let mut stream =
             connection.open_stream(&request, Bytes::new(), deadline).await.map_err(failed)?;

@@ -110,7 +110,8 @@ impl Admin<'_> {
         }
         let owners = self.first_owners().await?;
         // Nodes go through all their shards after each new map, and concurrent commands share one.
-        let (owners, mut filling) = (&owners[..], Vec::new());
+        let owners = &owners[..];
+        let mut filling = Vec::new();
         for (at, (source, database)) in created.into_iter().enumerate() {
             filling.push(async move {
                 (at, self.fill_restored(metadata, source, database, owners).await)
@@ -244,7 +245,8 @@ impl Admin<'_> {
         let to_live = plan.moves.iter().filter(|it| it.to.is_some_and(|to| up.contains(&to)));
         let growing: BTreeSet<ShardId> = to_live.map(|it| it.shard).collect();
         let is_cut_short = plan.count > plan.moves.len() as u64;
-        let (mut count, mut waiting) = (0, Vec::new());
+        let mut count = 0;
+        let mut waiting = Vec::new();
         for ShardPlace { database, policy, shard, .. } in map.shards().filter(is_restored) {
             let lacking = lacking.get(&shard.id).map_or(&[][..], |nodes| &nodes[..]);
             if shard.owners.iter().all(|owner| lacking.contains(owner)) {
@@ -263,7 +265,7 @@ impl Admin<'_> {
             let grows = may_grow && (is_cut_short || growing.contains(&shard.id));
             if grows || !is_filled(shard, lacking, &up) {
                 count += 1;
-                let why = hold_up(&map, shard, (lacking, &up), next.get(&shard.id).copied());
+                let why = hold_up(&map, shard, lacking, &up, next.get(&shard.id).copied());
                 waiting.extend(why.map(|why| (shard.id, why, shell::operand(&database.name))));
             }
         }
@@ -367,7 +369,8 @@ impl Admin<'_> {
             };
             restores.iter().filter_map(of).collect()
         };
-        let (mut grants, mut tokens) = (Vec::new(), Vec::new());
+        let mut grants = Vec::new();
+        let mut tokens = Vec::new();
         for entry in access.map_or(&[][..], |metadata| &metadata.grants) {
             let databases = renumber(&entry.databases);
             grants.push(ClientGrants { databases, ..ClientGrants::clone(entry) });
@@ -399,7 +402,8 @@ impl Admin<'_> {
 
     /// The members that are up, ascending.
     fn members_up(self) -> Vec<NodeId> {
-        let (map, live) = (self.core.topology.map(), self.core.live());
+        let map = self.core.topology.map();
+        let live = self.core.live();
         map.active_nodes().map(|node| node.id).filter(|node| live.contains(node)).collect()
     }
 
@@ -455,7 +459,8 @@ fn is_filled(shard: &Shard, lacking: &[NodeId], up: &[NodeId]) -> bool {
 fn hold_up(
     map: &ClusterMap,
     shard: &Shard,
-    (lacking, up): (&[NodeId], &[NodeId]),
+    lacking: &[NodeId],
+    up: &[NodeId],
     next: Option<&PlannedMove>,
 ) -> Option<String> {
     if let Some(node) = shard.owners.iter().find(|owner| !up.contains(owner)) {
@@ -487,7 +492,8 @@ fn spec_of(policy: &Policy) -> PolicySpec {
 /// The groups of a database, with their shards dealt out to the `nodes` in turn. A shard that the `new` database has
 /// already stays with its owner if that is among them.
 fn place(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGroup> {
-    let (mut turns, mut groups) = (nodes.iter().copied().cycle(), Vec::new());
+    let mut turns = nodes.iter().copied().cycle();
+    let mut groups = Vec::new();
     for old in &source.policies {
         let Some(policy) = new.policy_named(Some(&old.name)) else { continue };
         for group in &old.groups {
@@ -497,7 +503,8 @@ fn place(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGro
                 *owner =
                     shard.owners.iter().copied().find(|it| nodes.contains(it)).unwrap_or(*owner);
             }
-            let (start, end) = (group.start, group.end);
+            let start = group.start;
+            let end = group.end;
             groups.push(RestoredGroup { policy: policy.id, start, end, owners });
         }
     }
@@ -549,7 +556,8 @@ fn split_retired(mut deletion: Deletion) -> Vec<Deletion> {
 
 /// Pairs the shards of a database with those of its restored copy. Returns `None` if the copy lacks some.
 fn pair(source: &Database, new: &Database) -> Option<Restore> {
-    let (mut shards, mut durations) = (Vec::new(), Vec::new());
+    let mut shards = Vec::new();
+    let mut durations = Vec::new();
     for old in &source.policies {
         let policy = new.policy_named(Some(&old.name))?;
         durations.push((policy.id, old.duration));
@@ -557,7 +565,8 @@ fn pair(source: &Database, new: &Database) -> Option<Restore> {
             let copies = &policy.group_at(group.start)?.shards;
             for (at, source) in group.shards.iter().enumerate() {
                 let shard = copies.get(at)?;
-                let (owner, is_loaded) = (*shard.owners.first()?, is_loaded(shard));
+                let owner = *shard.owners.first()?;
+                let is_loaded = is_loaded(shard);
                 shards.push(RestoredShard { source: source.id, id: shard.id, owner, is_loaded });
             }
         }
@@ -567,7 +576,8 @@ fn pair(source: &Database, new: &Database) -> Option<Restore> {
 
 /// Splits a list into parts of about [`COMMAND_BYTES`].
 fn split<T: Serialize>(items: Vec<T>) -> Vec<Vec<T>> {
-    let (mut lists, mut headroom): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
+    let mut lists: Vec<Vec<T>> = Vec::new();
+    let mut headroom: usize = 0;
     for item in items {
         let bytes = postcard::to_allocvec(&item).map_or(0, |encoded| encoded.len());
         match lists.last_mut().filter(|_| bytes <= headroom) {

@@ -76,7 +76,9 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
     let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = Survey { deadline_ms, forwarded: false };
     core.any_up(deadline_in(timeout)).await;
-    let (mut asked, mut failed, end) = (Vec::new(), None, deadline_in(timeout));
+    let mut asked = Vec::new();
+    let mut failed = None;
+    let end = deadline_in(timeout);
     let mut known: Option<ClusterReport> = None;
     loop {
         let unasked = || core.ranked().into_iter().filter(|it| !asked.contains(&it.node()));
@@ -111,7 +113,8 @@ async fn ask(
     deadline: Instant,
 ) -> Result<ClusterReport, Error> {
     let answer = connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await;
-    let (core, asked) = (admin.core, connection.node());
+    let core = admin.core;
+    let asked = connection.node();
     let (surveyed, payload) = answer.map_err(|error| node_error(&core.name_of(asked), error))?;
     let report = report(surveyed, admin.decode(asked, &payload)?);
     // The client may be following the map of a node that is cut off.

@@ -100,7 +100,8 @@ impl Admin<'_> {
                 asked.push(self.confirm_on(node.id, up_to_ns));
             }
         }
-        let (half, mut answers) = (asked.len() / 2, Vec::new());
+        let half = asked.len() / 2;
+        let mut answers = Vec::new();
         let mut failure =
             Error::refused(Code::Unavailable, "too few nodes answer; see 'quorate status'");
         while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {

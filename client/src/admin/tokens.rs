@@ -123,7 +123,8 @@ impl Admin<'_> {
     ) -> Result<TokenSecret, Error> {
         let secret = TokenSecret::generate(&self.core.env);
         let TokenRights { admin, all, databases } = rights.clone();
-        let (name, hash) = (name.to_owned(), token_hash(secret.reveal()));
+        let name = name.to_owned();
+        let hash = token_hash(secret.reveal());
         let create = Change::CreateToken { name, hash, admin, all, databases };
         self.change_metadata(create).await.map_err(explain_old_node)?;
         Ok(secret)

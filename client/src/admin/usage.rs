@@ -123,7 +123,8 @@ impl Admin<'_> {
         let groups = found.policies.iter().flat_map(|policy| &policy.groups);
         let shards: Vec<&Shard> = groups.flat_map(|group| &group.shards).collect();
         let report = self.cluster_status(ALIVE).await?;
-        let (mut wanted, mut footprint) = (self.plan(&shards, &report), Footprint::default());
+        let mut wanted = self.plan(&shards, &report);
+        let mut footprint = Footprint::default();
         loop {
             let requests = next_requests(&mut wanted, map.index);
             if requests.is_empty() {

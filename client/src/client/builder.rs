@@ -273,7 +273,7 @@ impl ClientBuilder {
         if Handle::try_current().is_err() {
             return Err(SetupError::NoRuntime.into());
         }
-        let client = open(seeds, credentials, config.bounded(), (translation, local_node), env)?;
+        let client = open(seeds, credentials, config.bounded(), translation, local_node, env)?;
         if let Some(loaded) = loaded {
             client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), loaded));
         }
@@ -292,7 +292,8 @@ fn open(
     seeds: Vec<String>,
     credentials: Credentials,
     config: ClientConfig,
-    (translation, local_node): (Translation, Option<LocalNode>),
+    translation: Translation,
+    local_node: Option<LocalNode>,
     env: Env,
 ) -> Result<Client, Error> {
     let unreachable = |reason: String| Error::Unreachable { seeds: seeds.join(","), reason };

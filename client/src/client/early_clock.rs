@@ -68,7 +68,8 @@ pub(super) async fn reopen(core: &Core, directory: &Path, start: UnixTime) -> Op
     while core.env.unix_time() < start {
         sleep(POLL).await;
     }
-    let (directory, now) = (directory.to_owned(), core.env.unix_time());
+    let directory = directory.to_owned();
+    let now = core.env.unix_time();
     let time = Some(core.env.certificate_time());
     let folder = spawn_blocking(move || Folder::open(&directory, now, time)).await.ok()?.ok()?;
     let dialer = core.pool.dialer();

@@ -106,7 +106,8 @@ impl Core {
         deadline: Instant,
     ) -> Result<Answered<R>, Error> {
         self.pool.wake();
-        let (mut last, mut tried) = (None, Vec::new());
+        let mut last = None;
+        let mut tried = Vec::new();
         loop {
             if let Some(connection) = self.well_node(&mut tried, deadline).await {
                 let node = connection.node();
@@ -114,7 +115,8 @@ impl Core {
                 match self.attempt(connection, minor, &request, &payload, deadline).await {
                     Ok(answered) => return Ok(answered),
                     Err(Missed { error, is_silent: true }) => {
-                        let ((code, why), node) = (error.into_reason(), self.name_of(node));
+                        let (code, why) = error.into_reason();
+                        let node = self.name_of(node);
                         let detail = format!("node {node} may still apply the change: {why}");
                         return Err(Error::refused(code, detail));
                     }

@@ -43,7 +43,8 @@ pub(crate) struct Claim<'a> {
 impl FieldClaims {
     pub(crate) fn claim(
         &self,
-        (ticket, version): (Option<u64>, Version),
+        ticket: Option<u64>,
+        version: Version,
         fields: Vec<(MissingItem, FieldType)>,
     ) -> Claim<'_> {
         let turn = (ticket, version, self.count.fetch_add(1, Ordering::Relaxed));
@@ -100,12 +101,13 @@ mod tests {
         let all = FieldClaims::default();
         let claim = |ticket: u64, name: &'static str, kind: FieldType| {
             let field = MissingItem::Field(PolicyId(1), "m".into(), name.into());
-            all.claim((Some(ticket), Version(1)), vec![(field, kind)])
+            all.claim(Some(ticket), Version(1), vec![(field, kind)])
         };
         let is_free = |claim: &Claim<'_>| claim.after_rivals().now_or_never().is_some();
         let late = claim(4, "a", FieldType::String);
         let first = claim(1, "a", FieldType::Float);
-        let (same, other) = (claim(2, "a", FieldType::Float), claim(3, "b", FieldType::String));
+        let same = claim(2, "a", FieldType::Float);
+        let other = claim(3, "b", FieldType::String);
         assert_eq!([&first, &same, &other, &late].map(is_free), [true, true, true, false]);
         drop(same);
         assert!(!is_free(&late));

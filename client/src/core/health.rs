@@ -37,7 +37,8 @@ impl Core {
 
     /// A connection to each live node, the best first. Before the first map, they lead to seeds.
     pub(crate) fn ranked(&self) -> Vec<Arc<Connection>> {
-        let (mut up, mut nodes) = (self.pool.up(), BTreeSet::new());
+        let mut up = self.pool.up();
+        let mut nodes = BTreeSet::new();
         up.retain(|connection| nodes.insert(connection.node()));
         // Seeds are no peers yet, so only the second rank tells them apart.
         let ranks = |node| (self.rank(node), self.probes.with(|ranking| ranking.rank(node)));
@@ -109,7 +110,8 @@ impl Core {
         for peer in peers {
             all_tried &= tried(&peer, moment.min(deadline)).await;
         }
-        let (live, all) = (self.live().len(), self.pool.peers().len());
+        let live = self.live().len();
+        let all = self.pool.peers().len();
         if live * 2 <= all {
             all_tried = true;
             for peer in self.pool.peers() {

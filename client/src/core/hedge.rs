@@ -87,7 +87,8 @@ impl Core {
 
     /// Makes attempts until one ends the call, or none is left. This is not generic, so all requests share its code.
     async fn hedge(&self, asking: Asking<'_>, attempt: &Attempt<'_>) {
-        let (mut attempts, mut changes) = (FuturesUnordered::new(), self.pool.changes());
+        let mut attempts = FuturesUnordered::new();
+        let mut changes = self.pool.changes();
         // The attempts in progress, oldest first, and the nodes that have failed, latest last.
         let mut open: Vec<(Arc<Connection>, Instant)> = Vec::new();
         let mut tried: Vec<NodeId> = Vec::new();
@@ -100,7 +101,8 @@ impl Core {
             if let Some(connection) = next.filter(|_| due.is_some_and(|at| at <= Instant::now())) {
                 self.note_request();
                 open.push((Arc::clone(&connection), Instant::now()));
-                let (node, answer) = (connection.node(), attempt(connection));
+                let node = connection.node();
+                let answer = attempt(connection);
                 attempts.push(async move { (node, answer.await) });
                 due = None;
                 continue;
@@ -166,15 +168,19 @@ impl Core {
         has_failed: bool,
     ) {
         let received = || if asking.is_large { connection.traffic().received_bytes } else { 0 };
-        let (node, mut seen) = (connection.node(), received());
+        let node = connection.node();
+        let mut seen = received();
         let halfway = *begun + asking.deadline.saturating_duration_since(*begun) / 2;
-        let (mut look, mut is_arriving) = (*begun + self.patience(), false);
+        let mut look = *begun + self.patience();
+        let mut is_arriving = false;
         sleep_until(look).await;
         loop {
-            let (changed, now) = (self.probes.changed.notified(), Instant::now());
+            let changed = self.probes.changed.notified();
+            let now = Instant::now();
             if now >= look {
                 let before = std::mem::replace(&mut seen, received());
-                (look, is_arriving) = (next_look(*begun), seen - before >= ARRIVING_BYTES);
+                look = next_look(*begun);
+                is_arriving = seen - before >= ARRIVING_BYTES;
             }
             let is_due = self.probes.with(|ranking| {
                 ranking.rank(node) >= Rank::Slow

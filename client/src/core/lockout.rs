@@ -42,14 +42,15 @@ impl Core {
         if peers.iter().any(|peer| peer.connection().is_some()) {
             return None;
         }
-        let reasons = Vec::from_iter(peers.iter().filter_map(lasting_refusal));
+        let reasons: Vec<_> = peers.iter().filter_map(lasting_refusal).collect();
         let reason = reasons.first().filter(|_| 2 * reasons.len() >= peers.len())?;
         (!self.is_renewed()).then(|| locked_out(reason))
     }
 
     /// Whether the refusals may be those of an earlier certificate. The nodes are then dialled again at once.
     fn is_renewed(&self) -> bool {
-        let (own, now) = (certificate(self.pool.dialer()), Instant::now());
+        let own = certificate(self.pool.dialer());
+        let now = Instant::now();
         let mut last = self.lockout.0.locked();
         if last.0 != own {
             *last = (own, now + RENEWAL);

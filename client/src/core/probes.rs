@@ -140,14 +140,15 @@ impl Core {
 
     /// Probes the nodes that callers suspect, and those that may have recovered. Never returns.
     pub(crate) async fn keep_probing(&self) {
-        let (mut running, mut nodes) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut running = FuturesUnordered::new();
+        let mut nodes = BTreeSet::new();
         loop {
             tokio::select! {
                 biased;
                 Some(node) = running.next() => drop(nodes.remove(&node)),
                 () = self.probes.wanted.notified() => {}
             }
-            let members = Vec::from_iter(self.pool.peers().iter().map(PeerHandle::node));
+            let members: Vec<_> = self.pool.peers().iter().map(PeerHandle::node).collect();
             let wanted = self.probes.with(|ranking| {
                 if !members.is_empty() {
                     ranking.retain(&members);
@@ -187,14 +188,15 @@ impl Core {
             // The node has had no time to get the newest map.
             _ => index = MetaIndex(0),
         }
-        self.compare((node, before), &up, index).await;
+        self.compare(node, before, &up, index).await;
     }
 
     /// Probes all nodes at once. Any node can gain from that, but only the suspect can lose its rank. No node needs a
     /// newer map than `index`. The suspect's download counts from `before`, because one probe sees few packets.
     async fn compare(
         &self,
-        (suspect, before): (NodeId, NodeTraffic),
+        suspect: NodeId,
+        before: NodeTraffic,
         up: &[Arc<Connection>],
         index: MetaIndex,
     ) {
@@ -204,7 +206,8 @@ impl Core {
             let before = if connection.node() == suspect { before } else { connection.traffic() };
             probes.push(self.probe(connection, before, begun + TIMEOUT));
         }
-        let (mut found, mut end) = (Vec::new(), begun + TIMEOUT);
+        let mut found = Vec::new();
+        let mut end = begun + TIMEOUT;
         while let Ok(Some(answer)) = timeout_at(end, probes.next()).await {
             found.extend(answer);
             end = Finding::usual(&found, up.len()).map_or(end, |it| begun + tolerated(it.took));
@@ -262,7 +265,8 @@ impl Core {
         self.probes.with(Ranking::spend_probe);
         let begun = Instant::now();
         let vitals = read_vitals(connection, deadline).await;
-        let (node, took) = (connection.node(), begun.elapsed());
+        let node = connection.node();
+        let took = begun.elapsed();
         let traffic = connection.traffic();
         let downloaded = downloaded(&before, &traffic);
         let losses = self.probes.with(|ranking| ranking.losses(&traffic));

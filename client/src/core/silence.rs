@@ -29,7 +29,8 @@ impl Core {
                 && let ConnectError::Unreachable { after, .. } = **error
                 && self.pool.up().is_empty()
             {
-                let (addr, advice) = (self.as_dialled(&addr), self.advice_for_all());
+                let addr = self.as_dialled(&addr);
+                let advice = self.advice_for_all();
                 return Some(format!("no answer from {addr} within {after:?}; {advice}"));
             }
             Some(self.with_translation(reason.to_string(), &addr))
@@ -61,14 +62,14 @@ impl Core {
             return None;
         }
         Some(self.last_failure().unwrap_or_else(|| {
-            let seeds = Vec::from_iter(self.seeds.iter().map(|seed| self.as_dialled(seed)));
+            let seeds: Vec<_> = self.seeds.iter().map(|seed| self.as_dialled(seed)).collect();
             format!("no answer from {}; {}", seeds.join(", "), self.advice_for_all())
         }))
     }
 
     /// Adds to the reason of a failure which nodes do not answer at their addresses, if there are any.
     pub(crate) fn with_silent_nodes(&self, reason: String) -> String {
-        let silent = Vec::from_iter(self.pool.peers().into_iter().filter(is_silent));
+        let silent: Vec<_> = self.pool.peers().into_iter().filter(is_silent).collect();
         if silent.is_empty() {
             return reason;
         }
@@ -82,7 +83,7 @@ impl Core {
             }
             name
         };
-        let mut named = Vec::from_iter(silent.iter().take(MOST_NAMED).map(name)).join(", ");
+        let mut named = silent.iter().take(MOST_NAMED).map(name).collect::<Vec<_>>().join(", ");
         if silent.len() > MOST_NAMED {
             named = format!("{named} and {} more", silent.len() - MOST_NAMED);
         }

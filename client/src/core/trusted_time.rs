@@ -46,7 +46,8 @@ impl Core {
 
     async fn renew_trusted_time(&self, deadline: Instant) {
         let _turn = self.trusted_time.turn.lock().await;
-        let (now, last) = (self.env.clock.steady_ns(), *self.trusted_time.reading.locked());
+        let now = self.env.clock.steady_ns();
+        let last = *self.trusted_time.reading.locked();
         if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LASTS) {
             return;
         }

@@ -127,7 +127,8 @@ impl Ticket {
         let versions = &self.versions;
         let mut earlier = Version(reported.ahead.load(Ordering::Relaxed));
         let highest = Version(reported.highest.load(Ordering::Relaxed));
-        let (is_ahead, limit) = (versions.is_ahead(highest), versions.cluster_time());
+        let is_ahead = versions.is_ahead(highest);
+        let limit = versions.cluster_time();
         let mut order = versions.order.locked();
         // Nothing tells whether such a node's highest version is of an earlier write or of a concurrent one. A client
         // that hears from the nodes all the time has adopted the earlier ones, and must not send everything twice.
@@ -225,7 +226,8 @@ impl Versions {
     /// Asks a node for its times, and returns its median.
     pub(super) async fn read(&self, connection: &Connection, deadline: Instant) -> Option<u64> {
         let reading = Reading::ask(connection, &*self.wall, deadline).await?;
-        let (Reading { median, floor, asked, .. }, wall) = (reading, self.wall.wall_ns());
+        let Reading { median, floor, asked, .. } = reading;
+        let wall = self.wall.wall_ns();
         *self.reading.locked() = Some(reading);
         let origin = if floor > wall.min(median) { floor.saturating_sub(asked / 2) } else { 0 };
         self.floor_origin.store(origin, Ordering::Relaxed);
@@ -259,7 +261,8 @@ impl Versions {
 
     /// Takes back the versions that are too far ahead of both the wall clock and the cluster's time.
     pub(super) fn renew(&self) -> Option<Renewal> {
-        let (wall, cluster) = (self.wall.wall_ns(), self.read_time(u64::MAX)?);
+        let wall = self.wall.wall_ns();
+        let cluster = self.read_time(u64::MAX)?;
         self.order.locked().renew(wall.max(cluster), self.at(wall.min(cluster)))
     }
 

@@ -106,8 +106,8 @@ impl Step {
                 write!(f, "waited {took:.1?} for what another write asked metadata for")
             }
             Self::MetaAsked { fields, groups } => {
-                let (fields, groups) =
-                    (counted(*fields, "new field"), counted(*groups, "new group"));
+                let fields = counted(*fields, "new field");
+                let groups = counted(*groups, "new group");
                 write!(f, "asked metadata for {fields} and {groups}")
             }
             Self::MetaAnswered { refused: None } => f.write_str("metadata has them"),

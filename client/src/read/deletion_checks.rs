@@ -88,7 +88,8 @@ impl DeleteQuery {
                 let all = Self { measurement: measurement.cloned(), ..Self::all(&self.database) };
                 all.condition(!Condition::tag(key, "")).selects_series(client).await
             };
-            let (name, own) = (String::from_utf8_lossy(key), self.measurement.as_ref());
+            let name = String::from_utf8_lossy(key);
+            let own = self.measurement.as_ref();
             let measurements = database.measurements.iter();
             let measurements = measurements.filter(|it| own.is_none_or(|own| *own == it.name));
             for measurement in measurements.filter(|it| it.field(key).is_some()) {

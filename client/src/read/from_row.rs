@@ -122,7 +122,8 @@ mod tests {
         let fields =
             [ONE, ("type", ValueRef::String(b"front")), ("other", ValueRef::Boolean(true))];
         let door = Door::from_row(&row(br"door,floor=2,house=a\ b,x=y", 7, &fields)).unwrap();
-        let (house, at) = ("a b".to_owned(), Duration::from_nanos(7));
+        let house = "a b".to_owned();
+        let at = Duration::from_nanos(7);
         let r#type = Some("front".to_owned());
         assert_eq!(door, Door { house, floor: Some(2), row: 1, r#type, cache: Vec::new(), at });
         let door = Door::from_row(&row(b"door,house=a", 7, &[ONE])).unwrap();
@@ -132,7 +133,8 @@ mod tests {
     #[test]
     fn a_row_that_does_not_fit_is_refused_with_the_reason() {
         use RowErrorKind::{InvalidField, InvalidTag, InvalidTime, MissingField, MissingTag};
-        let (key, text) = (b"door,house=a", ValueRef::String(&[b'x'; 999]));
+        let key = b"door,house=a";
+        let text = ValueRef::String(&[b'x'; 999]);
         for (row, kind, reason) in [
             (row(b"door", 7, &[ONE]), MissingTag, r#"no tag "house"; read it as an Option"#),
             (row(b"door", 7, &[ONE, ("house", text)]), MissingTag, "it is a field"),

@@ -81,9 +81,12 @@ impl Gathering {
                 let (shards, senders) = wanted.by_ref().take(Gather::MAX_SHARDS).unzip();
                 let Self { meta_index, limit, .. } = *self;
                 let request = Gather { meta_index, shards, question: self.question.clone(), limit };
-                let (core, others, cut) = (Arc::clone(&self.core), others.clone(), self.cut);
-                let (run, span, count) =
-                    (self.run.clone(), self.run.page_span(node), request.shards.len());
+                let core = Arc::clone(&self.core);
+                let others = others.clone();
+                let cut = self.cut;
+                let run = self.run.clone();
+                let span = self.run.page_span(node);
+                let count = request.shards.len();
                 let outer = span.record("shards", count).clone();
                 let fetch = async move {
                     let _wait = run.wait(|| {
@@ -94,7 +97,7 @@ impl Gathering {
                     let done: Option<()> = tokio::select! {
                         biased;
                         () = core.stalled(node, replacement) => None,
-                        done = fetch(&core, node, (request, cut), senders) => done,
+                        done = fetch(&core, node, request, cut, senders) => done,
                     };
                     span.record("outcome", if done.is_some() { "ok" } else { "failed" });
                     done
@@ -110,7 +113,8 @@ impl Gathering {
 async fn fetch(
     core: &Core,
     node: NodeId,
-    (request, cut): (Gather, Option<u32>),
+    request: Gather,
+    cut: Option<u32>,
     senders: Vec<oneshot::Sender<Section>>,
 ) -> Option<()> {
     let since = match &request.question {
@@ -127,11 +131,13 @@ async fn fetch(
     };
     drop(request);
     let mut stream = stream.ok()?;
-    let (mut senders, mut unread) = (senders.into_iter(), Bytes::new());
+    let mut senders = senders.into_iter();
+    let mut unread = Bytes::new();
     while let Some((_, payload)) = stream.next().await.ok()? {
         unread = joined(unread, payload);
         while let Some(mut entries) = piece(&mut unread) {
-            let (sender, kind) = (senders.next()?, entries.try_get_u8().ok()?);
+            let sender = senders.next()?;
+            let kind = entries.try_get_u8().ok()?;
             if matches!(kind, Gathered::PARTIAL | Gathered::COMPLETE) {
                 // The reader may have turned to another owner meanwhile.
                 let _ = sender.send(Section { entries, is_complete: kind == Gathered::COMPLETE });

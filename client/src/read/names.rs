@@ -83,7 +83,8 @@ pub(super) fn start(
     };
     let mut shards = plan(core, query, budget)?;
     shards.iter_mut().for_each(|shard| shard.after = after.cloned());
-    let (evaluator, listed) = (evaluator.clone(), listed.clone());
+    let evaluator = evaluator.clone();
+    let listed = listed.clone();
     let first_pages = (shards.len() >= MANY).then(|| Question::List {
         measurement: evaluator.selection().measurement.clone(),
         condition: evaluator.selection().condition.clone(),
@@ -227,7 +228,9 @@ impl Paged for List {
     const HAS_WHOLE_ENTRIES: bool = true;
 
     fn for_page(&self, page: &Page) -> Self {
-        let (shard, meta_index, after) = (page.shard, page.index, page.after.clone());
+        let shard = page.shard;
+        let meta_index = page.index;
+        let after = page.after.clone();
         Self { shard, meta_index, after, limit: page.bytes, ..self.clone() }
     }
 

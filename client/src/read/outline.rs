@@ -21,7 +21,9 @@ pub(super) fn question(query: &Query, shards: &[Shard]) -> Option<Question> {
     let reads_all = query.limit.is_none() && query.tags.is_empty() && query.condition.is_none();
     let digest = reads_all && shards.iter().any(|shard| shard.has_ended && shard.required() > 1);
     let may_end_early = query.limit.is_some() && shards.len() >= MANY;
-    let (measurement, from, to) = (query.measurement.clone(), query.from, query.to);
+    let measurement = query.measurement.clone();
+    let from = query.from;
+    let to = query.to;
     (digest || may_end_early).then_some(Question::Outline { measurement, from, to, digest })
 }
 
@@ -34,7 +36,7 @@ pub(super) async fn refine(shards: Vec<Shard>, question: Question) -> Vec<Shard>
         let mut owners = shard.owners.clone();
         owners.sort_by_cached_key(|node| shard.core.rank(*node));
         owners.truncate(shard.required());
-        let sections = Vec::from_iter(owners.iter().map(|node| gathering.enlist(shard, *node)));
+        let sections: Vec<_> = owners.iter().map(|node| gathering.enlist(shard, *node)).collect();
         asked.push((owners, sections));
     }
     gathering.send();
@@ -59,7 +61,8 @@ struct Outline {
 
 impl Outline {
     fn read(Section { mut entries, is_complete }: Section) -> Option<Self> {
-        let (floor, digest) = (piece(&mut entries), piece(&mut entries));
+        let floor = piece(&mut entries);
+        let digest = piece(&mut entries);
         (is_complete && entries.is_empty()).then_some(Self { floor, digest })
     }
 }

@@ -150,7 +150,8 @@ impl<R: Paged> Owners<R> {
         while self.sources.len() < required && !self.unused.is_empty() {
             // Owners that are well come first, so that a node that is sick or down costs nothing.
             self.unused.sort_by_cached_key(|node| self.shard.core.rank(*node));
-            let (node, request) = (self.unused.remove(0), Arc::clone(&self.request));
+            let node = self.unused.remove(0);
+            let request = Arc::clone(&self.request);
             let pages = Pages::new(&self.shard, node, request, self.last_key.as_ref(), self.grace);
             self.sources.push(pages.beside(&self.sources));
         }
@@ -261,7 +262,8 @@ impl<R: Paged> Owners<R> {
         if self.shard.is_pinned || map.index <= self.shard.index {
             return false;
         }
-        let (index, owners) = (map.index, now.owners.clone());
+        let index = map.index;
+        let owners = now.owners.clone();
         let epoch = self.shard.epoch.map(|_| now.epoch);
         let shard = Shard { index, owners, epoch, has_equal_copies: false, ..self.shard.clone() };
         *self = Self::new(shard, Arc::clone(&self.request), self.last_key.take());

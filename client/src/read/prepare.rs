@@ -38,12 +38,14 @@ pub(super) async fn prepared<S>(
     core: &Core,
     query: &Query,
     kind: &'static str,
-    (time, bytes): (&TimeLimit, Option<usize>),
+    time: &TimeLimit,
+    bytes: Option<usize>,
     start: impl Fn(Outset) -> Result<S, Error>,
 ) -> Result<S, Error> {
     let run = time.begin(query, kind, bytes);
     let outset = |unconfirmed| Outset { run: run.clone(), unconfirmed };
-    let (map, mut connections) = (core.topology.map(), core.pool.changes());
+    let map = core.topology.map();
+    let mut connections = core.pool.changes();
     connections.mark_unchanged();
     // Without all connections, the read could fail for want of a node that the confirmation waits for.
     let early = if is_connected(core, &map, query) { start(outset(None)).ok() } else { None };

@@ -42,7 +42,8 @@ pub(crate) async fn preview_delete(
     time: &TimeLimit,
 ) -> Result<Vec<Affected>, Error> {
     let time = time.shared();
-    let (run, confirming) = (time.begin_quietly(), time.wait(WAIT_FOR_MAJORITY));
+    let run = time.begin_quietly();
+    let confirming = time.wait(WAIT_FOR_MAJORITY);
     let reads = run.bound(pin!(queries(core, deletion))).await?;
     drop(confirming);
     let mut affected = Vec::new();

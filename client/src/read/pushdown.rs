@@ -235,7 +235,8 @@ impl Answers {
         }
         let comparison = self.comparison.with(Evaluator::new(selection)?);
         let shard = self.shard();
-        let (has_room, budget) = (shard.budget.is_at_front(), shard.budget.at_front());
+        let has_room = shard.budget.is_at_front();
+        let budget = shard.budget.at_front();
         let mut rest = Box::new(Self::new(Shard { budget, ..shard }, comparison, None));
         // Otherwise the request waits until the merge has reached this shard's part of the series.
         if has_room {
@@ -264,7 +265,8 @@ fn without_tags(condition: &Condition, key: &[u8]) -> Result<Condition, QueryErr
 
 /// The request for a selection. Each page names its shard and its map.
 fn request(selection: Selection, digest: Option<u64>) -> Arc<Select> {
-    let (shard, meta_index) = (ShardId(0), MetaIndex(0));
+    let shard = ShardId(0);
+    let meta_index = MetaIndex(0);
     Arc::new(Select { shard, meta_index, selection, digest, after: None, limit: 0 })
 }
 

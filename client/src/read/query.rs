@@ -257,7 +257,8 @@ impl QueryBuilder {
         values: impl IntoIterator<Item = V>,
     ) -> Self {
         let values = values.into_iter().map(|value| Bytes::copy_from_slice(value.as_ref()));
-        let (key, values) = (Bytes::copy_from_slice(key.as_ref()), values.collect());
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let values = values.collect();
         self.query.tags.push(TagMatch { key, values, pattern: None });
         self
     }
@@ -265,7 +266,8 @@ impl QueryBuilder {
     /// Reads only series whose tag value matches this regular expression, anywhere unless it is anchored. The syntax is
     /// that of the `regex` crate, and a pattern has at most 4,096 bytes.
     pub fn tag_matches(mut self, key: impl AsRef<[u8]>, pattern: impl Into<String>) -> Self {
-        let (key, pattern) = (Bytes::copy_from_slice(key.as_ref()), Some(pattern.into()));
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let pattern = Some(pattern.into());
         self.query.tags.push(TagMatch { key, values: Vec::new(), pattern });
         self
     }
@@ -384,7 +386,8 @@ mod tests {
     #[test]
     fn ranges_of_times_are_those_of_their_nanoseconds() {
         let ends = |query: QueryBuilder| query.build().map(|query| (query.from, query.to));
-        let (one, two) = (system_time(1_000), system_time(2_000));
+        let one = system_time(1_000);
+        let two = system_time(2_000);
         let query = || Query::builder("db");
         assert_eq!(ends(query().between(one..two)), Ok((1_000, 2_000)));
         assert_eq!(ends(query().between(one..=two)), Ok((1_000, 2_001)));

@@ -76,7 +76,7 @@ pub(crate) async fn reduce(
         let join = Unjoined(|_, piece| Some(piece));
         Ok(ReducedStream { items: merged(core, &query, reading, join, outset) })
     };
-    prepared(core, &query, "windows", (time, bytes), start).await
+    prepared(core, &query, "windows", time, bytes, start).await
 }
 
 impl ReducedStream {

@@ -92,7 +92,8 @@ impl Row {
     }
 
     fn rows_of(key: Bytes, rows: Rows, is_mixed: bool, has_times: bool) -> RowIter {
-        let (tags, indexes) = (Tags::parse(&key), 0..rows.len());
+        let tags = Tags::parse(&key);
+        let indexes = 0..rows.len();
         RowIter { series: Arc::new(SeriesRows { key, tags, rows, is_mixed, has_times }), indexes }
     }
 
@@ -240,7 +241,8 @@ impl Row {
     pub fn get_optional<T: FromValue>(&self, name: &str) -> Result<Option<T>, RowError> {
         let Some(value) = self.field(name) else { return Ok(None) };
         T::from_value(value).map(Some).ok_or_else(|| {
-            let (kind, value) = (value.field_type().name(), shown(value));
+            let kind = value.field_type().name();
+            let value = shown(value);
             let detail =
                 format!("field {name:?} has the {kind} value {value}; expected {}", T::EXPECTED);
             self.error(RowErrorKind::InvalidField, name, detail)

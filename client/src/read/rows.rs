@@ -82,8 +82,8 @@ pub(super) fn start(
     let Some(evaluator) = evaluator else {
         return scanned(core, query, scan::Scanned::collapsed, outset);
     };
-    let (join, reading) =
-        (JoinRows::new(query)?, pushdown::reading(core, query, evaluator, bytes)?);
+    let join = JoinRows::new(query)?;
+    let reading = pushdown::reading(core, query, evaluator, bytes)?;
     Ok(RowStream { items: merged(core, query, reading, join, outset) })
 }
 
@@ -95,7 +95,8 @@ pub(super) fn scanned<R: Reader<Piece = Content>>(
     outset: Outset,
 ) -> Result<RowStream, Error> {
     let shards = plan(core, query, |owners| Budget::new(core.config.query_bytes, owners))?;
-    let (outline, scanned) = (outline::question(query, &shards), query.clone());
+    let outline = outline::question(query, &shards);
+    let scanned = query.clone();
     let open = move |shard| reader(scan::of_query(shard, &scanned));
     let reading = Reading { shards, outline, first_pages: None, open };
     Ok(RowStream { items: merged(core, query, reading, JoinRows::new(query)?, outset) })

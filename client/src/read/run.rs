@@ -122,7 +122,8 @@ impl Deadline {
     #[must_use]
     pub fn after(timeout: Duration) -> Self {
         let at = deadline_in(timeout);
-        let (core, reason) = (OnceLock::new(), OnceLock::new());
+        let core = OnceLock::new();
+        let reason = OnceLock::new();
         Self(Arc::new(Timed { timeout, at, waits: Mutex::default(), core, reason }))
     }
 
@@ -203,7 +204,8 @@ impl Run {
         if span.is_disabled() && deadline.is_none() {
             return Self(None);
         }
-        let (began, has_ended) = (Instant::now(), AtomicBool::new(false));
+        let began = Instant::now();
+        let has_ended = AtomicBool::new(false);
         Self(Some(Arc::new(Running { span, deadline, began, has_ended })))
     }
 

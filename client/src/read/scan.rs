@@ -152,7 +152,8 @@ fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
 }
 
 fn decode(copies: &[Option<&Blocks>]) -> Pieces {
-    let (mut parts, mut distinct) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut distinct = 0;
     for (source, copy) in copies.iter().enumerate() {
         // Identical blocks hold identical rows, so they are decoded only once.
         let Some(copy) = copy.filter(|_| !copies[..source].contains(copy)) else { continue };
@@ -201,7 +202,9 @@ impl Paged for Scan {
     const HAS_WHOLE_ENTRIES: bool = false;
 
     fn for_page(&self, page: &Page) -> Self {
-        let (shard, meta_index, after) = (page.shard, page.index, page.after.clone());
+        let shard = page.shard;
+        let meta_index = page.index;
+        let after = page.after.clone();
         Self { shard, meta_index, after, limit: page.bytes, ..self.clone() }
     }
 

@@ -163,7 +163,7 @@ impl Serialize for SeriesWindows {
         let mut series = serializer.serialize_struct("SeriesWindows", 3)?;
         series.serialize_field("measurement", &measurement(&tags))?;
         series.serialize_field("tags", &tag_map(&tags))?;
-        series.serialize_field("fields", &Vec::from_iter(self.fields.iter().map(Field)))?;
+        series.serialize_field("fields", &self.fields.iter().map(Field).collect::<Vec<_>>())?;
         series.end()
     }
 }
@@ -174,7 +174,7 @@ impl Serialize for Field<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut field = serializer.serialize_struct("Field", 2)?;
         field.serialize_field("name", &spelled(&self.0.name))?;
-        field.serialize_field("windows", &Vec::from_iter(self.0.windows.iter().map(Window)))?;
+        field.serialize_field("windows", &self.0.windows.iter().map(Window).collect::<Vec<_>>())?;
         field.end()
     }
 }
@@ -233,7 +233,10 @@ impl Serialize for Event {
 impl Serialize for StoredBatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let series = self.series().map_err(S::Error::custom)?;
-        Vec::from_iter(series.flat_map(|(key, rows)| Row::split(key, rows))).serialize(serializer)
+        series
+            .flat_map(|(key, rows)| Row::split(key, rows))
+            .collect::<Vec<_>>()
+            .serialize(serializer)
     }
 }
 

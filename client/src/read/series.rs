@@ -125,7 +125,8 @@ pub(super) fn merged<J: Join>(
     if unconfirmed.is_some() {
         outlet.close();
     }
-    let (cancel, abandoned) = (core.cancel.clone(), outlet.abandoned());
+    let cancel = core.cancel.clone();
+    let abandoned = outlet.abandoned();
     let limit = query.limit;
     let work = async move {
         // The merge ends with this statement, so a read that is late holds nothing while its error waits for the application.
@@ -216,9 +217,10 @@ impl<R: Reader> Merge<R> {
     pub(super) fn new(readers: Vec<(Bytes, R)>, gathering: Option<Gathering>) -> Self {
         let (floors, readers): (Vec<_>, Vec<_>) = readers.into_iter().unzip();
         let wave = floors.iter().filter(|floor| floor.is_empty()).count().max(1);
-        let mut unstarted = Vec::from_iter(floors.into_iter().zip(0..));
+        let mut unstarted: Vec<_> = floors.into_iter().zip(0..).collect();
         unstarted.sort_unstable_by(|one, other| other.cmp(one));
-        let (heads, next) = (readers.iter().map(|_| None).collect(), BinaryHeap::new());
+        let heads = readers.iter().map(|_| None).collect();
+        let next = BinaryHeap::new();
         Self { readers, heads, next, unstarted, wave, gathering, ahead: ReadAhead::default() }
     }
 
@@ -376,7 +378,8 @@ mod tests {
         ahead: usize,
         limit: usize,
     ) -> (Vec<String>, bool, Vec<usize>) {
-        merged_from(&Vec::from_iter(shards.iter().map(|pages| ("", *pages))), ahead, limit).await
+        merged_from(&shards.iter().map(|pages| ("", *pages)).collect::<Vec<_>>(), ahead, limit)
+            .await
     }
 
     /// The first key and the pages of a shard.
@@ -387,7 +390,8 @@ mod tests {
         ahead: usize,
         limit: usize,
     ) -> (Vec<String>, bool, Vec<usize>) {
-        let (headroom, asked) = (Arc::new(Semaphore::new(ahead)), Arc::default());
+        let headroom = Arc::new(Semaphore::new(ahead));
+        let asked = Arc::default();
         let fake = |shard: usize, pages: &[&[&'static str]]| FakeReader {
             shard,
             pages: pages.iter().map(|page| page.to_vec()).collect(),

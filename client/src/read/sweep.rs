@@ -49,9 +49,10 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
     let mut fitting = usize::MAX;
     loop {
         let mut kept = Kept { series: BTreeMap::new(), bytes: 0, end: None };
-        let (mut has_front, mut has_more) = (false, Vec::with_capacity(shards.len()));
+        let mut has_front = false;
+        let mut has_more = Vec::with_capacity(shards.len());
         for some in shards.chunks(together) {
-            let mut readers = Vec::from_iter(some.iter().cloned().map(&mut open));
+            let mut readers: Vec<_> = some.iter().cloned().map(&mut open).collect();
             let mut gathering = first_pages.clone().map(|it| Gathering::new(&some[0], it));
             if let Some(gathering) = &mut gathering {
                 readers.iter_mut().for_each(|reader| reader.paging().enlist(gathering));
@@ -127,7 +128,8 @@ impl<P> Kept<P> {
         while (self.bytes > most_bytes || self.series.len() > most_series)
             && let Some((key, (_, bytes))) = self.series.pop_last()
         {
-            (self.bytes, self.end) = (self.bytes - bytes, Some(key));
+            self.bytes = self.bytes - bytes;
+            self.end = Some(key);
         }
     }
 }

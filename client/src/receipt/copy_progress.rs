@@ -37,7 +37,7 @@ impl Record {
         self.0.send_modify(|copies| copies.get_mut(owner).map_or((), change));
     }
 
-    pub(crate) fn tracker(&self, (from, to): (i64, i64)) -> CopyTracker {
+    pub(crate) fn tracker(&self, from: i64, to: i64) -> CopyTracker {
         CopyTracker { copies: self.0.subscribe(), from, to }
     }
 }

@@ -211,7 +211,8 @@ impl Catalog {
         cursor: &mut Cursor,
         limit: usize,
     ) -> Vec<StoredEntry> {
-        let (mut stored, mut bytes) = (Vec::new(), 0);
+        let mut stored = Vec::new();
+        let mut bytes = 0;
         while bytes < limit {
             let found = {
                 let state = self.state.locked();
@@ -290,7 +291,8 @@ impl Catalog {
         cursor: &mut Cursor,
         mut take: impl FnMut(StoredEntry) -> bool,
     ) -> io::Result<Ended> {
-        let (offset, sequence) = (cursor.offset, cursor.sequence);
+        let offset = cursor.offset;
+        let sequence = cursor.sequence;
         let mut reader = Reader::within(file, &segment.header, offset, segment.end, sequence);
         loop {
             // Only leftovers of a failed append can follow the last record.

@@ -233,11 +233,13 @@ impl Directory {
     /// Finds the end of the last segment, makes its records durable, and clears an unfinished write away.
     fn settle(&self, opened: &mut Opened, max_bytes: u64) -> io::Result<()> {
         let Some(last) = opened.segments.last_mut() else { return Ok(()) };
-        let (disk, directory) = (&*self.disk, &self.path);
+        let disk = &*self.disk;
+        let directory = &self.path;
         let file = disk.open(&directory.join(name::of(last.header.number)), Open::Existing)?;
         let tail = Tail::read(&*file, &last.header, opened.floor)?;
         let intact = tail.settle(&*file, Quarantine { disk, directory, max_bytes })?;
-        (last.end, opened.next_sequence) = (tail.end, tail.next_sequence);
+        last.end = tail.end;
+        opened.next_sequence = tail.next_sequence;
         if intact.is_empty() {
             return Ok(());
         }
@@ -357,7 +359,8 @@ impl Directory {
             return Err(SpoolError::Newer(self.path.clone()));
         }
         let mut value = |name: &str| lines.next()?.strip_prefix(name).map(str::to_owned);
-        let (cluster, database) = (value("cluster "), value("database "));
+        let cluster = value("cluster ");
+        let database = value("database ");
         let directory = self.path.clone();
         match (format, cluster, database) {
             (Some(_), Some(cluster), Some(database)) => Err(SpoolError::OtherOwner {
@@ -413,7 +416,8 @@ fn last_of(file: &dyn DiskFile, header: &Header) -> io::Result<Option<(Totals, L
     }
     Ok(last.and_then(|record| {
         let (entry, before) = Entry::decode(&record.payload)?;
-        let (place, version) = (place_of(&record.meta), entry.version);
+        let place = place_of(&record.meta);
+        let version = entry.version;
         let highest_place = record.meta.shard.max(place);
         Some((before.with(&entry), Last { place, version, highest_place }))
     }))

@@ -188,7 +188,8 @@ impl SpoolLog {
             bytes = self.catalog.bytes() + waiting;
         }
         if bytes + needed > self.max_bytes {
-            let (directory, limit) = (self.directory.path.clone(), self.max_bytes);
+            let directory = self.directory.path.clone();
+            let limit = self.max_bytes;
             return Err(KeepError::Full { directory, bytes, limit });
         }
         let limit = self.segment_bytes;
@@ -197,7 +198,8 @@ impl SpoolLog {
             return Ok(());
         }
         self.flush(pushed, outputs);
-        let (free, used) = (self.directory.free(), self.catalog.used());
+        let free = self.directory.free();
+        let used = self.catalog.used();
         let segment = Room { max_bytes: self.max_bytes, free, used }.next_segment();
         let segment = segment.ok_or_else(|| KeepError::DiskFull(self.directory.path.clone()))?;
         self.segment_bytes = segment;
@@ -234,7 +236,8 @@ impl SpoolLog {
         in_flight: Option<Written>,
     ) -> Option<Pushed> {
         let writer = self.writer.as_mut()?;
-        let (sequence, before) = (self.next_sequence, self.sum);
+        let sequence = self.next_sequence;
+        let before = self.sum;
         self.highest_place = self.highest_place.max(place);
         let meta = RecordMeta { sequence, shard: self.highest_place, stamp: place, flags: 0 };
         writer.push(&meta, &entry.encode(before));
@@ -246,7 +249,8 @@ impl SpoolLog {
     /// Syncs the pushed records and makes them readable. On failure, sets the error as their output.
     fn flush(&mut self, pushed: &mut Vec<Pushed>, outputs: &mut [<Self as Log>::Output]) {
         let (Some(writer), Some(first)) = (self.writer.as_mut(), pushed.first()) else { return };
-        let (sequence, before) = (first.sequence, first.before);
+        let sequence = first.sequence;
+        let before = first.before;
         let error = match writer.flush() {
             Ok(()) => {
                 let in_flight = pushed.drain(..);
@@ -261,7 +265,8 @@ impl SpoolLog {
             }
         };
         // No record was accepted, so their sequences are reused, in a new file if this one failed.
-        (self.next_sequence, self.sum) = (sequence, before);
+        self.next_sequence = sequence;
+        self.sum = before;
         let error = self.failed(error);
         for Pushed { index, .. } in pushed.drain(..) {
             if let Some(output) = outputs.get_mut(index) {

@@ -55,7 +55,10 @@ impl Renewals {
         let renewal = |bytes: &[u8]| {
             let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(8 * at..)?.first_chunk()?));
             let version = |at| number(at).map(Version);
-            let (limit, highest, end, top) = (version(0)?, version(1)?, number(2)?, version(3)?);
+            let limit = version(0)?;
+            let highest = version(1)?;
+            let end = number(2)?;
+            let top = version(3)?;
             Some(Renewal { limit, highest, end, top })
         };
         body.chunks(LENGTH).map(renewal).collect::<Option<_>>().map(Self)

@@ -86,7 +86,8 @@ impl Replay {
     /// Runs until the client or the writer is closed, or the writer is dropped.
     pub(crate) async fn run(mut self) {
         let sender = Arc::clone(&self.sender);
-        let (core, store) = (sender.core(), &sender.store);
+        let core = sender.core();
+        let store = &sender.store;
         loop {
             self.send_more().await;
             let is_idle = self.in_flight.is_empty();
@@ -169,7 +170,8 @@ impl Replay {
         for Delivery { sequence, points, refused, .. } in records {
             self.open.remove(&sequence);
             self.sender.store.catalog.ended(points, refused.points);
-            let (sent, refused) = (points.saturating_sub(refused.points), refused.points);
+            let sent = points.saturating_sub(refused.points);
+            let refused = refused.points;
             metrics::counter!("quorate_client_spool_sent_points_total").increment(sent.into());
             metrics::counter!("quorate_client_spool_refused_points_total")
                 .increment(refused.into());

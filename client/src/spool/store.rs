@@ -72,11 +72,13 @@ impl Found {
 
 /// Refuses an empty spool whose disk has no room, and warns of any other spool that cannot take points.
 fn check_room(spool: &Spool, directory: &Directory, catalog: &Catalog) -> Result<(), SpoolError> {
-    let (max_bytes, free, SpoolStats { points, bytes, .. }) =
-        (spool.max_bytes, directory.free(), catalog.stats());
+    let max_bytes = spool.max_bytes;
+    let free = directory.free();
+    let SpoolStats { points, bytes, .. } = catalog.stats();
     let room = Room { max_bytes, free, used: catalog.used() };
     if points == 0 && free.saturating_add(room.used) < room.least() {
-        let (folder, needed) = (spool.directory.clone(), room.least());
+        let folder = spool.directory.clone();
+        let needed = room.least();
         return Err(SpoolError::NoRoom { folder, free, needed });
     }
     if room.next_segment().is_none() || max_bytes.saturating_sub(bytes) < 1 << 10 {
@@ -111,13 +113,15 @@ impl Store {
         let mut cursor = Cursor::new(opened.floor);
         let first = catalog.read(&directory, &mut cursor, 1);
         check_room(spool, &directory, &catalog)?;
-        let (renewals, last) = (std::mem::take(&mut opened.renewals), opened.last);
+        let renewals = std::mem::take(&mut opened.renewals);
+        let last = opened.last;
         let highest =
             renewals.highest(opened.sum.highest, renewals.version(last.place, last.version));
         let lowest = first.first().map(|it| renewals.version(it.place, it.entry.version));
         let end = last.highest_place.max(renewals.last_place()).saturating_add(1);
         let start = first.first().map_or(end, |it| it.place.saturating_sub(OVERTAKEN).min(end));
-        let (versions, places) = (lowest.unwrap_or(highest).min(highest)..=highest, start..end);
+        let versions = lowest.unwrap_or(highest).min(highest)..=highest;
+        let places = start..end;
         let max_bytes = spool.max_bytes;
         let log =
             SpoolLog::new(Arc::clone(&directory), Arc::clone(&catalog), opened, max_bytes, salt);
@@ -203,7 +207,8 @@ impl Store {
 
     /// Reads the next records. The result is empty if none are available yet.
     pub(super) async fn read(&self, mut cursor: Cursor) -> (Cursor, Vec<StoredEntry>) {
-        let (catalog, directory) = (Arc::clone(&self.catalog), Arc::clone(&self.directory));
+        let catalog = Arc::clone(&self.catalog);
+        let directory = Arc::clone(&self.directory);
         let before = cursor;
         let read = self.directory.executor.run(move || {
             let stored = catalog.read(&directory, &mut cursor, READ_BYTES);

@@ -67,7 +67,8 @@ impl Reading {
     async fn next(&mut self, store: &Store) -> Option<i64> {
         if self.ready.is_empty() {
             let (cursor, stored) = store.read(self.cursor).await;
-            (self.cursor, self.ready) = (cursor, stored.into());
+            self.cursor = cursor;
+            self.ready = stored.into();
         }
         let StoredEntry { entry, .. } = self.ready.pop_front()?;
         store.catalog.ended(entry.points, 0);
@@ -199,8 +200,8 @@ async fn an_unfinished_group_is_no_damage_and_its_intact_records_are_sent() {
     let file = memory.open(&Path::new(DIRECTORY).join(&files(&memory)[0]), Open::Existing).unwrap();
     let Parsed::Header(header) = Header::read(&*file).unwrap() else { panic!("no header") };
     let end = Tail::read(&*file, &header, 0).unwrap().end;
-    let (mut writer, mut sum) =
-        (Writer::resume(file, header, end), Totals::default().with(&entry(1)));
+    let mut writer = Writer::resume(file, header, end);
+    let mut sum = Totals::default().with(&entry(1));
     for n in 2..=30_i64 {
         let meta = RecordMeta { sequence: n.unsigned_abs(), ..RecordMeta::default() };
         writer.push(&meta, &entry(n).encode(sum));
@@ -210,7 +211,8 @@ async fn an_unfinished_group_is_no_damage_and_its_intact_records_are_sent() {
     let mut with_gaps = 0;
     for seed in 0..40 {
         let cut = memory.crash(Keep::Sectors(seed));
-        let (first, later) = (open(cut.clone()).unwrap(), open(cut.crash(Keep::Synced)).unwrap());
+        let first = open(cut.clone()).unwrap();
+        let later = open(cut.crash(Keep::Synced)).unwrap();
         let mut sent = Vec::new();
         for (store, found) in [first, later] {
             sent.push(Reading::new(found).rest(&store).await);
@@ -299,7 +301,9 @@ async fn new_versions_follow_the_tickets_and_outlive_a_power_cut() {
     for (version, ticket) in [(10, 0), (9_001, 2), (9_000, 1)] {
         store.keep(entry(version), ticket, None).await.unwrap();
     }
-    let (limit, highest, top) = (Version(100), Version(9_001), Version(50));
+    let limit = Version(100);
+    let highest = Version(9_001);
+    let top = Version(50);
     store.renew(Renewal { limit, highest, end: 3, top }).await;
     store.keep(entry(51), 3, None).await.unwrap();
     let versions = async |memory: MemoryDisk| {

@@ -82,7 +82,8 @@ fn records_are_written_and_read_as_specified() {
 /// The records of the vector have no places, as those of 0.1.3 and earlier.
 #[tokio::test]
 async fn a_spool_of_an_earlier_release_opens_and_can_get_new_versions() {
-    let (disk, bytes) = (MemoryDisk::new(), spec::vector("spool", "spool-two-records").bytes);
+    let disk = MemoryDisk::new();
+    let bytes = spec::vector("spool", "spool-two-records").bytes;
     disk.create_directory(Path::new("/s")).unwrap();
     disk.replace(Path::new("/s/identity"), b"quorate spool 1\ncluster c\ndatabase d\n".to_vec());
     disk.replace(Path::new("/s/00000000000000000003"), bytes);
@@ -90,7 +91,8 @@ async fn a_spool_of_an_earlier_release_opens_and_can_get_new_versions() {
     let owner = Owner { cluster: "c".to_owned(), database: "d".to_owned() };
     let (mut store, found) = Store::open(&spool, &owner, 1).unwrap();
     store.number_from(7, &found);
-    let (highest, end) = (*found.versions.end(), 7 + found.count());
+    let highest = *found.versions.end();
+    let end = 7 + found.count();
     assert_eq!((store.stats().points, highest), (3, Version(1_700_000_000_000_000_000)));
     let mut records = found.first;
     records.extend(store.read(found.cursor).await.1);

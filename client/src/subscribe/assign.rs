@@ -26,7 +26,8 @@ const MIN_LAG_TIMEOUT: Duration = Duration::from_millis(40);
 /// Runs until the policy is dropped.
 pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     let core = &shared.core;
-    let (mut maps, mut peers) = (core.topology.watch(), core.pool.changes());
+    let mut maps = core.topology.watch();
+    let mut peers = core.pool.changes();
     let mut nodes: BTreeMap<NodeId, watch::Sender<Wanted>> = BTreeMap::new();
     let mut reloads = core.topology.watch_reloads();
     let mut last = None;

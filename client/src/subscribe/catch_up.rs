@@ -33,7 +33,8 @@ pub(super) async fn run(shared: Arc<Shared>, deadline: Instant) -> Result<(), Er
 async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
     refresh(&shared.core, deadline).await;
     let map = shared.core.topology.map();
-    let (mut asked, mut ends) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+    let mut asked = BTreeMap::<_, Vec<_>>::new();
+    let mut ends = BTreeMap::new();
     for shard in assign::shards_of(shared, &map)? {
         ends.insert(shard.id, Vec::new());
         let names = FollowShard { shard: shard.id, after: None, bodies: Bodies::None };
@@ -73,7 +74,8 @@ pub(super) async fn positions(
     deadline: Instant,
 ) -> Vec<(ShardId, (NodeId, Sequence))> {
     let Some(connection) = shared.core.connection(node) else { return Vec::new() };
-    let (mut left, (found, all)) = (shards.len(), mpsc::channel());
+    let mut left = shards.len();
+    let (found, all) = mpsc::channel();
     // Each shard is answered once, with its beginning or its end, before any batch follows.
     let listener = move |(first, _): (Followed, _)| {
         if first.ended.is_none() {

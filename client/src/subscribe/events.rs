@@ -154,7 +154,7 @@ impl Events {
 
     /// Takes the times of the gaps that the consumer has got, as ranges that ascend and do not touch.
     pub(super) fn take_missing(&mut self) -> Vec<Range<i64>> {
-        let mut all = Vec::from_iter(std::mem::take(&mut self.missing).into_values());
+        let mut all: Vec<_> = std::mem::take(&mut self.missing).into_values().collect();
         all.cold_sort_by_key(|times| times.start);
         all.dedup_by(|next, kept| {
             let touches = next.start <= kept.end;

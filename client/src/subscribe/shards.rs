@@ -122,7 +122,8 @@ impl Owner {
     }
 
     const fn doubt(&mut self) {
-        (self.unproven, self.on_trial) = (true, false);
+        self.unproven = true;
+        self.on_trial = false;
     }
 
     fn restart(&mut self) {
@@ -228,7 +229,8 @@ impl Shards {
             let Some(owner) = shard.owners.get_mut(&node) else { continue };
             // The node names these batches again.
             owner.pending.clear();
-            (owner.begun, owner.whole) = (false, *whole);
+            owner.begun = false;
+            owner.whole = *whole;
             let first = owner.floor.is_none();
             let (after, bodies) = match (first, *whole) {
                 (true, _) if shard.is_new => (Some(Sequence(0)), Bodies::All),
@@ -269,10 +271,12 @@ impl Shards {
             // Rows that have come without a batch are always a gap. For the rest, see `gaps`.
             let is_due = self.held.is_none() || owner.begun;
             owner.floor = owner.floor.max(Some(notice.sequence));
-            (owner.begun, taken.begun) = (true, true);
+            owner.begun = true;
+            taken.begun = true;
             self.failed.remove(&node);
             if owner.whole && owner.unproven && is_due {
-                let (shard_id, reason) = (notice.shard, GapReason::Unknown);
+                let shard_id = notice.shard;
+                let reason = GapReason::Unknown;
                 taken.gap = Some(Gap { shard: shard_id, reason, missed: None });
                 // This gap also covers the batches that other owners may have had until now.
                 shard.owners.values_mut().for_each(|owner| owner.unproven = false);
@@ -284,7 +288,8 @@ impl Shards {
                 taken.again = true;
                 return taken;
             }
-            let (reason, missed) = (GapReason::Slow, Some(notice.missed));
+            let reason = GapReason::Slow;
+            let missed = Some(notice.missed);
             taken.gap = Some(Gap { shard: notice.shard, reason, missed });
         }
         let name = Name::from(notice);

@@ -60,7 +60,8 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
 
 /// Finds the shards whose records have gone back on a node, as they do in a restore. Returns whether the node has answered.
 async fn check_journal(shared: &Shared, node: NodeId, wanted: &Wanted) -> bool {
-    let (core, mut has_answered) = (&shared.core, false);
+    let core = &shared.core;
+    let mut has_answered = false;
     let deadline = Instant::now() + core.config.connect_timeout;
     for shards in wanted.chunks(MAX_FOLLOWED) {
         let names = |&(shard, _): &(ShardId, bool)| FollowShard {
@@ -68,7 +69,8 @@ async fn check_journal(shared: &Shared, node: NodeId, wanted: &Wanted) -> bool {
             after: None,
             bodies: Bodies::None,
         };
-        let (shards, index) = (Vec::from_iter(shards.iter().map(names)), core.topology.map().index);
+        let shards: Vec<_> = shards.iter().map(names).collect();
+        let index = core.topology.map().index;
         for (shard, end) in positions(shared, node, index, &shards, deadline).await {
             shared.shards.locked().check_end(shard, end);
             has_answered = true;
@@ -144,7 +146,8 @@ async fn listen(
     let deadline = Instant::now() + shared.core.config.connect_timeout;
     // Set when the listener breaks off: whether the request is to be sent again, or else the node has sent a wrong batch.
     let is_again = Arc::new(OnceLock::new());
-    let (shared, verdict) = (Arc::clone(shared), Arc::clone(&is_again));
+    let shared = Arc::clone(shared);
+    let verdict = Arc::clone(&is_again);
     let listener =
         move |(notice, body): (Followed, Bytes)| match take(&shared, node, &notice, &body) {
             Ok(false) => ControlFlow::Continue(()),

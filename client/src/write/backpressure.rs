@@ -41,7 +41,8 @@ impl Call<'_> {
         };
         let outcome = if share.is_some() { "found" } else { "refused" };
         metrics::counter!("quorate_client_budget_waits_total", "outcome" => outcome).increment(1);
-        let (took, found) = (begun.elapsed(), share.is_some());
+        let took = begun.elapsed();
+        let found = share.is_some();
         metrics::histogram!("quorate_client_budget_wait_seconds").record(took);
         self.notes.add(|| Step::RoomAwaited { took, found });
         share

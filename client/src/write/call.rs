@@ -128,7 +128,8 @@ impl<'a> Call<'a> {
         options: &WriteOptions,
         full: Full,
     ) -> Self {
-        let (started, level) = (Instant::now(), options.consistency);
+        let started = Instant::now();
+        let level = options.consistency;
         let retries = Retries::new(options, started, core.pool.dialer().resumed());
         let deadline = retries.deadline(started);
         Self {
@@ -216,7 +217,7 @@ impl<'a> Call<'a> {
             }
             map = self.core.topology.map();
             let rows = selection(self.batch, again.iter());
-            self.send_again(&map, (database, policy), &rows).await;
+            self.send_again(&map, database, policy, &rows).await;
         }
     }
 
@@ -224,7 +225,8 @@ impl<'a> Call<'a> {
     async fn send_again(
         &mut self,
         map: &ClusterMap,
-        (database, policy): (DatabaseId, PolicyId),
+        database: DatabaseId,
+        policy: PolicyId,
         rows: &Selection,
     ) {
         metrics::counter!("quorate_client_rerouted_total").increment(1);
@@ -289,7 +291,7 @@ impl<'a> Call<'a> {
         only: Option<&Selection>,
     ) {
         let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
-        let rest = self.check_drops((database, policy), rest, conflicts).await;
+        let rest = self.check_drops(database, policy, rest, conflicts).await;
         if let Some(rest) = rest.filter(|rest| rest.count() > 0) {
             // The box keeps the future of every write small.
             Box::pin(self.complete_all(rest)).await;
@@ -457,7 +459,7 @@ impl<'a> Call<'a> {
                 return map;
             };
             let rows = selection(self.batch, moved.iter().flat_map(|(_, failed)| &failed.rows));
-            self.send_again(&newer, (database, policy), &rows).await;
+            self.send_again(&newer, database, policy, &rows).await;
             map = newer;
         }
     }

@@ -58,7 +58,8 @@ pub(crate) async fn converged(
             let status = check(core, part, *owner, deadline);
             async move { (at, status.await) }
         });
-        let (mut checks, mut still) = (concurrently(checks.collect(), CONCURRENCY), Vec::new());
+        let mut checks = concurrently(checks.collect(), CONCURRENCY);
+        let mut still = Vec::new();
         while let Some((at, status)) = checks.next().await {
             let (part, owner) = left[at];
             let no = |reason| NotConverged { owner, shard: part.shard, reason };

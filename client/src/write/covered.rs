@@ -116,7 +116,8 @@ impl Call<'_> {
             covered.rows.rows(&part).map(|(series, time)| (&series.key[..], time)).collect();
         let stale = part.measurements.iter().filter(|it| has_retired_field(it, &part, &map));
         let stale: BTreeSet<&[u8]> = stale.map(|measurement| &measurement.name[..]).collect();
-        let (mut named, mut sent) = (Named::default(), row_ids(rows).into_iter().peekable());
+        let mut named = Named::default();
+        let mut sent = row_ids(rows).into_iter().peekable();
         for (at, measurement) in (0_u32..).zip(self.batch.measurements()) {
             let is_stale = stale.contains(&measurement.name()[..]);
             let found = if is_stale { &mut named.retired } else { &mut named.deleted };

@@ -80,7 +80,8 @@ impl Call<'_> {
     /// still wait for metadata, or `None` if all have failed.
     pub(super) async fn check_drops(
         &mut self,
-        (database, policy): (DatabaseId, PolicyId),
+        database: DatabaseId,
+        policy: PolicyId,
         rest: Rest,
         conflicts: Vec<FailedRows>,
     ) -> Option<Rest> {
@@ -100,7 +101,8 @@ impl Call<'_> {
         match drops {
             Ok(drops) => {
                 self.drops = drops;
-                let (map, rows) = (self.core.topology.map(), selection(self.batch, rows.iter()));
+                let map = self.core.topology.map();
+                let rows = selection(self.batch, rows.iter());
                 Some(self.send_known(&map, database, policy, Some(&rows)).await)
             }
             Err(error) => {
@@ -116,7 +118,8 @@ impl Call<'_> {
         if !self.stamped {
             return Ok(Drops::default());
         }
-        let (version, deadline) = (self.version, self.goal.deadline);
+        let version = self.version;
+        let deadline = self.goal.deadline;
         let request = |meta_index, _| ListDrops { database, version, meta_index };
         match self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await {
             Ok((_, (_, list))) => Drops::decode(&list, policy)

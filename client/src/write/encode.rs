@@ -48,7 +48,8 @@ impl Call<'_> {
             Conversions::default()
         };
         for shard in shards {
-            let (mut version, mut goal) = (self.version, self.goal);
+            let mut version = self.version;
+            let mut goal = self.goal;
             match &self.outcomes.resend {
                 Some(ResendVersions::AtOnce(all)) => version = all.of(Some(shard.shard)),
                 Some(ResendVersions::IfUncovered(all)) => {
@@ -58,7 +59,7 @@ impl Call<'_> {
             }
             let pieces = narrow(self.batch, shard.selection).into_iter();
             let most = self.core.config.max_part_rows;
-            let mut todo = Vec::from_iter(pieces.flat_map(|it| split(self.batch, it, most)));
+            let mut todo: Vec<_> = pieces.flat_map(|it| split(self.batch, it, most)).collect();
             while let Some(selection) = todo.pop() {
                 let header = PartHeader {
                     batch: self.core.next_batch_id(),
@@ -132,7 +133,8 @@ impl Call<'_> {
                     notes: self.notes.part(),
                 };
                 let result = part::start(self.core, part, goal, share, self.ticket.clone());
-                let (shard, dropped) = (shard.shard, self.drops.rows(self.batch, &selection));
+                let shard = shard.shard;
+                let dropped = self.drops.rows(self.batch, &selection);
                 self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
             }
         }

@@ -94,8 +94,9 @@ impl Call<'_> {
                 }
             }
         }
-        let (core, ticket) = (self.core, self.ticket.as_ref().map(|ticket| ticket.number()));
-        self.claim = Some(core.field_claims.claim((ticket, self.version), fields));
+        let core = self.core;
+        let ticket = self.ticket.as_ref().map(|ticket| ticket.number());
+        self.claim = Some(core.field_claims.claim(ticket, self.version, fields));
     }
 
     /// Lets earlier writes register their types first, for at most half of the remaining time.
@@ -120,7 +121,8 @@ impl Call<'_> {
                 let has_group = |time| !rest.lacks.lacks_group(&map, time);
                 let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
                 self.fail(row_ids(&groupless), code, detail);
-                let (database, policy) = (rest.lacks.database, rest.lacks.policy);
+                let database = rest.lacks.database;
+                let policy = rest.lacks.policy;
                 rest = self.send_known(&map, database, policy, Some(&others)).await;
                 // Not all fields were requested, so a permanent refusal of some says nothing about the others.
                 not_created.fields.take_if(|(code, _)| code.class() == Class::Never);
@@ -135,8 +137,10 @@ impl Call<'_> {
     /// created. `rest` then has the other rows, and what they still lack.
     async fn complete(&mut self, rest: &mut Rest) -> NotCreated {
         let core = self.core;
-        let (database, policy) = (rest.lacks.database, rest.lacks.policy);
-        let (mut step, mut not_created) = (Step::default(), NotCreated::default());
+        let database = rest.lacks.database;
+        let policy = rest.lacks.policy;
+        let mut step = Step::default();
+        let mut not_created = NotCreated::default();
         let mut lacked = rest.lacks.len();
         if self.outcomes.many_groups.is_none() {
             self.outcomes.many_groups = rest.lacks.many_groups(&core.topology.map());
@@ -164,7 +168,8 @@ impl Call<'_> {
                     *rest = unsent;
                     return not_created;
                 }
-                (rest.rows, rest.held) = (unsent.rows, unsent.held);
+                rest.rows = unsent.rows;
+                rest.held = unsent.held;
             }
             let question = if left < heard {
                 match core.metadata_requests.begin(rest.lacks.names(&step, &core.topology.map())) {
@@ -254,7 +259,7 @@ impl Call<'_> {
             }
         } else if !fields.is_empty()
             && let Err(refusal) =
-                self.register((lacks.database, lacks.policy), fields, &mut not_created.fields).await
+                self.register(lacks.database, lacks.policy, fields, &mut not_created.fields).await
         {
             lacks.fields.clear();
             note(&mut not_created.fields, refusal);
@@ -284,7 +289,8 @@ impl Call<'_> {
     /// Registers fields, in smaller commands if the nodes take no larger ones.
     async fn register(
         &self,
-        (database, policy): (DatabaseId, PolicyId),
+        database: DatabaseId,
+        policy: PolicyId,
         fields: Vec<NewField>,
         left_out: &mut Option<Refusal>,
     ) -> Result<(), Refusal> {
@@ -346,7 +352,8 @@ impl Rest {
         fields: Vec<NewField>,
         times: Vec<i64>,
     ) -> Self {
-        let (fields, times) = (fields.into(), times.into());
+        let fields = fields.into();
+        let times = times.into();
         Self { rows, held, lacks: Missing { database, policy, fields, times } }
     }
 
@@ -402,8 +409,9 @@ impl Missing {
         if self.times.back().is_some_and(|last| *last > now) {
             return false;
         }
-        let (mut asked, mut bytes, mut differs) =
-            (mem::take(&mut step.fields).into_iter(), 0, false);
+        let mut asked = mem::take(&mut step.fields).into_iter();
+        let mut bytes = 0;
+        let mut differs = false;
         while let Some(new) = asked.next().or_else(|| self.fields.pop_front()) {
             if let Some(kind) = self.kind_of(map, &new) {
                 differs |= kind != new.kind;
@@ -454,7 +462,8 @@ mod tests {
             codes.iter().for_each(|code| note(&mut told, (*code, code.to_string())));
             told.map(|(code, _)| code)
         };
-        let (limit, future) = (Code::LimitExceeded, Code::FutureTime);
+        let limit = Code::LimitExceeded;
+        let future = Code::FutureTime;
         assert_eq!(told(&[limit, Code::NoLeader, future, Code::Busy]), Some(Code::NoLeader));
         assert_eq!(told(&[limit, future]), Some(limit));
 

@@ -59,7 +59,8 @@ pub(super) fn choose(
     mut counts: Vec<bool>,
     convert_integers: bool,
 ) -> Choice {
-    let (mut choice, room) = (Choice::default(), MAX_FIELDS.saturating_sub(known));
+    let mut choice = Choice::default();
+    let room = MAX_FIELDS.saturating_sub(known);
     let row_refs: Vec<RowRef> = measurement.rows().map(|(row, ..)| row).collect();
     for (row, bytes) in string_bytes(measurement, &row_refs).into_iter().enumerate() {
         if counts[row] && bytes > MAX_PAYLOAD {
@@ -155,7 +156,7 @@ mod tests {
             choose(measurement, &new, MAX_FIELDS - room, vec![true; measurement.len()], false);
         let text =
             |it: &NewField| format!("{} {}", String::from_utf8_lossy(&it.field), it.kind.name());
-        (Vec::from_iter(fields.iter().map(text)).join(", "), Vec::from_iter(refused))
+        (fields.iter().map(text).collect::<Vec<_>>().join(", "), Vec::from_iter(refused))
     }
 
     #[test]
@@ -173,7 +174,8 @@ mod tests {
 
     #[test]
     fn a_row_that_is_too_large_or_contradicts_itself_registers_nothing() {
-        let (mut batch, text) = (Batch::new(), "s".repeat(MAX_STRING_LEN));
+        let mut batch = Batch::new();
+        let text = "s".repeat(MAX_STRING_LEN);
         let large = ["a", "b", "c", "d"]
             .into_iter()
             .fold(Point::builder("m"), |point, name| point.field(name, text.clone()));

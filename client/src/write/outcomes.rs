@@ -74,7 +74,8 @@ impl Outcomes {
     /// Waits for every started part. Returns the parts that may be routed again, and the index of the map that this
     /// needs.
     pub(super) async fn collect(&mut self) -> (Moved, Option<MetaIndex>) {
-        let (mut moved, mut newest) = (Vec::new(), None);
+        let mut moved = Vec::new();
+        let mut newest = None;
         for Started { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
             // A collector that vanished without an answer was stopped by `close`.
             let Ok(PartResult { receipt, failure, covered, version, needs_version }) = result.await

@@ -164,7 +164,9 @@ pub(crate) fn start(
 }
 
 fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Caller) {
-    let (shard, rows, bytes) = (part.shard, part.rows, part.bytes.len());
+    let shard = part.shard;
+    let rows = part.rows;
+    let bytes = part.bytes.len();
     part.notes.add(|| Step::Started { shard, rows, bytes });
     let task = Collector {
         core: Arc::clone(core),
@@ -332,7 +334,8 @@ impl Collector {
             self.core.tasks.spawn(Box::pin(task.run(pass, carry, waits)).instrument(span));
         }
         for (node, carry) in carried.into_iter().filter(|(_, carry)| !carry.is_empty()) {
-            let (core, part) = (Arc::clone(&self.core), Arc::clone(&self.part));
+            let core = Arc::clone(&self.core);
+            let part = Arc::clone(&self.part);
             let goal = self.goal;
             self.core.spawn_cold(async move {
                 crate::write::copy::carry(core, part, goal, node, carry).await
@@ -348,7 +351,7 @@ impl Collector {
             part: Arc::clone(&self.part),
             goal: self.goal,
             seat: self.seat.id(),
-            record: self.record.tracker((self.part.from, self.part.to)),
+            record: self.record.tracker(self.part.from, self.part.to),
             index,
             owner: self.part.owners[index],
             events,
@@ -518,7 +521,8 @@ impl Collector {
             return;
         }
         let Some(caller) = self.caller.take() else { return };
-        let (version, covered) = (self.part.version, self.part.coverage.take(&self.part.bytes));
+        let version = self.part.version;
+        let covered = self.part.coverage.take(&self.part.bytes);
         let mut needs_version = false;
         if reached {
             self.seat.reached();
@@ -559,7 +563,7 @@ impl Collector {
             copies: copies
                 .map(|(owner, state)| OwnerCopy { owner: *owner, state: *state })
                 .collect(),
-            tracker: self.record.tracker((self.part.from, self.part.to)),
+            tracker: self.record.tracker(self.part.from, self.part.to),
             resend: None,
         };
         self.answer(caller, PartResult { receipt, failure, covered, version, needs_version });

@@ -160,7 +160,8 @@ impl Call<'_> {
         let place = |row: &RowId| places[row.measurement as usize][row.row as usize];
         self.retries.note_doubt(&failed);
         let groups = refused.by_verdicts(mem::take(&mut failed.rows), place);
-        let (is_divided, mut at_fault) = (groups.len() > 1, Vec::new());
+        let is_divided = groups.len() > 1;
+        let mut at_fault = Vec::new();
         for (verdicts, rows) in groups {
             if let Some(&(node, fault)) = verdicts.get(refused.decisive - 1) {
                 let code = if fault == Fault::Time { Code::FutureTime } else { Code::SeriesLimit };

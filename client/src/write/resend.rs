@@ -64,7 +64,7 @@ pub(crate) async fn resend(
     call.outcomes.follows_partial_write = follows_partial_write;
     for failure in &failed.failed {
         call.retries.note_doubt(failure);
-        let rows = Vec::from_iter(failure.rows.iter().copied().filter(|row| kept.contains(row)));
+        let rows: Vec<_> = failure.rows.iter().copied().filter(|row| kept.contains(row)).collect();
         if !rows.is_empty() {
             call.outcomes.failed.push(FailedRows { rows, ..failure.clone() });
         }

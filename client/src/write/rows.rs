@@ -59,18 +59,24 @@ fn by_fields(measurement: &MeasurementBuilder, mut rows: Vec<u32>) -> Vec<Vec<u3
     // Series with the same fields become neighbours. A series keeps the order of its times, so its parts do not overlap.
     let place = |row: &u32| places[*row as usize];
     rows.sort_by_key(|row| (first_field[place(row).0], place(row)));
-    let (mut groups, mut group) = (Vec::new(), Vec::new());
-    let (mut taken, mut points, mut values) = (BTreeSet::<usize>::new(), 0, 0);
+    let mut groups = Vec::new();
+    let mut group = Vec::new();
+    let mut taken = BTreeSet::<usize>::new();
+    let mut points = 0;
+    let mut values = 0;
     for point in rows.chunk_by(|a, b| place(a) == place(b)) {
         let own: BTreeSet<usize> =
             point.iter().flat_map(|row| &fields[*row as usize]).copied().collect();
         let width = taken.len() + own.iter().filter(|field| !taken.contains(*field)).count();
         if is_too_wide(points + 1, width, values + own.len()) {
             groups.push(take(&mut group));
-            (taken, points, values) = (BTreeSet::new(), 0, 0);
+            taken = BTreeSet::new();
+            points = 0;
+            values = 0;
         }
         group.extend_from_slice(point);
-        (points, values) = (points + 1, values + own.len());
+        points = points + 1;
+        values = values + own.len();
         taken.extend(own);
     }
     groups.push(group);
@@ -86,7 +92,9 @@ pub(super) fn split(batch: &Batch, selection: Selection, limit: usize) -> Vec<Se
         return vec![selection];
     }
     let empty = || vec![Vec::new(); selection.len()];
-    let (mut pieces, mut piece, mut count) = (Vec::new(), empty(), 0);
+    let mut pieces = Vec::new();
+    let mut piece = empty();
+    let mut count = 0;
     for (index, rows) in selection.iter().enumerate() {
         let places: Vec<_> =
             batch.measurements()[index].rows().map(|(_, series, time)| (series, time)).collect();
@@ -193,7 +201,7 @@ mod tests {
             narrow(&batch, vec![(0..1_000).collect()])
         };
         let pieces = pieces_of(|n| n);
-        assert_eq!(Vec::from_iter(pieces.iter().map(|it| it[0].len())), [256, 256, 256, 232]);
+        assert_eq!(pieces.iter().map(|it| it[0].len()).collect::<Vec<_>>(), [256, 256, 256, 232]);
         assert!(pieces.concat().concat().into_iter().eq(0..1_000));
         assert_eq!(pieces_of(|_| 0).len(), 1, "the rows of one point stay together");
     }

@@ -37,7 +37,8 @@ pub(super) async fn open(opening: Opening) {
         if core.first_dials(deadline).await {
             return;
         }
-        let (map, shards) = (core.topology.map(), shared.state.locked().shards());
+        let map = core.topology.map();
+        let shards = shared.state.locked().shards();
         let owners =
             shards.iter().filter_map(|shard| Some(map.shard(*shard)?.shard.owners.clone()));
         core.heard(&owners.collect::<Vec<_>>(), deadline).await;

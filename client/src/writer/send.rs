@@ -94,9 +94,11 @@ pub(super) async fn send(mut slot: Slot, points: Points) {
 
 async fn write(slot: &mut Slot, points: Points) {
     let Points { batch, mut pushes, ticket, begun } = points;
-    let (version, ticket) = (ticket.send(), Arc::new(ticket));
+    let version = ticket.send();
+    let ticket = Arc::new(ticket);
     let shared = Arc::clone(&slot.shared);
-    let (core, config) = (&shared.core, &shared.config);
+    let core = &shared.core;
+    let config = &shared.config;
     let until = || {
         // A pause of the client must not use up the time of points that could not be tried during it.
         let last = core.or_resumed(begun) + config.total_timeout();
@@ -187,8 +189,10 @@ pub(super) fn resolve(
         Err(error) => (error.receipt.as_ref(), &error.failed[..]),
     };
     let failed = Failures::of(failed);
-    let (mut left, mut refused) = (Vec::new(), Vec::new());
-    let (mut written, mut dropped) = (0, 0);
+    let mut left = Vec::new();
+    let mut refused = Vec::new();
+    let mut written = 0;
+    let mut dropped = 0;
     for mut push in pushes {
         let outcome = match failed.by_row.get(&push.row) {
             Some(at) => {

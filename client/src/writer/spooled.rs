@@ -54,12 +54,14 @@ impl Stall {
 /// Writes these points, and spools those that do not reach their level in time.
 pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     let Points { batch, mut pushes, ticket, begun } = points;
-    let (version, ticket) = (ticket.send(), Arc::new(ticket));
+    let version = ticket.send();
+    let ticket = Arc::new(ticket);
     let shared = Arc::clone(&slot.shared);
     let options = attempt_options(&shared, version, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
     Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
-    let (core, stall) = (&shared.core, &shared.stall);
+    let core = &shared.core;
+    let stall = &shared.stall;
     let attempt = async {
         let result = attempt(&shared, &batch, None, &options, &ticket).await;
         if result.is_ok() {
@@ -135,7 +137,8 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                     let is_doubtful = why.code() == Code::Io;
                     let certainty =
                         if is_doubtful { Certainty::Indefinite } else { error.certainty };
-                    let (code, detail) = (why.code(), detail.into());
+                    let code = why.code();
+                    let detail = detail.into();
                     (push, PushError { code, certainty, detail, version: Some(version) })
                 };
                 fail(&shared, failed.into_iter().map(both).collect());
@@ -158,9 +161,12 @@ async fn set_aside(
     // This is the order of the record's lines.
     refused.cold_sort_by_key(|(push, _)| push.row);
     let mut known = BTreeMap::<String, Arc<str>>::new();
-    let reasons = Vec::from_iter(refused.iter().map(|(_, error)| {
-        Arc::clone(known.entry(error.to_string()).or_insert_with_key(|it| it.as_str().into()))
-    }));
+    let reasons: Vec<_> = refused
+        .iter()
+        .map(|(_, error)| {
+            Arc::clone(known.entry(error.to_string()).or_insert_with_key(|it| it.as_str().into()))
+        })
+        .collect();
     let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
     let (ended, in_flight) = oneshot::channel();
     let _ = ended.send(Direct::Refused(reasons));

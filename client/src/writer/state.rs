@@ -236,7 +236,8 @@ mod tests {
     fn map(groups: &[(u64, i64)], fields: &[&'static str]) -> ClusterMap {
         let group = |&(id, start): &(u64, i64)| {
             let shard = Shard { id: ShardId(id), epoch: Epoch(1), owners: vec![NodeId(1)] };
-            let (id, end) = (GroupId(id), start + HOUR);
+            let id = GroupId(id);
+            let end = start + HOUR;
             Arc::new(Group { id, start, end, shards: vec![shard], truncation: None })
         };
         let policy = Policy {
@@ -307,8 +308,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_between_two_points_has_a_version_between_theirs() {
-        let (mut state, clock, known) =
-            (ShardQueues::default(), versions(), map(&[(7, 0)], &["a"]));
+        let mut state = ShardQueues::default();
+        let clock = versions();
+        let known = map(&[(7, 0)], &["a"]);
         let (key, first) = add(&mut state, &known, &point("a", 5), &clock);
         let between = clock.begin().version().0;
         let (_, second) = add(&mut state, &known, &point("a", 5), &clock);
@@ -319,7 +321,8 @@ mod tests {
 
     #[tokio::test]
     async fn later_points_of_a_place_have_later_versions_in_whatever_shard_queue() {
-        let (mut state, clock) = (ShardQueues::default(), versions());
+        let mut state = ShardQueues::default();
+        let clock = versions();
         let known = map(&[(7, 0)], &["a"]);
         let more = map(&[(7, 0)], &["a", "b"]);
         let both = Point::builder("m").field("a", 1.0).field("b", 1.0).at(5).unwrap();

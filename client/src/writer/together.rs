@@ -18,7 +18,8 @@ impl Writer {
     #[doc(hidden)]
     #[boxed]
     pub async fn push_together(&self, points: &[Point]) -> Result<Vec<Pending>, PushError> {
-        let (shared, begun) = (&self.shared, Instant::now());
+        let shared = &self.shared;
+        let begun = Instant::now();
         let all = shared.config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
         let cost = points.iter().fold(0, |sum: u32, point| sum.saturating_add(shared.cost(point)));
         let cost = cost.min(u32::try_from(all).unwrap_or(u32::MAX));
@@ -31,12 +32,16 @@ impl Writer {
             return Err(PushError::closed());
         }
         // Read the map under the lock, so that a later push never uses an older map than an earlier push.
-        let (map, policy) =
-            (shared.core.topology.map(), shared.config.options.retention_policy.as_deref());
-        let keys = Vec::from_iter(points.iter().map(|point| {
-            state.key(&map, &shared.target.database, policy, point, series_hash(point.key()))
-        }));
-        let (mut batches, mut results) = (BTreeMap::<Key, Vec<NewPoint<'_>>>::new(), Vec::new());
+        let map = shared.core.topology.map();
+        let policy = shared.config.options.retention_policy.as_deref();
+        let keys: Vec<_> = points
+            .iter()
+            .map(|point| {
+                state.key(&map, &shared.target.database, policy, point, series_hash(point.key()))
+            })
+            .collect();
+        let mut batches = BTreeMap::<Key, Vec<NewPoint<'_>>>::new();
+        let mut results = Vec::new();
         for key in keys.iter().filter(|key| !key.is_known()) {
             batches.entry(*key).or_default();
         }
@@ -45,16 +50,15 @@ impl Writer {
             let key =
                 key.shard().map(Key::Fields).filter(|it| batches.contains_key(it)).unwrap_or(key);
             let bytes = shares.num_permits().min(shared.cost(point) as usize);
-            let ((done, result), share) =
-                (oneshot::channel(), shares.split(bytes).ok_or_else(full)?);
+            let (done, result) = oneshot::channel();
+            let share = shares.split(bytes).ok_or_else(full)?;
             batches.entry(key).or_default().push((point, done, share));
             results.push(Pending(result));
         }
-        let added = Vec::from_iter(
-            batches
-                .into_iter()
-                .map(|(key, new)| shared.enqueue(&mut state, key, begun, new.into_iter())),
-        );
+        let added: Vec<_> = batches
+            .into_iter()
+            .map(|(key, new)| shared.enqueue(&mut state, key, begun, new.into_iter()))
+            .collect();
         drop(state);
         added.into_iter().for_each(|added| shared.go_on(added));
         Ok(results)

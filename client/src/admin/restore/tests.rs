@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_shard_is_filled_when_it_can_be_read_and_nothing_is_left_to_copy() {
-    let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
+    let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
     let judge = |epoch: u32, owners: &[u64], lacking: &[u64], up: &[u64]| {
         let shard = Shard { id: ShardId(1), epoch: epoch.into(), owners: ids(owners) };
         is_filled(&shard, &ids(lacking), &ids(up))
@@ -20,7 +20,8 @@ fn a_shard_is_filled_when_it_can_be_read_and_nothing_is_left_to_copy() {
 fn a_drop_of_many_fields_is_restored_in_records_that_fit_a_command() {
     use quorate_protocol::deletion::{DeletionRequest, Predicate};
 
-    let (database, predicate) = (DatabaseId(1), Predicate::default());
+    let database = DatabaseId(1);
+    let predicate = Predicate::default();
     let whole = Deletion {
         id: 1.into(),
         request: DeletionRequest { nonce: 7, database, predicate, drops: false },
@@ -31,7 +32,7 @@ fn a_drop_of_many_fields_is_restored_in_records_that_fit_a_command() {
         next_group: 1.into(),
     };
     let parts = split_retired(whole.clone());
-    assert_eq!(BTreeSet::from_iter(parts.iter().map(|it| it.request.nonce)).len(), 3);
+    assert_eq!(parts.iter().map(|it| it.request.nonce).collect::<BTreeSet<_>>().len(), 3);
     assert!(parts.iter().flat_map(|it| &it.retired).eq(&whole.retired));
 }
 

@@ -70,7 +70,9 @@ impl BacklogState {
         self.last += 1;
         self.held += bytes;
         let let_go = CancellationToken::new();
-        let (reached, leaving, waits) = (false, false, Vec::new());
+        let reached = false;
+        let leaving = false;
+        let waits = Vec::new();
         let part = Part { shard, bytes, started, reached, leaving, waits, let_go };
         self.parts.insert(self.last, part);
         self.last

@@ -97,10 +97,13 @@ mod tests {
     /// Makes a call at each of these times, with confirmations that take `takes`. Returns when each confirmation began, and
     /// when each call ended. All times are in ms.
     async fn calls(times: &[u64], takes: u64) -> (Vec<u128>, Vec<u128>) {
-        let (all, start) = (Arc::new(Confirmations::default()), Instant::now());
-        let (begun, mut calls) = (Arc::new(Mutex::new(Vec::new())), JoinSet::new());
+        let all = Arc::new(Confirmations::default());
+        let start = Instant::now();
+        let begun = Arc::new(Mutex::new(Vec::new()));
+        let mut calls = JoinSet::new();
         for &time in times {
-            let (all, begun) = (Arc::clone(&all), Arc::clone(&begun));
+            let all = Arc::clone(&all);
+            let begun = Arc::clone(&begun);
             let confirm = move || {
                 let begun = Arc::clone(&begun);
                 async move {
@@ -111,7 +114,8 @@ mod tests {
             };
             calls.spawn(async move {
                 sleep(Duration::from_millis(time)).await;
-                let (owned, confirmation) = (Arc::clone(&all), confirm());
+                let owned = Arc::clone(&all);
+                let confirmation = confirm();
                 let spawn = move |next: Next| {
                     tokio::spawn(async move { owned.run(next, confirmation).await });
                 };
@@ -138,7 +142,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_confirms_alone_if_the_shared_confirmation_is_dropped() {
-        let (all, limit) = (Confirmations::default(), Duration::from_secs(2));
+        let all = Confirmations::default();
+        let limit = Duration::from_secs(2);
         let _first = all.begin();
         for _ in 0..2 {
             let mut is_spawned = false;

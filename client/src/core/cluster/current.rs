@@ -129,7 +129,8 @@ async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
         return Ok(());
     }
     let nobody = || core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
-    let (worst, up) = (worst.unwrap_or_else(|| Unconfirmed::new(nobody())), core.pool.up());
+    let worst = worst.unwrap_or_else(|| Unconfirmed::new(nobody()));
+    let up = core.pool.up();
     if up.iter().any(|it| it.welcome().minor < MetaSync::MINOR) && !worst.is_pending {
         return newest_of_majority(core, &up, Instant::now() + timeout + GRACE).await;
     }
@@ -185,7 +186,8 @@ async fn ask(
     let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = MetaSync { after: MetaIndex(u64::MAX), deadline_ms };
     let (synced, updates) = connection.request(&request, Bytes::new(), deadline).await?;
-    let (after, most) = (core.topology.map().index, core.config.transport.max_message as usize);
+    let after = core.topology.map().index;
+    let most = core.config.transport.max_message as usize;
     if synced.index <= after {
         return Ok((synced, updates));
     }

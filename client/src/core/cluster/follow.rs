@@ -39,7 +39,8 @@ const STABLE_STREAM: Duration = Duration::from_secs(5);
 /// Follows the map until the client is closed.
 pub(crate) async fn follow(core: Arc<Core>) {
     let mut offset = usize::from(core.env.entropy.next_u64() as u16);
-    let (mut changes, mut tried) = (core.pool.changes(), Vec::new());
+    let mut changes = core.pool.changes();
+    let mut tried = Vec::new();
     let following = async {
         loop {
             changes.mark_unchanged();
@@ -156,7 +157,8 @@ async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchE
     let deadline = Instant::now() + core.config.connect_timeout;
     let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await?;
     let most = core.config.transport.max_message as usize;
-    let (mut update, mut passed) = (BytesMut::new(), None);
+    let mut update = BytesMut::new();
+    let mut passed = None;
     while !is_done()
         && let Some(((MetaChanged { left, .. }, piece), deleted)) =
             stream.next_with_more::<Version>().await?

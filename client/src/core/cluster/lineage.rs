@@ -123,7 +123,8 @@ impl Core {
         for connection in &connections {
             pings.push(connection.request(&Ping {}, Bytes::new(), deadline));
         }
-        let (mut pings, mut answered) = (concurrently(pings, connections.len()), 0);
+        let mut pings = concurrently(pings, connections.len());
+        let mut answered = 0;
         while answered < needed
             && let Some(ping) = pings.next().await
         {
@@ -135,12 +136,14 @@ impl Core {
     /// Replaces the client's map with the whole map of a node. Returns false if the node has not sent it, or is behind the
     /// client and cannot prove that its map is current.
     pub(crate) async fn reload(&self, connection: &Arc<Connection>, may_be_behind: bool) -> bool {
-        let (reloads, before) = (self.topology.reloads(), self.topology.map().index);
+        let reloads = self.topology.reloads();
+        let before = self.topology.map().index;
         let Some((map, is_current)) = self.whole_map(connection, before, may_be_behind).await
         else {
             return false;
         };
-        let (index, own) = (map.index, connection.own_identity());
+        let index = map.index;
+        let own = connection.own_identity();
         let dialer = self.pool.dialer();
         // A connection with an identity that the client no longer has will be replaced soon.
         let is_usable = dialer.local().is_ours(map.cluster)

@@ -72,8 +72,8 @@ fn choose(seeds: &[Seed], late: bool) -> Option<ClusterId> {
 async fn is_disowned(core: &Core, cluster: ClusterId) -> bool {
     // The other half of the time is left for the client's own map.
     let deadline = Instant::now() + core.config.connect_timeout / 2;
-    let (request, most) =
-        (MetaGet { after: MetaIndex(0) }, core.config.transport.max_message as usize);
+    let request = MetaGet { after: MetaIndex(0) };
+    let most = core.config.transport.max_message as usize;
     for seed in core.pool.seeds() {
         if let Some(connection) = seed.connection()
             && connection.welcome().cluster.kin(cluster) == Kin::Successor
@@ -150,9 +150,12 @@ mod tests {
 
     #[test]
     fn the_cluster_of_most_seeds_is_taken_as_soon_as_that_is_clear() {
-        let (a, b) = (Seed::Of(ClusterId(1)), Seed::Of(ClusterId(2)));
-        let (one, two) = (Some(ClusterId(1)), Some(ClusterId(2)));
-        let (dialled, down) = (Seed::Dialled, Seed::Down);
+        let a = Seed::Of(ClusterId(1));
+        let b = Seed::Of(ClusterId(2));
+        let one = Some(ClusterId(1));
+        let two = Some(ClusterId(2));
+        let dialled = Seed::Dialled;
+        let down = Seed::Down;
         assert_eq!(choose(&[a], false), one);
         assert_eq!(choose(&[a, dialled, dialled], false), None);
         assert_eq!(choose(&[a, dialled, dialled], true), one);
@@ -170,7 +173,8 @@ mod tests {
     fn a_recovered_cluster_is_taken_before_the_lost_one() {
         let lost = ClusterId(0x0123_4567_89ab_cdef_0011_3210_fedc_ba98);
         let next = lost.successor(1_800_000_000, 7);
-        let (old, new) = (Seed::Of(lost), Seed::Of(next));
+        let old = Seed::Of(lost);
+        let new = Seed::Of(next);
         assert_eq!(choose(&[old, old, new], false), Some(next));
         assert_eq!(choose(&[new, old], false), Some(next));
         assert_eq!(choose(&[old, old, Seed::Down], false), Some(lost));

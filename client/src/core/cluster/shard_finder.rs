@@ -57,7 +57,9 @@ mod tests {
             let start = id.cast_signed();
             Arc::new(Group { id: id.into(), start, end: start + 1, shards, truncation: None })
         };
-        let (id, name, groups) = (PolicyId(1), String::new(), starts.map(group).collect());
+        let id = PolicyId(1);
+        let name = String::new();
+        let groups = starts.map(group).collect();
         let policy = Policy {
             id,
             name,
@@ -67,7 +69,8 @@ mod tests {
             groups,
             deleted: Vec::new(),
         };
-        let (name, policies) = (String::new(), vec![Arc::new(policy)]);
+        let name = String::new();
+        let policies = vec![Arc::new(policy)];
         let database = Database {
             id: DatabaseId(1),
             name,
@@ -80,7 +83,9 @@ mod tests {
 
     #[test]
     fn one_search_indexes_all_shards_and_the_map_decides() {
-        let (finder, old, new) = (ShardFinder::default(), map(1..100), map(50..200));
+        let finder = ShardFinder::default();
+        let old = map(1..100);
+        let new = map(50..200);
         let start = |map, id| finder.find(map, ShardId(id)).map(|place| place.group.start);
         assert_eq!(start(&old, 7), Some(7));
         let index = finder.0.lock().unwrap().clone();

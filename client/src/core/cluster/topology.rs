@@ -140,7 +140,8 @@ impl Topology {
         own: &Identity,
         updates: &[u8],
     ) -> Result<(), MapError> {
-        let (reloads, old) = (self.reloads(), self.map_of(own));
+        let reloads = self.reloads();
+        let old = self.map_of(own);
         let Some(map) = apply_updates(&old, updates)? else { return Ok(()) };
         if !pool.dialer().local().is_ours(map.cluster) {
             return Err(MapError::OtherCluster);

@@ -13,7 +13,8 @@ use crate::core::Core;
 
 /// Returns the reason why writes at this level would fail now, if there is one.
 pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
-    let (map, mut able) = (core.topology.map(), core.live());
+    let map = core.topology.map();
+    let mut able = core.live();
     if able.is_empty() {
         return Some("no node of the cluster is reachable".to_owned());
     }

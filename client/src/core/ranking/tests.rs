@@ -7,10 +7,13 @@ const MS: Duration = Duration::from_millis(1);
 
 /// The ranks of nodes whose probes found these round trips, syncs and blocked reads, in ms.
 fn ranks(nodes: &[(u32, u32, u32)]) -> Vec<Rank> {
-    let found = Vec::from_iter(nodes.iter().map(|&(took, sync_ms, blocked_read_ms)| {
-        let vitals = Vitals { sync_ms, blocked_read_ms, ..Vitals::default() };
-        (NODE, Finding { took: MS * took, vitals, ..Finding::default() })
-    }));
+    let found: Vec<_> = nodes
+        .iter()
+        .map(|&(took, sync_ms, blocked_read_ms)| {
+            let vitals = Vitals { sync_ms, blocked_read_ms, ..Vitals::default() };
+            (NODE, Finding { took: MS * took, vitals, ..Finding::default() })
+        })
+        .collect();
     let usual = Finding::usual(&found, found.len()).unwrap();
     found.iter().map(|(_, finding)| finding.rank(&usual)).collect()
 }
@@ -29,7 +32,8 @@ fn a_node_is_sick_only_in_comparison_with_the_others() {
 
 #[test]
 fn a_sick_node_needs_two_good_probes_and_an_idle_client_sends_none() {
-    let (mut ranking, now) = (Ranking::default(), Instant::now());
+    let mut ranking = Ranking::default();
+    let now = Instant::now();
     ranking.demote(NODE, Rank::Stalled, now);
     ranking.demote(NODE, Rank::Doubted, now);
     ranking.requested(now + FIRST_PAUSE / 2);
@@ -46,7 +50,8 @@ fn a_sick_node_needs_two_good_probes_and_an_idle_client_sends_none() {
 #[test]
 fn a_node_with_a_narrow_link_stays_doubted_for_a_while_although_its_probes_are_good() {
     for (downloaded, rank) in [(0, Rank::Well), (5_000, Rank::Doubted)] {
-        let (mut ranking, now) = (Ranking::default(), Instant::now());
+        let mut ranking = Ranking::default();
+        let now = Instant::now();
         ranking.compared((NODE, 1), (Rank::Stalled, downloaded), now);
         ranking.demote(NODE, Rank::Stalled, now);
         (1..4).for_each(|step| ranking.promote(NODE, Rank::Well, now + FIRST_PAUSE * step));
@@ -58,7 +63,9 @@ fn a_node_with_a_narrow_link_stays_doubted_for_a_while_although_its_probes_are_g
 
 #[test]
 fn hedges_and_probes_add_less_than_a_twentieth_when_every_request_is_late() {
-    let (mut ranking, begun, mut extra) = (Ranking::default(), Instant::now(), 0);
+    let mut ranking = Ranking::default();
+    let begun = Instant::now();
+    let mut extra = 0;
     for request in 0..10_000 {
         let now = begun + MS * 10 * request;
         ranking.requested(now);
@@ -74,7 +81,8 @@ fn hedges_and_probes_add_less_than_a_twentieth_when_every_request_is_late() {
 
 #[test]
 fn a_client_that_earns_nothing_still_probes() {
-    let (mut ranking, begun) = (Ranking::default(), Instant::now());
+    let mut ranking = Ranking::default();
+    let begun = Instant::now();
     (0..1_000).for_each(|_| ranking.spend_probe());
     (0..120).for_each(|step| ranking.suspect(NODE, MS, begun + MS * 100 * step));
     assert_eq!(ranking.wanted.len(), 3);

@@ -93,7 +93,8 @@ impl Order {
 
     fn append(&mut self, wall: u64, was_idle: bool) -> u64 {
         let from = self.clock.last();
-        let (ticket, version) = (self.tickets, self.clock.next(wall));
+        let ticket = self.tickets;
+        let version = self.clock.next(wall);
         self.leaps.note(Leap { from, to: version, ticket }, self.binding);
         self.tickets += 1;
         let versions = ShardVersions { highest: version, pins: Vec::new() };
@@ -103,7 +104,8 @@ impl Order {
 
     /// Gives `count` tickets to earlier writes with these versions, however far ahead they are. Returns the first ticket.
     pub(super) fn inherit(&mut self, versions: RangeInclusive<Version>, count: u64) -> u64 {
-        let (ticket, from) = (self.tickets, self.clock.last());
+        let ticket = self.tickets;
+        let from = self.clock.last();
         self.tickets = ticket.saturating_add(count);
         if *versions.end() > from {
             self.leaps.note(Leap { from, to: from.max(*versions.start()), ticket }, self.binding);
@@ -120,7 +122,8 @@ impl Order {
     /// Lets go of adopted versions that the cluster refuses at this time. A node that was cut off has reported them.
     pub(super) fn unbind(&mut self, time: u64) {
         if self.binding.0 > time.saturating_add(self.skew).saturating_add(UNDER_WAY) {
-            (self.binding, self.adopted) = (Version(0), Version(0));
+            self.binding = Version(0);
+            self.adopted = Version(0);
         }
     }
 
@@ -132,7 +135,9 @@ impl Order {
     /// Takes back the versions that no node can have accepted by the time `latest`. The new ones end at `earliest`, unless
     /// a higher version binds.
     pub(super) fn renew(&mut self, latest: u64, earliest: u64) -> Option<Renewal> {
-        let (limit, highest, end) = (self.limit(latest), self.clock.last(), self.tickets);
+        let limit = self.limit(latest);
+        let highest = self.clock.last();
+        let end = self.tickets;
         if highest <= limit {
             return None;
         }
@@ -146,7 +151,9 @@ impl Order {
                 *version = renewal.apply(*ticket, *version);
             }
         }
-        (self.clock, self.leaps, self.binding) = (HybridClock::new(self.skew), Leaps::new(), top);
+        self.clock = HybridClock::new(self.skew);
+        self.leaps = Leaps::new();
+        self.binding = top;
         self.clock.next(top.0);
         Some(renewal)
     }
@@ -322,7 +329,8 @@ mod tests {
 
     #[test]
     fn a_corrected_clock_returns_to_the_time_and_stays_above_what_was_accepted() {
-        let (mut order, now) = (Order::new(60 * IDLE), 10 * HOUR);
+        let mut order = Order::new(60 * IDLE);
+        let now = 10 * HOUR;
         let early = order.begin(now, false);
         let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * IDLE, false));
         assert_eq!(order.renew(now + 2 * HOUR, now), None, "the clock is still wrong");
@@ -341,7 +349,8 @@ mod tests {
         fn whatever_the_clock_does_versions_follow_the_tickets_and_credible_ones_stay(
             steps in prop::collection::vec((0..8_u8, 0..6_usize, 0..3_usize), 1..120),
         ) {
-            let (mut order, mut now) = (Order::new(60 * IDLE), 100 * HOUR);
+            let mut order = Order::new(60 * IDLE);
+            let mut now = 100 * HOUR;
             let mut given: Vec<(u64, Version)> = Vec::new();
             for (step, offset, pause) in steps {
                 now += [0, 2 * IDLE, HOUR][pause];
@@ -371,7 +380,8 @@ mod tests {
         fn final_versions_never_change_and_follow_the_tickets_in_each_shard(
             steps in prop::collection::vec((0..5_u8, 0..8_usize, 0..2_usize, 0..40_u64), 1..60),
         ) {
-            let (mut order, mut open) = (Order::new(IDLE), Vec::new());
+            let mut order = Order::new(IDLE);
+            let mut open = Vec::new();
             let mut finals = [BTreeMap::new(), BTreeMap::new()];
             for (step, which, shard, lead) in steps {
                 let heard = Version(WALL + lead);

@@ -26,10 +26,12 @@ impl Reading {
         clock: &dyn Clock,
         deadline: Instant,
     ) -> Option<Self> {
-        let (minor, asked) = (node.welcome().minor, clock.steady_ns());
+        let minor = node.welcome().minor;
+        let asked = clock.steady_ns();
         if minor >= ReadTimes::MINOR {
             let (said, _) = node.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
-            let (median, floor) = (said.clock.median_ns, said.floor_ns);
+            let median = said.clock.median_ns;
+            let floor = said.floor_ns;
             return Some(Self { median, floor, vouched: floor.max(said.trusted_ns), asked });
         }
         let median = if minor >= ReadClock::MINOR {

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_write_that_has_sent_nothing_keeps_its_versions_and_gets_no_part() {
-        let (resends, mut order) = (Resends::default(), Order::new(0));
+        let resends = Resends::default();
+        let mut order = Order::new(0);
         let ticket = order.begin(1, false);
         let versions = ResendVersions::AtOnce(order.versions(ticket).unwrap());
         let receipt = |version: usize| Receipt {

@@ -125,7 +125,8 @@ impl Budget {
         owners: usize,
         has_windows: bool,
     ) -> Self {
-        let (owners, covers_read_ahead) = (owners.max(1), bytes.is_some());
+        let owners = owners.max(1);
+        let covers_read_ahead = bytes.is_some();
         let bytes = bytes.unwrap_or(query_bytes).max(Self::least(owners));
         let is_swept = bytes < LEAST.0 + owners * LEAST.1;
         let (bytes, owners) = if is_swept {
@@ -182,7 +183,8 @@ impl Budget {
 
     /// The sizes that make sense for a read from `owners` owners, by a client with this `query_bytes`.
     pub(crate) fn useful(owners: usize, query_bytes: usize) -> RangeInclusive<usize> {
-        let (least, ample) = (Self::least(owners.max(1)), AMPLE.0 + owners.max(1) * AMPLE.1);
+        let least = Self::least(owners.max(1));
+        let ample = AMPLE.0 + owners.max(1) * AMPLE.1;
         least..=ample.min(query_bytes).max(least)
     }
 

@@ -48,18 +48,23 @@ pub(super) async fn fetch<R: Paged>(
     mut page: Page,
     parts: &mpsc::UnboundedSender<Arrival<R::Entry>>,
 ) -> Arrival<R::Entry> {
-    let (node, size) = (page.node, page.bytes);
+    let node = page.node;
+    let size = page.bytes;
     let connection = core.connection(node).ok_or_else(|| OwnerFailure::down(core, node))?;
     if connection.welcome().minor < request.since() {
         return Err(OwnerFailure::too_old(core, node));
     }
     let failed = |error| OwnerFailure::failed(core, node, &error);
     let unreadable = |what: &str| OwnerFailure::unreadable(core, node, what);
-    let (mut end, mut slowness, mut place) = (End::default(), None, None);
+    let mut end = End::default();
+    let mut slowness = None;
+    let mut place = None;
     loop {
         core.note_request();
         let mut stream = open(&connection, request, &page).await.map_err(failed)?;
-        let (mut entries, mut unread, mut signs) = (VecDeque::new(), Bytes::new(), 0);
+        let mut entries = VecDeque::new();
+        let mut unread = Bytes::new();
+        let mut signs = 0;
         let slow = loop {
             let frame = match slowness.filter(|_| place.is_none()) {
                 None => stream.next().await,
@@ -83,7 +88,8 @@ pub(super) async fn fetch<R: Paged>(
             if payload.is_empty() && slowness != Some(Slowness::VerySlow) {
                 signs += 1;
                 let now = Some(if signs == 1 { Slowness::Slow } else { Slowness::VerySlow });
-                (place, slowness) = (place.filter(|_| now == slowness), now);
+                place = place.filter(|_| now == slowness);
+                slowness = now;
             }
             end = End { bytes: end.bytes + payload.len(), is_complete: R::is_complete(&reply) };
             unread = joined(unread, payload);
@@ -109,7 +115,8 @@ async fn open<R: Paged>(
     page: &Page,
 ) -> Result<ReplyStream<R>, RequestError> {
     metrics::counter!("quorate_client_query_pages_total").increment(1);
-    let (request, deadline) = (request.for_page(page), Instant::now() + STREAM_TIMEOUT);
+    let request = request.for_page(page);
+    let deadline = Instant::now() + STREAM_TIMEOUT;
     let cut = page.cut.filter(|_| R::IS_CUT && connection.welcome().minor >= Select::CUT_MINOR);
     match (page.epoch, cut) {
         (None, None) => connection.open_stream(&request, Bytes::new(), deadline).await,

@@ -283,11 +283,17 @@ impl<R: Paged> Pages<R> {
             self.page.bytes = self.budget.next(self.page.bytes);
         }
         self.page.cut = self.budget.cut();
-        let (core, budget) = (Arc::clone(&self.core), self.budget.clone());
-        let (request, page) = (Arc::clone(&self.request), self.page.clone());
-        let (node, others, grace) = (page.node, self.others.clone(), self.grace);
+        let core = Arc::clone(&self.core);
+        let budget = self.budget.clone();
+        let request = Arc::clone(&self.request);
+        let page = self.page.clone();
+        let node = page.node;
+        let others = self.others.clone();
+        let grace = self.grace;
         let (sender, parts) = mpsc::unbounded_channel();
-        let (run, span, shard) = (self.run.clone(), self.run.page_span(node), page.shard);
+        let run = self.run.clone();
+        let span = self.run.page_span(node);
+        let shard = page.shard;
         let outer = span.record("shard", display(shard)).clone();
         let work = async move {
             let _permit = budget.permit().await;
@@ -364,7 +370,8 @@ impl<R: Paged> Pages<R> {
             Some(last) => {
                 // The key is a slice of a frame, which must not stay in memory for the key's sake.
                 let last = Bytes::copy_from_slice(&last);
-                (self.page.after, self.has_page) = (Some(last.clone()), true);
+                self.page.after = Some(last.clone());
+                self.has_page = true;
                 let is_full = self.budget.is_full(bytes);
                 self.last = is_full.then_some(last);
                 State::Idle { is_full }

@@ -69,7 +69,8 @@ pub(in crate::read) fn reading(
         let Select { selection, digest, .. } = &**tables.as_ref().unwrap_or(&by_series.request);
         Question::Select { selection: selection.clone(), digest: *digest }
     });
-    let (shared, times) = (Arc::new(Shared { grouping, by_series, tables }), query.from..query.to);
+    let shared = Arc::new(Shared { grouping, by_series, tables });
+    let times = query.from..query.to;
     let open = move |shard: Shard| Reducing {
         shared: Arc::clone(&shared),
         place: shard.floor.clone(),
@@ -194,14 +195,15 @@ impl Reader for Reducing {
             };
             let after = owners.last_key().cloned();
             let next = owners.next(compare).await;
-            let (shard, times) = (owners.shard().clone(), self.times.clone());
+            let shard = owners.shard().clone();
+            let times = self.times.clone();
             match next {
                 Ok(None) => match self.later.pop() {
                     Some(span) => self.read_on(span)?,
                     None => return Ok(None),
                 },
                 Ok(Some((last, Ok(compared)))) if compared.0.fits(&self.shared.grouping) => {
-                    let table = self.corrected(compared, shard, (after.as_ref(), &last))?;
+                    let table = self.corrected(compared, shard, after.as_ref(), &last)?;
                     let place = after.unwrap_or_default().max(self.place.clone());
                     return Ok(Some((self.reach(place), Reduced::Groups(table))));
                 }
@@ -265,7 +267,9 @@ impl Reducing {
         let Span { shard, times, after, series } = span;
         let selection = Selection { from: times.start, to: times.end, ..whole.selection.clone() };
         let owners = Owners::new(shard, request(selection, whole.digest), after);
-        (self.source, self.times, self.series) = (Source::Tables(Box::new(owners)), times, series);
+        self.source = Source::Tables(Box::new(owners));
+        self.times = times;
+        self.series = series;
         Ok(())
     }
 
@@ -282,7 +286,8 @@ impl Reducing {
         &mut self,
         (mut table, differences): Compared,
         shard: Shard,
-        (after, last): (Option<&Bytes>, &Bytes),
+        after: Option<&Bytes>,
+        last: &Bytes,
     ) -> Result<Table, Error> {
         let Shared { grouping, by_series, .. } = &*self.shared;
         if differences.is_empty() {
@@ -293,7 +298,8 @@ impl Reducing {
         for (times, groups) in ranges(differences, &grouping.grid) {
             groups.iter().for_each(|group| table.clear(group, &times));
             let whole = by_series.evaluator.selection();
-            let (from, to) = (whole.from.max(times.start), whole.to.min(times.end));
+            let from = whole.from.max(times.start);
+            let to = whole.to.min(times.end);
             let mut selection = Selection { from, to, ..whole.clone() };
             selection.condition =
                 tests_for(&grouping.tags, &groups).fold(selection.condition, Condition::and);
@@ -301,7 +307,8 @@ impl Reducing {
                 .or_else(|_| compile(Selection { from, to, ..whole.clone() }, 0))?;
             let shard = Shard { budget: budget.clone(), ..shard.clone() };
             let reader = Selecting::new(shard, by_series.with(evaluator), after.cloned());
-            let (last, grouper) = (last.clone(), Grouper::new(&grouping.tags));
+            let last = last.clone();
+            let grouper = Grouper::new(&grouping.tags);
             self.corrections.push_back(Correction { reader, last, groups, grouper });
         }
         self.series = self.series.saturating_add(table.series);
@@ -399,7 +406,8 @@ mod tests {
         let cell = |start: i64| (start, Bytes::from(if start < 500 { "a" } else { "b" }));
         let cells = [900, 0, 10, 30, 200, 220, 500, 900].map(cell).to_vec();
         let found = ranges(cells, &Grid::new(10, 0));
-        let found = Vec::from_iter(found.into_iter().map(|(times, groups)| (times, groups.len())));
+        let found: Vec<_> =
+            found.into_iter().map(|(times, groups)| (times, groups.len())).collect();
         assert_eq!(found, [(0..40, 1), (200..230, 1), (500..510, 1), (900..910, 1)]);
         assert_eq!(ranges(Vec::new(), &Grid::WHOLE), []);
     }

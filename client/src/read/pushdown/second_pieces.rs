@@ -42,7 +42,8 @@ impl SecondPieces {
         first: &SeriesAnswer,
     ) -> Result<Option<Box<Self>>, QueryError> {
         let evaluator = &all.comparison.evaluator;
-        let (whole, matcher) = (evaluator.selection(), evaluator.matcher());
+        let whole = evaluator.selection();
+        let matcher = evaluator.matcher();
         let (Output::Rows { limit: 0, .. }, Content::Rows(rows), Source::Pushed(compared)) =
             (&whole.output, &first.content, &mut all.source)
         else {
@@ -57,7 +58,9 @@ impl SecondPieces {
         };
         compared.owners.complete_pages().await;
         let is_near = |one: i64, other| one.abs_diff(other) <= newest.abs_diff(oldest) / SLACK;
-        let (mut keys, mut times, mut bytes) = (vec![first.key.clone()], rest.clone(), 0);
+        let mut keys = vec![first.key.clone()];
+        let mut times = rest.clone();
+        let mut bytes = 0;
         for (key, entries) in compared.owners.ahead() {
             let Some(other) = entries.iter().flatten().find_map(|entry| entry.rest.as_ref()) else {
                 continue;
@@ -74,7 +77,8 @@ impl SecondPieces {
         if keys.len() < FEW {
             return Ok(None);
         }
-        let (series, condition) = (keys.clone(), Condition::All(Vec::new()));
+        let series = keys.clone();
+        let condition = Condition::All(Vec::new());
         let selection =
             Selection { series, condition, from: times.start, to: times.end, ..whole.clone() };
         // The request for a later page repeats one of the keys.

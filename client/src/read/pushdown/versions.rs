@@ -53,7 +53,8 @@ impl Batch {
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> Self {
         let mut selection = versions(&evaluator, first_limit(&evaluator));
-        let (mut bytes, mut longest) = (encoded_bytes(&selection), 0);
+        let mut bytes = encoded_bytes(&selection);
+        let mut longest = 0;
         for key in keys {
             bytes += key.len() + KEY_OVERHEAD;
             // The request for a later page repeats one of the keys.

@@ -132,7 +132,8 @@ impl Refusals {
         // Records are appended and answered in any order.
         let mut records = Vec::from_iter(&self.records);
         records.cold_sort_by_key(|sent| (sent.place, sent.sequence));
-        let (mut lines, mut room) = (Vec::<(&str, &Line)>::new(), BLOCK);
+        let mut lines = Vec::<(&str, &Line)>::new();
+        let mut room = BLOCK;
         for refused in records.into_iter().map(|sent| &sent.refused) {
             room += refused.record;
             lines.extend(refused.lines.iter().map(|line| (refused.policy.as_str(), line)));
@@ -183,12 +184,14 @@ mod tests {
 
     /// A record with these lines, which are refused for these reasons.
     fn refused(place: u64, policy: Option<&str>, lines: &str, reasons: &[&str]) -> Delivery {
-        let (mut batch, mut reasons) = (Batch::new(), reasons.iter().copied().cycle());
+        let mut batch = Batch::new();
+        let mut reasons = reasons.iter().copied().cycle();
         line::parse_into(&mut batch, lines.as_bytes(), line::Options::default());
         let rows = vec![Vec::from_iter(0..batch.rows() as u32)];
         let entry = Entry::new(&batch, &rows, Version(1), policy);
         let refused = Refused::rows(&entry, &batch, |_| reasons.next().map(Arc::from));
-        let (points, bytes) = (entry.points, entry.lines.len());
+        let points = entry.points;
+        let bytes = entry.lines.len();
         Delivery { sequence: 1, place, points, bytes, has_ended: true, refused }
     }
 

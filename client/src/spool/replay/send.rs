@@ -141,8 +141,11 @@ impl Sender {
 
 /// Sends a record until it succeeds or is refused permanently. Stops early if the writer is closing.
 pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
-    let (sequence, place, entry) = (stored.sequence, stored.place, &stored.entry);
-    let (points, bytes) = (entry.points, entry.lines.len());
+    let sequence = stored.sequence;
+    let place = stored.place;
+    let entry = &stored.entry;
+    let points = entry.points;
+    let bytes = entry.lines.len();
     let mut sent =
         Delivery { sequence, place, points, bytes, has_ended: true, refused: Refused::default() };
     let mut known_reasons = None;
@@ -162,7 +165,8 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
         return sent;
     }
     let mut reasons = BTreeMap::<RowId, Arc<str>>::new();
-    let (mut only, mut permit): (Option<Selection>, Option<MutexGuard<'_, Backoff>>) = (None, None);
+    let mut only: Option<Selection> = None;
+    let mut permit: Option<MutexGuard<'_, Backoff>> = None;
     loop {
         let successes = sender.successes.load(Ordering::Relaxed);
         let result = tokio::select! {

@@ -36,8 +36,9 @@ impl Shards {
         now: Instant,
     ) -> Option<StoredBatch> {
         let Some(held) = &mut self.held else { return Some(batch) };
-        let (key, shard, bytes) =
-            ((batch.version(), batch.name().into()), batch.shard(), cost(&batch));
+        let key = (batch.version(), batch.name().into());
+        let shard = batch.shard();
+        let bytes = cost(&batch);
         if held.batches.insert(key, batch).is_none() {
             held.arrivals.push_back((now, shard, key));
             held.bytes += bytes;
@@ -91,7 +92,8 @@ impl Shards {
         let is_missing = |key: Key| {
             key.0 < version && !held.batches.contains_key(&key) && !self.seen.contains(&key.1)
         };
-        let (live, mut naming) = (shard.owners.values().filter(|it| it.usable), 0);
+        let live = shard.owners.values().filter(|it| it.usable);
+        let mut naming = 0;
         for Owner { pending, .. } in live.clone() {
             let Some(at) = pending.iter().take(SEARCHED).position(|it| it.1 == name) else {
                 continue;

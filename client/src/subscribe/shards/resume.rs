@@ -55,8 +55,8 @@ impl Shards {
     pub(in crate::subscribe) fn gaps(&mut self) -> Vec<Gap> {
         let mut gaps = Vec::new();
         for (id, shard) in &mut self.shards {
-            let (from_start, mut live) =
-                (self.starting || shard.is_new, shard.owners.values().filter(|it| it.usable));
+            let from_start = self.starting || shard.is_new;
+            let mut live = shard.owners.values().filter(|it| it.usable);
             if live.clone().any(|it| it.begun) && live.all(|it| it.is_late(from_start)) {
                 shard.owners.values_mut().for_each(|owner| owner.unproven = false);
                 gaps.push(Gap { shard: *id, reason: GapReason::Unknown, missed: None });

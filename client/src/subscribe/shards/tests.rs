@@ -181,7 +181,8 @@ fn names_that_were_left_out_are_asked_for_again_and_batches_are_a_gap() {
 #[test]
 fn a_node_that_fails_is_left_alone_for_longer_each_time() {
     let mut shards = begun(100);
-    let (mut pauses, mut now) = (Vec::new(), Instant::now());
+    let mut pauses = Vec::new();
+    let mut now = Instant::now();
     for _ in 0..9 {
         shards.failed(ONE, Code::Busy, String::new(), now);
         let list = [(SHARD, &OWNERS[..])];
@@ -214,7 +215,8 @@ fn a_start_is_hopeless_when_all_owners_refuse_for_good() {
 fn forwarding_has_a_gap_only_when_no_followed_owner_is_proven() {
     // Only the first owner has kept its position.
     let resumed = || {
-        let (mut shards, sequence) = (limited(100), Sequence(10));
+        let mut shards = limited(100);
+        let sequence = Sequence(10);
         shards.forward_from(Some(&[(
             ONE,
             ShardPosition { shard: SHARD, sequence, is_proven: true },
@@ -239,7 +241,7 @@ fn forwarding_has_a_gap_only_when_no_followed_owner_is_proven() {
     shards.take(THREE, &Followed { gap: true, ..notice(0, 0) }, false, Instant::now());
     shards.end_proof();
     assert_eq!(
-        Vec::from_iter(shards.position().iter().map(|it| it.1.is_proven)),
+        shards.position().iter().map(|it| it.1.is_proven).collect::<Vec<_>>(),
         [true, true, false]
     );
     assert_eq!(gaps_without_the_first(&mut shards), 0);

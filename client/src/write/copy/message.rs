@@ -83,7 +83,8 @@ pub(super) struct Refusal {
 impl Refusal {
     pub(super) fn internal(node: &str) -> Self {
         let detail = format!("node {node} answered without saying what became of the copy");
-        let (code, index) = (Code::Internal, MetaIndex(0));
+        let code = Code::Internal;
+        let index = MetaIndex(0);
         Self { code, retry_after: Duration::ZERO, sent: true, index, detail }
     }
 
@@ -116,7 +117,8 @@ pub(super) async fn write(
     let Some(connection) = peer.as_ref().and_then(PeerHandle::connection) else {
         let detail = format!("node {} is down", core.name_of(node));
         let retry_after = Duration::ZERO;
-        let (code, index) = (Code::Unavailable, MetaIndex(0));
+        let code = Code::Unavailable;
+        let index = MetaIndex(0);
         carry.iter().for_each(|carry| hint_refused(part, carry.target, node, code));
         return Err(Refusal { code, retry_after, sent: false, index, detail });
     };
@@ -137,7 +139,8 @@ pub(super) async fn write(
         hint_for: carry.iter().map(|carry| carry.target).collect(),
     };
     core.note_request();
-    let (bytes, deadline) = (part.bytes.clone(), goal.deadline);
+    let bytes = part.bytes.clone();
+    let deadline = goal.deadline;
     let reply = if connection.welcome().minor >= OrderedWrite::MINOR {
         let request = OrderedWrite { write: request, is_ahead: part.is_ahead };
         let reply = connection.request(&request, bytes, deadline).await;
