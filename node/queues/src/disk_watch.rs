@@ -151,7 +151,8 @@ impl DiskWatch {
     }
 
     fn insert(&self, state: &mut State, key: (Call, u64), thread: Option<Thread>) {
-        let (began, is_behind) = (Instant::now(), key.0 == Call::BehindFold);
+        let began = Instant::now();
+        let is_behind = key.0 == Call::BehindFold;
         let entry = Entry { began, waited: Duration::ZERO, thread, progress: None, is_behind };
         state.running.entry(key).or_insert(entry);
         if !std::mem::replace(&mut state.is_looking, true) {
@@ -193,7 +194,8 @@ impl DiskWatch {
     /// The times as of the last look.
     pub fn times(&self) -> Times {
         let state = self.0.state.locked();
-        let (mut times, mut behind) = (Times::default(), Duration::ZERO);
+        let mut times = Times::default();
+        let mut behind = Duration::ZERO;
         for ((call, _), entry) in &state.running {
             let longest = match call {
                 Call::Sync | Call::File => &mut times.small,

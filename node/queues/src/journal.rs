@@ -192,9 +192,12 @@ impl Journal {
         let limits = Limits { group_bytes: config.group_bytes, queue_bytes: config.queue_bytes };
         let max_record_bytes = config.max_record_bytes.min(crate::segment::record::MAX_PAYLOAD);
         let path = home.directory.clone();
-        let (busy_retry_ms, durability) = (config.busy_retry_ms, home.durability);
-        let (seed, sync_wanted) = (Arc::new(Seed::default()), Arc::new(Notify::new()));
-        let (surplus, remover) = (Surplus::default(), Arc::clone(&disk));
+        let busy_retry_ms = config.busy_retry_ms;
+        let durability = home.durability;
+        let seed = Arc::new(Seed::default());
+        let sync_wanted = Arc::new(Notify::new());
+        let surplus = Surplus::default();
+        let remover = Arc::clone(&disk);
         let mut log = JournalLog {
             spares: Spares::new(config.spare_segments, surplus.clone()),
             config,
@@ -262,7 +265,8 @@ impl Journal {
         batch: Bytes,
         durable: bool,
     ) -> Result<Appended, JournalError> {
-        let (bytes, limit) = (batch.len(), self.max_record_bytes);
+        let bytes = batch.len();
+        let limit = self.max_record_bytes;
         if bytes > limit {
             return Err(JournalError::TooLarge { bytes, limit });
         }
@@ -287,7 +291,8 @@ impl Journal {
     pub async fn release(&self, upto: Sequence) -> Result<(), JournalError> {
         self.answered(self.committer.submit(Item::Release(upto), 0).await)?;
         if !self.surplus.is_empty() {
-            let (surplus, disk) = (self.surplus.clone(), Arc::clone(&self.disk));
+            let surplus = self.surplus.clone();
+            let disk = Arc::clone(&self.disk);
             // Without a runtime the files stay, and the next start finds them.
             let _ = self.executor.run(move || surplus.remove(&*disk)).await;
         }

@@ -147,7 +147,8 @@ impl<const N: usize> Opened<N> {
 
     /// Extends a file that ends before its last page. The audit has shown that the missing pages are free.
     fn lengthen(&self) -> heed::Result<()> {
-        let (file, used) = (self.env.try_clone_inner_file()?, self.used_bytes());
+        let file = self.env.try_clone_inner_file()?;
+        let used = self.used_bytes();
         if file.metadata()?.len() < used {
             file.set_len(used)?;
         }
@@ -248,8 +249,10 @@ impl<const N: usize> Environment<N> {
 
     fn of(opened: Opened<N>, path: &Path, limits: EnvLimits, names: [&'static str; N]) -> Self {
         let mapped = opened.env.info().map_size.into();
-        let (opened, reserved) = (RwLock::new(Some(opened)), AtomicU64::new(0));
-        let (long_reads, is_writable) = (RwLock::default(), false.into());
+        let opened = RwLock::new(Some(opened));
+        let reserved = AtomicU64::new(0);
+        let long_reads = RwLock::default();
+        let is_writable = false.into();
         Self {
             opened,
             long_reads,
@@ -370,7 +373,8 @@ impl<const N: usize> Environment<N> {
         &self,
         body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (mut body, mut result) = (Some(body), None);
+        let mut body = Some(body);
+        let mut result = None;
         self.snapshot(&mut |txn, tables| result = body.take().map(|body| body(txn, tables)))?;
         result.unwrap_or_else(|| unreachable!("a snapshot that was taken has run its body"))
     }

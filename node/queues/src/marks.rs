@@ -325,7 +325,8 @@ fn widen(marks: &mut BTreeMap<Key, Mark>, mark: Mark) -> Mark {
 
 /// The number of the file, its intact marks, and whether it is damaged.
 fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, bool)> {
-    let (mut marks, mut is_damaged) = (BTreeMap::new(), false);
+    let mut marks = BTreeMap::new();
+    let mut is_damaged = false;
     let file = match disk.open(path, Open::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((0, marks, false)),
         other => other?,

@@ -32,7 +32,8 @@ impl Ticks {
     }
 
     fn after_now(self, period: Duration) -> Instant {
-        let (now, period) = (Instant::now(), period.clamp(Duration::from_millis(1), LONGEST));
+        let now = Instant::now();
+        let period = period.clamp(Duration::from_millis(1), LONGEST);
         let passed = (now - self.0).as_nanos() % period.as_nanos();
         now + period - Duration::from_nanos(passed as u64)
     }
@@ -63,7 +64,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_timer_returns_to_the_shared_ticks_however_long_its_work_takes() {
         let ticks = Ticks::default();
-        let (mut timer, mut seen) = (ticks.every(Duration::from_millis(250)), Vec::new());
+        let mut timer = ticks.every(Duration::from_millis(250));
+        let mut seen = Vec::new();
         for work_ms in [30, 7, 0, 900, 0] {
             sleep(Duration::from_millis(work_ms)).await;
             timer.tick().await;

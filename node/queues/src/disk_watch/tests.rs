@@ -25,7 +25,8 @@ fn look_until(watch: &DiskWatch, most: u32, wanted: impl Fn(Times) -> bool) -> T
 
 #[test]
 fn a_read_that_sleeps_in_the_kernel_is_blocked() {
-    let (watch, (mut disk, answer)) = (DiskWatch::default(), std::io::pipe().unwrap());
+    let watch = DiskWatch::default();
+    let (mut disk, answer) = std::io::pipe().unwrap();
     let times = thread::scope(|scope| {
         let _answer = answer;
         scope.spawn(|| watch.time(Call::Read, || disk.read(&mut [0])));
@@ -37,8 +38,10 @@ fn a_read_that_sleeps_in_the_kernel_is_blocked() {
 
 #[test]
 fn reads_that_compute_or_wait_for_a_lock_are_blocked_only_behind_the_disk() {
-    let (watch, (mut disk, answer)) = (&DiskWatch::default(), std::io::pipe().unwrap());
-    let (is_over, (unlock, lock)) = (AtomicBool::new(false), mpsc::channel::<()>());
+    let watch = &DiskWatch::default();
+    let (mut disk, answer) = std::io::pipe().unwrap();
+    let is_over = AtomicBool::new(false);
+    let (unlock, lock) = mpsc::channel::<()>();
     let (busy, behind) = thread::scope(|scope| {
         let _held = (answer, unlock);
         let compute = || {

@@ -39,14 +39,16 @@ impl Thread {
         let number = |text: &str, at| text.split(' ').nth(at)?.parse::<u64>().ok();
         // The channel is read on both sides of the state, because the thread may wake up or fall asleep meanwhile.
         let is_locked = || read("wchan").is_some_and(|it| it.contains("futex"));
-        let (was_locked, stat) = (is_locked(), read("stat")?);
+        let was_locked = is_locked();
+        let stat = read("stat")?;
         let (_, fields) = stat.rsplit_once(") ")?;
         let activity = match fields.chars().next()? {
             'S' if was_locked || is_locked() => Activity::WaitsForThread,
             'S' | 'D' => Activity::Sleeps,
             _ => Activity::Runnable,
         };
-        let (faults, ticks) = (number(fields, 9)?, number(fields, 11)? + number(fields, 12)?);
+        let faults = number(fields, 9)?;
+        let ticks = number(fields, 11)? + number(fields, 12)?;
         let computed_ns = read("schedstat").and_then(|it| number(&it, 0)).unwrap_or(0);
         Some((activity, faults + ticks + computed_ns / WORK_NS))
     }

@@ -187,11 +187,14 @@ impl Accounts {
     /// Reads a snapshot; `None` if it contradicts itself or names an end of a later version.
     pub(super) fn from_snapshot(bytes: &[u8]) -> Option<Self> {
         let mut words = words(bytes)?;
-        let (next, floor, runs) = (words.next()?, words.next()?, words.next()?);
+        let next = words.next()?;
+        let floor = words.next()?;
+        let runs = words.next()?;
         let mut accounts = Self { next, floor, ..Self::default() };
         let mut above = floor;
         for _ in 0..runs {
-            let (first, end) = (words.next()?, words.next()?);
+            let first = words.next()?;
+            let end = words.next()?;
             if first <= above || end <= first {
                 return None;
             }
@@ -200,7 +203,8 @@ impl Accounts {
         }
         while let Some(code) = words.next() {
             let terminal = Terminal::from_code(u32::try_from(code).ok()?)?;
-            let (shard, count) = (words.next()?, words.next()?);
+            let shard = words.next()?;
+            let count = words.next()?;
             accounts.tallies.insert((terminal, shard), count);
         }
         let total = accounts.tallies.values().try_fold(0u64, |sum, count| sum.checked_add(*count));
@@ -250,7 +254,9 @@ pub(super) fn decode_entries(bytes: &[u8]) -> Option<Vec<Ended>> {
     let mut words = words(bytes)?;
     let mut entries = Vec::new();
     while let Some(first) = words.next() {
-        let (count, code, shard) = (words.next()?, words.next()?, words.next()?);
+        let count = words.next()?;
+        let code = words.next()?;
+        let shard = words.next()?;
         let terminal = Terminal::from_code(u32::try_from(code).ok()?)?;
         entries.push(Ended { first, count, terminal, shard });
     }

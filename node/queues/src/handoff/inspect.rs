@@ -108,7 +108,8 @@ impl Look {
         &mut self,
         each: impl Fn(Seen) -> T + Send + 'static,
     ) -> Result<Vec<T>, HandoffError> {
-        let (disk, mut place) = (Arc::clone(&self.disk), self.place.clone());
+        let disk = Arc::clone(&self.disk);
+        let mut place = self.place.clone();
         let step = move || -> io::Result<(Position, Vec<T>)> {
             let seen = place.step(&*disk)?;
             Ok((place, seen.into_iter().map(each).collect()))
@@ -251,7 +252,8 @@ impl Queue {
                 at.sequence = at.sequence.max(until);
                 return None;
             };
-            let (number, end) = (segment.header.number, state.sequences_end(index).min(until));
+            let number = segment.header.number;
+            let end = state.sequences_end(index).min(until);
             if number > at.number {
                 let sequence = segment.header.first_sequence;
                 *at = Cursor { number, offset: header::LENGTH, sequence };

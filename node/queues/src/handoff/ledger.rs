@@ -141,7 +141,8 @@ impl Ledger {
     /// Stores the whole state in the other slot, synced.
     pub(super) fn turn(&mut self, accounts: &Accounts) -> Result<(), FlushError> {
         let number = self.number + 1;
-        let (snapshot, exceptions) = (accounts.snapshot(), accounts.exceptions());
+        let snapshot = accounts.snapshot();
+        let exceptions = accounts.exceptions();
         let whole = snapshot.len() + exceptions.as_ref().map_or(0, Vec::len);
         let path = slot(&self.directory, number);
         let header = Header {

@@ -97,12 +97,16 @@ impl HandoffLog {
             self.losses.note(Owner::At(target), None, None);
             accounts.restart_at(first.header.first_sequence);
         }
-        let (mut writer, mut intact, mut end) = (None, Vec::new(), accounts.floor());
+        let mut writer = None;
+        let mut intact = Vec::new();
+        let mut end = accounts.floor();
         if let Some(last) = segments.last_mut() {
             let found = scan(&*disk, directory, last, accounts.next())?;
             accounts.accept(found.next_sequence);
             last.file = found.writer.as_ref().map(|writer| Arc::clone(writer.file()));
-            (writer, intact, end) = (found.writer, found.intact, found.next_sequence);
+            writer = found.writer;
+            intact = found.intact;
+            end = found.next_sequence;
         }
         // Readers end these hints when they reach them, which may be days from now.
         if !accounts.pending_in(end..accounts.next()).is_empty() {

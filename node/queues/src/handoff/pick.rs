@@ -152,7 +152,8 @@ impl Queue {
         let mut bytes = 0;
         loop {
             if picked.len() >= RECORDS || bytes >= BYTES {
-                let (offset, sequence) = (reader.position(), reader.next_sequence());
+                let offset = reader.position();
+                let sequence = reader.next_sequence();
                 return Ok(Some(Cursor { number, offset, sequence }));
             }
             let header = reader.header()?.filter(|it| it.meta.sequence < sequences_end);
@@ -219,7 +220,8 @@ mod tests {
 
     async fn pick_all(handoff: &Handoff, kept: &[u64]) -> Vec<u64> {
         let kept = Arc::new(kept.iter().copied().map(ShardId).collect());
-        let (mut found, mut next) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut next = None;
         loop {
             let picked = handoff.pick(TARGET, Arc::clone(&kept), next).await.unwrap();
             found.extend(picked.records.iter().map(|record| record.sequence.0));

@@ -132,7 +132,8 @@ impl Queue {
             Err(error) if self.is_gone(place.number, &error) => return Ok(None),
             other => other?,
         };
-        let (start, end) = (place.offset, place.offset + place.length);
+        let start = place.offset;
+        let end = place.offset + place.length;
         match Reader::within(&*file, &segment.header, start, end, sequence).next_found()? {
             Found::Record(record) => Ok(Some(record)),
             Found::Damaged(_) | Found::End { .. } => Ok(None),

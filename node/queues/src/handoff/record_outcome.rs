@@ -88,7 +88,8 @@ impl HandoffLog {
 
     /// Quarantines the records that readers could not read.
     pub(super) fn quarantine_lost(&mut self, target: NodeId) -> Result<(), HandoffError> {
-        let (disk, losses) = (Arc::clone(&self.disk), self.losses.clone());
+        let disk = Arc::clone(&self.disk);
+        let losses = self.losses.clone();
         let tail = self.tail(target)?;
         let lost = tail.queue.state().lost.clone();
         if lost.is_empty() {
@@ -261,7 +262,8 @@ impl Tail {
             // The record was damaged after it was handed out, so its remains are kept.
             Found::Damaged(_) | Found::End { .. } => quarantine::raw(&*file, place.offset..end)?,
         };
-        let (shard, appended_at) = (ShardId(place.shard), place.stamp);
+        let shard = ShardId(place.shard);
+        let appended_at = place.stamp;
         Ok(Quarantined { sequence, shard, appended_at, any_ack: place.any_ack, reason, bytes })
     }
 

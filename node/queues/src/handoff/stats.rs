@@ -112,7 +112,8 @@ impl Handoff {
     pub async fn stats_soon(&self) -> BTreeMap<NodeId, QueueStats> {
         let with_ages = async {
             let turn = Arc::clone(&self.reading_ages).lock_owned().await;
-            let (queues, disk) = (self.shared.all(), Arc::clone(&self.disk));
+            let queues = self.shared.all();
+            let disk = Arc::clone(&self.disk);
             let read = move || {
                 let _turn = turn;
                 queues.iter().map(|queue| (queue.target, queue.stats(&*disk))).collect()

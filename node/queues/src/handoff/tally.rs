@@ -32,7 +32,8 @@ impl Handoff {
     /// Counts the pending hints of all queues by shard. Unreadable hints count for shard 0.
     #[boxed]
     pub async fn tally(&self) -> Tally {
-        let (queues, disk) = (self.shared.all(), Arc::clone(&self.disk));
+        let queues = self.shared.all();
+        let disk = Arc::clone(&self.disk);
         let mut left = self.config.tally_bytes;
         let work = move || {
             let mut all = Tally::new();

@@ -34,7 +34,8 @@ impl Exceptions {
 
     /// Records the end of a pending run.
     pub(super) fn add(&mut self, first: u64, end: u64, terminal: Terminal) {
-        let (mut first, mut end) = (first.max(self.forgotten), end);
+        let mut first = first.max(self.forgotten);
+        let mut end = end;
         if terminal == Terminal::Delivered || first >= end {
             return;
         }
@@ -91,7 +92,9 @@ impl Exceptions {
         let mut all = Self::forgotten(words.next()?);
         let mut at = all.forgotten;
         while let Some(first) = words.next() {
-            let (count, code, _shard) = (words.next()?, words.next()?, words.next()?);
+            let count = words.next()?;
+            let code = words.next()?;
+            let _shard = words.next()?;
             let terminal = Terminal::from_code(u32::try_from(code).ok()?)?;
             let end = first.checked_add(count)?;
             if first < at || count == 0 || all.runs.len() == RUNS {

@@ -46,7 +46,8 @@ impl Handoff {
     /// Only if no report can be made. An unreadable file is a problem in its report.
     #[boxed]
     pub async fn verify(&self) -> Result<Vec<QueueVerified>, HandoffError> {
-        let (disk, directory) = (Arc::clone(&self.disk), self.directory.clone());
+        let disk = Arc::clone(&self.disk);
+        let directory = self.directory.clone();
         let rest = move || -> io::Result<(QueueVerified, Vec<NodeId>)> {
             let entries = disk.read_directory(&directory)?;
             let targets = entries.iter().filter(|entry| entry.directory);
@@ -57,7 +58,8 @@ impl Handoff {
         targets.cold_sort();
         let mut reports = vec![rest];
         for target in targets {
-            let (disk, live) = (Arc::clone(&self.disk), self.shared.queue(target));
+            let disk = Arc::clone(&self.disk);
+            let live = self.shared.queue(target);
             let directory = self.directory.join(target.to_string());
             let work = move || match live {
                 Some(live) => queue(&*disk, &live, Limit::Synced),
@@ -417,7 +419,8 @@ impl Walk<'_> {
                 Found::Damaged(damage) if damage.first_sequence < span.until => {
                     walked.next = walked.next.max(damage.first_sequence + damage.records);
                     report.damaged += damage.records;
-                    let (from, to) = (damage.range.start, damage.range.end);
+                    let from = damage.range.start;
+                    let to = damage.range.end;
                     let records = damage.records;
                     problem(report, format!("{what}: bytes {from}..{to}: {records} records lost"));
                 }

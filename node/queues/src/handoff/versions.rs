@@ -37,7 +37,8 @@ impl Queue {
         for segment in segments.iter().rev() {
             let file = self.open_to_read(disk, segment)?;
             let first = segment.header.first_sequence;
-            let (start, end) = (header::LENGTH, segment.end);
+            let start = header::LENGTH;
+            let end = segment.end;
             let mut reader = Reader::within(&*file, &segment.header, start, end, first);
             let mut found = Version(0);
             loop {

@@ -60,7 +60,9 @@ impl BoundsFile {
         let mut bytes = [0; LENGTH];
         disk.open(&self.path, Open::Read).ok()?.read_at(0, &mut bytes).ok()?;
         let word = |at: usize| bytes[at..].first_chunk().copied().map(u64::from_le_bytes);
-        let (released, synced, salt) = (word(20)?, word(28)?, word(36)?);
+        let released = word(20)?;
+        let synced = word(28)?;
+        let salt = word(36)?;
         let bounds = Bounds { released, synced, salt, is_buffered: bytes[44] != 0 };
         (self.encode(bounds) == bytes).then_some(bounds)
     }

@@ -94,7 +94,8 @@ impl Log for JournalLog {
         outputs.resize_with(group.len(), || Err(JournalError::Closed));
         let done = || Ok(Appended { sequence: Sequence(0), buffered: false });
         let mut pending = Pending::new();
-        let (mut released, mut trim) = (None, None);
+        let mut released = None;
+        let mut trim = None;
         let mut sync = self.home.durability == Durability::Commit;
         for (index, item) in group.into_iter().enumerate() {
             match item {

@@ -71,15 +71,19 @@ impl JournalLog {
             let parsed = if is_reused { None } else { Some(self.check(&path, *number, parsed)?) };
             segments.push((*number, parsed, path));
         }
-        let headers = Vec::from_iter(segments.iter().filter_map(|(_, parsed, _)| match parsed {
-            Some(Parsed::Header(header)) => Some(*header),
-            _ => None,
-        }));
+        let headers: Vec<_> = segments
+            .iter()
+            .filter_map(|(_, parsed, _)| match parsed {
+                Some(Parsed::Header(header)) => Some(*header),
+                _ => None,
+            })
+            .collect();
         let expected = self.expected(headers.last());
         if let (Some(released), Some(oldest)) = (expected.released, headers.first()) {
             note_missing(&mut recovery, oldest.number, released + 1..oldest.first_sequence);
         }
-        let (mut progress, mut intact) = (Progress::default(), Vec::new());
+        let mut progress = Progress::default();
+        let mut intact = Vec::new();
         for (number, parsed, path) in segments {
             self.next_number = self.next_number.max(number + 1);
             match parsed {
@@ -93,7 +97,9 @@ impl JournalLog {
                         recovery.torn = tail.is_torn && tail.next_sequence > expected.synced;
                     }
                     self.read_segment(
-                        (&path, &header, end),
+                        &path,
+                        &header,
+                        end,
                         &mut progress,
                         &mut recovery,
                         recovered,
@@ -106,7 +112,8 @@ impl JournalLog {
                 // Its records were released, so they are not missing. The file stays to say so until those before it go.
                 None => {
                     let bytes = self.disk.open(&path, Open::Read).and_then(|file| file.length());
-                    let (bytes, last) = (bytes.map_err(failed(&path))?, progress.last.unwrap_or(0));
+                    let bytes = bytes.map_err(failed(&path))?;
+                    let last = progress.last.unwrap_or(0);
                     self.sealed.push_back(Sealed { path, first: None, last, bytes, empty: false });
                     progress.ends.clear();
                 }
@@ -268,14 +275,17 @@ impl JournalLog {
     /// Hands out the records of a segment that lie before an offset.
     fn read_segment(
         &mut self,
-        (path, header, limit): (&Path, &Header, u64),
+        path: &Path,
+        header: &Header,
+        limit: u64,
         progress: &mut Progress,
         recovery: &mut Recovery,
         recovered: &mut dyn FnMut(Committed),
     ) -> Result<(), JournalOpenError> {
         let file = self.disk.open(path, Open::Read).map_err(failed(path))?;
         recovery.segments += 1;
-        let (first, before) = (header.first_sequence, header.first_sequence.saturating_sub(1));
+        let first = header.first_sequence;
+        let before = header.first_sequence.saturating_sub(1);
         if let Some((last, end)) = progress.last.zip(progress.ends.last())
             && last < before
             && !end.skips_to(&*self.disk, first).map_err(failed(&end.path))?
@@ -397,7 +407,8 @@ impl JournalLog {
 
 fn note_missing(recovery: &mut Recovery, segment: u64, sequences: Range<u64>) {
     if !sequences.is_empty() {
-        let (records, first_sequence) = (sequences.end - sequences.start, sequences.start);
+        let records = sequences.end - sequences.start;
+        let first_sequence = sequences.start;
         note(recovery, segment, &Damage { range: 0..0, records, first_sequence, header: None });
     }
 }

@@ -456,7 +456,8 @@ async fn concurrent_appends_on_a_real_disk_share_syncs_and_reach_the_sink_in_ord
     let journal = Arc::new(journal);
     let tasks: Vec<_> = (0..200)
         .map(|index| {
-            let (journal, sink) = (Arc::clone(&journal), Arc::clone(&sink));
+            let journal = Arc::clone(&journal);
+            let sink = Arc::clone(&sink);
             tokio::spawn(async move {
                 let sequence = journal.append(ShardId(1), batch(index)).await.unwrap().sequence;
                 assert!(sink.sequences().contains(&sequence.0), "answered before visible");

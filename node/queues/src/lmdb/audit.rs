@@ -99,7 +99,9 @@ impl Audit {
 
     fn of(file: File, path: PathBuf, meta: Meta, length: u64) -> Self {
         let in_file = usize::try_from(length / meta.page_bytes as u64).unwrap_or(usize::MAX);
-        let (used, tables, large) = (vec![0; in_file.div_ceil(64)], Vec::new(), Vec::new());
+        let used = vec![0; in_file.div_ceil(64)];
+        let tables = Vec::new();
+        let large = Vec::new();
         Self {
             file,
             path,
@@ -268,7 +270,8 @@ impl Audit {
             return Err(self.cut_short());
         }
         for page in first..end {
-            let (word, bit) = (page / 64, 1 << (page % 64));
+            let word = page / 64;
+            let bit = 1 << (page % 64);
             if self.used[word] & bit != 0 {
                 return Err(self.damaged(format!("page {page} is used twice")));
             }
@@ -290,7 +293,8 @@ impl Audit {
     }
 
     fn cut_short(&self) -> EnvError {
-        let (found, all) = (self.in_file, self.meta.last_page.saturating_add(1));
+        let found = self.in_file;
+        let all = self.meta.last_page.saturating_add(1);
         self.damaged(format!("it is truncated to {found} of its {all} pages"))
     }
 }

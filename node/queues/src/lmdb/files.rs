@@ -85,7 +85,8 @@ pub fn move_lock(from: &Path, to: &Path) {
 /// space. LMDB then initialises it again, because no other process has it open.
 pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
     let bytes = lock_bytes(readers);
-    let (lock, draft) = (path.join(LOCK), path.join(LOCK_DRAFT));
+    let lock = path.join(LOCK);
+    let draft = path.join(LOCK_DRAFT);
     let renewed = (|| {
         let file = File::create(&draft)?;
         // The file's length stays 0, because LMDB derives the number of slots from it.
@@ -139,7 +140,8 @@ pub fn read_through(path: &Path, at: u64, most: u64) -> Result<Option<u64>, EnvE
     let path = path.join(DATA);
     let failed = |at, source| EnvError::Unreadable { path: path.clone(), at, source };
     let file = File::open(&path).map_err(|source| failed(at, source))?;
-    let (mut piece, mut next) = (vec![0; PIECE], at);
+    let mut piece = vec![0; PIECE];
+    let mut next = at;
     while next < at.saturating_add(most) {
         match file.read_at(&mut piece, next) {
             Ok(0) => return Ok(None),

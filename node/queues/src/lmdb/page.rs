@@ -118,7 +118,8 @@ pub(super) struct Node<'a> {
 
 impl<'a> Node<'a> {
     fn parse(bytes: &'a [u8], is_leaf: bool) -> Option<Self> {
-        let (size, flags) = (long(bytes, 0)? as usize, short(bytes, 4)?);
+        let size = long(bytes, 0)? as usize;
+        let flags = short(bytes, 4)?;
         let (key, rest) = bytes.get(NODE..)?.split_at_checked(short(bytes, 6)?.into())?;
         let data = match (is_leaf, flags) {
             (false, _) => &[],
@@ -143,7 +144,8 @@ pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<Nod
     if !is_page(page, number, if is_leaf { LEAF } else { BRANCH }) || !has_nodes {
         return None;
     }
-    let (mut nodes, mut places) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut places = Vec::new();
     for pointer in (HEADER..lower).step_by(2) {
         let at = usize::from(short(page, pointer)?);
         let node = Node::parse(page.get(at..)?, is_leaf)?;

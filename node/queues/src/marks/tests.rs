@@ -4,7 +4,8 @@ use super::*;
 use crate::disk::{FaultDisk, Keep, MemoryDisk};
 
 fn mark(shard: u64, from: i64, to: i64) -> Mark {
-    let (shard, owner) = (ShardId(shard), NodeId(2));
+    let shard = ShardId(shard);
+    let owner = NodeId(2);
     Mark { shard, owner, reason: MarkReason::HintExpired, from, to }
 }
 
@@ -145,7 +146,8 @@ async fn a_crash_at_every_operation_keeps_what_was_acknowledged() {
 #[tokio::test]
 async fn a_cut_that_takes_a_mark_of_damage_is_noticed() {
     let disk = MemoryDisk::new();
-    let (marks, path) = (open(disk.clone()), PathBuf::from("/handoff").join(FILE));
+    let marks = open(disk.clone());
+    let path = PathBuf::from("/handoff").join(FILE);
     let damaged = [1, 2].map(|shard| Mark { reason: MarkReason::Damaged, ..mark(shard, 0, 9) });
     for mark in damaged {
         marks.add(mark).await.unwrap();

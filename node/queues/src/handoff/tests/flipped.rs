@@ -26,9 +26,11 @@ async fn one_flipped_bit_of_a_hundred_hints_costs_one_at_most() {
     // All of the same size.
     let each = (last - header::LENGTH as usize) / (HINTS as usize - 1);
     let start = header::LENGTH as usize + 49 * each;
-    let (mut lost_some, mut flipped) = (0, 0);
+    let mut lost_some = 0;
+    let mut flipped = 0;
     for bit in 0..bytes.len() * 8 {
-        let (byte, end) = (bit / 8, bytes.len() - 8);
+        let byte = bit / 8;
+        let end = bytes.len() - 8;
         let chosen = byte < header::LENGTH as usize
             || (start..start + each).contains(&byte)
             || byte >= end
@@ -51,7 +53,8 @@ async fn one_flipped_bit_of_a_hundred_hints_costs_one_at_most() {
             }
             for record in records {
                 let sequence = record.sequence.0;
-                let (shard, stamp) = (record.shard.0, record.appended_at);
+                let shard = record.shard.0;
+                let stamp = record.appended_at;
                 assert_eq!((shard, stamp), (sequence, sequence), "bit {bit}");
                 assert_eq!(record.bytes, small(sequence), "bit {bit}: altered data");
                 found.push(sequence);

@@ -30,7 +30,8 @@ fn part(number: u64) -> Bytes {
 
 /// All that a look sees, in pages.
 async fn seen(look: Option<Look>) -> Vec<Seen> {
-    let (mut look, mut all) = (look.unwrap(), Vec::new());
+    let mut look = look.unwrap();
+    let mut all = Vec::new();
     loop {
         let page = look.next(|seen| seen).await.unwrap();
         if page.is_empty() {
@@ -186,7 +187,8 @@ async fn quarantine(disk: &MemoryDisk) {
     let handoff = open(disk);
     for number in 1..=15 {
         let bytes = if BAD.contains(&number) { batch(number) } else { part(number) };
-        let (shard, any) = (ShardId(number % 4), matches!(number, 5 | 6));
+        let shard = ShardId(number % 4);
+        let any = matches!(number, 5 | 6);
         handoff.append(TARGET, shard, bytes, any, number * SECOND).await.unwrap();
     }
     refuse(&handoff).await;
@@ -353,7 +355,9 @@ async fn everything(disk: &MemoryDisk) {
     handoff.complete_all(TARGET, ends).await.unwrap();
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let marks = Marks::open("/handoff/marks".into(), 1, shared, Executor::Inline).unwrap();
-    let (shard, owner, reason) = (ShardId(1), TARGET, MarkReason::HintExpired);
+    let shard = ShardId(1);
+    let owner = TARGET;
+    let reason = MarkReason::HintExpired;
     marks.add(Mark { shard, owner, reason, from: 1, to: 2 }).await.unwrap();
     disk.replace(Path::new("/handoff/3/notes.txt"), b"mine".to_vec());
 }

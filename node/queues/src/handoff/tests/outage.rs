@@ -38,7 +38,8 @@ fn size(handoff: &Handoff) -> Size {
 async fn an_outage_of_eight_days_leaves_seven_days_of_hints_and_marks_for_the_first() {
     let disk = MemoryDisk::new();
     let (handoff, _) = open_with(Arc::new(disk.clone()), HandoffConfig::default());
-    let (handoff, shared) = (Arc::new(handoff), Arc::new(disk.clone()));
+    let handoff = Arc::new(handoff);
+    let shared = Arc::new(disk.clone());
     let path = Path::new("/handoff").join(marks::FILE);
     let marks = Arc::new(Marks::open(path, 1, shared, Executor::Inline).unwrap());
     let begun = Instant::now();
@@ -59,7 +60,8 @@ async fn an_outage_of_eight_days_leaves_seven_days_of_hints_and_marks_for_the_fi
         }
     });
     let purges = tokio::spawn({
-        let (handoff, marks) = (Arc::clone(&handoff), Arc::clone(&marks));
+        let handoff = Arc::clone(&handoff);
+        let marks = Arc::clone(&marks);
         async move {
             // Beside an attempt that has hints in flight, and sometimes between two.
             let mut timer = interval(HOUR + Duration::from_secs(7));
@@ -88,7 +90,8 @@ async fn an_outage_of_eight_days_leaves_seven_days_of_hints_and_marks_for_the_fi
         (mark.owner, mark.shard, mark.reason),
         (TARGET, ShardId(1), MarkReason::HintExpired)
     );
-    let (before, after) = (at_seven_days.unwrap(), size(&handoff));
+    let before = at_seven_days.unwrap();
+    let after = size(&handoff);
     assert!(
         after.segments <= before.segments
             && after.handed_out <= before.handed_out.max(16)

@@ -33,7 +33,8 @@ fn hint(number: u64) -> (RecordMeta, Bytes) {
 
 /// Opens the queue, and returns the numbers of its hints. It fails if anything counts as damage.
 async fn sound_hints(disk: &MemoryDisk) -> Vec<u64> {
-    let (files, losses) = (Arc::new(disk.clone()), Losses::default());
+    let files = Arc::new(disk.clone());
+    let losses = Losses::default();
     let opened = Handoff::open_noting(
         config(),
         "/handoff".into(),
@@ -106,12 +107,14 @@ async fn the_remains_of_a_failed_group_cost_no_hint_of_the_next_file() {
 
 #[tokio::test]
 async fn unfinished_repair_marks_are_no_damage_but_a_flipped_bit_in_the_last_one_is() {
-    let (disk, path) = (MemoryDisk::new(), Path::new("/handoff/marks"));
+    let disk = MemoryDisk::new();
+    let path = Path::new("/handoff/marks");
     let open =
         |disk: MemoryDisk| Marks::open(path.into(), 1, Arc::new(disk), Executor::Inline).unwrap();
     let mark = Mark { shard: ShardId(1), owner: TARGET, reason: MarkReason::Asked, from: 1, to: 2 };
     open(disk.clone()).add(mark).await.unwrap();
-    let (flipped, mut bytes) = (disk.crash(Keep::All), disk.content(path).unwrap());
+    let flipped = disk.crash(Keep::All);
+    let mut bytes = disk.content(path).unwrap();
     bytes[128 + 50] ^= 1;
     flipped.replace(path, bytes);
     assert!(open(flipped).was_damaged());

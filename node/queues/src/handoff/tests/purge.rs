@@ -62,7 +62,8 @@ async fn a_queue_whose_files_are_gone_goes_on_where_it_was_over_a_power_cut() {
 
 #[tokio::test]
 async fn a_full_queue_takes_the_next_hint_once_all_of_its_own_have_ended() {
-    let (second, third) = (NodeId(8), NodeId(9));
+    let second = NodeId(8);
+    let third = NodeId(9);
     let limits = HandoffConfig { max_bytes: 1024, max_total_bytes: 2048, ..config() };
     let disk = MemoryDisk::new();
     let (handoff, _) = open_with(Arc::new(disk.clone()), limits);
@@ -91,7 +92,8 @@ async fn a_full_queue_takes_the_next_hint_once_all_of_its_own_have_ended() {
 
 #[test]
 fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
-    let (second, third) = (NodeId(8), NodeId(9));
+    let second = NodeId(8);
+    let third = NodeId(9);
     let (changed, _) = watch::channel(0);
     let shared = Arc::new(Shared { queues: Mutex::default(), changed });
     let mut log = HandoffLog {

@@ -27,7 +27,8 @@ async fn queue(disk: &MemoryDisk, salt: u64, begin: u64) -> (PathBuf, u64) {
     let mut hints = 0;
     while segments(disk).len() < 3 || ends(&disk.content(&segment(3)).unwrap()).len() < 4 {
         hints += 1;
-        let (shard, bytes) = (ShardId((begin + hints) % 4), batch(begin + hints));
+        let shard = ShardId((begin + hints) % 4);
+        let bytes = batch(begin + hints);
         handoff.append(TARGET, shard, bytes, false, (begin + hints) * SECOND).await.unwrap();
     }
     assert_eq!(segments(disk).len(), 3);
@@ -66,10 +67,12 @@ async fn a_hint_that_only_the_cache_had_counts_once_it_is_on_the_disk() {
 
 #[tokio::test]
 async fn every_hint_before_a_tear_is_delivered_whatever_stands_behind_it() {
-    let (disk, other) = (MemoryDisk::new(), MemoryDisk::new());
+    let disk = MemoryDisk::new();
+    let other = MemoryDisk::new();
     let (path, hints) = queue(&disk, 5, 0).await;
     let (other_path, _) = queue(&other, 6, 1).await;
-    let (bytes, past) = (disk.content(&path).unwrap(), other.content(&other_path).unwrap());
+    let bytes = disk.content(&path).unwrap();
+    let past = other.content(&other_path).unwrap();
     let ends = ends(&bytes);
     let before = hints - ends.len() as u64;
     for cut in 0..=bytes.len() {
@@ -132,8 +135,10 @@ async fn the_last_hints_are_missed_after_a_stop_unless_they_were_delivered() {
         bytes[end..].fill(0);
         disk.replace(&segment(1), bytes);
 
-        let (losses, path) = (Losses::default(), PathBuf::from("/handoff"));
-        let (disk, noted) = (Arc::new(disk), losses.clone());
+        let losses = Losses::default();
+        let path = PathBuf::from("/handoff");
+        let disk = Arc::new(disk);
+        let noted = losses.clone();
         let (handoff, _) =
             Handoff::open_noting(config(), path, 6, disk, Executor::Inline, noted).unwrap();
         assert_eq!(losses.waiting().is_empty(), delivered == 4);

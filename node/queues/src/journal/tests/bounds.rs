@@ -20,7 +20,8 @@ fn segment(number: u64) -> PathBuf {
 
 /// A copy of the disk with one changed file.
 fn changed(disk: &MemoryDisk, path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> MemoryDisk {
-    let (copy, mut bytes) = (disk.crash(Keep::All), disk.content(path).unwrap());
+    let copy = disk.crash(Keep::All);
+    let mut bytes = disk.content(path).unwrap();
     change(&mut bytes);
     copy.replace(path, bytes);
     copy
@@ -35,7 +36,8 @@ async fn every_record_that_is_gone_after_a_stop_counts_at_this_start_and_the_nex
     for durability in MODES {
         let disk = MemoryDisk::new();
         filled(&disk, durability).await.close().await;
-        let (disk, mut damaged) = (disk.crash(Keep::Synced), Vec::new());
+        let disk = disk.crash(Keep::Synced);
+        let mut damaged = Vec::new();
         for at in (128..6_000).step_by(262) {
             damaged.push(changed(&disk, &segment(3), |bytes| bytes.truncate(at)));
             damaged.extend([0, 0xff].map(|to| changed(&disk, &segment(3), |it| it[at..].fill(to))));
@@ -100,7 +102,8 @@ async fn released_records_are_not_missing_also_if_a_release_without_bounds_has_f
 
 #[tokio::test]
 async fn bounds_that_are_torn_or_of_another_directory_prove_nothing() {
-    let (disk, path) = (MemoryDisk::new(), Path::new(BOUNDS));
+    let disk = MemoryDisk::new();
+    let path = Path::new(BOUNDS);
     filled(&disk, MODES[0]).await.close().await;
     let read = |instance, disk: &MemoryDisk| BoundsFile::new(path.into(), instance).read(disk);
     assert_eq!([1, 2].map(|it| read(it, &disk).map(|bounds| bounds.synced)), [Some(20), None]);

@@ -115,7 +115,8 @@ async fn of_64_writers_before_a_stalled_disk_those_beyond_the_bound_are_told_to_
     disk.syncs.hold(true);
     let (answers, mut heard) = tokio::sync::mpsc::unbounded_channel();
     for writer in 0..64 {
-        let (journal, answers) = (Arc::clone(&journal), answers.clone());
+        let journal = Arc::clone(&journal);
+        let answers = answers.clone();
         tokio::spawn(async move {
             let batch = Bytes::from(vec![writer as u8; BATCH]);
             let _ = answers.send(journal.append(ShardId(writer), batch).await);

@@ -32,7 +32,8 @@ async fn a_sync_comes_in_time_without_further_writes() {
         async move { journal.keep_synced().await }
     });
     for round in 0..3 {
-        let (first, second) = (2 * round + 1, 2 * round + 2);
+        let first = 2 * round + 1;
+        let second = 2 * round + 2;
         let syncs = journal.stats().syncs;
         let begun = Instant::now();
         assert!(buffer(&journal, first).await.buffered);

@@ -22,8 +22,10 @@ pub(super) fn start(
 ) -> Option<Opened> {
     let config = JournalConfig { segment_bytes: 8192, spare_segments: 2, ..config() };
     let home = JournalHome { durability, applied: Sequence(applied), ..home() };
-    let (sink, mut records) = (Arc::new(Seen::default()), Vec::new());
-    let (seen, mut take) = (Arc::<Seen>::clone(&sink), |record| records.push(record));
+    let sink = Arc::new(Seen::default());
+    let mut records = Vec::new();
+    let seen = Arc::<Seen>::clone(&sink);
+    let mut take = |record| records.push(record);
     let bounds = Some(BoundsFile::new("/data/bounds".into(), 1));
     let opened = Journal::open_with_bounds(
         config,
@@ -67,7 +69,8 @@ async fn live(disk: &FaultDisk, durability: Durability) -> Told {
             told.synced = index;
         }
         if index % 7 == 0 {
-            (told.applied, told.released) = (index, index - 5);
+            told.applied = index;
+            told.released = index - 5;
             journal.release(Sequence(told.released)).await.unwrap();
         }
     }
@@ -126,7 +129,8 @@ fn place(disk: &MemoryDisk, index: u64) -> (PathBuf, usize) {
 }
 
 fn flipped(disk: &MemoryDisk, (path, at): (PathBuf, usize)) -> MemoryDisk {
-    let (flipped, mut bytes) = (disk.crash(Keep::All), disk.content(&path).unwrap());
+    let flipped = disk.crash(Keep::All);
+    let mut bytes = disk.content(&path).unwrap();
     bytes[at] ^= 4;
     flipped.replace(&path, bytes);
     flipped
@@ -198,7 +202,8 @@ async fn a_fold_proves_its_record_when_a_power_cut_has_taken_the_mark() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_journal_s_thread_writes_the_mark_when_no_record_follows_and_does_not_sync_it() {
-    let (disk, sink) = (MemoryDisk::new(), Arc::new(Seen::default()));
+    let disk = MemoryDisk::new();
+    let sink = Arc::new(Seen::default());
     let files = Arc::new(disk.clone());
     let (journal, _) =
         Journal::open(config(), home(), files, Executor::Thread, sink, &mut |_| {}).unwrap();
