@@ -114,7 +114,8 @@ impl Share {
         if let Some(before) = before
             && let Some(after) = ThreadTimes::now()
         {
-            let (ran, waited) = (after.ran - before.ran, after.waited - before.waited);
+            let ran = after.ran - before.ran;
+            let waited = after.waited - before.waited;
             self.record(ThreadTimes { ran, waited });
         }
         done
@@ -161,11 +162,13 @@ mod tests {
     #[test]
     fn jobs_get_their_share_of_a_processor_that_low_priority_would_deny_them() {
         for heal_percent in [25, 50, 75] {
-            let (share, mut all) = (Share::new(&Config { heal_percent, ..tiny() }), 0);
+            let share = Share::new(&Config { heal_percent, ..tiny() });
+            let mut all = 0;
             // An idle time before the flood must not count against the repair.
             share.record(ThreadTimes { ran: 60_000 * MS, waited: 0 });
             for _ in 0..1_000 {
-                let (ran, waited) = (100 * MS, if share.is_owed() { 0 } else { 1_000 * MS });
+                let ran = 100 * MS;
+                let waited = if share.is_owed() { 0 } else { 1_000 * MS };
                 share.record(ThreadTimes { ran, waited });
                 all += ran + waited;
             }

@@ -63,7 +63,8 @@ impl ShardStore {
         }
         if !report.is_good() {
             inner.note_damaged_blocks(shard);
-            let (path, why) = (inner.open.path(shard), "a block is damaged");
+            let path = inner.open.path(shard);
+            let why = "a block is damaged";
             return Err(ShardError::BadDirectory { path, why }.into());
         }
         let (values, digest) = digests?.first().map_or((0, 0), |all| (all.cells, all.digest));
@@ -113,7 +114,8 @@ impl Inner {
         let Some(shard) = pinned? else { return Ok(None) };
         let path = shard.path.join(DATA);
         let stamp = File::open(&path).and_then(|file| stamp_of(&file));
-        let (stamp, state) = (stamp.map_err(io_error("read", &path))?, shard.state()?);
+        let stamp = stamp.map_err(io_error("read", &path))?;
+        let state = shard.state()?;
         let is_finished =
             state.runs.iter().any(|run| run.dense) && state.runs.iter().all(|run| !run.damaged);
         Ok(is_finished.then_some((stamp, state.highest_version)))
@@ -140,7 +142,8 @@ impl Inner {
 /// Each commit changes a meta page. The inode tells a replacement from the file that it replaces, and the time notices
 /// pages that an unfinished commit has written.
 fn stamp_of(file: &File) -> io::Result<ImageStamp> {
-    let (mut state, found) = (lmdb::last_commits(file)?, file.metadata()?);
+    let mut state = lmdb::last_commits(file)?;
+    let found = file.metadata()?;
     let numbers = [found.ino(), found.len(), found.mtime() as u64, found.mtime_nsec() as u64];
     state.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
     Ok(xxh3_64(&state).to_le_bytes())
@@ -149,7 +152,9 @@ fn stamp_of(file: &File) -> io::Result<ImageStamp> {
 /// The length and the XXH3-128 of a file. Reading it also finds bad sectors before LMDB maps them.
 fn checksum(path: &Path) -> Result<(u64, u128), ShardError> {
     let file = File::open(path).map_err(io_error("open", path))?;
-    let (mut piece, mut hasher, mut bytes) = (vec![0; 256 << 10], Xxh3Default::new(), 0);
+    let mut piece = vec![0; 256 << 10];
+    let mut hasher = Xxh3Default::new();
+    let mut bytes = 0;
     loop {
         match file.read_at(&mut piece, bytes) {
             Ok(0) => return Ok((bytes, hasher.digest128())),

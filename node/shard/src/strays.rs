@@ -73,7 +73,8 @@ fn has_fresh_strays(slot: &Slot, end: i64) -> bool {
 
 /// A deletion of all values from this time on. It is never recorded.
 fn everything_from(from: i64) -> Option<ShardDeletions> {
-    let (tags, to) = (Condition::default(), i64::MAX);
+    let tags = Condition::default();
+    let to = i64::MAX;
     let predicate = Predicate { policy: None, measurement: None, field: None, tags, from, to };
     let deletion = Deletion {
         id: DeletionId(1),

@@ -111,7 +111,8 @@ impl Progress {
                 }
                 Phase::Series(check, ids, postings) => {
                     let done = check.page(txn, tables, report).map_err(wrap)?;
-                    let (ids, postings) = (std::mem::take(ids), *postings);
+                    let ids = std::mem::take(ids);
+                    let postings = *postings;
                     if done {
                         Some(Phase::Index(IndexCheck::new(ids, postings)))
                     } else {
@@ -162,7 +163,8 @@ impl Verification {
 
     /// As [`Self::step`], and starts the repair of the damage that it finds.
     fn step_and_act(&mut self, store: &ShardStore) -> Result<Option<VerifyReport>, ShardError> {
-        let (done, inner) = (self.step(store), &store.inner);
+        let done = self.step(store);
+        let inner = &store.inner;
         let Some(slot) = inner.slot(self.shard) else { return done };
         let done = done.map_err(|error| inner.stop_if_damaged(&slot, error))?;
         if done.as_ref().is_some_and(|report| report.oversized > 0) {

@@ -19,7 +19,8 @@ pub(crate) fn append<'a>(
     id: TableId,
     entries: impl Iterator<Item = (&'a [u8], &'a [u8])>,
 ) -> heed::Result<()> {
-    let (table, mut change) = (tables[id as usize], Sum::default());
+    let table = tables[id as usize];
+    let mut change = Sum::default();
     let stored = table.last(txn)?.map(|(key, _)| key.to_vec()).unwrap_or_default();
     let mut last = &stored[..];
     for (key, value) in entries {
@@ -57,7 +58,8 @@ impl<'a> Appender<'a> {
         }
         self.work.check_cancelled()?;
         self.work.commit(Step::Commit, |txn, tables| self.store_rest(txn, tables))?;
-        (self.entries, self.bytes) = (Vec::new(), 0);
+        self.entries = Vec::new();
+        self.bytes = 0;
         self.work.at(Step::Committed)
     }
 

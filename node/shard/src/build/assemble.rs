@@ -177,7 +177,8 @@ impl<S: Sink> Assembler<S> {
         // A block of many measurements has the columns of all of them. If they counted for each of its series, every series
         // with rows in two such blocks would get a group of its own.
         if !self.solo && sources.get(source).is_sparse(&rows) {
-            let (narrow, count) = (sources.get(source).rows(rows.clone()), rows.end - rows.start);
+            let narrow = sources.get(source).rows(rows.clone());
+            let count = rows.end - rows.start;
             let narrow = sources.add(Source::of_rows(narrow));
             let added = self.add(sources, narrow, 0..count);
             sources.retire(narrow);
@@ -185,7 +186,8 @@ impl<S: Sink> Assembler<S> {
         }
         // A long range comes block by block, so that the work and the memory for one block never depend on the rest.
         while !rows.is_empty() {
-            let (of, limit) = (sources.get(source), self.limits.size());
+            let of = sources.get(source);
+            let limit = self.limits.size();
             let piece = of.prefix(&rows, |rows| of.size(rows).fits(limit));
             let piece = if piece.is_empty() { of.first_point(&rows) } else { piece };
             rows.start = piece.end;
@@ -262,7 +264,8 @@ impl<S: Sink> Assembler<S> {
 
     /// Continues in bundles if the waiting rows of a solo series are sparse, and returns whether they were.
     fn turns_sparse(&mut self, sources: &mut Sources) -> bool {
-        let (mut heads, mut last) = (Vec::new(), None);
+        let mut heads = Vec::new();
+        let mut last = None;
         for source in self.current.iter().map(|piece| sources.get(piece.source)) {
             if last.replace(source.layout) != Some(source.layout) {
                 count(&mut heads, source);
@@ -284,7 +287,9 @@ impl<S: Sink> Assembler<S> {
             sparse.add(sources.get(source).borrowed(), rows.start as usize..rows.end as usize);
             sources.release(source);
         }
-        (self.solo, self.current_rows, self.current_bytes) = (true, 0, 0);
+        self.solo = true;
+        self.current_rows = 0;
+        self.current_bytes = 0;
     }
 
     /// Passes the waiting rows of a sparse series to the sink, if they are enough or the last.
@@ -349,8 +354,12 @@ impl<S: Sink> Assembler<S> {
         {
             limit.rows = limit.rows.min(rows);
         }
-        let (mut rows, mut text, mut whole, mut cut) = (0, 0, 0, None);
-        let (mut heads, mut last) = (Vec::new(), None);
+        let mut rows = 0;
+        let mut text = 0;
+        let mut whole = 0;
+        let mut cut = None;
+        let mut heads = Vec::new();
+        let mut last = None;
         for piece in &self.current {
             let source = sources.get(piece.source);
             let is_new = last.replace(source.layout) != Some(source.layout);
@@ -432,7 +441,8 @@ impl<S: Sink> Assembler<S> {
         }
         let pieces = std::mem::take(&mut self.packed);
         let heads = std::mem::take(&mut self.heads);
-        (self.packed_rows, self.packed_bytes) = (0, 0);
+        self.packed_rows = 0;
+        self.packed_bytes = 0;
         self.number += 1;
         self.put(sources, &pieces, &heads)
     }
@@ -468,7 +478,8 @@ fn build(sources: &Sources, pieces: &[Piece], heads: &[Head]) -> RowGroup {
 }
 
 fn spans(pieces: &[Piece]) -> Vec<Span> {
-    let (mut spans, mut start) = (Vec::new(), 0);
+    let mut spans = Vec::new();
+    let mut start = 0;
     for of_series in pieces.chunk_by(|a, b| a.series == b.series) {
         // A row group has far fewer rows than fit into u32.
         let rows: u32 = of_series.iter().map(|piece| piece.rows.end - piece.rows.start).sum();

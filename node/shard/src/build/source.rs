@@ -126,7 +126,8 @@ impl Source {
         if fits(rows) {
             return rows.clone();
         }
-        let (mut end, mut too_far) = (rows.start, rows.end);
+        let mut end = rows.start;
+        let mut too_far = rows.end;
         while end + 1 < too_far {
             let middle = end.midpoint(too_far);
             *if fits(&(rows.start..middle)) { &mut end } else { &mut too_far } = middle;

@@ -55,7 +55,8 @@ impl SparseSeries {
         are_last: bool,
         sink: &mut impl Sink,
     ) -> Result<(), ShardError> {
-        let (limit, values) = (limit(limits), self.fields.values());
+        let limit = limit(limits);
+        let values = self.fields.values();
         if !are_last && group_size(values, 1, self.text).fits(limit + limit) {
             return Ok(());
         }

@@ -54,7 +54,8 @@ pub(crate) fn count(heads: &mut Vec<Head>, source: &Source) {
             Ok(at) if heads[at].name > column.name => heads[at].name = column.name.clone(),
             Ok(_) => {}
             Err(at) => {
-                let (field, kind) = (column.field, column.kind());
+                let field = column.field;
+                let kind = column.kind();
                 heads.insert(at, Head { field, kind, name: column.name.clone() });
             }
         }
@@ -78,7 +79,8 @@ pub(crate) fn rows<'a>(
     };
     for head in heads {
         // Remember the column's index in the previous source, which often has the same layout.
-        let (mut layout, mut at) = (0, None);
+        let mut layout = 0;
+        let mut at = None;
         let find = |source: &&'a Source| {
             if layout == 0 || source.layout != layout {
                 let key = |column: &Column| (column.field, column.kind());

@@ -34,7 +34,8 @@ pub(crate) fn in_order<T: Send, R: Send, E>(
             let name = format!("{}-helper", thread::current().name().unwrap_or("store"));
             let _ = thread::Builder::new().name(name).spawn_scoped(scope, help);
         }
-        let (mut early, mut wanted) = (BTreeMap::new(), 0);
+        let mut early = BTreeMap::new();
+        let mut wanted = 0;
         for (at, result) in results.into_iter().chain(std::iter::from_fn(&next)) {
             early.insert(at, result);
             while let Some(result) = early.remove(&wanted) {
@@ -56,7 +57,8 @@ mod tests {
     fn results_come_in_order_until_the_first_failure() {
         for threads in [1, 3] {
             // The first items end only if they all run at once.
-            let (together, mut taken) = (Barrier::new(threads), Vec::new());
+            let together = Barrier::new(threads);
+            let mut taken = Vec::new();
             let make = |item: usize| {
                 if item < threads {
                     together.wait();

@@ -61,14 +61,14 @@ impl RunVersions<'_> {
         let versions;
         (versions, self.source) = match std::mem::replace(&mut self.source, Source::Ended) {
             Source::Table(table, taken) => {
-                let some = Vec::from_iter(table.versions()[taken..].iter().take(CHUNK).copied());
+                let some: Vec<_> = table.versions()[taken..].iter().take(CHUNK).copied().collect();
                 let taken = taken + some.len();
                 (some, Source::Table(table, taken))
             }
             Source::Pages(page) => {
                 let some = self.shard.with_shared(self.run, None, |shared| {
                     let page = Page::of(shared, page).ok();
-                    Vec::from_iter((0..).map_while(|at| page.as_ref()?.get(at)))
+                    (0..).map_while(|at| page.as_ref()?.get(at)).collect::<Vec<_>>()
                 })?;
                 (some, Source::Pages(page + 1))
             }

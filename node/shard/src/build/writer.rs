@@ -75,7 +75,8 @@ pub(crate) struct Encoder<'a> {
 impl Encoder<'_> {
     /// Another encoder for the same run.
     pub(crate) fn fork(&self) -> Self {
-        let (versions, lists) = (self.versions.clone(), self.lists.clone());
+        let versions = self.versions.clone();
+        let lists = self.lists.clone();
         Self { versions, lists, scratch: Scratch::default(), blocks: Vec::new(), ..*self }
     }
 
@@ -145,7 +146,7 @@ impl<'a> Writer<'a> {
     pub(crate) fn for_rows(work: Work<'a>, mut versions: Vec<Version>) -> Result<Self, ShardError> {
         versions.sort_unstable();
         versions.dedup();
-        Self::new(work, (work.density(), work.raise_format()?), versions.into_iter().map(Ok))
+        Self::new(work, work.density(), work.raise_format()?, versions.into_iter().map(Ok))
     }
 
     /// Starts a run for the rows of some runs of a shard.
@@ -155,7 +156,7 @@ impl<'a> Writer<'a> {
         runs: (&OpenShard, &[Run]),
     ) -> Result<Self, ShardError> {
         let is_format_2 = work.raise_format()?;
-        Self::new(work, (density, is_format_2), AllVersions::of(work, runs, is_format_2)?)
+        Self::new(work, density, is_format_2, AllVersions::of(work, runs, is_format_2)?)
     }
 
     /// Starts a run for what remains of a run, in its format and with the same places of its versions.
@@ -166,12 +167,13 @@ impl<'a> Writer<'a> {
     ) -> Result<Self, ShardError> {
         let density = if run.dense { Density::Dense } else { work.density() };
         let versions = AllVersions::of(work, (shard, &[*run]), run.is_format_2)?;
-        Self::new(work, (density, run.is_format_2), versions)
+        Self::new(work, density, run.is_format_2, versions)
     }
 
     fn new(
         work: Work<'a>,
-        (density, is_format_2): (Density, bool),
+        density: Density,
+        is_format_2: bool,
         versions: impl Iterator<Item = Result<Version, ShardError>>,
     ) -> Result<Self, ShardError> {
         let building = work.shard.begin_run();
@@ -186,8 +188,9 @@ impl<'a> Writer<'a> {
             min_time: i64::MAX,
             max_time: i64::MIN,
         };
-        let (lists, scratch, blocks) =
-            (is_format_2.then(Arc::default), Scratch::default(), Vec::new());
+        let lists = is_format_2.then(Arc::default);
+        let scratch = Scratch::default();
+        let blocks = Vec::new();
         let encoder =
             Encoder { work, density, is_format_2, versions: None, lists, scratch, blocks };
         let mut writer = Self {
@@ -214,7 +217,8 @@ impl<'a> Writer<'a> {
         let first: Vec<_> =
             versions.by_ref().take(MAX_SHARED_VERSIONS + 1).collect::<Result<_, _>>()?;
         if (1..=MAX_SHARED_VERSIONS).contains(&first.len()) {
-            let (table, mut value) = (VersionTable::new(first), Vec::new());
+            let table = VersionTable::new(first);
+            let mut value = Vec::new();
             table.encode(self.encoder.density, &mut value);
             self.encoder.versions = Some(Arc::new(table));
             return self.add(BlockKey::versions(self.run.id), value);
@@ -222,7 +226,8 @@ impl<'a> Writer<'a> {
         if first.is_empty() || !self.run.is_format_2 {
             return Ok(());
         }
-        let (mut versions, mut firsts) = (first.into_iter().map(Ok).chain(versions), Vec::new());
+        let mut versions = first.into_iter().map(Ok).chain(versions);
+        let mut firsts = Vec::new();
         loop {
             let page: Vec<_> =
                 versions.by_ref().take(version_page::VERSIONS).collect::<Result<_, _>>()?;
@@ -287,7 +292,8 @@ impl<'a> Writer<'a> {
         if self.waiting.is_empty() {
             return Ok(());
         }
-        let (groups, encoder) = (std::mem::take(&mut self.waiting), self.encoder());
+        let groups = std::mem::take(&mut self.waiting);
+        let encoder = self.encoder();
         let useful = std::mem::take(&mut self.waiting_cells).div_ceil(THREAD_CELLS);
         let threads = self.work.threads().min(useful.max(groups.len() / THREAD_GROUPS));
         let encode = |group: RowGroup| encoder.fork().encode(&[group]);
@@ -318,7 +324,8 @@ impl<'a> Writer<'a> {
     fn check(&mut self, start: i64, block: &EncodedGroup) -> Result<(), BlockError> {
         let most_cells = self.work.store.most_cells.load(Ordering::Relaxed);
         let view = View::parse(&block.bytes)?.within(most_cells)?;
-        let (spans, times) = (view.spans(), view.time_range());
+        let spans = view.spans();
+        let times = view.time_range();
         let first = spans.first().map(|span| span.series);
         if (first, times, view.rows()) != (Some(block.series), block.times, block.rows) {
             return Err(BlockError::Invalid("its head does not describe its rows"));

@@ -77,7 +77,8 @@ impl ShardStore {
 impl Inner {
     fn convert(&self, slot: &Slot) -> Result<Conversion, ShardError> {
         let state = || self.open.pin(slot.id)?.map_or(Ok(StateRecord::default()), |it| it.state());
-        let (file, old) = (self.open.path(slot.id).join("data.mdb"), state()?);
+        let file = self.open.path(slot.id).join("data.mdb");
+        let old = state()?;
         if !is_due(&old) {
             let is_unfinished = old.runs.iter().any(|run| !run.is_format_2)
                 && old.runs.iter().all(|run| !run.dense);
@@ -101,7 +102,8 @@ pub(super) fn is_due(state: &StateRecord) -> bool {
 /// have values that lose against each other, so `passed`, the digests of what the pass has read from them, stands for those.
 pub(super) fn compare(
     work: Work<'_>,
-    (old, state): (&OpenShard, &StateRecord),
+    old: &OpenShard,
+    state: &StateRecord,
     passed: Option<Buckets>,
 ) -> Result<(), CursorError> {
     let expected = match &state.runs[..] {
@@ -127,9 +129,11 @@ fn digests(
     runs: &[Run],
     state: &StateRecord,
 ) -> Result<Option<Buckets>, CursorError> {
-    let (env, mut buckets) = (&shard.env, Buckets::over(state));
+    let env = &shard.env;
+    let mut buckets = Buckets::over(state);
     for run in runs {
-        let (table, mut after) = (shard.versions(run.id)?, BlockKey::before_blocks(run.id));
+        let table = shard.versions(run.id)?;
+        let mut after = BlockKey::before_blocks(run.id);
         while let Some((key, bytes)) = env
             .read(|txn, [runs, ..]| run::block_after(txn, runs, after).map_err(|it| env.wrap(it)))?
         {

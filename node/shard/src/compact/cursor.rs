@@ -34,7 +34,8 @@ pub(crate) enum CursorError {
 impl CursorError {
     /// The error for a run that has ended too early. A damaged key can cause that, and the rest must not be dropped.
     pub(super) fn lacks_blocks(shard: &OpenShard) -> Self {
-        let (path, why) = (shard.path.clone(), "a run lacks some of its blocks");
+        let path = shard.path.clone();
+        let why = "a run lacks some of its blocks";
         ShardError::BadDirectory { path, why }.into()
     }
 }
@@ -284,7 +285,8 @@ impl<'a> Cursor<'a> {
                 true => Kind::Movable,
                 false => Kind::Other,
             };
-            let (spans, times) = (view.spans().to_vec(), view.time_range());
+            let spans = view.spans().to_vec();
+            let times = view.time_range();
             return Ok(Block { key, spans, content: Content::Encoded { bytes, times, kind } });
         }
         let mut group = self.decode(key, bytes)?.swap_remove(0);
@@ -305,7 +307,9 @@ impl<'a> Cursor<'a> {
         else {
             return Ok(());
         };
-        let (key, bytes, kind) = (*key, std::mem::take(bytes), *kind);
+        let key = *key;
+        let bytes = std::mem::take(bytes);
+        let kind = *kind;
         let mut groups = self.decode(key, bytes)?;
         let content = match kind {
             Kind::Sparse => Content::Bundles(groups.into_iter().map(RowGroup::into_rows).collect()),
@@ -330,7 +334,8 @@ impl<'a> Cursor<'a> {
         sources: &mut Sources,
         last: i64,
     ) -> Result<Vec<Rows>, CursorError> {
-        let ((source, rows), end) = (self.rows(sources)?, last.saturating_add(1));
+        let (source, rows) = self.rows(sources)?;
+        let end = last.saturating_add(1);
         let Some(Block { content: Content::Bundles(bundles), .. }) = &mut self.block else {
             let count = sources.get(source).before(rows.clone(), end);
             let part = sources.get(source).rows(rows.start..rows.start + count);
@@ -345,7 +350,8 @@ impl<'a> Cursor<'a> {
         }
         bundles.retain(|bundle| !bundle.is_empty());
         if bundles.is_empty() {
-            (self.ahead, self.block) = (None, None);
+            self.ahead = None;
+            self.block = None;
         }
         Ok(parts)
     }

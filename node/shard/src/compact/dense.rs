@@ -146,7 +146,8 @@ pub(crate) fn is_worth(state: &StateRecord, percent: u64) -> bool {
         let runs = state.runs.iter().filter(|run| run.dense == dense);
         runs.map(|run| run.bytes).sum::<u64>()
     };
-    let (old, new) = (bytes(true), bytes(false));
+    let old = bytes(true);
+    let new = bytes(false);
     let dense = state.runs.iter().filter(|run| run.dense).count();
     // A damaged run cannot be rewritten, and its series must keep their ids.
     state.runs.iter().all(|run| !run.damaged)
@@ -214,10 +215,11 @@ fn write(
             .by_weeks(state.runs.iter().map(|run| run.rows).sum::<u64>() >= ROWS_FOR_WEEKS);
     let memory = usize::try_from(store.config.dense_bytes()).unwrap_or(usize::MAX);
     let is_format_2 = work.raise_format()?;
-    let (mut sources, mut draft_series) =
-        (Sources::default(), DraftSeries::new(work, is_format_2, memory / 4));
+    let mut sources = Sources::default();
+    let mut draft_series = DraftSeries::new(work, is_format_2, memory / 4);
 
-    let (mut after, mut count) = (None::<Vec<u8>>, SERIES_AHEAD / 16);
+    let mut after = None::<Vec<u8>>;
+    let mut count = SERIES_AHEAD / 16;
     loop {
         work.check_cancelled()?;
         let page = page(shard, after.as_deref(), count, memory / 16)?;
@@ -271,7 +273,7 @@ fn write(
     })?;
     work.at(Step::Committed)?;
     if is_format_2 && pass.digests && state.runs.iter().any(|run| !run.is_format_2) {
-        convert::compare(work, (shard, state), buckets)?;
+        convert::compare(work, shard, state, buckets)?;
     }
     Ok(true)
 }
@@ -290,7 +292,8 @@ fn page(
     shard.env.read(|txn, tables| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
         let mut in_order = InOrder::new(txn, tables, from).map_err(wrap)?;
-        let (mut page, mut taken) = (Page::new(), 0);
+        let mut page = Page::new();
+        let mut taken = 0;
         while page.len() < count
             && taken <= bytes
             && let Some((key, id)) = in_order.next().map_err(wrap)?

@@ -21,7 +21,8 @@ pub(crate) fn interleave<S: Sink>(
 ) -> Result<(), CursorError> {
     loop {
         // Find the cursor with the earliest row, and the earliest time of all other cursors.
-        let (mut first, mut others): (Option<(i64, i64, usize)>, _) = (None, i64::MAX);
+        let mut first: Option<(i64, i64, usize)> = None;
+        let mut others = i64::MAX;
         // Up to this time, every run has all of its rows in its current block.
         let mut known = i64::MAX;
         for (at, cursor) in cursors.iter_mut().enumerate() {

@@ -311,7 +311,8 @@ mod tests {
             let picked = pick(runs, 3, 64 << 20);
             picked.iter().map(|run| run.id).collect::<Vec<_>>()
         };
-        let (small, large) = (1 << 10, 8 << 20);
+        let small = 1 << 10;
+        let large = 8 << 20;
         let mut runs = vec![run(1, large), run(2, large), run(3, small), run(4, small)];
         assert!(ids(&runs).is_empty());
         runs.push(run(5, large + 1));

@@ -138,7 +138,8 @@ fn is_covered(run: &Run, runs: &[Run]) -> bool {
 /// Counts the replaced rows in a sample of a run. A damaged or sparse block counts as not replaced.
 fn sample(work: Work<'_>, run: &Run) -> Result<u64, ShardError> {
     let shard = work.shard;
-    let (versions, mut overlapping) = (shard.versions(run.id)?, Overlapping::new(shard, *run));
+    let versions = shard.versions(run.id)?;
+    let mut overlapping = Overlapping::new(shard, *run);
     let mut replaced = 0;
     for (block, offset) in sampled_blocks(shard, run)? {
         work.check_cancelled()?;
@@ -167,7 +168,8 @@ fn sampled_blocks(shard: &OpenShard, run: &Run) -> Result<Vec<(BlockKey, u64)>, 
     let first = BlockKey::before_blocks(run.id).encode();
     shard.env.read(|txn, [runs, ..]| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
-        let (mut blocks, mut start) = (Vec::new(), 0);
+        let mut blocks = Vec::new();
+        let mut start = 0;
         let after = (Bound::Excluded(&first[..]), Bound::Unbounded);
         for entry in runs.range(txn, &after).map_err(wrap)? {
             let (key, bytes) = entry.map_err(wrap)?;
@@ -185,18 +187,21 @@ fn sampled_blocks(shard: &OpenShard, run: &Run) -> Result<Vec<(BlockKey, u64)>, 
 /// Writes the rows of a run that are not replaced as a new run, which is not live yet.
 pub(super) fn write<'a>(work: Work<'a>, old: &Run) -> Result<FinishedRun<'a>, CursorError> {
     let shard = work.shard;
-    let (versions, mut overlapping) = (shard.versions(old.id)?, Overlapping::new(shard, *old));
+    let versions = shard.versions(old.id)?;
+    let mut overlapping = Overlapping::new(shard, *old);
     let writer = Writer::for_rest(work, shard, old)?;
     let mut rest = Remainder {
         assembler: Assembler::new(writer, Limits::of(&shard.config)),
         sources: Sources::default(),
         series: 0,
     };
-    let (mut after, mut blocks) = (BlockKey::before_blocks(old.id), 0);
+    let mut after = BlockKey::before_blocks(old.id);
+    let mut blocks = 0;
     while let Some((key, bytes)) = shard.env.read(|txn, [runs, ..]| {
         run::block_after(txn, runs, after).map_err(|error| shard.env.wrap(error))
     })? {
-        (after, blocks) = (key, blocks + 1);
+        after = key;
+        blocks = blocks + 1;
         let Some(groups) = shard.decode(key, &bytes, versions.as_ref())? else {
             return Err(CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes })));
         };
@@ -241,7 +246,8 @@ impl Remainder<'_> {
     /// Adds the rows of a block that are not replaced. They are copied together first, because the assembler may end a
     /// block between two ranges, and rows of the same time must stay in one block.
     fn add(&mut self, mut block: RowGroup, replaced: &[bool]) -> Result<(), ShardError> {
-        let (mut kept, mut end) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut end = 0;
         for alike in replaced.chunk_by(|a, b| a == b) {
             let rows = end..end + alike.len() as u32;
             end = rows.end;

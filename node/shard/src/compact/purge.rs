@@ -148,7 +148,8 @@ fn next_series(shard: &OpenShard) -> Result<SeriesId, ShardError> {
 
 /// The deletions that a shard is not purged of, without those that its outline rules out.
 fn pending(store: &Inner, slot: &Slot, all: &ShardDeletions) -> ShardDeletions {
-    let (purged, outline) = (store.open.marks.purged(slot.id, all), store.open.outline(slot.id));
+    let purged = store.open.marks.purged(slot.id, all);
+    let outline = store.open.outline(slot.id);
     let may_cover = |deletion: &Deletion| {
         all.is_reached_by(deletion) && outline.as_ref().is_none_or(|it| reaches(deletion, it))
     };
@@ -184,7 +185,8 @@ fn write<'a>(
         }
     }
     let writer = slot.lock_writes()?;
-    let (work, state) = (work.urgently(), source.shard.state()?);
+    let work = work.urgently();
+    let state = source.shard.state()?;
     copier.catch_up(work, &state)?;
     tables::copy(source.shard, work, &copier.emptied_series())?;
     copier.finish(work, state)?;

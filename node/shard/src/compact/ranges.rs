@@ -35,7 +35,8 @@ pub(super) fn merge<'a>(
     runs: &[Run],
     mut writer: Writer<'a>,
 ) -> Result<Writer<'a>, CursorError> {
-    let (threads, size) = (work.threads(), RANGE_TXNS.saturating_mul(work.shard.config.txn_bytes));
+    let threads = work.threads();
+    let size = RANGE_TXNS.saturating_mul(work.shard.config.txn_bytes);
     let ranges = if threads > 1 { cut(work, runs, size)? } else { vec![(ALL_SERIES, usize::MAX)] };
     let mut read = vec![0; runs.len()];
     let mut count = |blocks: Vec<u64>| read.iter_mut().zip(blocks).for_each(|(sum, n)| *sum += n);
@@ -70,7 +71,8 @@ fn cut(
     runs: &[Run],
     size: usize,
 ) -> Result<Vec<(Range<SeriesId>, usize)>, EnvError> {
-    let (env, mut by_series) = (&work.shard.env, BTreeMap::<SeriesId, usize>::new());
+    let env = &work.shard.env;
+    let mut by_series = BTreeMap::<SeriesId, usize>::new();
     for run in runs {
         let start = BlockKey::before_blocks(run.id).encode();
         env.read(|txn, [table, ..]| {
@@ -85,11 +87,14 @@ fn cut(
             Ok::<_, EnvError>(())
         })?;
     }
-    let (mut ranges, mut start, mut sum) = (Vec::new(), ALL_SERIES.start, 0);
+    let mut ranges = Vec::new();
+    let mut start = ALL_SERIES.start;
+    let mut sum = 0;
     for (series, bytes) in by_series {
         if sum >= size {
             ranges.push((start..series, sum));
-            (start, sum) = (series, 0);
+            start = series;
+            sum = 0;
         }
         sum += bytes;
     }
@@ -104,7 +109,8 @@ fn merge_range<S: Sink>(
     range: &Range<SeriesId>,
     sink: S,
 ) -> Result<(S, Vec<u64>), CursorError> {
-    let (mut cursors, mut sources) = (Vec::with_capacity(runs.len()), Sources::default());
+    let mut cursors = Vec::with_capacity(runs.len());
+    let mut sources = Sources::default();
     for run in runs {
         let mut cursor = Cursor::new(work.shard, run.id, true)?;
         cursor.restrict(&mut sources, range)?;

@@ -104,10 +104,11 @@ impl Other {
         span: &Span,
         replaced: &mut [bool],
     ) -> Result<(), EnvError> {
-        let (series, rows) = (span.series, span.range());
+        let series = span.series;
+        let rows = span.range();
         let before = |time| rows.start + old.times[rows.clone()].partition_point(|it| *it < time);
-        let (mut from, end) =
-            (before(self.run.min_time), before(self.run.max_time.saturating_add(1)));
+        let mut from = before(self.run.min_time);
+        let end = before(self.run.max_time.saturating_add(1));
         while from < end {
             let time = old.times[from];
             if (series, time) >= self.until {
@@ -139,7 +140,8 @@ impl Other {
         self.until = next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
         self.block = found.and_then(|(key, bytes)| {
             let view = View::parse(&bytes).ok().filter(|view| !view.is_sparse())?;
-            let (spans, last_time) = (view.spans().to_vec(), view.time_range().1);
+            let spans = view.spans().to_vec();
+            let last_time = view.time_range().1;
             Some(Block { key, bytes, spans, last_time, rows: OnceCell::new() })
         });
         Ok(())

@@ -181,7 +181,8 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
             if store.cancel.is_cancelled() {
                 return;
             }
-            let (inner, pool_of) = (Arc::clone(store), Arc::clone(pool));
+            let inner = Arc::clone(store);
+            let pool_of = Arc::clone(pool);
             let worker = if job.holds_writes_up(store) { &mut *folds } else { &mut *merges };
             // The closure updates the plan itself, so the job ends properly even if this task is dropped.
             if worker.run(move || pool_of.run(&inner, job)).await.is_err() {
@@ -244,7 +245,8 @@ impl Pool {
     /// Takes the most urgent job, if there is one.
     fn next(&self) -> Option<Job> {
         let plan = &mut *self.plan.locked();
-        let (slots, now) = (self.store.slots_snapshot(), Instant::now());
+        let slots = self.store.slots_snapshot();
+        let now = Instant::now();
         plan.resting_folds.retain(|shard, rest| {
             rest.until > now && (!rest.is_for_claim || self.store.share.is_claimed(*shard))
         });
@@ -296,7 +298,8 @@ impl Pool {
     fn next_fold(&self, slots: &[Arc<Slot>], plan: &mut Plan, now: Instant) -> Option<Arc<Slot>> {
         // When memory is short, fold each shard that holds at least an average share. If a shard that cannot be folded
         // holds most of the memory, folding smaller ones would create many runs and free little.
-        let (store, count) = (&self.store, slots.len() as u64);
+        let store = &self.store;
+        let count = slots.len() as u64;
         let held = || slots.iter().map(|slot| slot.fresh().bytes()).sum::<u64>();
         let share = if store.budget.is_short() { held() / count.max(1) } else { u64::MAX };
         let enough = share.min(store.config.fold_bytes);

@@ -104,7 +104,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_fold_that_hangs_is_reported_and_refuses_writes_until_the_disk_answers() {
-        let (dir, (silence, receiver)) = (scratch(), mpsc::channel());
+        let dir = scratch();
+        let (silence, receiver) = mpsc::channel();
         let config = Config { fresh_bytes: 8_000, compaction_threads: 1, ..tiny() };
         let disk = Arc::new(SilentDisk(Mutex::new(receiver)));
         let store = ShardStore::open_probed(config, dir.path(), Executor::Thread, disk).unwrap();
@@ -172,7 +173,8 @@ mod tests {
         let dir = scratch();
         let store = open(tiny(), dir.path());
         Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(2, 1, 0, 1)]));
-        let (mut watchdog, running) = (Watchdog::default(), BTreeSet::from([SHARD]));
+        let mut watchdog = Watchdog::default();
+        let running = BTreeSet::from([SHARD]);
         let checks = TIMEOUT.as_secs() / INTERVAL.as_secs();
         for _ in 0..3 {
             (0..checks).for_each(|_| watchdog.check(&store.inner, &running));

@@ -66,7 +66,8 @@ impl ShardStore {
     /// Forgets those that the operator has taken away.
     #[boxed]
     pub async fn refresh_removed_oversized(&self) {
-        let (inner, mut gone) = (Arc::clone(&self.inner), self.removed_oversized());
+        let inner = Arc::clone(&self.inner);
+        let mut gone = self.removed_oversized();
         let look = move || {
             gone.retain(|(_, path)| !path.exists());
             inner.oversized.removed.locked().retain(|one| !gone.contains(one));
@@ -151,7 +152,8 @@ fn oversized_runs(work: Work<'_>) -> Result<Vec<u32>, ShardError> {
 /// the oversized ones among those.
 fn sort_copies(work: Work<'_>) -> Result<(Vec<PathBuf>, usize), ShardError> {
     let Work { store, slot, shard, .. } = work;
-    let (mut kept, mut others) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut others = 0;
     // A quarantine that cannot be read must not keep the shard from being compacted.
     let Ok(copies) = quarantine::list(&shard.path) else { return Ok((kept, 1)) };
     let read = |path: &Path| fs::read(path).ok().filter(|copy| is_oversized(copy));

@@ -47,7 +47,8 @@ pub(super) fn list(shard: &Path) -> Result<Vec<(PathBuf, Option<BlockKey>)>, Sha
     paths.retain(|path| path.extension().is_some_and(|it| it == "block" || it == "batch"));
     let key = |path: &Path| {
         let mut numbers = path.file_name()?.to_str()?.strip_suffix(".block")?.splitn(3, '-');
-        let (run, series) = (numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?);
+        let run = numbers.next()?.parse().ok()?;
+        let series = numbers.next()?.parse().ok()?;
         Some(BlockKey { run, series, start: numbers.next()?.parse().ok()? })
     };
     Ok(paths.iter().map(|path| (path.clone(), key(path))).collect())

@@ -89,7 +89,8 @@ fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
         damaged.insert(key.encode());
         report_damage(store, slot.id, &shard.path, key, bytes)
     };
-    let (key, mut after) = (BlockKey::versions(run.id), BlockKey::before_blocks(run.id));
+    let key = BlockKey::versions(run.id);
+    let mut after = BlockKey::before_blocks(run.id);
     let table = env.read(|txn, [runs, ..]| {
         let table = runs.get(txn, &key.encode());
         table.map(|table| table.map(<[u8]>::to_vec)).map_err(|error| env.wrap(error))
@@ -98,7 +99,8 @@ fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
     if let (Some(table), None) = (&table, &versions) {
         note(key, table)?;
     }
-    let (min_time, max_time) = (i64::MAX, i64::MIN);
+    let min_time = i64::MAX;
+    let max_time = i64::MIN;
     let mut rest = Run { damaged: false, blocks: 0, rows: 0, bytes: 0, min_time, max_time, ..run };
     let mut has_oversized = false;
     while let Some((key, bytes)) =

@@ -76,7 +76,8 @@ impl Sum {
 /// The stored checksum, if the transaction with this id wrote it.
 fn written_by(txn: &RoTxn<'_>, [.., states]: &Tables, id: usize) -> heed::Result<Option<Sum>> {
     let parse = |mut record: &[u8]| {
-        let (writer, sum) = (record.try_get_u64_le().ok()?, record.try_get_u64_le().ok()?);
+        let writer = record.try_get_u64_le().ok()?;
+        let sum = record.try_get_u64_le().ok()?;
         (writer == id as u64).then_some(Sum(sum))
     };
     Ok(states.get(txn, KEY)?.and_then(parse))

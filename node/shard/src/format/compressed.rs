@@ -33,7 +33,8 @@ pub(super) fn put(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
 
 /// Reads `len` bytes. Returns `None` if they are damaged.
 pub(super) fn take(reader: &mut Reader<'_>, len: usize) -> Option<Vec<u8>> {
-    let (frame, padding) = (reader.bytes().ok()?, reader.bytes().ok()?);
+    let frame = reader.bytes().ok()?;
+    let padding = reader.bytes().ok()?;
     if len > MAX_BYTES.min(MAX_RATIO.saturating_mul(frame.len() + padding.len())) {
         return None;
     }
@@ -48,7 +49,8 @@ mod tests {
 
     #[test]
     fn bytes_come_back_and_a_short_frame_cannot_claim_much_memory() {
-        let (zeros, mut out) = (vec![0; 1 << 20], Vec::new());
+        let zeros = vec![0; 1 << 20];
+        let mut out = Vec::new();
         assert!(put(&mut out, &zeros));
         assert_eq!(take(&mut Reader::new(&out), zeros.len()), Some(zeros.clone()));
         assert_eq!(take(&mut Reader::new(&out), zeros.len() - 1), None);

@@ -53,7 +53,8 @@ pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
     let mut shards = Vec::new();
     for entry in fs::read_dir(root).map_err(io_error("list", root))? {
         let entry = entry.map_err(io_error("list", root))?;
-        let (name, path) = (entry.file_name(), entry.path());
+        let name = entry.file_name();
+        let path = entry.path();
         if path.extension().is_some_and(|extension| extension == DROPPED || extension == INCOMING) {
             delete(&path)?;
         } else if let Some(id) = name.to_str().and_then(|name| name.parse().ok()) {
@@ -113,7 +114,8 @@ pub(crate) fn format(path: &Path) -> Result<Option<u32>, ShardError> {
 ///
 /// The marker is changed in place, so this works on a full disk. It lies within one sector, so a crash leaves it old or new.
 pub(crate) fn raise(path: &Path, wanted: u32) -> Result<u32, ShardError> {
-    let (format, marker) = (format(path)?.unwrap_or(1).max(wanted), path.join(MARKER));
+    let format = format(path)?.unwrap_or(1).max(wanted);
+    let marker = path.join(MARKER);
     let write = || {
         let file = File::options().write(true).open(&marker)?;
         // The bytes are written even if they are there, because an earlier write may never have been synced.
@@ -141,7 +143,8 @@ fn filled_note(format: u32) -> Vec<u8> {
 /// such as a full disk are ignored, because they only make that loss harder to notice.
 pub(crate) fn note_filled(path: &Path) {
     let Ok(Some(format)) = format(path) else { return };
-    let (marker, note) = (path.join(MARKER), filled_note(format));
+    let marker = path.join(MARKER);
+    let note = filled_note(format);
     if fs::read(&marker).is_ok_and(|bytes| bytes.get(NOTE_AT..).is_some_and(|found| found != note))
     {
         let file = File::options().write(true).open(marker);
@@ -157,7 +160,8 @@ pub(crate) fn is_filled(path: &Path) -> bool {
 /// Creates a directory with the marker of format 1, durably.
 pub(crate) fn create(root: &Path, path: &Path) -> Result<(), ShardError> {
     fs::create_dir_all(path).map_err(io_error("create", path))?;
-    let (marker, bytes) = (path.join(MARKER), [&MAGIC[..], &1_u32.to_le_bytes()].concat());
+    let marker = path.join(MARKER);
+    let bytes = [&MAGIC[..], &1_u32.to_le_bytes()].concat();
     disk::replace(&SystemDisk, &marker, &bytes)
         .map_err(io_error("write", &disk::draft_of(&marker)))?;
     sync(root)
@@ -262,7 +266,8 @@ mod tests {
     #[test]
     fn a_file_that_has_another_name_stays_whole() {
         let root = tempfile::tempdir().unwrap();
-        let (live, old) = (root.path().join("live"), root.path().join("old"));
+        let live = root.path().join("live");
+        let old = root.path().join("old");
         fs::write(&live, vec![1; 20_000]).unwrap();
         fs::create_dir(&old).unwrap();
         fs::hard_link(&live, old.join("data.mdb")).unwrap();

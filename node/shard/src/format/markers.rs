@@ -107,7 +107,8 @@ pub(crate) fn create_stored(name: &Path) -> Result<bool, ShardError> {
 
 /// Records durably that the shard has lost data.
 pub(crate) fn note_lacking(name: &Path) -> Result<(), ShardError> {
-    let (stored, lacking) = (name.with_extension(STORED), name.with_extension(LACKING));
+    let stored = name.with_extension(STORED);
+    let lacking = name.with_extension(LACKING);
     // A rename needs no room on a full disk.
     match fs::rename(&stored, &lacking) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -81,12 +81,14 @@ impl Page {
         };
         reader.finish().ok()?;
         let mut page = Self { bytes: Vec::with_capacity(2 * len), entries: Vec::new() };
-        let (mut reader, mut last) = (Reader::new(&content), 0..0);
+        let mut reader = Reader::new(&content);
+        let mut last = 0..0;
         while reader.remaining() > 0 {
             let common =
                 usize::try_from(reader.varint().ok()?).ok().filter(|it| *it <= last.len())?;
-            let (rest, value, start) =
-                (reader.bytes().ok()?, reader.bytes().ok()?, page.bytes.len());
+            let rest = reader.bytes().ok()?;
+            let value = reader.bytes().ok()?;
+            let start = page.bytes.len();
             page.bytes.extend_from_within(last.start..last.start + common);
             page.bytes.extend_from_slice(rest);
             let own = start..page.bytes.len();
@@ -277,7 +279,8 @@ impl Packer {
     pub(crate) fn take(&mut self, is_over: bool) -> Option<NewPage> {
         let is_full = self.bytes >= PAGE_BYTES || self.entries.len() >= MAX_ENTRIES;
         let first = &self.entries.first().filter(|_| is_full || is_over)?.0;
-        let (key, mut sum) = ([&PREFIX, &first[..]].concat(), 0);
+        let key = [&PREFIX, &first[..]].concat();
+        let mut sum = 0;
         let fitting =
             self.entries.iter().take(self.guess.unwrap_or(MAX_ENTRIES)).take_while(|it| {
                 sum += it.0.len() + it.1.len();
@@ -301,7 +304,8 @@ impl Packer {
 }
 
 fn encode(key: &[u8], entries: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
-    let (mut content, mut last) = (Vec::new(), &[][..]);
+    let mut content = Vec::new();
+    let mut last = &[][..];
     for (key, value) in entries {
         let common = key.iter().zip(last).take_while(|(a, b)| a == b).count();
         put_varint(&mut content, common as u64);
@@ -309,7 +313,8 @@ fn encode(key: &[u8], entries: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
         put_bytes(&mut content, value);
         last = key;
     }
-    let (mut out, mut shorter) = (vec![0; 4], Vec::new());
+    let mut out = vec![0; 4];
+    let mut shorter = Vec::new();
     put_varint(&mut out, content.len() as u64);
     let is_compressed = compressed::put(&mut shorter, &content) && shorter.len() < content.len();
     out.push(is_compressed.into());
@@ -329,7 +334,8 @@ mod tests {
     use crate::lmdb::{EnvError, EnvLimits, Environment};
 
     fn pages(entries: impl Iterator<Item = (Vec<u8>, Vec<u8>)>) -> Vec<NewPage> {
-        let (mut packer, mut pages) = (Packer::default(), Vec::new());
+        let mut packer = Packer::default();
+        let mut pages = Vec::new();
         for (key, value) in entries {
             packer.add(key, value);
             pages.extend(packer.take(false));

@@ -140,8 +140,10 @@ pub(crate) fn delete_dead(
     is_kept: &dyn Fn(u32) -> bool,
     max_bytes: usize,
 ) -> heed::Result<Sum> {
-    let (mut doomed, mut change) = (Vec::new(), Sum::default());
-    let (mut run, mut bytes) = (0, 0);
+    let mut doomed = Vec::new();
+    let mut change = Sum::default();
+    let mut run = 0;
+    let mut bytes = 0;
     'runs: loop {
         let at = BlockKey { run, series: 0, start: i64::MIN }.encode();
         let found = runs.get_greater_than_or_equal_to(txn, &at)?.map(|(key, _)| key);

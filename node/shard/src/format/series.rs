@@ -94,7 +94,8 @@ pub(crate) fn of_slice<'txn>(
     slice: Slice,
     behind: Option<[u8; 12]>,
 ) -> heed::Result<impl Iterator<Item = heed::Result<([u8; 12], SeriesId)>> + use<'txn>> {
-    let (first, last) = (series_key(slice.first, 0), series_key(slice.last, u32::MAX));
+    let first = series_key(slice.first, 0);
+    let last = series_key(slice.last, u32::MAX);
     let from = match &behind {
         Some(behind) => Bound::Excluded(&behind[..]),
         None => Bound::Included(&first[..]),
@@ -157,7 +158,8 @@ impl<'txn> Confirmer<'txn> {
         key: &[u8],
         id: SeriesId,
     ) -> heed::Result<()> {
-        let (following, encoded) = (self.following.take(), id.to_be_bytes());
+        let following = self.following.take();
+        let encoded = id.to_be_bytes();
         let is_same = if std::mem::replace(&mut self.next, id.wrapping_add(1)) == id {
             let seek = || AllEntries::new(txn, ids, Bound::Included(&encoded));
             let following = self.following.insert(following.map_or_else(seek, Ok)?);
@@ -209,7 +211,8 @@ pub(crate) fn insert_hashes(
         while series.get(txn, &series_key(hash, ordinal))?.is_some() {
             ordinal += 1;
         }
-        let (key, id) = (series_key(hash, ordinal), id.to_le_bytes());
+        let key = series_key(hash, ordinal);
+        let id = id.to_le_bytes();
         series.put(txn, &key, &id)?;
         change.add(TableId::Series, &key, &id);
     }

@@ -95,7 +95,8 @@ impl StateRecord {
         }
         let mut runs = Vec::with_capacity(count);
         while !record.is_empty() {
-            let (id, flags) = (record.try_get_u32_le().ok()?, record.try_get_u8().ok()?);
+            let id = record.try_get_u32_le().ok()?;
+            let flags = record.try_get_u8().ok()?;
             if flags & !(DAMAGED | DENSE | FORMAT_2) != 0 {
                 return None;
             }

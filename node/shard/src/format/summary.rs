@@ -124,10 +124,15 @@ fn decode(mut bytes: &[u8]) -> Option<(Summary, FileStamp)> {
     {
         return None;
     }
-    let (mut rest, has_checksum) = (bytes, bytes.len() % 8 == 1);
+    let mut rest = bytes;
+    let has_checksum = bytes.len() % 8 == 1;
     let mut next = || rest.try_get_u64_le().ok();
-    let (applied, highest_version) = (Sequence(next()?), Version(next()?));
-    let (series, runs, bytes, damaged) = (next()?, next()?, next()?, next()? != 0);
+    let applied = Sequence(next()?);
+    let highest_version = Version(next()?);
+    let series = next()?;
+    let runs = next()?;
+    let bytes = next()?;
+    let damaged = next()? != 0;
     let stamp = FileStamp { len: next()?, changed: next()? };
     let (latest, purged) = match (next(), next(), next()) {
         (Some(latest), Some(id), Some(at_ns)) => {
@@ -152,7 +157,9 @@ mod tests {
         let shard = dir.path();
         let data = shard.join("data.mdb");
         fs::write(&data, "rows").unwrap();
-        let (damaged, has_checksum, latest) = (true, true, Some(-4));
+        let damaged = true;
+        let has_checksum = true;
+        let latest = Some(-4);
         let stored = StoredSize { series: 3, runs: 2, bytes: 99, damaged, has_checksum, latest };
         let purged = Some(PurgeMark { id: DeletionId(5), at_ns: 6 });
         let summary = Summary { applied: Sequence(7), highest_version: Version(9), stored, purged };

@@ -157,7 +157,8 @@ impl Inner {
         let number = RECEIVED.fetch_add(1, Ordering::Relaxed);
         let extension = format!("{number}.{}", directory::INCOMING);
         let directory = self.open.path(shard).with_extension(extension);
-        let (executor, config) = (self.executor, self.config);
+        let executor = self.executor;
+        let config = self.config;
         let mut incoming =
             Incoming { shard, directory, bytes, file: RwLock::default(), executor, config };
         let create = || {
@@ -320,7 +321,8 @@ impl Incoming {
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        let (path, config) = (std::mem::take(&mut self.directory), self.config);
+        let path = std::mem::take(&mut self.directory);
+        let config = self.config;
         // If the deletion fails or cannot begin, the next start removes the directory.
         let delete = move || drop(directory::delete_gradually(&path, &config, thread::sleep));
         match self.executor {

@@ -97,7 +97,8 @@ impl Access {
         let deletions = store.deletions(id).map_err(|_| ShardError::Gone(id))?;
         let slot = store.slot(id);
         let losses = slot.as_ref().map_or(0, |slot| slot.losses());
-        let (store, time_slice) = (Arc::clone(store), TimeSlice::default());
+        let store = Arc::clone(store);
+        let time_slice = TimeSlice::default();
         Ok(Self { store, id, slot, deletions, losses, is_checked: false, time_slice })
     }
 
@@ -163,8 +164,10 @@ impl Access {
             if !std::mem::replace(&mut self.is_checked, true) {
                 shard.check_for_scan(slot).map_err(stop)?;
             }
-            let (id, pending) = (self.id, self.pending());
-            let (time_slice, memory) = (&self.time_slice, self.store.reads());
+            let id = self.id;
+            let pending = self.pending();
+            let time_slice = &self.time_slice;
+            let memory = self.store.reads();
             let read = shard.env.read(|txn, tables| {
                 let runs = &shard.state_in(txn, tables)?.runs;
                 let read =

@@ -161,7 +161,8 @@ impl Seat {
 
     /// Takes a seat of the read's class or a higher one, if one is free.
     pub fn try_take(&mut self) -> bool {
-        let (least, bytes) = (self.class(), self.need.0.saturating_add(self.need.1));
+        let least = self.class();
+        let bytes = self.need.0.saturating_add(self.need.1);
         let classes = [Class::Quick, Class::Medium, Class::Long].into_iter();
         let free = |class| {
             let free = Arc::clone(&self.row(class).free);
@@ -174,13 +175,15 @@ impl Seat {
 
     /// Waits for a seat. The read must hold no memory meanwhile.
     pub async fn take(&mut self) -> Result<(), TooLarge> {
-        let (need, limit) = (self.need.0.saturating_add(self.need.1), self.store.reads().total);
+        let need = self.need.0.saturating_add(self.need.1);
+        let limit = self.store.reads().total;
         if need > limit {
             return Err(TooLarge { need, limit });
         }
         self.leave();
         if !self.try_take() {
-            let (class, row) = (self.class(), self.row(self.class()));
+            let class = self.class();
+            let row = self.row(self.class());
             row.waiting.fetch_add(1, Relaxed);
             let waiting = Waiting(&row.waiting);
             // The semaphore is never closed.
@@ -227,7 +230,8 @@ impl Seat {
             Class::Quick => None,
             _ => Arc::clone(&self.store.reads().seats.threads).acquire_owned().await.ok(),
         };
-        let ((caller, _guard), held) = (TimeSlice::until_dropped(), (self.taken.clone(), thread));
+        let (caller, _guard) = TimeSlice::until_dropped();
+        let held = (self.taken.clone(), thread);
         let time_slice = move || {
             let time_slice = caller.timed();
             let result = work(time_slice.clone());
@@ -259,7 +263,8 @@ impl Seat {
     }
 
     fn sit(&mut self, class: Class, units: Option<OwnedSemaphorePermit>) {
-        let (bytes, mut excess) = (self.need.0 + self.need.1, self.store.reads().lease());
+        let bytes = self.need.0 + self.need.1;
+        let mut excess = self.store.reads().lease();
         // The leases of the read count its overdraft already.
         excess.hold(self.need.0.saturating_sub(self.units() as usize * UNIT));
         self.taken = Some(Arc::new(Taken { class, bytes, _units: units, _excess: excess }));

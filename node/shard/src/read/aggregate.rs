@@ -151,7 +151,8 @@ impl Rounds {
                 let count = field.windows.partition_point(|(start, _)| *start < end);
                 let windows = Vec::from_iter(field.windows.drain(..count));
                 if !windows.is_empty() {
-                    let (key, name) = (field.key.clone(), field.name.clone());
+                    let key = field.key.clone();
+                    let name = field.name.clone();
                     let bytes = key.len() + windows.iter().map(|it| size(it).bytes).sum::<usize>();
                     ready.push(bytes, Ok(FieldWindows { key, name, windows, ..*field }));
                 }

@@ -134,7 +134,9 @@ impl Digesting {
         }
         let Some(part) = self.series.part else { return };
         let Rows { times, versions, columns } = rows;
-        let (series, up_to, mut first) = (self.series.hash, self.filter.up_to, 0);
+        let series = self.series.hash;
+        let up_to = self.filter.up_to;
+        let mut first = 0;
         let cells = Cells { series, times, versions, columns, up_to };
         while let Some((time, later)) = times[first..].split_first() {
             let (start, end) = self.filter.buckets.bounds(*time);

@@ -42,7 +42,8 @@ impl Selecting {
         page_bytes: usize,
     ) -> Self {
         let page_bytes = Self::page_bytes(page_bytes);
-        let (scope, evaluating) = (scope_of(&evaluator), Evaluating::new(evaluator));
+        let scope = scope_of(&evaluator);
+        let evaluating = Evaluating::new(evaluator);
         let reduction = evaluating.reducer.as_deref().and_then(Reducer::reduction).map(Arc::new);
         let scope = Scope { after, page_bytes, encoded_condition, reduction, ..scope };
         let (scratch, answers, backlog) = Default::default();

@@ -48,7 +48,7 @@ impl ShardStore {
         let Some(slot) = self.inner.slot(shard) else { return Ok(search.fields) };
         // The fresh batches come first, because a fold moves them into the runs.
         let fresh = slot.fresh().behind(Sequence(0));
-        let batches = Vec::from_iter(fresh.iter().map(|entry| entry.batch.clone()));
+        let batches: Vec<_> = fresh.iter().map(|entry| entry.batch.clone()).collect();
         drop(fresh);
         let read = move || {
             let mut fields = BTreeSet::new();
@@ -95,7 +95,8 @@ impl Search {
     /// Reads some more blocks, and returns whether the search is over.
     fn advance(&mut self, at: Snapshot<'_>) -> heed::Result<bool> {
         self.done.retain(|run| at.runs.contains(run));
-        let ([table, ..], mut bytes) = (at.tables, 0);
+        let [table, ..] = at.tables;
+        let mut bytes = 0;
         loop {
             let next = at.runs.iter().find(|run| !self.done.contains(run));
             let current = self.current.take().filter(|(run, ..)| at.runs.contains(run));

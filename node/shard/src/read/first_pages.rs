@@ -82,7 +82,7 @@ impl ShardStore {
         shards: &[ShardId],
         request: &Arc<FirstPages>,
     ) -> (Vec<Option<FirstPage>>, Lease) {
-        let left = Vec::from_iter(shards.iter().map(|id| self.access(*id).ok())).into_iter();
+        let left = shards.iter().map(|id| self.access(*id).ok()).collect::<Vec<_>>().into_iter();
         let headroom = shards.len().saturating_mul(request.page_bytes);
         let mut reading =
             Reading { left, pages: Vec::new(), bytes: 0, headroom, lease: self.lease() };
@@ -142,7 +142,8 @@ impl Reading {
 
 impl FirstPages {
     fn read(&self, access: Access, time_slice: TimeSlice, steps: usize) -> Option<FirstPage> {
-        let (encoded, bytes) = (Some(self.encoded_condition.clone()), self.page_bytes);
+        let encoded = Some(self.encoded_condition.clone());
+        let bytes = self.page_bytes;
         match &self.wanted {
             Wanted::Answers(evaluator) => {
                 Selecting::begin(access, (evaluator.clone(), encoded), None, bytes)

@@ -40,12 +40,14 @@ impl ShardStore {
         scope: Scope,
     ) -> Result<Start, ShardError> {
         let start = Start::new(&self.inner, shard, scope)?;
-        let (times, last) = (&start.scope.times, start.last);
+        let times = &start.scope.times;
+        let last = start.last;
         let has_much = |slot: &Arc<Slot>| {
             is_much(&self.inner, &slot.fresh().within(times.start, times.end, last))
         };
         if let Some(slot) = self.inner.slot(shard).filter(has_much) {
-            let (_claim, mut pauses) = (self.claim(shard), 0);
+            let _claim = self.claim(shard);
+            let mut pauses = 0;
             while pauses < PAUSES && is_fresh(&slot, times, last) {
                 if !self.has_room(shard) {
                     pauses += 1;
@@ -53,7 +55,9 @@ impl ShardStore {
                     continue;
                 }
                 // Each fold is a job of its own, because the priority of a job cannot change.
-                let (store, slot, times) = (self.clone(), Arc::clone(&slot), times.clone());
+                let store = self.clone();
+                let slot = Arc::clone(&slot);
+                let times = times.clone();
                 if !self.run_repair(move || fold_towards(&store.inner, &slot, &times, last)).await?
                 {
                     break;
@@ -109,7 +113,9 @@ pub(super) fn fold_for_read(access: &Access, times: &Range<i64>, last: Sequence)
     if store.executor == Executor::Inline {
         return fold_towards(store, slot, times, last);
     }
-    let (store, slot, times) = (Arc::clone(store), Arc::clone(slot), times.clone());
+    let store = Arc::clone(store);
+    let slot = Arc::clone(slot);
+    let times = times.clone();
     let (done, outcome) = mpsc::channel();
     // If the thread cannot start, the channel closes.
     let _ = thread::Builder::new().name("fold".to_owned()).spawn(move || {
@@ -151,7 +157,9 @@ mod tests {
 
     /// Returns a store, and a function that writes a row of each of 40 series, with a later time at each call.
     fn store(config: Config, dir: &Path) -> (ShardStore, impl FnMut()) {
-        let (store, mut journal, mut time) = (open(config, dir), Journal::default(), 0);
+        let store = open(config, dir);
+        let mut journal = Journal::default();
+        let mut time = 0;
         (store.clone(), move || {
             time += 1;
             let cells: Vec<_> = (0..40).map(|series| cell(series, time, 0, 1)).collect();
@@ -195,7 +203,8 @@ mod tests {
         let (store, mut write) = store(Config { fold_bytes: 8, ..Config::default() }, dir.path());
         write();
         let list = || {
-            let (access, all) = (store.access(SHARD).unwrap(), Matcher::All(Vec::new()));
+            let access = store.access(SHARD).unwrap();
+            let all = Matcher::All(Vec::new());
             let mut listing =
                 Listing::begin(access, (None, all, None), Listed::Series, None, 1 << 20);
             let mut names = 0;
@@ -253,7 +262,8 @@ mod tests {
 
     #[test]
     fn a_read_stops_waiting_for_a_fold_when_its_caller_goes_or_the_fold_hangs() {
-        let (dir, config) = (scratch(), Config { scan_fresh_bytes: 500, ..tiny() });
+        let dir = scratch();
+        let config = Config { scan_fresh_bytes: 500, ..tiny() };
         let store =
             ShardStore::open_probed(config, dir.path(), Executor::Thread, Arc::new(NoProbe))
                 .unwrap();
@@ -263,8 +273,8 @@ mod tests {
         }
         let slot = store.inner.slot(SHARD).unwrap();
         let hanging = slot.lock_writes().unwrap();
-        let (mut access, (time_slice, caller)) =
-            (store.access(SHARD).unwrap(), TimeSlice::until_dropped());
+        let mut access = store.access(SHARD).unwrap();
+        let (time_slice, caller) = TimeSlice::until_dropped();
         access.time_slice = time_slice;
         thread::scope(|threads| {
             let last = slot.fresh().last();
@@ -324,7 +334,8 @@ mod tests {
         assert!(timeout(PAUSE * 10, &mut reading).await.is_err());
         settle(&store, SHARD).unwrap();
         fall_behind();
-        let (begun, fresh) = (Instant::now(), store.stats().fresh_bytes);
+        let begun = Instant::now();
+        let fresh = store.stats().fresh_bytes;
         // The scan ignores the last rows, which came after the request.
         assert_eq!(reading.await, 160);
         assert!(begun.elapsed() <= PAUSE && store.stats().fresh_bytes == fresh);

@@ -183,7 +183,8 @@ impl FreshIndex {
     pub(super) fn find(
         &self,
         access: &Access,
-        (name, scope): (&[u8], &Scope),
+        name: &[u8],
+        scope: &Scope,
         entries: Vec<Arc<Entry>>,
         round: &Round,
     ) -> Found {
@@ -212,7 +213,8 @@ impl FreshIndex {
         }
         // A condition may be slow to test, and must not delay other reads.
         drop(index);
-        let (count, mut tested) = (candidates.len(), 0);
+        let count = candidates.len();
+        let mut tested = 0;
         candidates.truncate(round.most);
         for series in candidates {
             tested += 1;
@@ -265,7 +267,8 @@ impl Measurement {
         times.charge.as_ref()?;
         let columns: Box<[_]> = (0..measurement.width()).map(|_| OnceLock::new()).collect();
         let bytes = PART_BYTES + size_of_val(&*columns) + counts.len() * Pieces::BYTES;
-        let (_charge, _list) = (charge(budget, bytes)?, self.list(&measurement, budget)?);
+        let _charge = charge(budget, bytes)?;
+        let _list = self.list(&measurement, budget)?;
         let number = u32::try_from(self.parts.len()).ok()?;
         for (series, rows) in _list.iter().zip(rows_of(&counts)) {
             Arc::make_mut(&mut self.series[*series as usize].pieces).add(number, &times, rows);
@@ -358,7 +361,7 @@ impl Measurement {
         numbers.sort_unstable();
         numbers.dedup();
         let is_later = |series: &&Series| Some(&series.key) > round.after.as_ref();
-        let mut found = Vec::from_iter(numbers.iter().filter_map(series).filter(is_later));
+        let mut found: Vec<_> = numbers.iter().filter_map(series).filter(is_later).collect();
         found.sort_by_key(|series| &series.key[..]);
         found.into_iter().take(most).cloned().collect()
     }

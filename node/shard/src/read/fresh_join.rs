@@ -68,9 +68,13 @@ type SourceRows<'a> = (&'a Source, &'a Range<u32>);
 
 /// Whether the pieces have such different fields that they would be mostly empty cells when joined.
 pub(super) fn is_sparse<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone) -> bool {
-    let (mut len, mut cells, mut least, mut greatest) = (0, 0, u32::MAX, 0);
+    let mut len = 0;
+    let mut cells = 0;
+    let mut least = u32::MAX;
+    let mut greatest = 0;
     for (source, rows) in pieces.clone() {
-        (len, cells) = (len + rows.len(), cells + rows.len() * source.columns.len());
+        len = len + rows.len();
+        cells = cells + rows.len() * source.columns.len();
         least = source.columns.first().map_or(least, |first| least.min(first.field.0));
         greatest = source.columns.last().map_or(greatest, |last| greatest.max(last.field.0));
     }
@@ -88,7 +92,8 @@ pub(super) fn is_sparse<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone
     if !exceeds(width) {
         return false;
     }
-    let (mut fields, mut last) = (BTreeSet::new(), &[][..]);
+    let mut fields = BTreeSet::new();
+    let mut last = &[][..];
     let id = |column: &Arc<Shared<Column>>| column.field;
     for (source, _) in pieces {
         if !source.columns.iter().map(id).eq(last.iter().map(id)) {
@@ -114,7 +119,8 @@ pub(super) fn bundles<'a>(pieces: impl Iterator<Item = SourceRows<'a>>) -> Vec<R
 pub(super) fn join<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone) -> Rows {
     let (count, len) =
         pieces.clone().fold((0, 0), |(count, len), (_, rows)| (count + 1, len + rows.len()));
-    let (mut times, mut versions) = (Vec::with_capacity(len), Vec::with_capacity(len));
+    let mut times = Vec::with_capacity(len);
+    let mut versions = Vec::with_capacity(len);
     for (source, rows) in pieces.clone() {
         times.extend_from_slice(of(&source.times, rows));
         versions.resize(times.len(), source.version);
@@ -128,7 +134,8 @@ fn append<'a>(pieces: impl Iterator<Item = SourceRows<'a>>, len: usize) -> Vec<C
     let pad = |column: &mut Column, rows| {
         (column.present.len()..rows).for_each(|_| column.push_absent());
     };
-    let (mut columns, mut start) = (Vec::new(), 0);
+    let mut columns = Vec::new();
+    let mut start = 0;
     for (source, rows) in pieces {
         for (guess, from) in source.columns.iter().enumerate() {
             let order = |column: &Column| (column.field, column.kind());
@@ -220,7 +227,7 @@ mod tests {
     #[test]
     fn pieces_with_a_field_each_become_bundles_without_empty_cells() {
         let values = [Some(Value::Integer(1)), Some(Value::Integer(2))];
-        let sources = Vec::from_iter((1..=40).map(|field| source(&[(field, values.clone())])));
+        let sources: Vec<_> = (1..=40).map(|field| source(&[(field, values.clone())])).collect();
         let rows = [0..1, 1..2];
         let pieces = sources.iter().zip(rows.iter().cycle());
         assert!(is_sparse(pieces.clone()) && !is_sparse(pieces.clone().take(sparse::FEW_FIELDS)));
@@ -230,7 +237,8 @@ mod tests {
     #[test]
     fn columns_are_gathered_only_if_that_gives_the_same_as_appending() {
         let [number, other, text] = [Value::Integer(1), Value::Integer(2), "a".into()].map(Some);
-        let (numbers, texts) = ([number.clone(), other], [text.clone(), text]);
+        let numbers = [number.clone(), other];
+        let texts = [text.clone(), text];
         let first = source(&[(1, numbers.clone()), (2, texts.clone())]);
         let seconds = [
             (true, source(&[(1, numbers.clone()), (2, texts.clone())])),

@@ -43,7 +43,8 @@ impl FreshKeys {
             true => (Some((entries, Round::first(scope))), Vec::new()),
             false => (None, entries),
         };
-        let (visited, may_fold) = (Visited::default(), !only_measurements);
+        let visited = Visited::default();
+        let may_fold = !only_measurements;
         Ok(Self { index, indexed, others, visited, only_measurements, may_fold })
     }
 
@@ -58,7 +59,7 @@ impl FreshKeys {
         while let (Some((mut entries, round)), Some(name)) =
             (self.indexed.take(), &scope.measurement)
         {
-            let found = self.index.find(access, (name, scope), entries.clone(), &round);
+            let found = self.index.find(access, name, scope, entries.clone(), &round);
             let others: BTreeSet<_> = found.others.iter().map(|entry| entry.sequence).collect();
             entries.retain(|entry| !others.contains(&entry.sequence));
             self.others.extend(found.others);

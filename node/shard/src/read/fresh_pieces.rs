@@ -77,7 +77,8 @@ impl Pieces {
     /// The pieces that may have the newest `count` rows within some times. `times_of` gives the times of the batches that are read.
     pub(super) fn newest<'a>(
         &self,
-        (count, times): (usize, &Range<i64>),
+        count: usize,
+        times: &Range<i64>,
         times_of: impl Fn(u32) -> Option<&'a [i64]>,
     ) -> &[Piece] {
         let rows = self.near(times).iter().rev().filter_map(|piece| {
@@ -134,7 +135,8 @@ pub(super) fn time_range(times: &[i64], rows: &Range<u32>) -> Option<(i64, i64)>
 pub(super) fn within(times: &[i64], rows: Range<u32>, wanted: &Range<i64>) -> Range<u32> {
     // A batch has at most 2^20 rows, so the positions fit into u32.
     let before = |time: i64| of(times, &rows).partition_point(|row| *row < time) as u32;
-    let (start, end) = (before(wanted.start), before(wanted.end));
+    let start = before(wanted.start);
+    let end = before(wanted.end);
     rows.start + start..rows.start + end.max(start)
 }
 
@@ -150,8 +152,9 @@ mod tests {
             spans in vec((0_i64..200, 0_i64..5), 0..3 * RECENT), from in -9_i64..210, length in 1_i64..230,
             folded in 0..RECENT,
         ) {
-            let (mut pieces, times) = (Pieces::default(), from..from + length);
-            let batches = Vec::from_iter(spans.iter().map(|(first, more)| [*first, first + more]));
+            let mut pieces = Pieces::default();
+            let times = from..from + length;
+            let batches: Vec<_> = spans.iter().map(|(first, more)| [*first, first + more]).collect();
             (0..).zip(&batches).for_each(|(source, batch)| pieces.add(source, batch, 0..2));
             let numbers = (0..batches.len()).map(|it| it.checked_sub(folded).map(|it| it as u32));
             pieces.renumber(&Vec::from_iter(numbers));

@@ -115,8 +115,8 @@ impl FreshRows {
 /// Whether a deletion may cover a value of some sources.
 fn may_cover(deletions: &ShardDeletions, sources: &[Option<Source>], scope: &Scope) -> bool {
     sources.iter().flatten().any(|source| {
-        let (set, fields) =
-            (&deletions.set, source.columns.iter().map(|it| (it.field, &it.name[..])));
+        let set = &deletions.set;
+        let fields = source.columns.iter().map(|it| (it.field, &it.name[..]));
         match scope.measurement.as_deref() {
             Some(name) => set.may_cover_in((deletions.policy, name), source.version, fields),
             None => set.may_cover(source.version, fields.map(|(id, _)| id)),
@@ -191,7 +191,8 @@ impl Collector {
                 None => self.begin(access, slot, scope)?,
             };
             if attempt.wants_fold {
-                (self.is_folding, self.has_folded) = (true, true);
+                self.is_folding = true;
+                self.has_folded = true;
                 continue;
             }
             if !attempt.add_batch(access, scope) {
@@ -208,7 +209,8 @@ impl Collector {
             } else {
                 drop(attempt);
                 while fold_for_read(access, &scope.times, last) {}
-                (self.most, self.ceiling) = (None, None);
+                self.most = None;
+                self.ceiling = None;
             }
             if access.time_slice.is_over_now() {
                 return Ok(None);
@@ -227,7 +229,7 @@ impl Collector {
             if lease.cover(bytes) { self.round.clone() } else { self.round.clone().small() };
         let mut found = match &scope.measurement {
             _ if entries.is_empty() => Found::default(),
-            Some(name) => index.find(access, (name, scope), entries, &round),
+            Some(name) => index.find(access, name, scope, entries, &round),
             // Reads of all measurements are repairs and exports, which seldom come back to a batch.
             None => Found { others: entries, ..Found::default() },
         };
@@ -236,7 +238,7 @@ impl Collector {
         {
             found.next = Some(Round { after: Some(ceiling.clone()), ..round });
         }
-        let mut attempt = Attempt::new(access, scope, (found, search), lease);
+        let mut attempt = Attempt::new(access, scope, found, search, lease);
         attempt.wants_fold =
             !self.has_folded && is_decoded_too_often(&access.store, &attempt.others);
         attempt.others.extend(searched.into_iter().flatten().rev());
@@ -270,7 +272,8 @@ impl Attempt {
     fn new(
         access: &Access,
         scope: &Scope,
-        (found, search): (Found, Option<Search>),
+        found: Found,
+        search: Option<Search>,
         lease: Lease,
     ) -> Self {
         let Found { mut series, mut parts, mut others, next } = found;
@@ -279,17 +282,18 @@ impl Attempt {
         // Few rows need few parts, and the columns of the others need not be decoded.
         let newest = scope.newest_rows.map(|count| {
             let times_of = |source: u32| Some(&parts.get(source as usize)?.as_ref()?.times[..]);
-            let each = series.iter().map(|it| it.pieces.newest((count, &scope.times), times_of));
+            let each = series.iter().map(|it| it.pieces.newest(count, &scope.times, times_of));
             Vec::from_iter(each)
         });
-        let (outside, mut left) = (others.len(), parts.iter().flatten().count());
+        let outside = others.len();
+        let mut left = parts.iter().flatten().count();
         // Takes the parts of some pieces, and returns whether all of their rows will be seen.
         let mut take = |pieces: &mut dyn Iterator<Item = &Piece>| {
             let unseen =
                 |it: &Piece| Some((it.source as usize, parts.get_mut(it.source as usize)?.take()?));
             for (number, part) in pieces.filter_map(unseen).take(left) {
-                let (version, times) =
-                    (part.entry.batch.header().part.version, Arc::clone(&part.times));
+                let version = part.entry.batch.header().part.version;
+                let times = Arc::clone(&part.times);
                 match part.columns(scope, &access.store.reads().indexed) {
                     Some(columns) => {
                         sources[number] = Some(Source::shared(version, times, columns))
@@ -371,9 +375,9 @@ impl Attempt {
     ) -> Option<()> {
         let wanted = match self.lists.get(&measurement.list()) {
             Some(known) => Arc::clone(known),
-            None => self.wanted((access, scope), entry, measurement)?,
+            None => self.wanted(access, scope, entry, measurement)?,
         };
-        let positions = Vec::from_iter(wanted.iter().map(|(position, _)| *position));
+        let positions: Vec<_> = wanted.iter().map(|(position, _)| *position).collect();
         let Excerpt { rows, times } = measurement.excerpt(&positions, &scope.times).ok()?;
         times.first()?;
         entry.count_decoded(times.len() as u64);
@@ -381,7 +385,8 @@ impl Attempt {
         let columns = measurement.columns(|name| scope.has_field(name));
         let source =
             Source::new(version, times, columns.filter_map(|it| it.1.decode_rows(&rows).ok()));
-        let (number, counts) = (self.sources.len(), Vec::from_iter(rows.iter().map(Range::len)));
+        let number = self.sources.len();
+        let counts: Vec<_> = rows.iter().map(Range::len).collect();
         let number = u32::try_from(number).unwrap_or(u32::MAX);
         for ((_, series), rows) in wanted.iter().zip(rows_of(&counts)).filter(|it| !it.1.is_empty())
         {
@@ -396,7 +401,8 @@ impl Attempt {
     /// Tests the series of a list that is not known yet.
     fn wanted(
         &mut self,
-        (access, scope): (&Access, &Scope),
+        access: &Access,
+        scope: &Scope,
         entry: &Entry,
         measurement: &EncodedMeasurement,
     ) -> Option<Arc<[(usize, usize)]>> {

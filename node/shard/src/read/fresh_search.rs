@@ -109,7 +109,9 @@ impl Search {
         entries: &mut Vec<Arc<Entry>>,
     ) -> Vec<Arc<Entry>> {
         let large = Entry::large(&access.store.config);
-        let (mut counts, mut taken, mut is_wide) = (HashMap::new(), Vec::new(), false);
+        let mut counts = HashMap::new();
+        let mut taken = Vec::new();
+        let mut is_wide = false;
         entries.retain(|entry| {
             if is_wide || entry.batch.bytes().len() < large || access.time_slice.is_abandoned() {
                 return true;

@@ -186,7 +186,7 @@ impl Lister {
             Source::Fresh(_) => false,
             Source::Survivors(scanner) => self.read_survivors(scanner, access, ready)?,
             Source::Postings(browser, walk) => {
-                access.read(|at| self.read_postings(browser, (at, walk.as_deref())))? != Some(false)
+                access.read(|at| self.read_postings(browser, at, walk.as_deref()))? != Some(false)
             }
             Source::Keys(walk) => access.read(|at| self.read_keys(walk, at))? != Some(false),
         };
@@ -238,7 +238,8 @@ impl Lister {
     fn read_postings(
         &mut self,
         browser: &mut Browser,
-        (at, walk): (Snapshot<'_>, Option<&Walk>),
+        at: Snapshot<'_>,
+        walk: Option<&Walk>,
     ) -> heed::Result<bool> {
         let Self { scope, listed, names, .. } = self;
         let [.., index, _] = at.tables;

@@ -130,7 +130,8 @@ pub struct Lease {
 impl Lease {
     /// Changes the size of the lease, unless there is no room for it to grow. Returns whether it has this size now.
     pub fn cover(&mut self, bytes: usize) -> bool {
-        let (spare, held) = (self.share.counter(), self.share.bytes());
+        let spare = self.share.counter();
+        let held = self.share.bytes();
         if bytes > held {
             return can_allocate(Purpose::Query, (bytes - held) as u64)
                 && self.share.grow(bytes - held);
@@ -153,7 +154,8 @@ impl Lease {
 
     /// Grows towards `bytes` by at most half of the free memory, and returns the size.
     pub(super) fn approach(&mut self, bytes: usize) -> usize {
-        let (spare, held) = (self.share.counter(), self.share.bytes());
+        let spare = self.share.counter();
+        let held = self.share.bytes();
         let free = spare.limit().saturating_sub(spare.used());
         self.cover(bytes.min(held + free / 2).max(held));
         self.share.bytes()
@@ -172,7 +174,9 @@ mod tests {
     #[test]
     fn leases_share_the_spare_memory_and_give_it_back() {
         let memory = ReadMemory::new(8 << 20, &Config::default());
-        let (mut one, mut other, limit) = (memory.lease(), memory.lease(), memory.spare.limit());
+        let mut one = memory.lease();
+        let mut other = memory.lease();
+        let limit = memory.spare.limit();
         assert!(one.cover(limit - 1000) && !other.cover(1001));
         assert_eq!(other.approach(usize::MAX), 500);
         other.hold(5000);

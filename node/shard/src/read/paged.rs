@@ -105,7 +105,8 @@ impl<S: Stepped> Paged<S> {
     }
 
     fn enter(&mut self, time_slice: TimeSlice) {
-        (self.access.time_slice, self.ready.time_slice) = (time_slice.clone(), time_slice);
+        self.access.time_slice = time_slice.clone();
+        self.ready.time_slice = time_slice;
     }
 
     fn step(&mut self) {
@@ -134,7 +135,8 @@ impl<S: Stepped> Paged<S> {
     /// Reads about one page of results, in at most `steps` steps. This call blocks.
     pub(super) fn next_page(&mut self, mut steps: usize) -> Page<S::Item> {
         self.step_bytes = self.page_bytes;
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while bytes < self.page_bytes {
             if let Some((size, item)) = self.ready.items.pop_front() {
                 bytes += size;
@@ -166,7 +168,8 @@ impl<S: Stepped> Paged<S> {
         S: Send + 'static,
         S::Item: Send + 'static,
     {
-        let (_awaited, store) = (self.awaited(), Arc::clone(&self.access.store));
+        let _awaited = self.awaited();
+        let store = Arc::clone(&self.access.store);
         let next = store.run_read(move || {
             let page = self.next_page(usize::MAX);
             (self, page)

@@ -66,7 +66,8 @@ impl ShardStore {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        let (store, threads) = (Arc::clone(&self.inner), &self.inner.repair_threads);
+        let store = Arc::clone(&self.inner);
+        let threads = &self.inner.repair_threads;
         let has_share = store.share.applies();
         let is_awaited = threads.awaited_until.locked().is_some_and(|until| Instant::now() < until);
         let is_urgent = is_awaited || has_share && store.share.is_owed();
@@ -102,9 +103,11 @@ mod tests {
 
     #[tokio::test]
     async fn repairs_have_normal_priority_only_while_a_request_waits() {
-        let (dir, config) = (scratch(), Config { repair_nice: 10, ..tiny() });
+        let dir = scratch();
+        let config = Config { repair_nice: 10, ..tiny() };
         let store = ShardStore::open(config, dir.path(), Executor::Thread).unwrap();
-        let (normal, low) = (nice(), (nice() + 10).min(19));
+        let normal = nice();
+        let low = (nice() + 10).min(19);
         assert_eq!(store.run_repair(nice).await.unwrap(), low);
         store.hurry_repairs(Duration::from_secs(3_600));
         assert_eq!(store.run_repair(nice).await.unwrap(), normal);

@@ -188,7 +188,7 @@ impl Consumer for Cutter {
 
     fn take_bundles(&mut self, bundles: Vec<Rows>, ready: &mut Ready<SeriesParts>) -> bool {
         let pieces = bundles.into_iter().flat_map(|rows| self.cut(rows));
-        let mut parts = Vec::from_iter(pieces.flat_map(|rows| self.split(rows)));
+        let mut parts: Vec<_> = pieces.flat_map(|rows| self.split(rows)).collect();
         // A repair that stops within a series goes on from the first time of its last part.
         parts.sort_by_key(|part| part.times.first().copied());
         if !parts.is_empty() {

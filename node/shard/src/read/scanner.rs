@@ -196,7 +196,8 @@ impl<C: Consumer> Stepped for Scanner<C> {
         }
         if let Some(collector) = &mut self.collector {
             let Some(fresh) = collect(collector, access, &self.scope)? else { return Ok(false) };
-            (self.merger.fresh, self.collector) = (fresh, None);
+            self.merger.fresh = fresh;
+            self.collector = None;
         }
         if self.walk.at != Position::End
             && access.read(|snapshot| self.read_stored(snapshot, ready))?.is_none()
@@ -232,7 +233,8 @@ impl<C: Consumer> Scanner<C> {
     ) -> Self {
         let config = &access.store.config;
         let collector = || Box::new(Collector::new(access, Round::first(&scope), last));
-        let (collector, fresh) = (fresh.is_none().then(collector), fresh.unwrap_or_default());
+        let collector = fresh.is_none().then(collector);
+        let fresh = fresh.unwrap_or_default();
         Self {
             walk: Walk::new(&scope, config.scan_series),
             blocks: Decoded::new(access.store.reads(), config.scan_cache_bytes, &scope),
@@ -275,10 +277,8 @@ impl<C: Consumer> Scanner<C> {
         blocks.keep_to(walk.ids());
         let pending = at.pending.filter(|pending| pending.concerns(scope));
         let mut reader =
-            Reader::new(at.shard, at.txn, at.tables, runs, scope, (blocks, &at.memory.windows));
-        walk.page(at, scope, |key, id| {
-            merger.visit((key, id), &mut reader, (scope, pending), ready)
-        })?;
+            Reader::new(at.shard, at.txn, at.tables, runs, scope, blocks, &at.memory.windows);
+        walk.page(at, scope, |key, id| merger.visit(key, id, &mut reader, scope, pending, ready))?;
         reader.finish();
         at.time_slice.overdraw(blocks.overdraft());
         Ok(())
@@ -312,9 +312,11 @@ impl<C: Consumer> Merger<C> {
     /// Feeds a stored series to the consumer, after the fresh series that sort before it.
     fn visit(
         &mut self,
-        (key, id): (&[u8], SeriesId),
+        key: &[u8],
+        id: SeriesId,
         reader: &mut Reader<'_, '_>,
-        (scope, pending): (&Scope, Option<Pending<'_>>),
+        scope: &Scope,
+        pending: Option<Pending<'_>>,
         ready: &mut Ready<C::Item>,
     ) -> heed::Result<Visit> {
         if self.fresh.ceiling().is_some_and(|ceiling| key > &ceiling[..]) {
@@ -405,19 +407,22 @@ impl<C: Consumer> Merger<C> {
         ready: &mut Ready<C::Item>,
     ) -> bool {
         for block in window.damaged {
-            let (from, to) = (block.key.start, block.end.unwrap_or(i64::MAX));
-            let (shard, key) = (self.shard, series.key.clone());
+            let from = block.key.start;
+            let to = block.end.unwrap_or(i64::MAX);
+            let shard = self.shard;
+            let key = series.key.clone();
             ready.push(size_of::<ScanError>(), Err(ScanError::Damaged { shard, key, from, to }));
             self.damaged.push(block);
         }
         let mut parts = window.parts.into_iter();
-        parts.all(|part| self.feed_part(part, (series, &window.times), cover, ready))
+        parts.all(|part| self.feed_part(part, series, &window.times, cover, ready))
     }
 
     fn feed_part(
         &mut self,
         part: Part,
-        (series, times): (&OpenSeries, &Range<i64>),
+        series: &OpenSeries,
+        times: &Range<i64>,
         cover: Option<&Cover<'_>>,
         ready: &mut Ready<C::Item>,
     ) -> bool {
@@ -427,7 +432,7 @@ impl<C: Consumer> Merger<C> {
             Part::ToRecord(inner) => {
                 let (part, vacancy) = *inner;
                 self.consumer.reducer().into_iter().for_each(Reducer::begin_recording);
-                let wants_more = self.feed_part(part, (series, times), cover, ready);
+                let wants_more = self.feed_part(part, series, times, cover, ready);
                 let recording = self.consumer.reducer().and_then(Reducer::end_recording);
                 // The recording lacks any rows that have failed, or that the consumer has put off.
                 let is_whole = wants_more && !self.consumer.is_behind();
@@ -471,7 +476,8 @@ impl<C: Consumer> Merger<C> {
         if sparse::are_sparse(&parts) {
             return self.feed_bundles(sparse::bundles(parts), cover, ready);
         }
-        let (mut steps, newest_first) = (Rows::merge_in_steps(parts), self.newest_first);
+        let mut steps = Rows::merge_in_steps(parts);
+        let newest_first = self.newest_first;
         let feed = |mut rows: Rows| {
             if let Some(cover) = cover {
                 cover.apply(&mut rows);
@@ -493,8 +499,8 @@ impl<C: Consumer> Merger<C> {
         if self.consumer.takes_bundles() {
             return self.consumer.take_bundles(bundles, ready);
         }
-        let (mut steps, newest_first) =
-            (sparse::join(bundles, self.needs_versions), self.newest_first);
+        let mut steps = sparse::join(bundles, self.needs_versions);
+        let newest_first = self.newest_first;
         let feed = |rows: Option<Rows>| {
             let Some(rows) = rows else {
                 ready.push(

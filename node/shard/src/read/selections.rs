@@ -59,7 +59,8 @@ impl Question {
     /// Returns `None` if the scope does not tell its condition apart from others.
     pub(super) fn new(at: Snapshot<'_>, scope: &Scope) -> Option<Self> {
         let condition = scope.encoded_condition.clone()?;
-        let (shard, measurement) = ((at.id, at.shard.opening()), scope.measurement.clone());
+        let shard = (at.id, at.shard.opening());
+        let measurement = scope.measurement.clone();
         Some(Self { shard, measurement, condition, runs: at.runs.to_vec() })
     }
 }

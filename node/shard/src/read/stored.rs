@@ -59,8 +59,10 @@ pub(super) struct Decoded {
 
 impl Decoded {
     pub(super) fn new(memory: &ReadMemory, cache_bytes: usize, scope: &Scope) -> Self {
-        let (cache, kept) = (Cache::new(cache_bytes, memory.lease()), BTreeMap::new());
-        let (rows, times) = ((!scope.needs_versions).then(|| scope.rows()), LastTimes::default());
+        let cache = Cache::new(cache_bytes, memory.lease());
+        let kept = BTreeMap::new();
+        let rows = (!scope.needs_versions).then(|| scope.rows());
+        let times = LastTimes::default();
         Self { cache, kept, rows, times, windows: memory.lease(), largest: 0 }
     }
 
@@ -132,7 +134,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         tables: &'a Tables,
         mut runs: Vec<Run>,
         scope: &'a Scope,
-        (blocks, windows): (&'a mut Decoded, &'a WindowCache),
+        blocks: &'a mut Decoded,
+        windows: &'a WindowCache,
     ) -> Self {
         match scope.newest_first {
             true => runs.sort_by_key(|run| Reverse(run.max_time)),
@@ -208,7 +211,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             self.enter(series, self.is_covered);
             return self.window(series, left, fresh, grid);
         }
-        let (mut parts, mut damaged) = (Vec::new(), self.damaged(series, &within));
+        let mut parts = Vec::new();
+        let mut damaged = self.damaged(series, &within);
         let mut rest = &sources[..];
         while let Some(first) = rest.first() {
             let mut last = first.times.1;
@@ -343,13 +347,14 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let times = clip(view.time_range(), within).filter(|it| *it == view.time_range())?;
         let block =
             Block { opening: self.shard.opening(), key: *key, checksum: *bytes.first_chunk()? };
-        self.windows.look_up(block, (view.rows(), times), reduction, grid)
+        self.windows.look_up(block, view.rows(), times, reduction, grid)
     }
 
     /// Finds the blocks of the oldest window, and returns its end. If the read may stop early, the window ends before
     /// the next run once it has rows, so that the run need not be decoded.
     fn window_end(&mut self, series: SeriesId, left: &Range<i64>) -> heed::Result<i64> {
-        let (mut end, mut first) = (left.end, i64::MAX);
+        let mut end = left.end;
+        let mut first = i64::MAX;
         for at in 0..self.runs.len() {
             let next = self.runs[at].run.min_time;
             if next >= end || self.scope.may_stop && first < next {
@@ -372,7 +377,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     ) -> heed::Result<i64> {
         let fresh =
             fresh.map(|(_, last)| last).filter(|it| self.scope.may_stop && left.contains(it));
-        let (mut start, mut last) = (fresh.unwrap_or(left.start), i64::MIN);
+        let mut start = fresh.unwrap_or(left.start);
+        let mut last = i64::MIN;
         for at in 0..self.runs.len() {
             let next = self.runs[at].run.max_time;
             if next < start || self.scope.may_stop && last > next {
@@ -423,7 +429,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
 
     /// Makes a block the position of its run. A packed block is decoded at once, and cached.
     fn open(&mut self, at: usize, series: SeriesId, found: LocatedBlock<'txn>) -> heed::Result<()> {
-        let (runs, of) = (self.runs.len(), &mut self.runs[at]);
+        let runs = self.runs.len();
+        let of = &mut self.runs[at];
         self.bytes += found.bytes.len();
         let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
         let LocatedBlock { key, bytes, end, until } = found;
@@ -452,10 +459,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             view => {
                 let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
                 let entries = RunEntries { txn: self.txn, runs: &self.tables[0], run: of.run.id };
-                let (rows, shared) = (
-                    self.blocks.rows.as_ref(),
-                    Shared { table: versions.as_ref(), entries: &entries },
-                );
+                let rows = self.blocks.rows.as_ref();
+                let shared = Shared { table: versions.as_ref(), entries: &entries };
                 let group =
                     view.and_then(|it| it.decode_for(&mut of.times, rows, shared, &wanted).ok());
                 let packed = match group {
@@ -544,7 +549,9 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let groups =
             groups.ok().filter(|_| solo.end.is_none_or(|end| solo.view.time_range().1 < end));
         let Some(groups) = groups else {
-            let (key, end, bytes) = (solo.key, solo.end, solo.bytes.to_vec());
+            let key = solo.key;
+            let end = solo.end;
+            let bytes = solo.bytes.to_vec();
             let damaged = Arc::new(Damaged { key, bytes, end });
             of.position = RunPosition::Damaged(Arc::clone(&damaged), true);
             return Ok(Err(damaged));

@@ -45,7 +45,8 @@ impl TimeSlice {
 
     /// A time slice of limited time for the same caller, which begins now.
     pub(super) fn timed(&self) -> Self {
-        let (caller, begun) = (self.0.caller.clone(), Some(Instant::now()));
+        let caller = self.0.caller.clone();
+        let begun = Some(Instant::now());
         Self(Arc::new(State { caller, begun, ..State::default() }))
     }
 

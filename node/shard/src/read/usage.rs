@@ -78,7 +78,8 @@ struct Measuring {
 
 impl Measuring {
     fn new(access: Access, unpurged: Option<Unpurged>) -> Self {
-        let (scope, config) = (ScanFilter::default().into(), &access.store.config);
+        let scope = ScanFilter::default().into();
+        let config = &access.store.config;
         let fresh = access.slot.as_ref().map(|slot| slot.fresh().behind(Sequence(0)));
         Self {
             pass: Pass::Blocks,
@@ -154,7 +155,7 @@ impl Measuring {
             Some((name, EncodedMeasurement::new(batch.bytes().slice_ref(block)).ok()?))
         };
         let names = batch.measurement_names().unwrap_or_default();
-        let measurements = Vec::from_iter(names.into_iter().zip(batch.blocks()).filter_map(read));
+        let measurements: Vec<_> = names.into_iter().zip(batch.blocks()).filter_map(read).collect();
         let values: Vec<u64> = measurements.iter().map(|(_, it)| values_of(it)).collect();
         let total = values.iter().sum();
         for ((name, measurement), values) in measurements.iter().zip(values) {

@@ -134,7 +134,8 @@ impl Walk {
             }
             _ => Cursor::Keys(InOrder::new(txn, tables, bound)?.into()),
         };
-        let (mut visits, mut confirmer) = (0, Confirmer::default());
+        let mut visits = 0;
+        let mut confirmer = Confirmer::default();
         while let Some((key, id)) = cursor.next()? {
             // The keys of a list were checked when it was made.
             let is_listed = matches!(source, Some(Series::List(_)));
@@ -180,7 +181,7 @@ impl Walk {
     pub(super) fn ids(&self) -> Option<Arc<[SeriesId]>> {
         let Some(Series::List(list)) = self.source.selected() else { return None };
         (list.len() <= FEW).then(|| {
-            let mut ids = Vec::from_iter(list.iter().map(|(_, id)| *id));
+            let mut ids: Vec<_> = list.iter().map(|(_, id)| *id).collect();
             ids.sort_unstable();
             ids.into()
         })
@@ -279,13 +280,15 @@ impl Walk {
 
     /// Lists the keys of the selected ids, unless they are too many or there is no memory for them.
     fn take(&mut self, ids: IdSet, at: Snapshot<'_>, scope: &Scope) {
-        let (count, mut lease) = (ids.len(), at.memory.lease());
+        let count = ids.len();
+        let mut lease = at.memory.lease();
         self.was_costly |= count > FEW;
         // A list that cannot be remembered would be made again for every page.
         let bytes = count.saturating_mul(KEY_BYTES + 64);
         let is_kept = scope.after.is_none() || bytes <= at.memory.selections.most_bytes();
         if count <= self.max_list && (bytes <= CACHE_BYTES || is_kept && lease.cover(bytes)) {
-            let (ids, list) = (ids.iter().collect(), Vec::new());
+            let ids = ids.iter().collect();
+            let list = Vec::new();
             self.source = Source::Listing { ids, done: 0, list, lease };
         } else {
             self.finish(Selected::new(Series::Set(ids), lease), at, None);

@@ -98,7 +98,8 @@ impl WindowCache {
     pub(super) fn look_up(
         &self,
         block: Block,
-        (rows, times): (usize, (i64, i64)),
+        rows: usize,
+        times: (i64, i64),
         reduction: &Arc<Reduction>,
         grid: &Grid,
     ) -> Option<Lookup> {
@@ -143,7 +144,8 @@ impl WindowCache {
     /// Sets the memory of the cache, and frees what exceeds it.
     pub(super) fn limit(&self, bytes: usize) {
         let mut state = self.0.locked();
-        (state.most_bytes, state.most_misses) = (bytes - bytes / 16, bytes / 16 / MISS_BYTES);
+        state.most_bytes = bytes - bytes / 16;
+        state.most_misses = bytes / 16 / MISS_BYTES;
         state.trim();
     }
 

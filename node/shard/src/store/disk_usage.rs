@@ -17,7 +17,8 @@ impl ShardStore {
     /// Like [`Self::sizes`], with the bytes of all files of each shard. While the disk hangs, these are the bytes of its runs.
     #[boxed]
     pub async fn sizes_on_disk(&self) -> Vec<(ShardSize, u64)> {
-        let (sizes, inner) = (self.sizes(), Arc::clone(&self.inner));
+        let sizes = self.sizes();
+        let inner = Arc::clone(&self.inner);
         let with_files = move |size: ShardSize| {
             (size, inner.slot(size.shard).map_or(0, |slot| inner.disk_bytes(&slot)))
         };

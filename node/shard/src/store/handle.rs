@@ -146,7 +146,8 @@ impl OpenShard {
         if !trusted {
             return None;
         }
-        let (summary, outline) = (Summary { purged, ..self.summary().ok()? }, self.outline().ok());
+        let summary = Summary { purged, ..self.summary().ok()? };
+        let outline = self.outline().ok();
         let is_finished =
             self.env.is_writable() && self.state().ok()?.runs.iter().any(|run| run.dense);
         let Self { env, path, stamp, .. } = self;

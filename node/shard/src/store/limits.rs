@@ -59,7 +59,8 @@ impl Limits {
             chosen => (chosen, 0, MIN_WRITABLE.max(chosen / 4)),
         };
         let address_bytes = (addresses.saturating_sub(RESERVED_ADDRESSES) / 2).max(addresses / 16);
-        let (bytes, address_bytes) = (config.writer_bytes(), address_bytes as usize);
+        let bytes = config.writer_bytes();
+        let address_bytes = address_bytes as usize;
         Self { assured, most: assured + further, writable, bytes, address_bytes }
     }
 }

@@ -66,7 +66,10 @@ impl Omitted {
 
 impl Outline {
     pub(super) fn of(txn: &RoTxn<'_>, tables: &Tables, runs: &[Run]) -> heed::Result<Self> {
-        let (span, mut firsts, mut bytes, mut noted) = (span_of(runs), Vec::new(), 0, 0);
+        let span = span_of(runs);
+        let mut firsts = Vec::new();
+        let mut bytes = 0;
+        let mut noted = 0;
         let mut omitted = Omitted { bits: [0; 32], seed: span.from.cast_unsigned() };
         visit_measurements(txn, tables, |key| {
             bytes += size_of::<Bytes>() + key.len();
@@ -109,7 +112,8 @@ fn visit_measurements(
     loop {
         let behind = [&name[..], &[b',' + 1]].concat();
         let from = if name.is_empty() { Bound::Unbounded } else { Bound::Included(&behind[..]) };
-        let (mut keys, mut confirmer) = (InOrder::new(txn, tables, from)?, Confirmer::default());
+        let mut keys = InOrder::new(txn, tables, from)?;
+        let mut confirmer = Confirmer::default();
         let mut steps = 0;
         while steps < MAX_STEPS {
             let Some((key, id)) = keys.next()? else { return Ok(()) };
@@ -121,7 +125,8 @@ fn visit_measurements(
             } else if visit(&key).is_break() {
                 return Ok(());
             } else {
-                (name, steps) = (measurement_of(&key).to_vec(), 0);
+                name = measurement_of(&key).to_vec();
+                steps = 0;
             }
         }
     }

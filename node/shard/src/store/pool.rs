@@ -66,8 +66,10 @@ impl OpenShards {
         cache_key: u64,
     ) -> Self {
         let caches = Caches::new(cache_key, config.series_cache_bytes);
-        let (registry, released) = (Mutex::default(), Condvar::new());
-        let (root, marker_directory) = (root.to_owned(), marker_directory.to_owned());
+        let registry = Mutex::default();
+        let released = Condvar::new();
+        let root = root.to_owned();
+        let marker_directory = marker_directory.to_owned();
         let marks = PurgeMarks::default();
         let versions = VersionCache::new(config.version_bytes());
         let limits = Limits::of(&config);

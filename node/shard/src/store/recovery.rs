@@ -147,7 +147,8 @@ impl ShardStore {
         let slots = Slots::default();
         let mut highest = Version(0);
         let mut found_applied = Sequence(0);
-        let (losses, mut unnamed) = (Losses::default(), Vec::new());
+        let losses = Losses::default();
+        let mut unnamed = Vec::new();
         for id in ids {
             let slot = Slot::new(id, Arc::clone(&budget));
             let mut lacks = named.get(&id).copied();
@@ -336,7 +337,8 @@ impl Inner {
 
     /// Returns the summary of a shard, after lowering its `applied` to the last record that the store was offered.
     fn found(&self, slot: &Slot, shard: &OpenShard) -> Result<Summary, ShardError> {
-        let (offered, mut state) = (self.accepted(), shard.state()?);
+        let offered = self.accepted();
+        let mut state = shard.state()?;
         if state.applied > offered {
             state.applied = offered;
             let record = state.encode();

@@ -127,7 +127,8 @@ impl Registry {
         let now = self.tick();
         self.activate(id);
         Ok(self.open.get_mut(&id).map(|entry| {
-            (entry.used, entry.sweeps) = (now, 0);
+            entry.used = now;
+            entry.sweeps = 0;
             Arc::clone(&entry.shard)
         }))
     }
@@ -168,7 +169,8 @@ impl Registry {
 
     /// Adds a shard that was opened under a claim, whose place it takes, and pins it.
     pub(super) fn insert(&mut self, id: ShardId, shard: OpenShard) -> Arc<OpenShard> {
-        let (shard, used) = (Arc::new(shard), self.tick());
+        let shard = Arc::new(shard);
+        let used = self.tick();
         self.claimed.insert(id, false);
         self.active.insert(id);
         self.open.insert(id, Entry { shard: Arc::clone(&shard), used, sweeps: 0 });
@@ -225,7 +227,8 @@ impl Registry {
     /// The pool also makes way while it lacks address space or memory, but never waits for that.
     pub(super) fn room(&mut self, limits: &Limits) -> Vacancy {
         self.settle();
-        let (writers, writer) = (self.writers().count(), self.oldest_writer());
+        let writers = self.writers().count();
+        let writer = self.oldest_writer();
         if let Some((_, id)) = writer.filter(|_| writers >= limits.writable) {
             return Vacancy::Close(id);
         }
@@ -296,7 +299,8 @@ impl Registry {
         }
         // The smallest shards gain most from staying open.
         idle.cold_sort_by_key(|(map_bytes, ..)| *map_bytes);
-        let (mut unused, mut page_tables) = (Vec::with_capacity(idle.len()), 0);
+        let mut unused = Vec::with_capacity(idle.len());
+        let mut page_tables = 0;
         for (map_bytes, id, sweeps, is_writable) in idle {
             page_tables += if is_writable { 0 } else { map_bytes as u64 / MAPPED_PER_BYTE };
             unused.push(Unused {

@@ -421,7 +421,8 @@ impl Slot {
 
     /// A time that no row exceeds, in any run that is live or being written.
     pub(crate) fn latest_possible(&self) -> i64 {
-        let (is_unread, stored) = (self.is_unread(), self.stored());
+        let is_unread = self.is_unread();
+        let stored = self.stored();
         let unknown = if is_unread || stored.runs > 0 { i64::MAX } else { i64::MIN };
         stored.latest.unwrap_or(unknown).max(self.latest_begun.load(Ordering::SeqCst))
     }

@@ -59,7 +59,8 @@ fn a_dense_pass_with_little_memory_keeps_series_that_arrived_in_any_order() {
     let dir = scratch();
     let config =
         Config { compaction_bytes: 0, block_bytes: 1 << 10, txn_bytes: 8 << 10, ..least() };
-    let (store, mut journal) = (open(config, dir.path()), Journal::default());
+    let store = open(config, dir.path());
+    let mut journal = Journal::default();
     for round in 0..6_u16 {
         // Each fold adds series from all over the order of keys, and some series have blocks of their own.
         let series = (0..1_500).filter(|series| series % 6 == round || series % 97 == 0);
@@ -80,7 +81,9 @@ fn a_dense_pass_with_little_memory_keeps_series_that_arrived_in_any_order() {
 
 #[test]
 fn a_replay_stays_within_a_lower_budget_and_brings_no_deleted_value_back() {
-    let (dir, map, mut journal) = (scratch(), Map::default(), Journal::default());
+    let dir = scratch();
+    let map = Map::default();
+    let mut journal = Journal::default();
     let store = map.serve(open(tiny(), dir.path()));
     for version in 1..=40 {
         let cells: Vec<Cell> = (1..5).map(|series| cell(series, version, 0, 1)).collect();

@@ -35,8 +35,10 @@ proptest! {
     ) {
         let dir = tempfile::tempdir().unwrap();
         let config = Config { fold_limit_bytes: 600, ..tiny() };
-        let (mut store, mut journal) = (open(config, dir.path()), Journal::default());
-        let (mut known, mut folded) = (BTreeSet::new(), BTreeSet::new());
+        let mut store = open(config, dir.path());
+        let mut journal = Journal::default();
+        let mut known = BTreeSet::new();
+        let mut folded = BTreeSet::new();
         let of = |series: &BTreeSet<u16>, time| {
             let cells: Vec<_> = series.iter().map(|series| cell(*series, time, 0, 1)).collect();
             batch(SHARD, 1, &cells)

@@ -101,7 +101,8 @@ fn a_fold_that_stopped_is_done_over_without_a_restart() {
     let store =
         ShardStore::open_probed(tiny(), dir.path(), Executor::Inline, Arc::clone(&trap) as _)
             .unwrap();
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     for batch in some_batches() {
         add_batch(&mut model, &batch);
         journal.append(&store, SHARD, batch);

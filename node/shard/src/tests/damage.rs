@@ -61,7 +61,8 @@ fn config() -> Config {
 /// Three runs of packed and of solo blocks, and the journal they came from.
 fn filled(root: &Path) -> Journal {
     let config = Config { merge_runs: 50, ..config() };
-    let (store, mut journal) = (open(config, root), Journal::default());
+    let store = open(config, root);
+    let mut journal = Journal::default();
     for number in 0..3_i64 {
         let mut cells = Vec::new();
         // Packed blocks have up to some thousand rows, whatever the limit for solo blocks is.
@@ -77,7 +78,8 @@ fn filled(root: &Path) -> Journal {
 
 /// Returns the rows that a scan finds, and the ranges that it reports as possibly missing.
 fn look(store: &ShardStore) -> (Content, Vec<(bytes::Bytes, i64, i64)>) {
-    let (mut found, mut damaged) = (Content::new(), Vec::new());
+    let mut found = Content::new();
+    let mut damaged = Vec::new();
     for item in store.scan(SHARD, ScanFilter::default()).unwrap() {
         match item {
             Ok(item) => add_rows(&mut found, &item.key, &item.rows),
@@ -165,7 +167,8 @@ fn any_byte_of_any_block_may_change_and_the_rest_is_served() {
         assert!(store.stats().bad_blocks > 0);
         super::select::assert_right_or_reported(&store, &journal);
         let kept = || fs::read_dir(path.join("quarantine")).unwrap().count();
-        let (bad, aside) = (store.stats().bad_blocks, kept());
+        let bad = store.stats().bad_blocks;
+        let aside = kept();
         assert_eq!(aside as u64, 2 * bad, "a block and a reason each");
         // Merges skip the damaged run, and continue with the others.
         settle(&store, SHARD).unwrap();

@@ -79,7 +79,8 @@ fn a_dense_shard_has_the_same_content_and_goes_on() {
 
 #[test]
 fn a_crash_at_any_step_of_a_dense_pass_leaves_the_old_file_or_the_new_one() {
-    let (mut at, mut stopped_at) = (0, Vec::new());
+    let mut at = 0;
+    let mut stopped_at = Vec::new();
     loop {
         let dir = scratch();
         let mut journal = Journal::default();

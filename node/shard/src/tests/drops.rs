@@ -67,7 +67,8 @@ fn shards_are_dropped_in_the_middle_of_folds_merges_and_scans_and_stay_away() {
             look,
         ];
         for work in works {
-            let (store, done) = (&store, &done);
+            let store = &store;
+            let done = &done;
             threads.spawn(move || {
                 while !done.load(Ordering::Acquire) {
                     (1..=SHARDS).map(ShardId).chain([KEPT]).for_each(|shard| work(store, shard));

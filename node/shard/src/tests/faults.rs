@@ -39,7 +39,8 @@ fn misfit() -> EncodedBatch {
 fn misfits_are_quarantined_and_counted_and_never_served() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(tiny(), dir.path());
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     let good = batch(SHARD, 2, &row(2));
     add_batch(&mut model, &good);
     journal.append(&store, SHARD, misfit());
@@ -60,7 +61,8 @@ fn misfits_are_quarantined_and_counted_and_never_served() {
 fn a_damaged_block_is_reported_kept_aside_and_costs_only_itself() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(tiny(), dir.path());
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     for value in 1..=2 {
         let batch = batch(SHARD, 1, &row(value));
         add_batch(&mut model, &batch);
@@ -74,7 +76,8 @@ fn a_damaged_block_is_reported_kept_aside_and_costs_only_itself() {
                 // Behind the version table.
                 let (table, _) = runs.first(txn)?.unwrap();
                 let (key, block) = runs.get_greater_than(txn, table)?.unwrap();
-                let (key, mut block) = (key.to_vec(), block.to_vec());
+                let key = key.to_vec();
+                let mut block = block.to_vec();
                 *block.last_mut().unwrap() ^= 1;
                 runs.put(txn, &key, &block)?;
                 Ok(key)
@@ -82,7 +85,8 @@ fn a_damaged_block_is_reported_kept_aside_and_costs_only_itself() {
             .unwrap()
     };
     let check = |store: &ShardStore| {
-        let (mut damaged, mut found) = (Vec::new(), Content::new());
+        let mut damaged = Vec::new();
+        let mut found = Content::new();
         for item in store.scan(SHARD, ScanFilter::default()).unwrap() {
             match item {
                 Ok(item) => add_rows(&mut found, &item.key, &item.rows),
@@ -118,7 +122,8 @@ fn the_first_failed_sync_stops_folding_and_loses_nothing() {
         Trap { at: 1, only: Some(Step::Flip), fault: Some(Fault::SyncFailed), ..Trap::default() };
     let store =
         ShardStore::open_probed(tiny(), dir.path(), Executor::Inline, Arc::new(trap)).unwrap();
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     let mut append = |store: &ShardStore, value| {
         let batch = batch(SHARD, 1, &row(value));
         add_batch(&mut model, &batch);

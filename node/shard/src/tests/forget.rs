@@ -15,7 +15,8 @@ fn write(store: &ShardStore, journal: &mut Journal, time: i64) {
 
 #[test]
 fn a_forgotten_shard_is_gone_from_the_disk_and_takes_rows_again() {
-    let (dir, mut journal) = (scratch(), Journal::default());
+    let dir = scratch();
+    let mut journal = Journal::default();
     let store = open(tiny(), dir.path());
     write(&store, &mut journal, 0);
     fold(&store, SHARD).unwrap();
@@ -47,7 +48,9 @@ fn a_forgotten_shard_is_gone_from_the_disk_and_takes_rows_again() {
 
 #[test]
 fn a_shard_that_has_come_back_stays_listed_when_a_purge_empties_its_file() {
-    let (dir, mut journal, map) = (scratch(), Journal::default(), Map::default());
+    let dir = scratch();
+    let mut journal = Journal::default();
+    let map = Map::default();
     let store = map.serve(open(tiny(), dir.path()));
     write(&store, &mut journal, 0);
     assert!(now(store.forget(SHARD, store.last_record(SHARD), || true)).unwrap());

@@ -45,12 +45,12 @@ fn table_bytes(store: &ShardStore, tables: std::ops::Range<usize>) -> usize {
 fn digest(store: &ShardStore) -> Vec<(u64, u128)> {
     // With several parts, the stored digests cannot answer for the values.
     let parts = store.digest(SHARD, DigestFilter { parts: 2, ..DigestFilter::default() });
-    Vec::from_iter(parts.unwrap().iter().map(|part| (part.cells, part.digest)))
+    parts.unwrap().iter().map(|part| (part.cells, part.digest)).collect::<Vec<_>>()
 }
 
 fn scan_bundles(store: &ShardStore) -> Content {
-    let (mut content, filter) =
-        (Content::new(), ScanFilter { takes_bundles: true, ..ScanFilter::default() });
+    let mut content = Content::new();
+    let filter = ScanFilter { takes_bundles: true, ..ScanFilter::default() };
     for item in store.scan(SHARD, filter).unwrap() {
         let SeriesRows { key, rows } = item.unwrap();
         add_rows(&mut content, &key, &rows);
@@ -64,14 +64,16 @@ fn series(
     (times, versions): (Vec<i64>, Vec<Version>),
     values: Values,
 ) -> SeriesRows {
-    let (name, present) = (format!("f{}", field - 1).into(), Presence::all(times.len()));
+    let name = format!("f{}", field - 1).into();
+    let present = Presence::all(times.len());
     let columns = vec![Column { field: FieldId(field), name, present, values }];
     SeriesRows { key: key.into(), rows: Rows { times, versions, columns } }
 }
 
 /// Stores the rows in format 1 and converts them. Returns the bytes of some tables before and after.
 fn converted(rows: Vec<SeriesRows>, tables: std::ops::Range<usize>) -> (usize, usize) {
-    let (dir, mut model) = (scratch(), Content::new());
+    let dir = scratch();
+    let mut model = Content::new();
     let store = open_as(1, Config::default(), dir.path());
     rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
     store.ingest_now(SHARD, rows).unwrap();
@@ -79,7 +81,8 @@ fn converted(rows: Vec<SeriesRows>, tables: std::ops::Range<usize>) -> (usize, u
     assert_eq!(now(store.convert(SHARD)).unwrap(), Conversion::Unfinished);
     store.allow_format(1);
     now(store.densify(SHARD)).unwrap();
-    let (before, old_digest) = (table_bytes(&store, tables.clone()), digest(&store));
+    let before = table_bytes(&store, tables.clone());
+    let old_digest = digest(&store);
     store.allow_format(2);
     assert_eq!(now(store.format(SHARD)), 1, "nothing is rewritten unasked");
     assert!(matches!(now(store.convert(SHARD)).unwrap(), Conversion::Done { .. }));
@@ -102,7 +105,8 @@ fn scrapes(host: i64, count: i64) -> (Vec<i64>, Vec<Version>) {
 
 fn scraped(hosts: i64, metrics: i64, count: i64) -> Vec<SeriesRows> {
     let one = |n: i64| {
-        let (key, zeros) = (format!("m{},host=h{}", n / hosts, n % hosts), vec![0; count as usize]);
+        let key = format!("m{},host=h{}", n / hosts, n % hosts);
+        let zeros = vec![0; count as usize];
         series(key, 1, scrapes(n % hosts, count), Values::Integer(zeros))
     };
     (0..hosts * metrics).map(one).collect()
@@ -152,10 +156,11 @@ fn the_keys_of_a_finished_shard_are_stored_once() {
 #[test]
 fn an_open_shard_has_only_the_beginnings_of_long_keys_in_order() {
     let [whole, short] = [1, 2].map(|format| {
-        let (dir, mut model) = (scratch(), Content::new());
+        let dir = scratch();
+        let mut model = Content::new();
         let store = open_as(format, Config::default(), dir.path());
         for round in 0..4 {
-            let mut rows = Vec::from_iter((round..1_200).step_by(4).map(container));
+            let mut rows: Vec<_> = (round..1_200).step_by(4).map(container).collect();
             for it in &mut rows {
                 it.key = [&it.key[..], b",path=", &[b'p'; 300]].concat().into();
                 add_rows(&mut model, &it.key, &it.rows);
@@ -175,11 +180,12 @@ fn an_open_shard_has_only_the_beginnings_of_long_keys_in_order() {
 #[test]
 fn tables_that_are_sorted_in_stretches_take_late_series() {
     for format in [1, 2] {
-        let (dir, mut model) = (scratch(), Content::new());
+        let dir = scratch();
+        let mut model = Content::new();
         let config = Config { compaction_bytes: 0, block_bytes: 4 << 10, ..Config::default() };
         let store = open_as(format, config, dir.path());
         for (round, count) in [(0, 600), (1, 1_200)] {
-            let rows = Vec::from_iter((0..1_200).skip(round).step_by(2).map(container));
+            let rows: Vec<_> = (0..1_200).skip(round).step_by(2).map(container).collect();
             rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
             store.ingest_now(SHARD, rows).unwrap();
             for _ in 0..2 {
@@ -204,7 +210,8 @@ pub(super) fn mixed_cells() -> Vec<Cell> {
 fn a_crash_at_any_step_of_a_conversion_leaves_a_whole_shard() {
     let config = Config { txn_bytes: 1 << 10, ..Config::default() };
     for at in 0.. {
-        let (dir, mut journal) = (scratch(), Journal::default());
+        let dir = scratch();
+        let mut journal = Journal::default();
         let store = open_as(1, config, dir.path());
         journal.append(&store, SHARD, batch(SHARD, 1, &mixed_cells()));
         now(store.densify(SHARD)).unwrap();
@@ -230,8 +237,10 @@ fn a_crash_at_any_step_of_a_conversion_leaves_a_whole_shard() {
 #[test]
 #[ignore = "slow"]
 fn a_purge_keeps_the_lists_and_pages_that_other_series_need() {
-    let (dir, map) = (scratch(), Map::default());
-    let (store, mut model) = (map.serve(open(Config::default(), dir.path())), Content::new());
+    let dir = scratch();
+    let map = Map::default();
+    let store = map.serve(open(Config::default(), dir.path()));
+    let mut model = Content::new();
     let rows = scraped(2, 2, 33_000);
     rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
     store.ingest_now(SHARD, rows).unwrap();
@@ -256,12 +265,13 @@ fn a_purge_keeps_the_lists_and_pages_that_other_series_need() {
 #[test]
 fn a_point_of_thousands_of_writes_costs_what_its_values_cost() {
     for (format, writes) in [(1, 1_100), (2, if soak() { 16_384 } else { 3_000 })] {
-        let (dir, mut model) = (scratch(), Content::new());
+        let dir = scratch();
+        let mut model = Content::new();
         let store = open_as(format, Config::default(), dir.path());
         let write = |n: u32| {
             series("m".into(), n, (vec![5], vec![Version(n.into())]), Values::Integer(vec![1]))
         };
-        for some in Vec::from_iter((1..=writes).map(write)).chunks(1_100) {
+        for some in (1..=writes).map(write).collect::<Vec<_>>().chunks(1_100) {
             some.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
             store.ingest_now(SHARD, some.to_vec()).unwrap();
         }
@@ -287,7 +297,9 @@ proptest! {
         upgrade in 0..4_usize,
         block_rows in prop_oneof![Just(40), Just(8_192)],
     ) {
-        let (dir, map, mut journal) = (scratch(), Map::default(), Journal::default());
+        let dir = scratch();
+        let map = Map::default();
+        let mut journal = Journal::default();
         let store = map.serve(open_as(1, Config { block_rows, merge_runs: 2, ..Config::default() }, dir.path()));
         let check = |model: &Content| {
             assert_content(&scan(&store, SHARD), model);

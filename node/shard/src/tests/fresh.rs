@@ -48,7 +48,11 @@ fn report(store: &ShardStore, journal: &mut Journal, hosts: Range<u16>, time: i6
     let version = journal.records.len() as i64 + 1;
     let rows = hosts.flat_map(|host| (time..time + 3).map(move |time| (2 * host, time)));
     let row = |(host, time)| (0..5).map(move |it| cell(host, time, it, version + i64::from(host)));
-    journal.append(store, SHARD, batch(SHARD, version as u64, &Vec::from_iter(rows.flat_map(row))));
+    journal.append(
+        store,
+        SHARD,
+        batch(SHARD, version as u64, &rows.flat_map(row).collect::<Vec<_>>()),
+    );
 }
 
 /// Checks the answer of a read, and returns the bytes that the index then takes.
@@ -61,7 +65,8 @@ fn indexed_by(store: &ShardStore, journal: &Journal, read: &Evaluator) -> usize 
 #[test]
 fn a_read_of_few_series_does_not_index_large_batches() {
     let dir = scratch();
-    let (store, mut journal) = (open(tiny(), dir.path()), Journal::default());
+    let store = open(tiny(), dir.path());
+    let mut journal = Journal::default();
     report(&store, &mut journal, 0..100, 0);
     fold(&store, SHARD).unwrap();
     // The batches overwrite some stored and some fresh rows. Two lists of series repeat.
@@ -87,8 +92,8 @@ fn a_read_of_few_series_does_not_index_large_batches() {
         assert_eq!(indexed_by(&store, &journal, &Evaluator::new(selection).unwrap()), 0);
     }
     // The first batches have few of these hosts, and are searched. The last one has many.
-    let many = Vec::from_iter((130..200).map(|it| host(2 * it)));
-    let many = of_cpu(hosts(&Vec::from_iter(many.iter().map(String::as_str))), ROWS);
+    let many: Vec<_> = (130..200).map(|it| host(2 * it)).collect();
+    let many = of_cpu(hosts(&many.iter().map(String::as_str).collect::<Vec<_>>()), ROWS);
     let some = indexed_by(&store, &journal, &many);
     assert!(0 < some && some < indexed_by(&store, &journal, &of_cpu(hosts(&["", "4"]), ROWS)));
 }
@@ -97,7 +102,8 @@ fn a_read_of_few_series_does_not_index_large_batches() {
 fn a_fold_removes_only_its_own_batches_from_the_index() {
     let dir = scratch();
     let config = Config { fold_limit_bytes: 1, merge_runs: 100, ..tiny() };
-    let (store, mut journal) = (open(config, dir.path()), Journal::default());
+    let store = open(config, dir.path());
+    let mut journal = Journal::default();
     (0..6).for_each(|it| report(&store, &mut journal, 0..20 - it, 2 * i64::from(it)));
     let read = of_cpu(Condition::default(), ROWS);
     let mut before = indexed_by(&store, &journal, &read);
@@ -112,12 +118,14 @@ fn a_fold_removes_only_its_own_batches_from_the_index() {
 
 #[test]
 fn the_newest_rows_need_only_the_columns_of_the_newest_batches() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let config = Config { fresh_bytes: 1 << 30, ..tiny() };
-    let (store, mut journal) = (map.serve(open(config, dir.path())), Journal::default());
+    let store = map.serve(open(config, dir.path()));
+    let mut journal = Journal::default();
     // Each row comes in two writes, and the rows do not come in order.
     for (time, half) in (0..50).flat_map(|it| [(it * 7 % 50, 0), (it * 7 % 50, 100)]) {
-        let cells = Vec::from_iter((half..half + 100).map(|field| cell(2, time, field, time)));
+        let cells: Vec<_> = (half..half + 100).map(|field| cell(2, time, field, time)).collect();
         journal.append(&store, SHARD, batch(SHARD, 1, &cells));
     }
     let host = Condition::tag("host", "2");

@@ -37,7 +37,8 @@ fn fill(store: &ShardStore, journal: &mut Journal, shards: Range<u16>) {
 
 /// Creates shards 1 to 5, and closes them.
 fn closed(root: &Path) -> Journal {
-    let (store, mut journal) = (open(tiny(), root), Journal::default());
+    let store = open(tiny(), root);
+    let mut journal = Journal::default();
     fill(&store, &mut journal, 1..6);
     now(store.close());
     journal
@@ -80,7 +81,8 @@ fn reads_of_closed_shards_change_no_file() {
 fn a_shard_that_was_opened_for_reading_takes_writes_beside_its_readers() {
     let dir = scratch();
     let mut journal = closed(dir.path());
-    let (store, shard) = (open(tiny(), dir.path()), ShardId(1));
+    let store = open(tiny(), dir.path());
+    let shard = ShardId(1);
     assert_eq!(scan(&store, shard).len(), 1);
     journal.append(&store, shard, batch(shard, 2, &[cell(9, 9, 0, 1)]));
     std::thread::scope(|threads| {
@@ -100,7 +102,8 @@ fn first_keys_and_spans_open_no_shard_twice_and_follow_writes() {
     let mut journal = closed(dir.path());
     let store = open(tiny(), dir.path());
     let ask = |shard: u64| {
-        let (time, key) = (shard as i64, Bytes::from(format!("cpu,host={shard}2")));
+        let time = shard as i64;
+        let key = Bytes::from(format!("cpu,host={shard}2"));
         assert_eq!(first_key(&store, shard, "cpu", ALWAYS), Some(key.clone()));
         assert_eq!(first_key(&store, shard, "cpu", time..time + 1), Some(key));
         assert_eq!(first_key(&store, shard, "cpu", time + 1..i64::MAX), None);
@@ -128,7 +131,8 @@ fn ruled_out_beside(count: usize) -> usize {
     let store = open(Config::default(), dir.path());
     // `m1+` sorts between `m1` and `m1,host=a`.
     let names = (0..count).flat_map(|it| ["", "+", "-", ", "].map(|end| format!("m{it}{end}")));
-    let (mut rows, mut firsts) = (Batch::new(), Vec::new());
+    let mut rows = Batch::new();
+    let mut firsts = Vec::new();
     for (at, name) in names.enumerate() {
         let tagged = |host: &str| Point::builder(&name).tag("host", host);
         let first = if at % 3 == 0 { Point::builder(&name) } else { tagged("a") };
@@ -189,7 +193,8 @@ fn a_repeated_read_of_more_shards_than_the_pool_holds_finds_most_of_them_open() 
 #[tokio::test(start_paused = true)]
 async fn unused_written_shards_are_closed_and_used_ones_stay_open() {
     let dir = scratch();
-    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
     fill(&store, &mut journal, 1..4);
     let is_open = || [1, 2, 3].map(|shard| store.inner.open.is_open(ShardId(shard)));
     let pass = |seconds| tokio::time::sleep(Duration::from_secs(seconds));

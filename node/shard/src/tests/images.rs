@@ -55,7 +55,8 @@ fn write(root: &Path, files: &Files) {
 fn images() -> (Vec<Image>, Journal) {
     let dir = scratch();
     let images = Arc::new(Mutex::new(Vec::new()));
-    let (taken, root) = (Arc::clone(&images), dir.path().to_owned());
+    let taken = Arc::clone(&images);
+    let root = dir.path().to_owned();
     let accepted = Arc::new(Mutex::new(0));
     let records = Arc::clone(&accepted);
     let (store, visitor) = Visitor::open(tiny(), dir.path(), move |store, step| {
@@ -197,7 +198,8 @@ fn a_power_cut_within_any_transaction_leaves_the_one_before_it() {
         for name in names.into_iter().filter(|name| name.ends_with("data.mdb")) {
             let Some(old) = before.files.get(name) else { continue };
             let new = &after.files[name];
-            let (was, is) = (meta_txns(old), meta_txns(new));
+            let was = meta_txns(old);
+            let is = meta_txns(new);
             let newest = was.into_iter().max().unwrap();
             if after.step == Step::Replaced {
                 continue;

@@ -168,7 +168,8 @@ proptest! {
         let new = World::new(if small { tiny() } else { Config::default() });
         let mut world = ops.into_iter().fold(new, World::run);
         let dir = scratch();
-        let (peer, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+        let peer = open(Config::default(), dir.path());
+        let mut journal = Journal::default();
         for batch in world.all.iter().rev() {
             journal.append(&peer, SHARD, batch.clone());
         }
@@ -199,7 +200,8 @@ fn a_crash_at_any_step_of_an_ingest_leaves_all_of_it_or_nothing() {
     let rows = rows_of(&[some(3), some(5)]);
     let mut stopped_at = Vec::new();
     for at in 0.. {
-        let (dir, mut journal) = (scratch(), Journal::default());
+        let dir = scratch();
+        let mut journal = Journal::default();
         begin(dir.path(), &mut journal);
         let before = journal.content(SHARD);
         let mut after = before.clone();
@@ -236,14 +238,16 @@ fn a_crash_at_any_step_of_an_ingest_leaves_all_of_it_or_nothing() {
 
 #[test]
 fn the_same_rows_again_change_nothing_and_the_journal_keeps_what_is_fresh() {
-    let (dir, mut journal) = (scratch(), Journal::default());
+    let dir = scratch();
+    let mut journal = Journal::default();
     begin(dir.path(), &mut journal);
     let store = open(tiny(), dir.path());
     journal.replay(&store, Sequence(1));
     journal.append(&store, SHARD, some(2));
     let rows = rows_of(&[some(1), some(3)]);
     store.ingest_now(SHARD, rows.clone()).unwrap();
-    let (content, digests) = (scan(&store, SHARD), digest(&store));
+    let content = scan(&store, SHARD);
+    let digests = digest(&store);
     for _ in 0..3 {
         store.ingest_now(SHARD, rows.clone()).unwrap();
         store.ingest_now(SHARD, all_of(&store)).unwrap();

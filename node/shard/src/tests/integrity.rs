@@ -27,7 +27,8 @@ fn config() -> Config {
 
 /// A shard with branches, large values, free pages and two runs, whose process died.
 fn filled(root: &Path) -> Journal {
-    let (store, mut journal) = (open(config(), root), Journal::default());
+    let store = open(config(), root);
+    let mut journal = Journal::default();
     for number in 1..=4_i64 {
         let few = (0..8).map(|series| cell(series * 5 + number as u16 % 2, number, 0, number));
         let noise = |time: i64| cell(2, number * 1000 + time, 0, time.pow(6).wrapping_mul(0x9e37));
@@ -109,7 +110,8 @@ fn flips_are_reported_or_harmless(root: &Path, journal: &Journal) {
         ["7/format", "7/data.mdb"].map(|name| fs::read(root.join(name)).unwrap());
     let model = journal.content(SHARD);
     assert!(!is_reported("no change", [&marker, &intact], journal, &model));
-    let (mut reported, mut harmless) = (0, 0);
+    let mut reported = 0;
+    let mut harmless = 0;
     for at in 0..intact.len() {
         let luck = xxhash_rust::xxh3::xxh3_64(&at.to_le_bytes()) as usize;
         let one_in = match (at / PAGE, at % PAGE) {
@@ -119,7 +121,8 @@ fn flips_are_reported_or_harmless(root: &Path, journal: &Journal) {
             _ => 2000,
         };
         if luck.is_multiple_of(one_in) {
-            let (mut file, bit) = (intact.clone(), luck >> 32 & 7);
+            let mut file = intact.clone();
+            let bit = luck >> 32 & 7;
             file[at] ^= 1 << bit;
             let what = format!("bit {bit} of byte {} in page {}", at % PAGE, at / PAGE);
             let is_reported = is_reported(&what, [&marker, &file], journal, &model);
@@ -139,7 +142,8 @@ fn a_flipped_bit_anywhere_in_the_file_is_reported_or_harmless() {
 #[test]
 fn a_flipped_bit_in_a_file_with_all_parts_of_format_2_is_reported_or_harmless() {
     let dir = scratch();
-    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
     for (version, cells) in (1..).zip(super::formats::mixed_cells().chunks(150)) {
         journal.append(&store, SHARD, batch(SHARD, version, cells));
     }
@@ -316,7 +320,8 @@ fn a_bit_that_flips_in_any_entry_of_an_open_shard_fails_the_next_scan() {
         assert!(entries.len() >= 4, "{table}");
         for entry in entries.iter().step_by(if soak() { 1 } else { 3 }) {
             let luck = xxhash_rust::xxh3::xxh3_64(entry) as usize;
-            let (at, bit) = (luck % entry.len(), luck >> 32 & 7);
+            let at = luck % entry.len();
+            let bit = luck >> 32 & 7;
             let (dir, store) = open_copy(original.path());
             replace(dir.path(), entry, at, entry[at] ^ 1 << bit);
             assert_scan_finds_damage(
@@ -415,7 +420,8 @@ fn a_flipped_bit_does_not_hide_a_series_that_is_read_by_key() {
     let original = scratch();
     filled(original.path());
     without_checksum(original.path());
-    let (key, (_dir, intact)) = (&b"cpu,host=2"[..], open_copy(original.path()));
+    let key = &b"cpu,host=2"[..];
+    let (_dir, intact) = open_copy(original.path());
     let by_key =
         |key: &'static [u8]| Selection { series: vec![key.into()], ..Selection::default() };
     assert!(!selection_finds_damage(&intact, by_key(b"cpu,host=")), "no such series");
@@ -445,8 +451,8 @@ fn a_flipped_bit_in_the_index_does_not_invent_a_name() {
     for (listed, text, at) in cases {
         let (dir, store) = open_copy(original.path());
         replace(dir.path(), text, at, text[at] ^ 1);
-        let (access, series) =
-            (store.access(SHARD).unwrap(), (None, Matcher::All(Vec::new()), None));
+        let access = store.access(SHARD).unwrap();
+        let series = (None, Matcher::All(Vec::new()), None);
         let page = Listing::begin(access, series, listed, None, 1 << 20).page(TimeSlice::default());
         let is_whole = page.iter().all(Result::is_ok);
         assert!(!is_whole && store.damaged() == [SHARD], "byte {at} of {text:?}");
@@ -471,8 +477,8 @@ fn scans_of_a_large_shard_share_the_cost_of_its_checksum() {
 #[test]
 fn a_merge_does_not_drop_blocks_that_a_flipped_key_hides() {
     let dir = scratch();
-    let (store, mut journal) =
-        (open(Config { merge_runs: 2, ..config() }, dir.path()), Journal::default());
+    let store = open(Config { merge_runs: 2, ..config() }, dir.path());
+    let mut journal = Journal::default();
     for version in 1..=2 {
         journal.append(&store, SHARD, batch(SHARD, version, &[cell(2, version as i64, 0, 1)]));
         fold(&store, SHARD).unwrap();
@@ -508,7 +514,8 @@ fn removing_damaged_blocks_keeps_all_others_and_fails_reads_that_are_under_way()
     let store = open(config(), dir.path());
     assert!(store.lacks(SHARD) && store.with_damaged_blocks().is_empty() && has_checksum(&store));
     assert_whole(&store);
-    let (left, model) = (scan(&store, SHARD), journal.content(SHARD));
+    let left = scan(&store, SHARD);
+    let model = journal.content(SHARD);
     assert!(left.len() < model.len() && left.len() >= model.len() * 3 / 4, "{}", left.len());
     assert!(left.iter().all(|(at, value)| model.get(at) == Some(value)));
 }

@@ -50,7 +50,8 @@ fn two_hundred_shards_share_eight_environments() {
     journal.replay(&store, Sequence(150));
     std::thread::scope(|threads| {
         for worker in 0..4 {
-            let (store, content) = (&store, &content);
+            let store = &store;
+            let content = &content;
             threads.spawn(move || {
                 for shard in (1..=200).filter(|shard| shard % 4 == worker) {
                     if shard % 8 == worker {
@@ -192,7 +193,8 @@ async fn old_batches_are_folded_by_themselves_and_the_journal_hears_of_it() {
     let store = open(Config::default(), dir.path());
     store.start();
     let mut released = store.released();
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     for value in 0..3 {
         let batch = batch(SHARD, 1, &[cell(1, value, 0, value)]);
         add_batch(&mut model, &batch);
@@ -250,7 +252,8 @@ async fn large_shards_are_folded_at_once_and_their_runs_merged() {
     let store = ShardStore::open(config, dir.path(), Executor::Thread).unwrap();
     store.start();
     let mut released = store.released();
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     for value in 0..12 {
         let batch = batch(SHARD, 1, &[cell(1, value, 0, value)]);
         add_batch(&mut model, &batch);
@@ -279,7 +282,8 @@ async fn large_shards_are_folded_at_once_and_their_runs_merged() {
 fn a_page_has_what_is_wanted_and_nobody_reads_one_that_is_not_awaited() {
     let dir = scratch();
     let store = open(Config::default(), dir.path());
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     let cells: Vec<_> = (0..50).map(|series| cell(series, 1, 0, 7)).collect();
     let batch = batch(SHARD, 1, &cells);
     add_batch(&mut model, &batch);

@@ -26,7 +26,7 @@ pub(super) fn list(
     after: Option<Bytes>,
     page_bytes: usize,
 ) -> (Vec<Bytes>, usize) {
-    list_in(TimeSlice::default, store, series, listed, (after, page_bytes))
+    list_in(TimeSlice::default, store, series, listed, after, page_bytes)
 }
 
 fn list_in(
@@ -34,7 +34,8 @@ fn list_in(
     store: &ShardStore,
     series: (Option<Bytes>, Matcher),
     listed: &Listed,
-    (after, page_bytes): (Option<Bytes>, usize),
+    after: Option<Bytes>,
+    page_bytes: usize,
 ) -> (Vec<Bytes>, usize) {
     let mut listing = Listing::begin(
         store.access(SHARD).unwrap(),
@@ -43,7 +44,8 @@ fn list_in(
         after,
         page_bytes,
     );
-    let (mut names, mut pages) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut pages = 0;
     while !listing.is_over() {
         let page = listing.page(time_slice());
         names.extend(page.into_iter().map(Result::unwrap));
@@ -129,7 +131,8 @@ proptest! {
         ),
     ) {
         let dir = scratch();
-        let (store, mut journal) = (open(config, dir.path()), Journal::default());
+        let store = open(config, dir.path());
+        let mut journal = Journal::default();
         for (points, event) in &writes {
             journal.append(&store, SHARD, batch(points));
             match event {
@@ -139,7 +142,8 @@ proptest! {
             }
         }
         for (measurement, condition, listed, page_bytes) in reads {
-            let (measurement, matcher) = (measurement.map(Bytes::from), Matcher::new(&condition).unwrap());
+            let measurement = measurement.map(Bytes::from);
+            let matcher = Matcher::new(&condition).unwrap();
             let mut expected = BTreeSet::new();
             for key in writes.iter().flat_map(|(points, _)| points).map(Point::key) {
                 let name = SeriesName::parse(key).measurement;
@@ -153,7 +157,7 @@ proptest! {
             let series = || (measurement.clone(), matcher.clone());
             let what = format!("{listed:?} of {measurement:?} where {condition:?}");
             prop_assert_eq!(&list(&store, series(), &listed, None, page_bytes).0, &expected, "{}", what);
-            let rest = list_in(TimeSlice::spent, &store, series(), &listed, (after, usize::MAX)).0;
+            let rest = list_in(TimeSlice::spent, &store, series(), &listed, after, usize::MAX).0;
             prop_assert_eq!(&rest[..], &expected[skipped..], "{}", what);
         }
     }
@@ -168,12 +172,12 @@ fn later_pages_of_tag_values_do_not_walk_over_all_keys_again() {
         let point = Point::builder("m").tag("dc", format!("d{}", host % 2));
         point.tag("host", format!("h{host:05}")).field("v", 1_i64).at(0).unwrap()
     };
-    Journal::default().append(&store, SHARD, batch(&Vec::from_iter((0..HOSTS).map(point))));
+    Journal::default().append(&store, SHARD, batch(&(0..HOSTS).map(point).collect::<Vec<_>>()));
     fold(&store, SHARD).unwrap();
     let series = (Some("m".into()), Matcher::new(&Condition::tag("dc", "d1")).unwrap());
     let listed = Listed::TagValues(vec!["host".into()]);
     // Each of these turns visits one wanted key or one list of the index. The list takes 17 rounds.
-    let (names, time_slices) = list_in(TimeSlice::spent, &store, series, &listed, (None, 1_200));
+    let (names, time_slices) = list_in(TimeSlice::spent, &store, series, &listed, None, 1_200);
     let expected = (1..HOSTS).step_by(2).map(|host| format!("m,host=h{host:05}"));
     assert!(names.into_iter().eq(expected));
     assert!(time_slices < 3 * HOSTS, "{time_slices} time slices");

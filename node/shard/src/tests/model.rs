@@ -158,7 +158,8 @@ fn burst(shape: Shape) -> impl Strategy<Value = Vec<Cell>> {
     (rows, (0..50_u8, width, 0..20_u8), value()).prop_map(
         |((series, start, rows), (first, width, drift), value)| {
             let row = |row: u8| {
-                let (time, first) = (start + i64::from(row), first + row * drift);
+                let time = start + i64::from(row);
+                let first = first + row * drift;
                 (first..first + width).map(move |field| cell(series, time, field, value))
             };
             (0..rows).flat_map(row).collect()
@@ -174,7 +175,9 @@ fn cells(shape: Shape) -> impl Strategy<Value = Vec<Cell>> {
 }
 
 fn op(shape: Shape) -> impl Strategy<Value = Op> {
-    let (shard, version, series) = (0..shape.shards, 1..shape.versions, 0..shape.series);
+    let shard = 0..shape.shards;
+    let version = 1..shape.versions;
+    let series = 0..shape.series;
     let time = -shape.times..shape.times;
     let range = (
         (shard.clone(), version.clone(), series.clone()),
@@ -248,7 +251,8 @@ fn digests(content: &Content, buckets: Windows) -> Vec<BucketDigest> {
             Value::String(value) => (4, value.to_vec()),
         };
         let key = xxh3_128(key).to_le_bytes();
-        let (time_bytes, version) = (time.to_le_bytes(), version.0.to_le_bytes());
+        let time_bytes = time.to_le_bytes();
+        let version = version.0.to_le_bytes();
         let field = field.0.to_le_bytes();
         let cell = [&key[..], &time_bytes, &version, &field, &[kind], &value].concat();
         let start = buckets.bounds(*time).0;
@@ -546,7 +550,8 @@ fn rows_with_several_fields_keep_their_winners_under_every_order_of_three_versio
         let dir = scratch();
         let config = Config { merge_runs: 2, ..Default::default() };
         let store = open(config, dir.path());
-        let (mut journal, mut model) = (Journal::default(), Content::new());
+        let mut journal = Journal::default();
+        let mut model = Content::new();
         for phase in 0..3 {
             for version in 1..=3 {
                 let batch = batch(SHARD, version, &rows(phase, version));

@@ -73,7 +73,8 @@ fn a_block_without_marks_is_read_and_a_verification_has_it_rewritten() {
 
 #[test]
 fn a_purge_cuts_a_block_anew_that_it_would_otherwise_copy() {
-    let ((store, _, _root), map) = (old_store(), Map::default());
+    let (store, _, _root) = old_store();
+    let map = Map::default();
     let store = map.serve(store);
     let other = batch(UNREAD, 1, &[cell(0, 0, 0, 1)]).decode().unwrap().into_rows();
     let other = other.map(|(key, _, rows)| SeriesRows { key, rows });

@@ -56,7 +56,8 @@ fn rows_that_are_written_again_and_again_do_not_pile_up() {
     let orders: [&dyn Fn(i64, i64) -> Vec<i64>; 2] = [&in_order, &scattered];
     for times in orders {
         let dir = scratch();
-        let (store, mut journal) = (open(config(), dir.path()), Journal::default());
+        let store = open(config(), dir.path());
+        let mut journal = Journal::default();
         let mut sizes = Vec::new();
         for (round, at) in (0..4).flat_map(|round| (0..PARTS).map(move |at| (round, at))) {
             write(&store, &mut journal, &part(2, times(round, at).into_iter(), 0));
@@ -80,7 +81,8 @@ fn large_runs_are_not_rewritten_for_other_times_series_or_fields() {
     ];
     for load in loads {
         let dir = scratch();
-        let (store, mut journal) = (open(config(), dir.path()), Journal::default());
+        let store = open(config(), dir.path());
+        let mut journal = Journal::default();
         (0..4).for_each(|at| write(&store, &mut journal, &load(at)));
         let state = || store.inner.open.pin(SHARD).unwrap().unwrap().state().unwrap();
         let before = state();
@@ -92,7 +94,8 @@ fn large_runs_are_not_rewritten_for_other_times_series_or_fields() {
 #[test]
 fn overdue_pruning_never_stops_folds_and_needs_proof_of_overwrites() {
     let dir = scratch();
-    let (store, mut journal) = (open(config(), dir.path()), Journal::default());
+    let store = open(config(), dir.path());
+    let mut journal = Journal::default();
     for at in 0..2 {
         write(&store, &mut journal, &part(2, at * ROWS..(at + 1) * ROWS, 0));
     }
@@ -119,7 +122,8 @@ fn a_crash_at_any_step_of_pruning_loses_nothing() {
     let config = Config { txn_bytes: 1 << 10, ..config() };
     for at in 0.. {
         let dir = scratch();
-        let (store, mut journal) = (open(config, dir.path()), Journal::default());
+        let store = open(config, dir.path());
+        let mut journal = Journal::default();
         write(&store, &mut journal, &part(2, 0..ROWS, 0));
         write(&store, &mut journal, &part(2, 0..ROWS / 2, 0));
         drop(store);

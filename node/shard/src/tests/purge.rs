@@ -68,9 +68,12 @@ fn file(dir: &Path) -> Vec<u8> {
 
 #[test]
 fn a_crash_at_any_step_of_a_purge_brings_nothing_back_and_loses_nothing_else() {
-    let (rule, map, filled) = (of_series(&[0, 3, 4]), Map::default(), scratch());
+    let rule = of_series(&[0, 3, 4]);
+    let map = Map::default();
+    let filled = scratch();
     let journal = fill(&open(tiny(), filled.path()));
-    let (model, mut stopped_at) = (without(journal.content(SHARD), &rule), Vec::new());
+    let model = without(journal.content(SHARD), &rule);
+    let mut stopped_at = Vec::new();
     map.delete(&rule);
     for at in 0.. {
         let dir = scratch();
@@ -110,10 +113,13 @@ fn a_crash_at_any_step_of_a_purge_brings_nothing_back_and_loses_nothing_else() {
 
 #[test]
 fn folds_and_merges_continue_during_a_purge_and_revive_a_series() {
-    let (dir, map, rule) = (scratch(), Map::default(), of_series(&[2, 4]));
-    let (journal, is_due) =
-        (Arc::new(Mutex::new(Journal::default())), Arc::new(AtomicBool::new(false)));
-    let (log, due) = (Arc::clone(&journal), Arc::clone(&is_due));
+    let dir = scratch();
+    let map = Map::default();
+    let rule = of_series(&[2, 4]);
+    let journal = Arc::new(Mutex::new(Journal::default()));
+    let is_due = Arc::new(AtomicBool::new(false));
+    let log = Arc::clone(&journal);
+    let due = Arc::clone(&is_due);
     let config = Config { max_runs: 6, ..tiny() };
     let (store, visitor) = Visitor::open(config, dir.path(), move |store, _| {
         for version in (3..7).take(4 * usize::from(due.swap(false, Ordering::Relaxed))) {
@@ -137,7 +143,9 @@ fn folds_and_merges_continue_during_a_purge_and_revive_a_series() {
 #[test]
 fn a_scan_keeps_the_fresh_rows_of_a_series_that_is_freed_under_it() {
     for last in [2, 4] {
-        let (dir, map, rule) = (scratch(), Map::default(), of_series(&[2]));
+        let dir = scratch();
+        let map = Map::default();
+        let rule = of_series(&[2]);
         let store =
             map.serve(open(Config { block_bytes: 60, scan_bytes: 1, ..tiny() }, dir.path()));
         let mut journal = Journal::default();
@@ -147,7 +155,8 @@ fn a_scan_keeps_the_fresh_rows_of_a_series_that_is_freed_under_it() {
         fold(&store, SHARD).unwrap();
         map.delete(&rule);
         journal.append(&store, SHARD, batch(SHARD, 3, &[cell(2, 0, 0, 2), cell(2, 19, 0, 2)]));
-        let (mut found, mut purges) = (Content::new(), 0);
+        let mut found = Content::new();
+        let mut purges = 0;
         for item in store.scan(SHARD, ScanFilter::default()).unwrap() {
             let item = item.unwrap();
             add_rows(&mut found, &item.key, &item.rows);
@@ -160,7 +169,8 @@ fn a_scan_keeps_the_fresh_rows_of_a_series_that_is_freed_under_it() {
 
 #[test]
 fn lists_lose_the_names_of_emptied_series_at_once() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let store = map.serve(open(tiny(), dir.path()));
     let mut journal = Journal::default();
     journal.append(
@@ -187,7 +197,8 @@ fn lists_lose_the_names_of_emptied_series_at_once() {
 
 #[test]
 fn a_finished_shard_shrinks_and_keeps_stored_digests_that_are_right() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let store = map.serve(open(Config::default(), dir.path()));
     let cells: Vec<Cell> = (0..1_000).map(|series| cell(series, series.into(), 0, 1)).collect();
     let noise = |at: i64| xxhash_rust::xxh3::xxh3_64(&at.to_le_bytes()).cast_signed();
@@ -198,8 +209,8 @@ fn a_finished_shard_shrinks_and_keeps_stored_digests_that_are_right() {
         batch(SHARD, 1, &Vec::from_iter(bulk.chain(cells.clone()))),
     );
     now(store.densify(SHARD)).unwrap();
-    let (stored, before) =
-        (|| now(store.stored_digests(vec![SHARD])).unwrap()[0], file(dir.path()).len());
+    let stored = || now(store.stored_digests(vec![SHARD])).unwrap()[0];
+    let before = file(dir.path()).len();
     assert!(stored().is_some());
 
     map.delete(&Rule { times: 10..1_000, ..Rule::up_to(1) });
@@ -215,7 +226,8 @@ fn a_finished_shard_shrinks_and_keeps_stored_digests_that_are_right() {
 
 #[test]
 fn a_failed_purge_tells_what_is_left_to_free() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     fill(&open(tiny(), dir.path()));
     let trap = Arc::new(Trap { fault: Some(Fault::Stop), ..Trap::default() });
     let store =
@@ -233,11 +245,13 @@ fn a_failed_purge_tells_what_is_left_to_free() {
 
 #[test]
 fn a_shard_without_covered_values_is_examined_once_and_never_written() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let store = open(tiny(), dir.path());
     fill(&store);
     now(store.close());
-    let (before, recorder) = (file(dir.path()), PrometheusBuilder::new().build_recorder());
+    let before = file(dir.path());
+    let recorder = PrometheusBuilder::new().build_recorder();
     let opened = |store: &ShardStore| {
         assert!(!metrics::with_local_recorder(&recorder, || purge(store, SHARD).unwrap()));
         assert_eq!((store.stats().open, store.unpurged(SHARD)), (0, None));
@@ -257,7 +271,8 @@ fn a_shard_without_covered_values_is_examined_once_and_never_written() {
 
 #[test]
 fn a_saved_mark_counts_only_for_the_same_deletions_and_the_same_rows() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let store = map.serve(open(tiny(), dir.path()));
     let mut journal = fill(&store);
     map.delete(&of_series(&[2]));
@@ -265,7 +280,8 @@ fn a_saved_mark_counts_only_for_the_same_deletions_and_the_same_rows() {
     now(store.close());
 
     // A cluster that was recovered has given the same id to another deletion.
-    let (other, rule) = (Map::default(), Rule { series: vec![2, 4], ..Rule::up_to(9) });
+    let other = Map::default();
+    let rule = Rule { series: vec![2, 4], ..Rule::up_to(9) };
     other.delete(&rule);
     let store = other.serve(open(tiny(), dir.path()));
     assert_content(&scan(&store, SHARD), &without(journal.content(SHARD), &rule));
@@ -282,7 +298,9 @@ fn a_saved_mark_counts_only_for_the_same_deletions_and_the_same_rows() {
 
 #[test]
 fn rows_of_another_owner_bring_no_deleted_value_back() {
-    let (dir, map, rule) = (scratch(), Map::default(), Rule { times: 4..8, ..of_series(&[2, 3]) });
+    let dir = scratch();
+    let map = Map::default();
+    let rule = Rule { times: 4..8, ..of_series(&[2, 3]) };
     let store = map.serve(open(tiny(), dir.path()));
     let journal = fill(&store);
     let theirs: Vec<SeriesRows> =
@@ -304,7 +322,8 @@ fn a_dropped_field_takes_another_type_in_the_same_shard() {
             encode_part(&batch, &header, Selection::All, &|_: &[u8], _: &[u8], _| Some(FieldId(9)));
         EncodedBatch::parse(bytes.unwrap()).unwrap()
     };
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let store = map.serve(open(tiny(), dir.path()));
     let mut journal = Journal::default();
     journal.append(&store, SHARD, batch(SHARD, 1, &[cell(2, 1, 0, 7)]));
@@ -332,7 +351,8 @@ fn a_dropped_field_takes_another_type_in_the_same_shard() {
 
 #[test]
 fn statistics_answer_for_other_series_at_once_and_for_all_after_the_purge() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let store = map.serve(open(Config::default(), dir.path()));
     let rows = |series| (0..1_200).map(move |time| cell(series, time, 0, 1));
     let cells: Vec<Cell> = [2, 4, 8].into_iter().flat_map(rows).collect();
@@ -367,7 +387,8 @@ fn with_a_stray_row(store: &ShardStore) -> Journal {
 #[test]
 fn a_deletion_reaches_rows_after_the_end_of_the_group_whatever_an_earlier_release_has_marked() {
     for is_marked in [false, true] {
-        let (dir, map) = (scratch(), Map::default());
+        let dir = scratch();
+        let map = Map::default();
         let store = open(tiny(), dir.path());
         let journal = with_a_stray_row(&store);
         now(store.close());
@@ -380,8 +401,8 @@ fn a_deletion_reaches_rows_after_the_end_of_the_group_whatever_an_earlier_releas
             let body = [&fs::read(&path).unwrap()[4..68], &mark, &[1]].concat();
             fs::write(path, [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat()).unwrap();
         }
-        let (store, model) =
-            (map.serve(open(tiny(), dir.path())), without(journal.content(SHARD), &rule));
+        let store = map.serve(open(tiny(), dir.path()));
+        let model = without(journal.content(SHARD), &rule);
         assert!(store.unpurged(SHARD).is_some());
         assert_eq!(scan(&store, SHARD), model);
         assert!(purge(&store, SHARD).unwrap());
@@ -391,7 +412,8 @@ fn a_deletion_reaches_rows_after_the_end_of_the_group_whatever_an_earlier_releas
 
 #[test]
 fn stray_rows_go_alone_and_leave_deletions_pending() {
-    let (dir, map) = (scratch(), Map::default());
+    let dir = scratch();
+    let map = Map::default();
     let store = map.serve(open(tiny(), dir.path()));
     let mut journal = with_a_stray_row(&store);
     let cells = [cell(3, 999_999, 0, 1), cell(40, 1_000_000, 0, 1)];

@@ -52,7 +52,8 @@ fn a_scan_is_whole_when_everything_is_folded_and_merged_between_its_pages() {
             settle(store, SHARD).unwrap();
         }
     });
-    let (mut journal, mut model) = (Journal::default(), Content::new());
+    let mut journal = Journal::default();
+    let mut model = Content::new();
     for round in 0..6 {
         for number in 0..4 {
             let number = round * 4 + number;

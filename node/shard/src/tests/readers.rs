@@ -38,7 +38,8 @@ fn without_a_reader_slot_reads_get_a_typed_error_and_writes_go_on() {
     let mut journal = Journal::default();
     journal.append(&store, SHARD, batch(SHARD, 1, &rewritten(1)));
     fold(&store, SHARD).unwrap();
-    let (taken, over) = (Barrier::new(SLOTS + 1), AtomicBool::new(false));
+    let taken = Barrier::new(SLOTS + 1);
+    let over = AtomicBool::new(false);
     std::thread::scope(|threads| {
         for _ in 0..SLOTS {
             threads.spawn(|| {
@@ -120,7 +121,8 @@ fn a_scan_that_never_ends_does_not_make_the_file_grow_and_answers_in_the_end() {
         }
         bytes
     };
-    let (without, with) = (run(false), run(true));
+    let without = run(false);
+    let with = run(true);
     assert!(with <= without + (64 << 10), "{with} bytes with the scan, {without} without");
 }
 
@@ -162,7 +164,8 @@ fn a_shard_may_be_rewritten_during_every_page_of_a_scan() {
 fn a_block_is_decoded_once_however_many_pages_it_reaches_into() {
     let dir = scratch();
     let config = Config { block_rows: 250, merge_runs: 100, ..tiny() };
-    let (store, mut journal) = (open(config, dir.path()), Journal::default());
+    let store = open(config, dir.path());
+    let mut journal = Journal::default();
     for round in 0..6 {
         let rows = (37 * round..37 * round + 1500).map(|time| cell(63, time, 0, round));
         let batch = batch(SHARD, 1 + round as u64, &rows.collect::<Vec<_>>());

@@ -34,9 +34,11 @@ fn refused(
 
 #[test]
 fn no_fold_merge_dense_pass_or_purge_stores_a_block_that_a_reader_refuses() {
-    let (dir, map, mut journal) = (scratch(), Map::default(), Journal::default());
+    let dir = scratch();
+    let map = Map::default();
+    let mut journal = Journal::default();
     let store = map.serve(open(Config { merge_runs: 2, ..Config::default() }, dir.path()));
-    let rows = |from: i64| Vec::from_iter((from..from + 50).map(|time| cell(1, time, 0, time)));
+    let rows = |from: i64| (from..from + 50).map(|time| cell(1, time, 0, time)).collect::<Vec<_>>();
     journal.append(&store, SHARD, batch(SHARD, 1, &rows(0)));
     fold(&store, SHARD).unwrap();
     journal.append(&store, SHARD, batch(SHARD, 2, &rows(50)));

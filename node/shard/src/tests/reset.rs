@@ -11,7 +11,8 @@ const OTHER: ShardId = ShardId(8);
 
 /// Two shards with a run each, and the journal they came from.
 fn filled(root: &Path) -> Journal {
-    let (store, mut journal) = (open(tiny(), root), Journal::default());
+    let store = open(tiny(), root);
+    let mut journal = Journal::default();
     for shard in [SHARD, OTHER] {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1), cell(2, 2, 0, 2)]));
         fold(&store, shard).unwrap();
@@ -120,13 +121,15 @@ fn a_directory_that_is_removed_while_the_store_runs_is_neither_read_as_empty_nor
 #[test]
 fn what_is_known_of_shards_outlives_the_directory_of_all_shards() {
     let dir = scratch();
-    let (root, known) = (dir.path().join("shards"), dir.path().join("stored"));
+    let root = dir.path().join("shards");
+    let known = dir.path().join("stored");
     let open = || {
         let directories = [&root, &known].map(|directory| directory.as_path());
         ShardStore::open_named(tiny(), directories, Executor::Inline, Default::default(), 0, false)
             .unwrap()
     };
-    let (store, mut journal) = (open(), Journal::default());
+    let store = open();
+    let mut journal = Journal::default();
     for shard in [SHARD, OTHER] {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
         fold(&store, shard).unwrap();

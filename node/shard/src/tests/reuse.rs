@@ -17,7 +17,8 @@ fn a_shard_rewritten_ten_times_over_does_not_grow_without_bound() {
     let store = open(config, dir.path());
     let mut journal = Journal::default();
     let size = || fs::metadata(dir.path().join("7/data.mdb")).unwrap().len();
-    let (mut first, mut sizes) = (0, Vec::new());
+    let mut first = 0;
+    let mut sizes = Vec::new();
     for round in 0..if soak() { 100 } else { 10 } {
         for part in 0..4 {
             let cells: Vec<_> = (0..2000)

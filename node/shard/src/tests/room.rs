@@ -53,7 +53,8 @@ fn a_map_grows_under_scans_that_see_everything_all_the_time() {
         })
     };
     assert!(take(held.next()));
-    let (acked, done) = (AtomicU64::new(1), AtomicBool::new(false));
+    let acked = AtomicU64::new(1);
+    let done = AtomicBool::new(false);
     std::thread::scope(|threads| {
         for _ in 0..2 {
             threads.spawn(|| {

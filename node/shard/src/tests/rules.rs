@@ -93,8 +93,8 @@ pub(crate) fn rule(series: u16, times: i64, versions: u64) -> impl Strategy<Valu
     let name = || prop::sample::select(vec!["cpu", "cpu load"]);
     let range = (-times..times, 1..2 * times).prop_map(|(from, length)| from..from + length);
     let range = prop_oneof![Just(i64::MIN..i64::MAX), range];
-    let (series, field) =
-        (prop::collection::vec(0..series, 0..4), prop::option::weighted(0.2, 0_u8..5));
+    let series = prop::collection::vec(0..series, 0..4);
+    let field = prop::option::weighted(0.2, 0_u8..5);
     let deletion = (prop::option::of(name()), series, field, range, 1..=versions).prop_map(
         |(measurement, series, field, times, version)| Rule {
             measurement,
@@ -124,7 +124,8 @@ impl Map {
         let map = self.clone();
         store.apply_deletions(Box::new(move |_| {
             let set = Arc::clone(&map.0.lock().unwrap());
-            let (policy, times) = (PolicyId::default(), -1_000_000..1_000_000);
+            let policy = PolicyId::default();
+            let times = -1_000_000..1_000_000;
             Ok((!set.is_empty()).then_some(ShardDeletions { set, policy, times }))
         }));
         store

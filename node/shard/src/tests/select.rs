@@ -73,7 +73,8 @@ pub(super) fn answers(
 fn in_spent_time_slices(store: &ShardStore, evaluator: &Evaluator) -> (Vec<SeriesAnswer>, usize) {
     let access = store.access(SHARD).unwrap();
     let mut selecting = Selecting::begin(access, (evaluator.clone(), None), None, 4096);
-    let (mut answers, mut time_slices) = (Vec::new(), 0);
+    let mut answers = Vec::new();
+    let mut time_slices = 0;
     while !selecting.is_over() {
         let page = selecting.page(TimeSlice::spent()).into_iter();
         answers.extend(page.map(|answer| SeriesAnswer::decode(&answer.unwrap()).unwrap()));
@@ -98,7 +99,8 @@ pub(super) fn tables(
 }
 
 pub(super) fn expected_tables(model: &Model, evaluator: &Evaluator) -> Vec<u8> {
-    let (mut reducer, mut entries) = (Reducer::new(evaluator).unwrap(), Vec::new());
+    let mut reducer = Reducer::new(evaluator).unwrap();
+    let mut entries = Vec::new();
     for (key, rows) in model {
         reducer.begin(key.clone());
         reducer.push(rows.clone());
@@ -114,7 +116,8 @@ fn is(key: &'static str, values: &[&'static str]) -> Condition {
 }
 
 fn above(value: i64) -> Condition {
-    let (comparison, value) = (Comparison::Greater, Value::Integer(value));
+    let comparison = Comparison::Greater;
+    let value = Value::Integer(value);
     Condition::Field { name: "f0".into(), comparison, value }
 }
 
@@ -222,7 +225,8 @@ proptest! {
                 _ => None,
             };
             if let Some((grid, selectors)) = grouping {
-                let (tags, bytes) = (["rack", "host"][..cut % 3].iter().map(|it| Bytes::from(*it)), 30 * cut as u32);
+                let tags = ["rack", "host"][..cut % 3].iter().map(|it| Bytes::from(*it));
+                let bytes = 30 * cut as u32;
                 let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes, only_digests: cut % 5 == 0, only_ends: cut % 4 > 0 };
                 let by_group = selection.clone().grouped(grouping);
                 let evaluator = Evaluator::new(by_group).unwrap().with_digest(seed);
@@ -253,7 +257,8 @@ pub(super) fn assert_right_or_reported(store: &ShardStore, journal: &Journal) {
     for output in [end(Selector::First), end(Selector::Last), newest, Output::Windows(Grid::WHOLE)]
     {
         let evaluator = Evaluator::new(Selection { output, ..Selection::default() }).unwrap();
-        let (mut found, mut reported) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut reported = Vec::new();
         for item in pages(store, &evaluator, None).into_iter().flatten() {
             match item {
                 Ok(answer) if reported.contains(&answer.key) => {}
@@ -278,7 +283,8 @@ pub(super) fn write(store: &ShardStore, journal: &mut Journal, times: Range<i64>
 /// A store in which each host has four runs of six blocks.
 fn long(dir: &std::path::Path) -> (ShardStore, Journal) {
     let config = Config { block_rows: 250, merge_runs: 100, ..tiny() };
-    let (store, mut journal) = (open(config, dir), Journal::default());
+    let store = open(config, dir);
+    let mut journal = Journal::default();
     for run in 0..4 {
         write(&store, &mut journal, run * 1500..(run + 1) * 1500);
         fold(&store, SHARD).unwrap();
@@ -304,7 +310,8 @@ fn a_selection_decodes_only_the_blocks_that_it_needs() {
             text.lines().find_map(|it| it.strip_prefix("quorate_shard_decoded_blocks_total "));
         count.unwrap().parse::<u32>().unwrap()
     };
-    let (all, sums) = (Condition::default, || Output::Windows(Grid::WHOLE));
+    let all = Condition::default;
+    let sums = || Output::Windows(Grid::WHOLE);
     let newest = |limit| Output::Rows { newest_first: true, limit };
     assert_eq!(decoded(&journal, of_cpu(all(), newest(0))), 48);
     assert_eq!(decoded(&journal, of_cpu(!is("host", &["2"]), newest(0))), 24);
@@ -331,7 +338,8 @@ fn a_selection_that_finds_nothing_still_returns_pages() {
 #[test]
 fn a_large_condition_pauses_within_a_block() {
     let dir = scratch();
-    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
     write(&store, &mut journal, 0..1000);
     let condition = Condition::Any((500..3700).map(above).collect());
     for (newest_first, is_folded) in [(false, false), (true, true)] {
@@ -355,7 +363,8 @@ fn write_series(store: &ShardStore, journal: &mut Journal, series: Range<u16>) {
 #[test]
 fn a_search_that_finds_nothing_pauses_between_series() {
     let dir = scratch();
-    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
     write_series(&store, &mut journal, 0..3000);
     let output = Output::Rows { newest_first: false, limit: 0 };
     let all = of_cpu(Condition::default(), output.clone());
@@ -373,17 +382,19 @@ fn a_search_that_finds_nothing_pauses_between_series() {
 #[test]
 fn the_pages_of_a_read_select_from_the_index_once_until_a_fold_adds_series() {
     let dir = scratch();
-    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
     let condition = Condition::TagMatches { key: "host".into(), pattern: "[24]".into() };
     let evaluator = of_cpu(condition, Output::Rows { newest_first: false, limit: 0 });
     let recorder = PrometheusBuilder::new().build_recorder();
     for folds in 1..=2 {
         write_series(&store, &mut journal, 500 * folds..500 * folds + 500);
         fold(&store, SHARD).unwrap();
-        let (mut found, mut pages) = (Vec::<SeriesAnswer>::new(), 0);
+        let mut found = Vec::<SeriesAnswer>::new();
+        let mut pages = 0;
         loop {
-            let (access, after) =
-                (store.access(SHARD).unwrap(), found.last().map(|it| it.key.clone()));
+            let access = store.access(SHARD).unwrap();
+            let after = found.last().map(|it| it.key.clone());
             let mut selecting =
                 Selecting::begin(access, (evaluator.clone(), Some("c".into())), after, 1000);
             let page =

@@ -19,7 +19,8 @@ fn a_fold_that_failed_half_way_leaves_no_series_with_two_ids() {
         let probe = Arc::clone(&trap) as _;
         let config = Config { series_cache_bytes: 1 << 20, fold_limit_bytes: 1 << 20, ..tiny() };
         let store = ShardStore::open_probed(config, dir.path(), Executor::Inline, probe).unwrap();
-        let (mut journal, mut failed) = (Journal::default(), 0);
+        let mut journal = Journal::default();
+        let mut failed = 0;
         // There are more series than fit into a transaction. From the second batch on, some of them are already known.
         for time in 1..=3 {
             let series = 0..20 * time;

@@ -72,10 +72,12 @@ impl Episode {
                 let first = row * drift % 700;
                 (time(row), (first..first + width).map(|it| number(it, row)).collect())
             }),
-            Shape::Scattered { writes, width, step } => Vec::from_iter((0..writes).map(|write| {
-                let fields = (write * width..(write + 1) * width).map(|field| text(field, 2));
-                vec![(time(write * step), fields.collect())]
-            })),
+            Shape::Scattered { writes, width, step } => (0..writes)
+                .map(|write| {
+                    let fields = (write * width..(write + 1) * width).map(|field| text(field, 2));
+                    vec![(time(write * step), fields.collect())]
+                })
+                .collect::<Vec<_>>(),
         }
     }
 

@@ -54,7 +54,8 @@ struct Busy {
 fn busy(shard: ShardId, at: Step, rows: u64) -> Busy {
     let dir = scratch();
     let journal = Arc::new(Mutex::new(Journal::default()));
-    let (most, left) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let most = Arc::new(AtomicUsize::new(0));
+    let left = Arc::new(AtomicUsize::new(0));
     let seen = (Arc::clone(&journal), Arc::clone(&most), Arc::clone(&left));
     let (store, visitor) = Visitor::open(config(), dir.path(), move |store, step| {
         let (journal, most, left) = &seen;

@@ -89,10 +89,13 @@ fn has_leftovers(root: &Path) -> bool {
 
 #[test]
 fn an_image_joins_the_fresh_batches_and_hides_no_record_of_the_journal() {
-    let (source, dir) = (Source::new(), scratch());
-    let (image, file) = (source.describe().unwrap(), source.file());
+    let source = Source::new();
+    let dir = scratch();
+    let image = source.describe().unwrap();
+    let file = source.file();
     assert_eq!((image.checksum, image.values), (xxh3_128(&file), 18));
-    let (store, mut journal) = (open(tiny(), dir.path()), Journal::default());
+    let store = open(tiny(), dir.path());
+    let mut journal = Journal::default();
     let later = batch(SHARD, 99, &[cell(0, 0, 0, 5), cell(9, 1, 0, 6)]);
     journal.append(&store, SHARD, later.clone());
     install(&store, &file).unwrap();
@@ -116,7 +119,8 @@ fn an_image_joins_the_fresh_batches_and_hides_no_record_of_the_journal() {
 /// A node may receive thousands of shards in a minute, and each open one takes memory.
 #[test]
 fn an_installed_image_is_not_kept_open() {
-    let (source, dir) = (Source::new(), scratch());
+    let source = Source::new();
+    let dir = scratch();
     let store = open(tiny(), dir.path());
     install(&store, &source.file()).unwrap();
     assert_eq!(store.stats().open, 0);
@@ -145,7 +149,8 @@ fn a_transfer_ends_when_the_file_changes_and_holds_nothing_up() {
 #[test]
 fn a_crash_at_any_step_leaves_all_rows_of_an_image_or_none() {
     let source = Source::new();
-    let (file, model) = (source.file(), source.journal.content(SHARD));
+    let file = source.file();
+    let model = source.journal.content(SHARD);
     let steps = [Step::Commit, Step::Committed, Step::Replace, Step::Replaced];
     for (at, step) in steps.into_iter().enumerate() {
         let dir = scratch();
@@ -173,13 +178,17 @@ fn a_crash_at_any_step_leaves_all_rows_of_an_image_or_none() {
 #[test]
 fn a_flipped_bit_is_refused_or_changes_no_value() {
     let source = Source::new();
-    let (file, model) = (source.file(), source.journal.content(SHARD));
+    let file = source.file();
+    let model = source.journal.content(SHARD);
     let used: Vec<usize> = (0..file.len()).filter(|at| file[*at] != 0).collect();
-    let (rounds, mut refused) = (if soak() { 20_000_u64 } else { 100 }, 0);
+    let rounds = if soak() { 20_000_u64 } else { 100 };
+    let mut refused = 0;
     for round in 0..rounds {
-        let (draw, mut damaged) = (xxh3_64(&round.to_le_bytes()) as usize, file.to_vec());
+        let draw = xxh3_64(&round.to_le_bytes()) as usize;
+        let mut damaged = file.to_vec();
         damaged[used[(draw >> 3) % used.len()]] ^= 1 << (draw % 8);
-        let (dir, damaged) = (scratch(), Bytes::from(damaged));
+        let dir = scratch();
+        let damaged = Bytes::from(damaged);
         let store = open(tiny(), dir.path());
         let on_its_way = upload(&store, &damaged, xxh3_128(&file), home());
         assert!(matches!(on_its_way, Err(ShardError::BadImage { .. })));
@@ -196,7 +205,8 @@ fn a_flipped_bit_is_refused_or_changes_no_value() {
 #[test]
 fn a_damaged_file_is_not_offered() {
     let source = Source::new();
-    let (path, mut file) = (source.dir.path().join("7/data.mdb"), source.file().to_vec());
+    let path = source.dir.path().join("7/data.mdb");
+    let mut file = source.file().to_vec();
     let names: Vec<usize> =
         (0..file.len()).filter(|at| file[*at..].starts_with(b"\x02f1")).collect();
     names.iter().for_each(|at| file[at + 2] ^= 2);
@@ -210,7 +220,8 @@ fn a_damaged_file_is_not_offered() {
 
 #[test]
 fn a_file_that_does_not_belong_into_the_shard_is_refused() {
-    let (file, dir) = (Source::new().file(), scratch());
+    let file = Source::new().file();
+    let dir = scratch();
     let store = open(tiny(), dir.path());
     let refusal = |file: &Bytes, home| match upload(&store, file, xxh3_128(file), home) {
         Err(ShardError::BadImage { why, .. }) => why,
@@ -239,8 +250,10 @@ fn a_file_that_does_not_belong_into_the_shard_is_refused() {
 #[test]
 fn a_full_disk_refuses_an_image_at_once_and_takes_it_later() {
     let Some(disk) = SmallDisk::mount(2 << 20) else { return };
-    let (source, root) = (Source::new(), disk.path().join("shards"));
-    let (file, store) = (source.file(), open(tiny(), &root));
+    let source = Source::new();
+    let root = disk.path().join("shards");
+    let file = source.file();
+    let store = open(tiny(), &root);
     disk.leave(file.len() as u64 / 2);
     let refused = now(store.receive_image(SHARD, file.len() as u64)).map(drop);
     assert!(matches!(refused, Err(ShardError::Env(EnvError::Full { .. }))), "{refused:?}");

@@ -34,7 +34,8 @@ struct Cost {
 
 impl Cost {
     fn of<T>(&mut self, step: impl FnOnce() -> T) -> T {
-        let (before, mut result) = (allocated(), None);
+        let before = allocated();
+        let mut result = None;
         self.peak = self.peak.max(peak_of(|| result = Some(step())));
         self.work += allocated() - before;
         result.unwrap()
@@ -46,7 +47,8 @@ fn assert_blocks_fit(store: &ShardStore) {
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
     for run in shard.state().unwrap().runs {
         let limits = if run.dense { Limits::dense } else { Limits::of }(&shard.config);
-        let (table, mut after) = (shard.versions(run.id).unwrap(), BlockKey::before_blocks(run.id));
+        let table = shard.versions(run.id).unwrap();
+        let mut after = BlockKey::before_blocks(run.id);
         let next = |after| {
             let env = &shard.env;
             env.read(|txn, [runs, ..]| {
@@ -78,22 +80,25 @@ fn pieces(store: &ShardStore) -> impl Iterator<Item = SeriesRows> {
 
 fn digest(store: &ShardStore) -> Vec<(u64, u128)> {
     let parts = store.digest(SHARD, DigestFilter { parts: 2, ..DigestFilter::default() });
-    Vec::from_iter(parts.unwrap().iter().map(|part| (part.cells, part.digest)))
+    parts.unwrap().iter().map(|part| (part.cells, part.digest)).collect::<Vec<_>>()
 }
 
 /// Verifies and exports the shard, and repairs an empty store from it.
 fn check(store: &ShardStore, model: &Content, cost: &mut Cost) {
     cost.of(|| assert_whole(store));
     let config = store.inner.config;
-    let (dir, mut exported) = (scratch(), Content::new());
-    let (other, mut scan) =
-        (open(Config { max_runs: 10_000, ..config }, dir.path()), pieces(store));
+    let dir = scratch();
+    let mut exported = Content::new();
+    let other = open(Config { max_runs: 10_000, ..config }, dir.path());
+    let mut scan = pieces(store);
     let mut page = || {
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while bytes < 256 << 10
             && let Some(SeriesRows { key, rows }) = scan.next()
         {
-            let (size, mut block) = (rows.borrowed().size(0..rows.len()), Vec::new());
+            let size = rows.borrowed().size(0..rows.len());
+            let mut block = Vec::new();
             let limit = Limits::of(&config);
             let is_point = rows.times.first() == rows.times.last();
             assert!(size.rows <= limit.rows && size.bytes <= limit.bytes || is_point, "{size:?}");
@@ -139,7 +144,9 @@ fn restore(store: &ShardStore, model: &Content, cost: &mut Cost) {
 
 /// Takes groups of batches the whole way, with a fold after each group.
 fn whole_way(config: Config, groups: &[Vec<EncodedBatch>]) -> (Cost, Content) {
-    let (dir, mut journal, mut cost) = (scratch(), Journal::default(), Cost::default());
+    let dir = scratch();
+    let mut journal = Journal::default();
+    let mut cost = Cost::default();
     let store = open(config, dir.path());
     for group in groups {
         group.iter().for_each(|batch| journal.append(&store, SHARD, batch.clone()));
@@ -176,7 +183,7 @@ proptest! {
         let bytes: usize = written.map(|(.., rows)| value_bytes(&rows)).sum();
         let (cost, model) = whole_way(config, &groups);
         // All values of a point are in memory together, each with the head of its field.
-        let times = Vec::from_iter(model.keys().map(|(key, time, _)| (key, time)));
+        let times: Vec<_> = model.keys().map(|(key, time, _)| (key, time)).collect();
         let widest = times.chunk_by(PartialEq::eq).map(<[_]>::len).max().unwrap();
         prop_assert!(cost.peak <= BASE_BYTES + 64 * config.block_bytes + 2_000 * widest, "{cost:?}");
         prop_assert!(cost.work <= 2 * BASE_BYTES + 2_000 * bytes, "{cost:?} for {bytes} bytes");
@@ -198,7 +205,7 @@ fn small() -> Config {
 /// Asserts that four times the data takes at most six times the work and the memory.
 fn assert_linear(folds: usize, episodes: impl Fn(u32) -> Vec<Episode>) {
     let [little, much] = [1, 4].map(|scale| {
-        let batches = Vec::from_iter(episodes(scale).into_iter().flat_map(Episode::batches));
+        let batches: Vec<_> = episodes(scale).into_iter().flat_map(Episode::batches).collect();
         let groups = batches.chunks(batches.len().div_ceil(folds)).map(<[_]>::to_vec);
         whole_way(small(), &Vec::from_iter(groups)).0
     });
@@ -240,7 +247,8 @@ fn a_merge_of_rows_takes_little_memory_beside_its_result() {
     let parts = write.iter().flat_map(|it| it.decode().unwrap().into_rows());
     // With one version, the parts make a single row.
     let parts = parts.map(|(.., rows)| Rows { versions: vec![Default::default()], ..rows });
-    let (parts, mut cost) = (Vec::from_iter(parts), Cost::default());
+    let parts = Vec::from_iter(parts);
+    let mut cost = Cost::default();
     let merged = cost.of(|| Rows::merge(parts));
     assert_eq!((merged.len(), merged.columns.len()), (1, 4_000));
     assert!(cost.peak < 4_000 * 600, "{cost:?}");
@@ -248,7 +256,9 @@ fn a_merge_of_rows_takes_little_memory_beside_its_result() {
 
 #[test]
 fn a_batch_with_a_burst_is_folded_in_slices_that_fit_the_memory() {
-    let (dir, mut journal, mut cost) = (scratch(), Journal::default(), Cost::default());
+    let dir = scratch();
+    let mut journal = Journal::default();
+    let mut cost = Cost::default();
     let store = open(Config { fold_cells: 1 << 16, ..small() }, dir.path());
     let burst = (0..400).flat_map(|time| (0..100).map(move |field| cell(0, time, field, 1)));
     let rest = (400..8_000).map(|time| cell(0, time, 0, 1));

@@ -37,7 +37,8 @@ fn long_strings_among_short_ones_are_read_in_items_that_fit_into_frames() {
         let dir = scratch();
         // Large blocks stand for those that earlier versions have cut by the average row.
         let config = Config { block_bytes: 16 << 20, ..Config::default() };
-        let (store, mut journal) = (open(config, dir.path()), Journal::default());
+        let store = open(config, dir.path());
+        let mut journal = Journal::default();
         let short = (0..1_000).map(|n| (10 * i64::from(n), n % fields, 5));
         journal.append(&store, SHARD, texts(1, short));
         for n in 1..6 {
@@ -45,8 +46,8 @@ fn long_strings_among_short_ones_are_read_in_items_that_fit_into_frames() {
         }
         for _ in ["fresh", "stored"] {
             for takes_bundles in [false, true] {
-                let (filter, mut found) =
-                    (ScanFilter { takes_bundles, ..ScanFilter::default() }, Content::new());
+                let filter = ScanFilter { takes_bundles, ..ScanFilter::default() };
+                let mut found = Content::new();
                 for item in store.scan(SHARD, filter).unwrap().map(Result::unwrap) {
                     let mut block = Vec::new();
                     item.rows.encode(&mut block);
@@ -73,9 +74,10 @@ fn long_strings_among_short_ones_are_read_in_items_that_fit_into_frames() {
 fn sparse_fields_are_reduced_alike_in_fresh_rows_and_in_runs() {
     let dir = scratch();
     let config = Config { block_rows: 32, ..Config::default() };
-    let (store, mut journal) = (open(config, dir.path()), Journal::default());
+    let store = open(config, dir.path());
+    let mut journal = Journal::default();
     let selections = [Grid::WHOLE, Grid::new(70, 3)].into_iter().flat_map(|grid| {
-        let named = Vec::from_iter((0..60).map(|n| format!("f{n}").into()));
+        let named: Vec<_> = (0..60).map(|n| format!("f{n}").into()).collect();
         let picks =
             [(Selector::Last, named), (Selector::Max, Vec::new())].map(|(selector, fields)| {
                 Output::Picked(Pick { selector, fields, grid: grid.clone() })
@@ -92,7 +94,7 @@ fn sparse_fields_are_reduced_alike_in_fresh_rows_and_in_runs() {
         // Each write overlaps the earlier ones, shares some times with them, and replaces some of their values.
         let one =
             |n: i64| cell((n % 2) as u16, n * version % 401, (n / 2 * 7 % 60) as u8, n + version);
-        let cells = Vec::from_iter((0..300).map(one));
+        let cells: Vec<_> = (0..300).map(one).collect();
         journal.append(&store, SHARD, batch(SHARD, version.cast_unsigned(), &cells));
         if version % 2 == 0 {
             fold(&store, SHARD).unwrap();

@@ -35,7 +35,8 @@ fn rows(value: i64) -> Vec<Cell> {
 
 /// The shard has folded records 2 to 9, the other shard has folded record 1, and then the process has died.
 fn filled(root: &Path) -> Journal {
-    let (store, mut journal) = (open(tiny(), root), Journal::default());
+    let store = open(tiny(), root);
+    let mut journal = Journal::default();
     journal.append(&store, OTHER, batch(OTHER, 1, &rows(1)));
     fold(&store, OTHER).unwrap();
     for value in 2..10 {

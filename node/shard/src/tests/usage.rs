@@ -60,7 +60,8 @@ fn series_and_values_count_once_whether_they_are_fresh_folded_or_merged() {
 fn the_values_of_a_large_shard_are_estimated_from_a_sample() {
     let dir = scratch();
     let config = Config { block_rows: 50, block_bytes: 1000, ..Config::default() };
-    let (store, mut journal) = (open(config, dir.path()), Journal::default());
+    let store = open(config, dir.path());
+    let mut journal = Journal::default();
     // `cpu` has one field of noise. `cpu load` has two constant fields, and so far more values in a byte.
     let noise = (1..=4000)
         .map(|time: i64| cell(2, time, 0, time.pow(2).wrapping_mul(0x5851_f42d_4c95_7f2d)));
@@ -80,7 +81,8 @@ fn the_values_of_a_large_shard_are_estimated_from_a_sample() {
 #[test]
 fn the_size_is_that_of_du_also_after_a_closed_shard_has_grown() {
     let dir = scratch();
-    let (store, mut journal) = (open(tiny(), dir.path()), Journal::default());
+    let store = open(tiny(), dir.path());
+    let mut journal = Journal::default();
     let mut sizes = Vec::new();
     for series in [0..5, 5..100] {
         let cells: Vec<_> = series.map(|series| cell(series, 1, 0, 1)).collect();

@@ -31,7 +31,8 @@ fn markers() {
 #[test]
 fn block_keys() {
     for vector in vectors("shard-block-key") {
-        let (run, series) = (vector.number("run"), vector.number("series"));
+        let run = vector.number("run");
+        let series = vector.number("series");
         let key = BlockKey { run, series, start: vector.number("start") };
         assert_eq!(key.encode(), *vector.bytes);
         assert_eq!(BlockKey::decode(&vector.bytes), Some(key));

@@ -107,13 +107,14 @@ proptest! {
     ) {
         let dir = scratch();
         let config = Config { block_rows: 200, ..Config::default() };
-        let (store, mut journal) = (open(config, dir.path()), Journal::default());
+        let store = open(config, dir.path());
+        let mut journal = Journal::default();
         // Two series are whole, one has gaps in its fields, and one is sparse.
         let row = |time: i64| {
             let places = [(0, 0), (0, 1), (1, 1), (2, time % 5), (3, 1 + time % 40 * 5)];
             places.map(|(series, field)| cell(series, time, field as u8, noise(time + i64::from(series))))
         };
-        journal.append(&store, SHARD, batch(SHARD, 1, &Vec::from_iter((0..1_400).flat_map(row))));
+        journal.append(&store, SHARD, batch(SHARD, 1, &(0..1_400).flat_map(row).collect::<Vec<_>>()));
         fold(&store, SHARD).unwrap();
         for (series, time) in late {
             fold(&store, SHARD).unwrap();
@@ -126,10 +127,10 @@ proptest! {
             }
         }
         questions.push(sums(40, 0));
-        let without = Vec::from_iter(questions.iter().map(|question| {
+        let without: Vec<_> = questions.iter().map(|question| {
             store.inner.reads().windows.age(Duration::from_secs(7_200));
             ask(&store, question).0
-        }));
+        }).collect();
         for (question, expected) in questions.iter().zip(&without).cycle().take(3 * without.len()) {
             prop_assert!(ask(&store, question).0 == *expected, "{:?}", question);
         }
@@ -175,7 +176,8 @@ const MEMORY: usize = 4 << 20;
 fn filled(dir: &Path) -> ShardStore {
     let store = open(Config { block_rows: 100, ..Config::default() }, dir);
     store.limit_reads(MEMORY);
-    let cells = Vec::from_iter((0..100 * BLOCKS as i64).map(|time| cell(2, time, 1, noise(time))));
+    let cells: Vec<_> =
+        (0..100 * BLOCKS as i64).map(|time| cell(2, time, 1, noise(time))).collect();
     Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
     fold(&store, SHARD).unwrap();
     store
@@ -184,7 +186,8 @@ fn filled(dir: &Path) -> ShardStore {
 #[test]
 fn a_full_cache_serves_what_is_asked_again_and_yields_its_memory() {
     let dir = scratch();
-    let (store, minute) = (filled(dir.path()), Duration::from_secs(60));
+    let store = filled(dir.path());
+    let minute = Duration::from_secs(60);
     let mut others = store.lease();
     others.hold(MEMORY - (128 << 10));
     let refresh = |panels: std::ops::Range<u64>| {

@@ -59,7 +59,10 @@ impl Pass {
             return None;
         }
         let mut next = || bytes.try_get_u64_le().ok();
-        let (began_ns, ended_ns, shard, offset) = (next()?, next()?, ShardId(next()?), next()?);
+        let began_ns = next()?;
+        let ended_ns = next()?;
+        let shard = ShardId(next()?);
+        let offset = next()?;
         let checkpoint = Checkpoint { shard, offset, block: BlockKey::decode(bytes)? };
         Some(Self { began_ns, ended_ns, checkpoint: (shard.0 != u64::MAX).then_some(checkpoint) })
     }
@@ -93,7 +96,8 @@ impl ShardStore {
         let path = self.inner.open.marker_directory().join(FILE);
         let save = move || {
             let file = fs::File::options().write(true).create(true).truncate(false).open(path);
-            let (mut file, bytes) = (file?, pass.encode());
+            let mut file = file?;
+            let bytes = pass.encode();
             file.write_all(&bytes).and_then(|()| file.set_len(bytes.len() as u64))
         };
         if let Ok(Err(error)) = self.inner.executor.run(save).await {
@@ -104,7 +108,8 @@ impl ShardStore {
     /// Begins or continues the verification of a shard.
     #[boxed]
     pub async fn check_begin(&self, checkpoint: Checkpoint) -> Result<ShardCheck, ShardError> {
-        let (inner, shard) = (Arc::clone(&self.inner), checkpoint.shard);
+        let inner = Arc::clone(&self.inner);
+        let shard = checkpoint.shard;
         let look = move || {
             let file = fs::metadata(inner.open.path(shard).join("data.mdb"));
             (file.map_or(0, |file| file.len()), inner.open.is_open(shard))
@@ -126,7 +131,8 @@ impl ShardStore {
     ) -> Result<(u64, Option<VerifyReport>), ShardError> {
         let shard = check.checkpoint.shard;
         let before = std::mem::replace(&mut check.verification, self.verify_begin(shard));
-        let (unread, environment) = (before.unread, before.environment);
+        let unread = before.unread;
+        let environment = before.environment;
         let (after, report) = self.verify_page(before).await?;
         check.verification = after;
         if let (Some(report), Some(suspicion)) = (&report, check.suspicion)
@@ -196,7 +202,8 @@ mod tests {
     fn a_store_that_restarts_every_few_pages_still_verifies_a_large_shard() {
         let dir = scratch();
         fill(dir.path());
-        let (mut checkpoints, mut starts) = (Vec::new(), 0);
+        let mut checkpoints = Vec::new();
+        let mut starts = 0;
         let report = 'starts: loop {
             starts += 1;
             assert!(starts < 20, "it makes no progress: {checkpoints:?}");
@@ -229,7 +236,8 @@ mod tests {
     #[test]
     fn any_cut_or_flip_of_the_progress_file_makes_a_whole_pass_due() {
         let dir = scratch();
-        let (store, path) = (open(tiny(), dir.path()), dir.path().join(FILE));
+        let store = open(tiny(), dir.path());
+        let path = dir.path().join(FILE);
         let saved =
             Pass { began_ns: 5, ended_ns: 3, checkpoint: Some(Checkpoint::start_of(SHARD)) };
         now(store.save_pass(saved));

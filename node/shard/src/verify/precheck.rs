@@ -157,7 +157,8 @@ fn has_all_blocks(txn: &RoTxn<'_>, [runs, ..]: &Tables, state: &StateRecord) -> 
         let Some(key) = BlockKey::decode(key) else { return Ok(false) };
         if key.series > 0 {
             let (blocks, bytes) = found.entry(key.run).or_default();
-            (*blocks, *bytes) = (*blocks + 1, *bytes + block.len() as u64);
+            *blocks = *blocks + 1;
+            *bytes = *bytes + block.len() as u64;
         }
     }
     Ok(state.runs.iter().all(|run| found.get(&run.id) == Some(&(run.blocks, run.bytes))))

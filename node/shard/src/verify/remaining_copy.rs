@@ -36,7 +36,8 @@ impl ShardStore {
             report.problem(ProblemKind::Block, || "damaged blocks wait for their repair".into());
             return Ok(report);
         }
-        let (path, was_open) = (self.inner.open.path(shard), self.inner.open.is_open(shard));
+        let path = self.inner.open.path(shard);
+        let was_open = self.inner.open.is_open(shard);
         let stamp = self.inner.executor.run(move || FileStamp::of(&path).ok()).await?;
         let is_valid = |it: &&Proof| Some(it.stamp) == stamp && it.ended.elapsed() < VALID_FOR;
         if let Some(proof) = slot.proof().as_ref().filter(is_valid) {

@@ -120,7 +120,8 @@ impl RunsCheck {
 
 impl RunCheck {
     fn new(txn: &RoTxn<'_>, [runs, ..]: &Tables, run: u32) -> heed::Result<Self> {
-        let (after, mut report) = (BlockKey::before_blocks(run), VerifyReport::default());
+        let after = BlockKey::before_blocks(run);
+        let mut report = VerifyReport::default();
         let mut versions = None;
         if let Some(value) = runs.get(txn, &BlockKey::versions(run).encode())? {
             match VersionTable::decode(value) {
@@ -154,7 +155,8 @@ impl RunCheck {
         state: &StateRecord,
     ) -> heed::Result<bool> {
         let [runs, ..] = tables;
-        let (from, mut read) = (self.after.encode(), 0);
+        let from = self.after.encode();
+        let mut read = 0;
         for entry in runs.range(txn, &(Bound::Excluded(&from[..]), Bound::Unbounded))? {
             let (key, bytes) = entry?;
             let Some(key) = BlockKey::decode(key) else {

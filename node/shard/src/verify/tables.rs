@@ -133,7 +133,8 @@ impl SeriesCheck {
                 });
                 continue;
             };
-            let (hash, id) = (u64::from_be_bytes(*hash), SeriesId::from_le_bytes(id));
+            let hash = u64::from_be_bytes(*hash);
+            let id = SeriesId::from_le_bytes(id);
             if let Some(key) = series::key_of(txn, tables, id)?
                 && series_hash(&key) != hash
             {
@@ -170,7 +171,8 @@ pub(super) struct IndexCheck {
 
 impl IndexCheck {
     pub(super) fn new(ids: IdSet, expected: Postings) -> Self {
-        let (after, last) = (Vec::new(), (Vec::new(), 0));
+        let after = Vec::new();
+        let last = (Vec::new(), 0);
         Self { after, ids, expected, found: Postings::default(), last }
     }
 
@@ -182,7 +184,8 @@ impl IndexCheck {
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {
         let [.., table, _] = tables;
-        let (mut read, after) = (0, std::mem::take(&mut self.after));
+        let mut read = 0;
+        let after = std::mem::take(&mut self.after);
         for entry in AllEntries::new(txn, table, Bound::Excluded(&after))? {
             let (key, value) = &entry?;
             key[..].clone_into(&mut self.after);
@@ -208,7 +211,8 @@ impl IndexCheck {
             }
         }
         if self.found != self.expected {
-            let (found, expected) = (self.found.count, self.expected.count);
+            let found = self.found.count;
+            let expected = self.expected.count;
             report.problem(ProblemKind::Index, || {
                 format!("the tags of all series make {expected} entries, the index has {found}, or others")
             });

@@ -53,10 +53,12 @@ pub(crate) fn resolve<'a>(
     series: impl Iterator<Item = (u64, &'a Bytes)>,
     all_new: bool,
 ) -> Result<(Vec<SeriesId>, IdAssignment), ShardError> {
-    let (shard, is_format_2) = (work.shard, work.raise_format()?);
+    let shard = work.shard;
+    let is_format_2 = work.raise_format()?;
     let series: Vec<(u64, &Bytes)> = series.collect();
     let mut ids = vec![0; series.len()];
-    let (mut unknown, mut order) = (Vec::new(), Vec::new());
+    let mut unknown = Vec::new();
+    let mut order = Vec::new();
     if all_new {
         unknown.extend(0..series.len() as u32);
     } else {
@@ -129,7 +131,8 @@ impl IdAssignment {
         self.tags = Postings::default();
         let mut done = 0;
         while left > max && done < self.new.len() {
-            let (mut count, mut bytes) = (0, 0);
+            let mut count = 0;
+            let mut bytes = 0;
             for new in &self.new[done..] {
                 if count > 0 && bytes + cost(new) > max {
                     break;
@@ -139,7 +142,8 @@ impl IdAssignment {
             }
             let some = &self.new[done..done + count];
             commit(&mut |txn, tables| series::insert_keys(txn, tables, some, self.is_format_2))?;
-            (done, left) = (done + count, left - bytes);
+            done = done + count;
+            left = left - bytes;
         }
         self.new.drain(..done);
         Ok(())

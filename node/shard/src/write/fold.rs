@@ -67,7 +67,7 @@ fn write(
     let stripped = vec![OnceLock::new(); entries.len()];
     let threads = thread_count(work, entries, grant.bytes());
     let identifier = Identifier::new(&series, grant.bytes());
-    let (gathered, last) = gather_rows(work, (entries, &stripped), &identifier, threads)?;
+    let (gathered, last) = gather_rows(work, entries, &stripped, &identifier, threads)?;
     let Some(last) = last else {
         drop(identifier);
         let Some(entry) = entries.first() else { return Ok(state.applied) };
@@ -87,7 +87,8 @@ fn write_fragments(
     series: &mut SeriesCache,
     bytes: u64,
 ) -> Result<(), ShardError> {
-    let (header, stripped) = (entry.batch.header(), OnceLock::new());
+    let header = entry.batch.header();
+    let stripped = OnceLock::new();
     let deletions = work.store.deletions_for_run(work.slot, header.max_time).map(|it| it.set);
     let measurements =
         sort_by_series::measurements(&entry.batch, (deletions.as_deref(), &stripped), 0);
@@ -101,9 +102,11 @@ fn write_fragments(
         };
     loop {
         work.check_cancelled()?;
-        let (mut gathered, identifier) = (Gathered::default(), Identifier::new(series, bytes));
+        let mut gathered = Gathered::default();
+        let identifier = Identifier::new(series, bytes);
         gathered.add(header.part.version, fragments.take(&identifier));
-        let (unknown, is_last) = (identifier.into_unknown(), fragments.is_empty());
+        let unknown = identifier.into_unknown();
+        let is_last = fragments.is_empty();
         make_live(work, (gathered, unknown), series, 1, is_last.then_some(entry.sequence))?;
         if is_last {
             return Ok(());
@@ -122,7 +125,8 @@ fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory: u64) -> usize {
 /// last batch if there is one. `stripped` has a place for the rest of each batch that loses values to a deletion.
 fn gather_rows<'a>(
     work: Work<'_>,
-    (entries, stripped): (&'a [Arc<Entry>], &'a [OnceLock<EncodedBatch>]),
+    entries: &'a [Arc<Entry>],
+    stripped: &'a [OnceLock<EncodedBatch>],
     identifier: &Identifier<'a>,
     threads: usize,
 ) -> Result<(Gathered, Option<Sequence>), ShardError> {
@@ -146,7 +150,9 @@ fn gather_rows<'a>(
         cells.fetch_add(count as u64, Relaxed);
         (entry, parts)
     };
-    let (mut taken, mut last, mut is_full) = (Gathered::default(), None, false);
+    let mut taken = Gathered::default();
+    let mut last = None;
+    let mut is_full = false;
     let wanted = entries.iter().zip(stripped).take_while(|_| has_room());
     threads::in_order(threads, wanted, read, |(entry, parts)| {
         work.check_cancelled()?;

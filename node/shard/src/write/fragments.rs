@@ -46,16 +46,20 @@ impl<'a> Fragments<'a> {
 
     /// Takes the next rows, until the identifier has no memory left.
     pub(super) fn take(&mut self, identifier: &Identifier<'_>) -> Vec<Part> {
-        let (mut parts, mut key) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut key = Vec::new();
         while identifier.left() > 0
             && let Some((measurement, before)) = self.measurements.last_mut()
         {
-            let (first, mut names, mut counts) = (self.row, Vec::new(), Vec::new());
+            let first = self.row;
+            let mut names = Vec::new();
+            let mut counts = Vec::new();
             while let Some(rest) = measurement.counts.get_mut(self.series) {
                 key.clear();
                 measurement.series.append_key(self.series, &mut key);
                 names.push(identifier.key(&key));
-                let (taken, left) = (before[self.row], identifier.left());
+                let taken = before[self.row];
+                let left = identifier.left();
                 let ends = &before[self.row + 1..=self.row + *rest];
                 let rows = ends.partition_point(|end| end - taken <= left).max(1).min(*rest);
                 counts.push(rows);
@@ -67,11 +71,12 @@ impl<'a> Fragments<'a> {
                     break;
                 }
             }
-            let (times, columns) =
-                (measurement.times[first..self.row].to_vec(), measurement.columns.clone());
+            let times = measurement.times[first..self.row].to_vec();
+            let columns = measurement.columns.clone();
             if self.series == measurement.counts.len() {
                 self.measurements.pop();
-                (self.series, self.row) = (0, 0);
+                self.series = 0;
+                self.row = 0;
             }
             let fragment = LazyMeasurement { series: names.into(), counts, times, columns };
             parts.push(Part::new(fragment, self.version, first));

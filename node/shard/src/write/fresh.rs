@@ -209,7 +209,8 @@ pub(crate) struct Fresh {
 
 impl Fresh {
     pub(crate) fn new(budget: Arc<Budget>) -> Self {
-        let (entries, index) = (VecDeque::new(), Arc::default());
+        let entries = VecDeque::new();
+        let index = Arc::default();
         Self {
             entries,
             bytes: 0,

@@ -145,7 +145,8 @@ impl<'a> Identifier<'a> {
     }
 
     fn check(&self, list: EncodedSeries<'a>) -> Result<Checked<'a>, DecodeError> {
-        let (bytes, checksum) = (list.bytes(), crc32fast::hash(list.bytes()));
+        let bytes = list.bytes();
+        let checksum = crc32fast::hash(list.bytes());
         let known = self.lists.locked().get(&checksum).cloned();
         Ok(match known {
             Some((known, names)) if known == bytes => Checked::Known(names),

@@ -66,7 +66,8 @@ pub(super) fn column_bytes<S>(measurement: &LazyMeasurement<S>) -> usize {
 pub(super) fn bytes_before_rows<S>(
     measurement: &LazyMeasurement<S>,
 ) -> Result<Vec<usize>, DecodeError> {
-    let (rows, values) = (measurement.times.len(), sparse_values(&measurement.columns));
+    let rows = measurement.times.len();
+    let values = sparse_values(&measurement.columns);
     let mut units = vec![usize::from(values.is_none()); rows];
     for column in measurement.columns.iter().filter(|_| values.is_some()) {
         column.decode()?.present.runs().flatten().for_each(|row| units[row] += 1);
@@ -192,7 +193,8 @@ pub(crate) fn split_by_field(
             for Range { mut start, end } in column.present.runs() {
                 while start < end {
                     let series = ends.partition_point(|end| *end <= start);
-                    let (rows, own) = (start..end.min(ends[series]), measurement.series[series]);
+                    let rows = start..end.min(ends[series]);
+                    let own = measurement.series[series];
                     start = rows.end;
                     let row = |row| (measurement.times[row], *version);
                     all.entry(own).or_default().add_values(&column, rows, row);
@@ -232,7 +234,9 @@ impl Places {
         }
         let mut order: Vec<(SeriesId, usize)> = series.iter().map(|it| it.0).zip(0..).collect();
         order.sort_unstable();
-        let (mut next, mut spans, mut end) = (vec![0; series.len()], Spans::new(), 0);
+        let mut next = vec![0; series.len()];
+        let mut spans = Spans::new();
+        let mut end = 0;
         for (id, slot) in order {
             next[slot] = end;
             end += series[slot].1;

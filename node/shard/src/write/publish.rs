@@ -95,7 +95,8 @@ fn write_blocks<'a>(
             path: work.shard.path.clone(),
             source: io::Error::new(io::ErrorKind::InvalidData, error),
         })?;
-    let (encoder, limits) = (writer.encoder(), Limits::of(&work.shard.config));
+    let encoder = writer.encoder();
+    let limits = Limits::of(&work.shard.config);
     let encode = |range| sorted.assemble(range, Assembler::new(encoder.fork(), limits));
     threads::in_order(threads, sorted.ranges(threads).into_iter(), encode, |done| {
         writer.append(done?)

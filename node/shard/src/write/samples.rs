@@ -59,7 +59,8 @@ impl SampleLists {
             let at = self.positions.entry(field.id.0).or_insert(usize::MAX);
             if self.lists.get(*at).is_none_or(|it| it.kind != field.kind || it.name != field.name) {
                 *at = self.lists.len();
-                let (name, samples) = (Bytes::copy_from_slice(field.name), Vec::new());
+                let name = Bytes::copy_from_slice(field.name);
+                let samples = Vec::new();
                 self.lists.push(SampleList { id: field.id, name, kind: field.kind, samples });
             }
             self.lists[*at].samples.extend(rows.by_ref().take(field.rows).map(|row| Sample {
@@ -90,7 +91,8 @@ impl SampleList {
             (sample.series, sample.time) == (kept.series, kept.time)
                 && (sample.version < kept.version || sample.bits == kept.bits)
         });
-        let (mut spans, mut end) = (Spans::new(), 0);
+        let mut spans = Spans::new();
+        let mut end = 0;
         for span in samples.chunk_by(|a, b| a.series == b.series && a.time < b.time) {
             // The memory limit of a fold keeps all counts within u32.
             let rows = end..end + span.len() as u32;

@@ -202,7 +202,8 @@ impl SeriesCache {
     /// Empties the cache and returns its memory to the budget.
     fn clear(&mut self) {
         self.tables.iter_mut().for_each(|table| *table = Table::default());
-        (self.complete, self.refused) = (false, 0);
+        self.complete = false;
+        self.refused = 0;
         self.memory.resize(0);
     }
 }

@@ -66,7 +66,8 @@ pub(super) fn measurements<'a>(
     (deletions, stripped): (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
     most_rows: usize,
 ) -> Result<(Vec<LazyMeasurement<EncodedSeries<'a>>>, Samples<'a>), StripError> {
-    let (part, (measurements, samples)) = (batch.header().part, batch.decode_samples(most_rows)?);
+    let part = batch.header().part;
+    let (measurements, samples) = batch.decode_samples(most_rows)?;
     let Some(deletions) = deletions else { return Ok((measurements, samples)) };
     let place = |series: EncodedSeries<'a>| (part.policy, series.measurement());
     let may_cover = measurements.iter().any(|it| {

@@ -88,7 +88,8 @@ struct OnPanic<'a>(&'a Stalls, ShardId);
 impl Drop for OnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let (shard, cause) = (self.1, "a fold panicked; restart the node".into());
+            let shard = self.1;
+            let cause = "a fold panicked; restart the node".into();
             self.0.0.locked().insert(shard, Stall { shard, cause, is_full: false, is_hung: false });
         }
     }
@@ -109,7 +110,8 @@ impl Inner {
     /// Whether a write of this size would have to wait for folds. With `slow_fresh_percent` at 100, the operator has
     /// asked that writes wait for a whole fold, however long it takes.
     fn is_memory_short(&self, bytes: u64) -> bool {
-        let (percent, budget) = (self.config.slow_fresh_percent, &self.budget);
+        let percent = self.config.slow_fresh_percent;
+        let budget = &self.budget;
         percent < 100 && budget.used().saturating_add(bytes) > share(budget.limit(), percent)
     }
 

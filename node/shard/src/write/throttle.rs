@@ -69,7 +69,8 @@ impl FoldRate {
             let keep = (-passed / RATE_WINDOW.as_secs_f64()).exp();
             let rate = folded.saturating_sub(self.folded) as f64 / passed;
             self.bytes_per_s = self.bytes_per_s * keep + rate * (1.0 - keep);
-            (self.sampled, self.folded) = (now, folded);
+            self.sampled = now;
+            self.folded = folded;
         }
     }
 }
@@ -132,7 +133,8 @@ impl Throttle {
         }
         let headroom = budget.admit(bytes, 100).ok_or(MAX_SLEEP)?;
         // Unused rate is not saved up for later bursts.
-        (schedule.last, schedule.bytes) = (due.max(now), bytes);
+        schedule.last = due.max(now);
+        schedule.bytes = bytes;
         Ok(headroom)
     }
 }
@@ -140,7 +142,8 @@ impl Throttle {
 impl Schedule {
     /// The time at which the next write may be admitted.
     fn due(&self, budget: &Budget, slow: u64) -> Instant {
-        let (limit, used) = (budget.limit(), budget.used());
+        let limit = budget.limit();
+        let used = budget.used();
         if used < slow {
             return self.last;
         }
@@ -216,7 +219,8 @@ mod tests {
                 waits
             });
         }
-        let (mut most, mut waits) = (0, Vec::new());
+        let mut most = 0;
+        let mut waits = Vec::new();
         loop {
             tokio::select! {
                 writer = writers.join_next() => match writer {
@@ -253,7 +257,8 @@ mod tests {
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut writers = tokio::task::JoinSet::new();
         for number in 0..3 {
-            let (budget, order) = (Arc::clone(&budget), Arc::clone(&order));
+            let budget = Arc::clone(&budget);
+            let order = Arc::clone(&order);
             writers.spawn(async move {
                 // The first write is the largest, and the smaller ones must not overtake it.
                 let headroom = budget.throttle().admit(&budget, 300 / (number + 1), 750).await;

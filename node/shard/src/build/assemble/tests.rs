@@ -61,7 +61,8 @@ fn assemble_encoded(
     batches: &[EncodedBatch],
     limits: Limits,
 ) -> (Vec<RowGroup>, Vec<Bytes>, Content) {
-    let (mut gathered, mut model) = (Gathered::default(), Content::new());
+    let mut gathered = Gathered::default();
+    let mut model = Content::new();
     let cache = SeriesCache::new(0, &quorate_memory::Counter::new(0), true);
     let stripped = std::sync::OnceLock::new();
     let identifier = Identifier::new(&cache, u64::MAX);
@@ -91,7 +92,8 @@ proptest! {
         rows in 1_usize..9, bytes in 1_usize..3000,
     ) {
         let (groups, keys, model) = assemble(&batches, Limits { rows, bytes });
-        let (mut found, mut values) = (Content::new(), 0);
+        let mut found = Content::new();
+        let mut values = 0;
         let mut last = (0, i64::MIN);
         let mut groups_of: BTreeMap<SeriesId, Vec<usize>> = BTreeMap::new();
         for group in &groups {
@@ -181,8 +183,8 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
             let values = Values::Integer(vec![series.into(); SERIES as usize]);
             Column { field: FieldId(time * SERIES + series), name: "v".into(), present, values }
         };
-        let (times, versions) =
-            (vec![time.into(); SERIES as usize], vec![Version(1); SERIES as usize]);
+        let times = vec![time.into(); SERIES as usize];
+        let versions = vec![Version(1); SERIES as usize];
         Source::of_rows(Rows { times, versions, columns: (0..SERIES).map(column).collect() })
     };
     let mut sources = Sources::default();
@@ -195,7 +197,7 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
         }
     }
     let groups = assembler.finish(&mut sources).unwrap().0;
-    assert_eq!(Vec::from_iter(groups.iter().map(|group| group.spans.len())), [128, 72]);
+    assert_eq!(groups.iter().map(|group| group.spans.len()).collect::<Vec<_>>(), [128, 72]);
     let values = groups.iter().flat_map(|group| &group.columns).map(|it| it.present.count());
     assert_eq!(values.sum::<usize>(), 400);
 }
@@ -203,10 +205,12 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
 #[test]
 fn a_long_series_is_cut_at_the_ends_of_weeks_into_groups_of_a_thousand_rows_or_more() {
     let lengths = |weekly: u32, weeks: u32| {
-        let (monday, rows) = (group_bounds(0, WEEK).1, (weekly * weeks) as usize);
+        let monday = group_bounds(0, WEEK).1;
+        let rows = (weekly * weeks) as usize;
         let step = WEEK.cast_signed() / i64::from(weekly);
-        let times = Vec::from_iter((0..).take(rows).map(|row| monday + row * step));
-        let (present, values) = (Presence::all(rows), Values::Integer(times.clone()));
+        let times: Vec<_> = (0..).take(rows).map(|row| monday + row * step).collect();
+        let present = Presence::all(rows);
+        let values = Values::Integer(times.clone());
         let columns = vec![Column { field: FieldId(1), name: "v".into(), present, values }];
         let mut sources = Sources::default();
         let source =
@@ -218,7 +222,7 @@ fn a_long_series_is_cut_at_the_ends_of_weeks_into_groups_of_a_thousand_rows_or_m
             assembler.add(&mut sources, source, piece).unwrap();
         }
         let groups = assembler.finish(&mut sources).unwrap().0;
-        Vec::from_iter(groups.iter().map(|group| group.times.len()))
+        groups.iter().map(|group| group.times.len()).collect::<Vec<_>>()
     };
     assert_eq!(lengths(504, 5), [1_008, 1_008, 504]);
     assert_eq!(lengths(100, 12), [1_200], "the rest would be tiny");

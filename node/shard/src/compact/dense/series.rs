@@ -40,7 +40,8 @@ impl<'a> DraftSeries<'a> {
     pub(super) fn new(work: Work<'a>, is_format_2: bool, memory: usize) -> Self {
         let [postings, hashes] =
             ["postings", "hashes"].map(|name| Sorter::new(work.shard.path.join(name)));
-        let (tables, packer) = (Appender::new(work), is_format_2.then(KeyPacker::default));
+        let tables = Appender::new(work);
+        let packer = is_format_2.then(KeyPacker::default);
         Self { tables, count: 0, packer, recent: Vec::new(), bytes: 0, memory, postings, hashes }
     }
 
@@ -78,7 +79,7 @@ impl<'a> DraftSeries<'a> {
     fn end_stretch(&mut self) -> (Postings, impl Iterator<Item = Entry> + use<>) {
         let recent = std::mem::take(&mut self.recent);
         self.bytes = 0;
-        let mut hashes = Vec::from_iter(recent.iter().map(|(id, key)| (series_hash(key), *id)));
+        let mut hashes: Vec<_> = recent.iter().map(|(id, key)| (series_hash(key), *id)).collect();
         hashes.sort_unstable();
         let entry =
             |(hash, id): (u64, u64)| (hash.to_be_bytes().to_vec(), id.to_le_bytes().to_vec());

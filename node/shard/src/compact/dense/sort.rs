@@ -63,7 +63,7 @@ impl Sorter {
         let Some(file) = &self.file else { return last.try_for_each(each) };
         let buffer = (memory / self.stretches.len().max(1)).clamp(512, 64 << 10);
         let reader = |bytes| BufReader::with_capacity(buffer, Stretch { file, bytes });
-        let mut readers = Vec::from_iter(self.stretches.iter().cloned().map(reader));
+        let mut readers: Vec<_> = self.stretches.iter().cloned().map(reader).collect();
         let count = readers.len() + 1;
         let mut next = |at: usize| {
             let entry = readers.get_mut(at).map_or_else(|| Ok(last.next()), read);
@@ -101,7 +101,8 @@ fn read(reader: &mut BufReader<Stretch<'_>>) -> io::Result<Option<Entry>> {
     if reader.buffer().is_empty() && reader.get_ref().bytes.is_empty() {
         return Ok(None);
     }
-    let (mut record, mut checksum) = (vec![0; 4], [0; 4]);
+    let mut record = vec![0; 4];
+    let mut checksum = [0; 4];
     reader.read_exact(&mut record)?;
     let [key, value] =
         [0, 2].map(|at| usize::from(u16::from_le_bytes([record[at], record[at + 1]])));

@@ -97,7 +97,8 @@ impl<'a> Sieve<'a> {
         deletions: &'a ShardDeletions,
         next: SeriesId,
     ) -> Result<Self, ShardError> {
-        let (env, mut series) = (&work.shard.env, IdSet::default());
+        let env = &work.shard.env;
+        let mut series = IdSet::default();
         for first in (1..next).step_by(KEYS) {
             work.check_cancelled()?;
             work.yield_cpu();
@@ -122,7 +123,9 @@ impl<'a> Sieve<'a> {
     /// Counts what a purge would free in these runs. A series that has no rows at all counts too, because it takes up
     /// the index.
     pub(super) fn examine(&self, runs: &[Run]) -> Result<Covered, CursorError> {
-        let (shard, mut alive, mut bytes) = (self.work.shard, IdSet::default(), 0);
+        let shard = self.work.shard;
+        let mut alive = IdSet::default();
+        let mut bytes = 0;
         if self.series.is_empty() {
             return Ok(Covered::default());
         }
@@ -174,7 +177,8 @@ impl<'a> Sieve<'a> {
         versions: Option<&VersionTable>,
     ) -> Result<Option<Caught>, CursorError> {
         let (first, last) = view.time_range();
-        let (mut reached, reach) = (self.keys(view)?, Reach::of(&(first..=last), Version(0)));
+        let mut reached = self.keys(view)?;
+        let reach = Reach::of(&(first..=last), Version(0));
         reached.retain(|(_, key)| self.deletions.reaches(key, reach));
         if reached.is_empty() {
             return Ok(None);
@@ -183,7 +187,8 @@ impl<'a> Sieve<'a> {
         let groups = groups.ok_or_else(|| damaged(block))?;
         let cuts = reached.into_iter().filter_map(|(series, key)| {
             let own = groups.iter().filter_map(|it| Some(it.rows_of(it.span_of(series)?)));
-            let (mut rest, mut covered) = (Vec::from_iter(own), 0);
+            let mut rest = Vec::from_iter(own);
+            let mut covered = 0;
             for rows in &mut rest {
                 let before = values(&rows.columns);
                 self.deletions.apply(&key, rows);
@@ -214,7 +219,8 @@ impl<'a> Sieve<'a> {
 pub(super) fn block_keys(shard: &OpenShard, run: &Run) -> Result<Vec<BlockKey>, CursorError> {
     let start = BlockKey::before_blocks(run.id).encode();
     let keys = shard.env.read(|txn, [runs, ..]| {
-        let (wrap, mut keys) = (|error| shard.env.wrap(error), Vec::new());
+        let wrap = |error| shard.env.wrap(error);
+        let mut keys = Vec::new();
         for entry in
             runs.range(txn, &(Bound::Excluded(&start[..]), Bound::Unbounded)).map_err(wrap)?
         {

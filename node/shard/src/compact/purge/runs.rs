@@ -99,7 +99,9 @@ impl<'a> RunCopier<'a> {
                     let list = self.source.with_shared(run.id, None, copy)?;
                     writer.add_shared(slot, list.ok_or_else(|| damaged(&block))?)?;
                 }
-                let (series, times, rows) = (key.series, view.time_range(), view.rows());
+                let series = key.series;
+                let times = view.time_range();
+                let rows = view.rows();
                 writer.push(key.start, EncodedGroup { series, times, rows, bytes: block.bytes })?;
             }
             self.take_room(writer.bytes() - written)?;
@@ -151,8 +153,8 @@ fn add_rest(
     Caught { groups, cuts }: Caught,
 ) -> Result<(), ShardError> {
     let limits = Limits::dense(&work.store.config);
-    let (mut assembler, mut sources) =
-        (Assembler::new(writer.encoder(), limits), Sources::default());
+    let mut assembler = Assembler::new(writer.encoder(), limits);
+    let mut sources = Sources::default();
     // Bundles have one series, which has a cut, so any of them gives the series of the block.
     let mut block = groups.into_iter().next().unwrap_or_default();
     let spans = std::mem::take(&mut block.spans);

@@ -17,7 +17,8 @@ fn pool(store: &ShardStore, idle: u32) -> Pool {
 fn merges_continue_beside_a_dense_pass() {
     let dir = scratch();
     let store = open(tiny(), dir.path());
-    let (mut journal, pool) = (Journal::default(), Pool { compactions: 2, ..pool(&store, 0) });
+    let mut journal = Journal::default();
+    let pool = Pool { compactions: 2, ..pool(&store, 0) };
     let mut write = |shard| {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
         fold(&store, shard).unwrap();
@@ -41,7 +42,8 @@ fn a_shard_with_too_many_runs_is_merged_before_it_is_folded_unless_that_fails() 
     let dir = scratch();
     let config = Config { max_runs: 2, fold_bytes: 1, ..tiny() };
     let store = open(config, dir.path());
-    let (mut journal, inner) = (Journal::default(), &store.inner);
+    let mut journal = Journal::default();
+    let inner = &store.inner;
     let pool = pool(&store, 0);
     let mut write = |version| {
         let batch = batch(SHARD, version, &[cell(1, version as i64, 0, 1)]);
@@ -73,7 +75,8 @@ fn a_shard_with_too_many_runs_is_merged_before_it_is_folded_unless_that_fails() 
 fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() {
     let dir = scratch();
     let store = open(tiny(), dir.path());
-    let (mut journal, pool) = (Journal::default(), pool(&store, 1));
+    let mut journal = Journal::default();
+    let pool = pool(&store, 1);
     let shards = [1, 2, 3].map(ShardId);
     let mut write = |shard, time| {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, time, 0, 1)]));
@@ -124,7 +127,8 @@ fn after_a_fold_healing_has_the_shard_for_as_long_unless_it_ends_first() {
                 std::thread::sleep(FOLD);
             }
         });
-    let (mut journal, pool) = (Journal::default(), pool(&store, 0));
+    let mut journal = Journal::default();
+    let pool = pool(&store, 0);
     let mut write = || journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
     let merge = Job::Merge({
         write();
@@ -147,7 +151,8 @@ fn after_a_fold_healing_has_the_shard_for_as_long_unless_it_ends_first() {
 async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
     let dir = scratch();
     let store = open(Config { fold_bytes: 1, ..tiny() }, dir.path());
-    let (mut journal, pool) = (Journal::default(), Arc::new(pool(&store, 0)));
+    let mut journal = Journal::default();
+    let pool = Arc::new(pool(&store, 0));
     let shards = [1, 2].map(ShardId);
     for shard in shards {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
@@ -167,7 +172,8 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
 fn folds_of_a_trickle(every: i64, each_tick: impl Fn(&ShardStore)) -> Vec<i64> {
     let dir = scratch();
     let store = open(Config::default(), dir.path());
-    let (mut journal, pool) = (Journal::default(), pool(&store, u32::MAX));
+    let mut journal = Journal::default();
+    let pool = pool(&store, u32::MAX);
     let mut folded_at = Vec::new();
     for tick in 0..200 {
         if tick < 130 && tick % every == 0 {
@@ -213,7 +219,7 @@ async fn much_is_folded_when_its_writes_pause_and_little_waits_for_its_age() {
     let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
     for time in 0..10 {
         for (shard, rows) in shards.into_iter().zip([100, 1]) {
-            let cells = Vec::from_iter((0..rows).map(|row| cell(1, 100 * time + row, 0, 1)));
+            let cells: Vec<_> = (0..rows).map(|row| cell(1, 100 * time + row, 0, 1)).collect();
             journal.append(&store, shard, batch(shard, 1, &cells));
         }
         sleep(Duration::from_millis(490)).await;
@@ -228,7 +234,8 @@ async fn a_merge_that_has_made_an_unreadable_block_rests_while_folds_go_on() {
     let dir = scratch();
     let store =
         open(Config { max_runs: 2, fold_bytes: 1, merge_runs: 2, ..Config::default() }, dir.path());
-    let (mut journal, pool) = (Journal::default(), pool(&store, 0));
+    let mut journal = Journal::default();
+    let pool = pool(&store, 0);
     let mut write = |time| {
         let cells = [cell(1, time, 0, 1), cell(1, time + 1, 0, 1)];
         journal.append(&store, SHARD, batch(SHARD, 1, &cells));

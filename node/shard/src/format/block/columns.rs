@@ -31,7 +31,8 @@ pub(super) fn encode(
     options: Options<'_>,
     scratch: &mut Scratch,
 ) {
-    let (present, density) = (&column.present, options.density);
+    let present = &column.present;
+    let density = options.density;
     bits::encode(out, present);
     match &column.values {
         Values::Float(values) => {
@@ -105,7 +106,8 @@ pub(super) fn decode(
     rows: &Excerpt,
 ) -> Result<Column, BlockError> {
     let (mut reader, present) = open(section, head, rows.count)?;
-    let (field, name) = (head.field, head.name.clone());
+    let field = head.field;
+    let name = head.name.clone();
     if present.is_all() {
         let values = decode_values(&mut reader, head.kind, rows, &present)?;
         return Ok(Column { field, name, present: Presence::all(values.len()), values });
@@ -229,9 +231,9 @@ mod tests {
 
     #[test]
     fn only_a_dense_pass_compresses_floats_of_full_precision() {
-        let full = Vec::from_iter((0..2_000).map(|at| 40.0 * f64::from(at).sin()));
-        let single = Vec::from_iter(full.iter().map(|value| f64::from(*value as f32)));
-        let steps = Vec::from_iter((0..2_000).map(|at| full[at / 50]));
+        let full: Vec<_> = (0..2_000).map(|at| 40.0 * f64::from(at).sin()).collect();
+        let single: Vec<_> = full.iter().map(|value| f64::from(*value as f32)).collect();
+        let steps: Vec<_> = (0..2_000).map(|at| full[at / 50]).collect();
         for (values, density, encoding) in [
             (&full, Density::Balanced, RAW),
             (&full, Density::Dense, DENSE),

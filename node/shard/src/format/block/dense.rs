@@ -45,7 +45,8 @@ pub(super) fn likely_orders<T: Copy>(numbers: &[T], key: impl Fn(T) -> u64) -> O
     // An odd step does not fall in with the most common periods.
     let sample = numbers.windows(3).step_by((numbers.len() / SAMPLE) | 1);
     let base = sample.clone().map(|three| key(three[2])).min().unwrap_or(0);
-    let (mut bits, count) = ([0; MAX_ORDER + 1], sample.len() as u64);
+    let mut bits = [0; MAX_ORDER + 1];
+    let count = sample.len() as u64;
     for three in sample {
         let [a, b, c] = [three[0], three[1], three[2]].map(&key);
         let first = c.wrapping_sub(b);
@@ -112,7 +113,8 @@ pub(super) fn decode<T: Number + Default>(
     reader: &mut Reader<'_>,
     excerpt: &Excerpt,
 ) -> Result<Vec<T>, BlockError> {
-    let (count, needed) = (excerpt.count, excerpt.needed());
+    let count = excerpt.count;
+    let needed = excerpt.needed();
     const DAMAGED: BlockError = BlockError::Invalid("a chunk of dense numbers is damaged");
     let bytes = reader.rest();
     let (file, rest) = FileDecompressor::new(bytes).map_err(|_| DAMAGED)?;

@@ -59,9 +59,12 @@ impl Excerpt {
         (spans, times, count): (&[Span], &[i64], usize),
         wanted: &WantedRows,
     ) -> (Self, Vec<Span>) {
-        let (mut ranges, mut kept, mut end) = (Vec::<Range<usize>>::new(), Vec::new(), 0);
+        let mut ranges = Vec::<Range<usize>>::new();
+        let mut kept = Vec::new();
+        let mut end = 0;
         for span in spans.iter().filter(|span| wanted.has_series(span.series)) {
-            let (start, own) = (span.range().start, &times[span.range()]);
+            let start = span.range().start;
+            let own = &times[span.range()];
             let before = |time: i64| start + own.partition_point(|row| *row < time);
             let rows = match (before(wanted.times.start)..before(wanted.times.end), wanted.only) {
                 (rows, _) if rows.is_empty() => continue,
@@ -85,8 +88,11 @@ impl Excerpt {
         let count = present.count();
         let Some(rows) = self.ranges() else { return (Self::whole(count), present) };
         // Both lists ascend, so one pass finds where they overlap. `passed` counts the values before the current run.
-        let (mut runs, mut passed) = (present.runs().peekable(), 0);
-        let (mut ranges, mut kept, mut row) = (Vec::new(), Presence::all(0), 0);
+        let mut runs = present.runs().peekable();
+        let mut passed = 0;
+        let mut ranges = Vec::new();
+        let mut kept = Presence::all(0);
+        let mut row = 0;
         for rows in rows {
             while let Some(run) = runs.peek().filter(|run| run.start < rows.end).cloned() {
                 let both = run.start.max(rows.start)..run.end.min(rows.end);

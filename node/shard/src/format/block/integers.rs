@@ -41,7 +41,8 @@ pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
 pub(super) fn encode_for_all_columns(
     out: &mut Vec<u8>,
     numbers: &[i64],
-    (density, width): (Density, usize),
+    density: Density,
+    width: usize,
 ) {
     encode_within(out, numbers, density, (ROW_BITS * width).min(VALUE_BITS));
 }
@@ -107,7 +108,8 @@ impl Steady {
     /// Recognises what [`Self::encode`] has written for `count` integers.
     pub(super) fn parse(bytes: &[u8], count: usize) -> Option<Self> {
         let mut reader = Reader::new(bytes.strip_prefix(&[DENSE_16])?);
-        let (first, step) = (reader.zigzag().ok()?, reader.varint().ok()?.cast_signed());
+        let first = reader.zigzag().ok()?;
+        let step = reader.varint().ok()?.cast_signed();
         Self::new(first, step, count).filter(|_| Some(reader.rest()) == dense::counting())
     }
 
@@ -147,11 +149,12 @@ fn encode_dense(out: &mut Vec<u8>, numbers: &[i64]) {
             break;
         }
     }
-    let (factor, start) = (factor.max(1), out.len());
+    let factor = factor.max(1);
+    let start = out.len();
     let is_done = match most.abs_diff(base) / factor {
-        0..=0xffff => compress(out, DENSE_16, numbers, (base, factor), |it| it as u16),
-        0x1_0000..=0xffff_ffff => compress(out, DENSE_32, numbers, (base, factor), |it| it as u32),
-        _ => compress(out, DENSE_64, numbers, (base, factor), |it| it),
+        0..=0xffff => compress(out, DENSE_16, numbers, base, factor, |it| it as u16),
+        0x1_0000..=0xffff_ffff => compress(out, DENSE_32, numbers, base, factor, |it| it as u32),
+        _ => compress(out, DENSE_64, numbers, base, factor, |it| it),
     };
     if !is_done {
         out.truncate(start);
@@ -163,7 +166,8 @@ fn compress<T: pco::data_types::Number + Into<u64>>(
     out: &mut Vec<u8>,
     encoding: u8,
     numbers: &[i64],
-    (base, factor): (i64, u64),
+    base: i64,
+    factor: u64,
     narrow: impl Fn(u64) -> T,
 ) -> bool {
     out.push(encoding);
@@ -205,7 +209,8 @@ pub(super) fn decode_excerpt(
         reader: &mut Reader<'_>,
         excerpt: &Excerpt,
     ) -> Result<Vec<i64>, BlockError> {
-        let (base, factor) = (reader.zigzag()?, reader.varint()?);
+        let base = reader.zigzag()?;
+        let factor = reader.varint()?;
         let numbers = dense::decode::<T>(reader, excerpt)?.into_iter();
         let number =
             |number: T| base.wrapping_add(number.into().wrapping_mul(factor).cast_signed());

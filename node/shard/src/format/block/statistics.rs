@@ -161,7 +161,8 @@ fn extremes<'a, T>(
     order: impl Fn(&T, &T) -> std::cmp::Ordering,
 ) -> Option<(&'a T, &'a T)> {
     let first = values.get(present.runs().next()?.start)?;
-    let (mut min, mut max) = (first, first);
+    let mut min = first;
+    let mut max = first;
     for run in present.runs() {
         for value in &values[run] {
             min = if order(value, min).is_lt() { value } else { min };

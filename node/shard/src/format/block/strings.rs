@@ -77,7 +77,8 @@ fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], options: Options<'_>) ->
     integers::encode(out, &lengths, options.density);
     let start = out.len();
     values.iter().for_each(|value| out.extend_from_slice(value.as_ref()));
-    let (plain, mut shorter) = (&out[start..], Vec::new());
+    let plain = &out[start..];
+    let mut shorter = Vec::new();
     let is_compressed =
         options.is_format_2 && plain.len() >= SHORT && compressed::put(&mut shorter, plain);
     // A small gain is not worth the time of every read.

@@ -170,7 +170,8 @@ fn dense_random_walks_are_small() {
     let len = walk.len();
     let group = solo(walk);
     let bytes = |density| encoded(&group, None, density).len();
-    let (cheap, dense) = (bytes(Density::Cheap), bytes(Density::Dense));
+    let cheap = bytes(Density::Cheap);
+    let dense = bytes(Density::Dense);
     assert!(dense * 100 < len * 45, "{dense} bytes for {len} rows");
     assert!(cheap * 100 < len * 90, "{cheap} bytes for {len} rows");
 }

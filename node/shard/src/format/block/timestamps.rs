@@ -34,7 +34,7 @@ pub(super) fn encode(
     scratch.clear();
     times::distances(times, spans.iter().map(|span| span.rows.len()), scratch);
     out.push(DISTANCES);
-    integers::encode_for_all_columns(out, scratch, (density, width));
+    integers::encode_for_all_columns(out, scratch, density, width);
     // Times that take less than a bit each are regular, and those that take two bytes have hardly any interval.
     let least = match density {
         Density::Cheap => usize::MAX,
@@ -131,8 +131,9 @@ mod tests {
         ) {
             let gap = gap.map_or(i64::MAX, |it| 1 + it.index(rows as usize - 1) as i64);
             let time = |row: i64| first + (row + i64::from(row >= gap)) * step;
-            let times = Vec::from_iter((0..rows.into()).map(time));
-            let (mut out, spans) = (Vec::new(), [Span { series: 1, rows: 0..rows }]);
+            let times: Vec<_> = (0..rows.into()).map(time).collect();
+            let mut out = Vec::new();
+            let spans = [Span { series: 1, rows: 0..rows }];
             encode(&mut out, &times, &spans, (Density::Cheap, 1), &mut Vec::new());
             prop_assert_eq!(&decode(&out, &spans, times.len()).unwrap().0, &times);
             let is_steady = gap == i64::MAX && (64..=65_536).contains(&rows);
@@ -148,10 +149,10 @@ mod tests {
     #[test]
     fn regular_times_of_an_open_shard_are_compressed_only_beside_few_values() {
         let span = |at: u32| Span { series: at.into(), rows: 140 * at..140 * (at + 1) };
-        let spans = Vec::from_iter((0..30).map(span));
+        let spans: Vec<_> = (0..30).map(span).collect();
         // Some series begin a little later than others.
         let time = |row: i64| (row % 140 + row / 140 % 4 / 3) * 10_000_000_000;
-        let times = Vec::from_iter((0..30 * 140).map(time));
+        let times: Vec<_> = (0..30 * 140).map(time).collect();
         let encoded = |density| {
             let mut out = Vec::new();
             encode(&mut out, &times, &spans, density, &mut Vec::new());

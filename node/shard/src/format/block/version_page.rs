@@ -22,7 +22,8 @@ pub(crate) const fn slot(page: usize) -> i64 {
 
 /// The entry of a page with these ascending versions.
 pub(crate) fn encode(page: usize, versions: &[Version]) -> Vec<u8> {
-    let (first, last) = (versions[0].0, versions[versions.len() - 1].0);
+    let first = versions[0].0;
+    let last = versions[versions.len() - 1].0;
     let step = (last - first) / (versions.len() as u64 - 1).max(1);
     let offsets = (0..).zip(versions).map(|(at, it)| it.0.wrapping_sub(first + at * step));
     let least = offsets.clone().map(u64::cast_signed).min().unwrap_or(0).cast_unsigned();
@@ -31,12 +32,15 @@ pub(crate) fn encode(page: usize, versions: &[Version]) -> Vec<u8> {
     let mut out = vec![(versions.len() - 1) as u8, width as u8];
     out.extend_from_slice(&first.wrapping_add(least).to_le_bytes());
     put_varint(&mut out, step);
-    let (mut bits, mut count) = (0_u128, 0);
+    let mut bits = 0_u128;
+    let mut count = 0;
     for offset in offsets {
-        (bits, count) = (bits | u128::from(offset) << count, count + width);
+        bits = bits | u128::from(offset) << count;
+        count = count + width;
         while count >= 8 {
             out.push(bits as u8);
-            (bits, count) = (bits >> 8, count - 8);
+            bits = bits >> 8;
+            count = count - 8;
         }
     }
     out.extend((count > 0).then_some(bits as u8));
@@ -61,8 +65,10 @@ impl<'a> Page<'a> {
     /// Reads the content of an entry.
     pub(crate) fn decode(content: &'a [u8]) -> Result<Self, BlockError> {
         let mut reader = Reader::new(content);
-        let (count, width) = (usize::from(reader.u8()?) + 1, usize::from(reader.u8()?));
-        let (base, step) = (u64::from_le_bytes(reader.array()?), reader.varint()?);
+        let count = usize::from(reader.u8()?) + 1;
+        let width = usize::from(reader.u8()?);
+        let base = u64::from_le_bytes(reader.array()?);
+        let step = reader.varint()?;
         let bits = reader.rest();
         if width > 64 || bits.len() != (count * width).div_ceil(8) {
             return Err(BlockError::Invalid("a page of versions has a wrong length"));
@@ -71,7 +77,8 @@ impl<'a> Page<'a> {
     }
 
     pub(crate) fn get(&self, at: usize) -> Option<Version> {
-        let (start, mut word) = (at * self.width, [0; 16]);
+        let start = at * self.width;
+        let mut word = [0; 16];
         let bytes = self.bits.get(start / 8..).filter(|_| at < self.count)?;
         let len = bytes.len().min(word.len());
         word[..len].copy_from_slice(&bytes[..len]);
@@ -82,7 +89,8 @@ impl<'a> Page<'a> {
 
     /// The position of a version.
     pub(crate) fn find(&self, version: Version) -> Option<usize> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while low < high {
             let middle = usize::midpoint(low, high);
             if self.get(middle)? < version { low = middle + 1 } else { high = middle }
@@ -98,7 +106,8 @@ pub(super) fn resolve(shared: Shared<'_>, places: Vec<i64>) -> Result<Vec<Versio
     let mut recent: [Option<(usize, Page<'_>)>; 64] = [const { None }; 64];
     let version = |place: i64| {
         let place = usize::try_from(place).map_err(|_| ABSENT)?;
-        let (number, at) = (place / VERSIONS, place % VERSIONS);
+        let number = place / VERSIONS;
+        let at = place % VERSIONS;
         let version = match &mut recent[number % 64] {
             Some((known, page)) if *known == number => page.get(at),
             other => other.insert((number, Page::of(shared, number)?)).1.get(at),

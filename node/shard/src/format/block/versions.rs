@@ -101,14 +101,14 @@ pub(super) fn encode_rows(
     if let Some(shared) = shared
         && shared.look_up(versions, places)
     {
-        integers::encode_for_all_columns(out, places, (density, width));
+        integers::encode_for_all_columns(out, places, density, width);
         return if shared.is_paged() { PAGED_VERSIONS } else { TABLE_VERSIONS };
     }
     let table = VersionTable::new(versions.to_vec());
     put_table(out, &table.0, density);
     if table.0.len() > 1 {
         look_up(versions, &table.0, places);
-        integers::encode_for_all_columns(out, places, (density, width));
+        integers::encode_for_all_columns(out, places, density, width);
     }
     OWN_VERSIONS
 }
@@ -138,7 +138,8 @@ fn look_up(versions: &[Version], table: &[Version], places: &mut Vec<i64>) -> bo
 pub(super) fn decode_rows(
     section: &[u8],
     rows: usize,
-    (kind, shared): (u8, Shared<'_>),
+    kind: u8,
+    shared: Shared<'_>,
 ) -> Result<Vec<Version>, BlockError> {
     let mut reader = Reader::new(section);
     let own;

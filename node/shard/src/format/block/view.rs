@@ -73,7 +73,7 @@ impl Body<'_> {
 
     fn versions(&self, shared: Shared<'_>) -> Result<Vec<Version>, BlockError> {
         let section = shared.section(self.versions, self.flags & VERSIONS_IN_LIST != 0)?;
-        versions::decode_rows(section, self.rows, (self.flags & VERSIONS_MASK, shared))
+        versions::decode_rows(section, self.rows, self.flags & VERSIONS_MASK, shared)
     }
 }
 
@@ -131,13 +131,15 @@ impl<'a> View<'a> {
         if !is_known {
             return Err(BlockError::Invalid("a kind of versions is unknown"));
         }
-        let (times, versions) = (reader.varint()?, reader.varint()?);
+        let times = reader.varint()?;
+        let versions = reader.varint()?;
         // A column takes at least nine bytes for its id, type, name, statistics flag and length.
         let count = reader.count(9)?;
         if count == 0 {
             return Err(BlockError::Invalid("a block has no columns"));
         }
-        let (solo, first) = ((self.spans.len() == 1).then_some(self.range), self.heads.len());
+        let solo = (self.spans.len() == 1).then_some(self.range);
+        let first = self.heads.len();
         self.heads.reserve(count);
         let mut lengths = Vec::with_capacity(count);
         for _ in 0..count {
@@ -153,7 +155,8 @@ impl<'a> View<'a> {
             let len = usize::try_from(len).map_err(|_| BlockError::Truncated)?;
             Ok::<_, BlockError>(reader.take(len)?)
         };
-        let (times, versions) = (section(times)?, section(versions)?);
+        let times = section(times)?;
+        let versions = section(versions)?;
         self.columns.reserve(count);
         for len in lengths {
             self.columns.push(section(len)?);
@@ -166,8 +169,9 @@ impl<'a> View<'a> {
     /// that is known from elsewhere.
     pub(crate) fn claimed_start(bytes: &[u8]) -> Option<i64> {
         let mut reader = Reader::new(bytes);
-        let (_checksum, _format, _rows) =
-            (reader.u32().ok()?, reader.u8().ok()?, reader.varint().ok()?);
+        let _checksum = reader.u32().ok()?;
+        let _format = reader.u8().ok()?;
+        let _rows = reader.varint().ok()?;
         read_range(&mut reader).ok().map(|(first, _)| first)
     }
 
@@ -355,9 +359,10 @@ impl<'a> View<'a> {
                     last.columns.push(column);
                     continue;
                 }
-                let times = Vec::from_iter(rows.runs().flat_map(|run| &full.times[run]).copied());
+                let times: Vec<_> = rows.runs().flat_map(|run| &full.times[run]).copied().collect();
                 let versions = rows.runs().filter_map(|run| full.versions.get(run)).flatten();
-                let (spans, versions) = (spans(times.len()), versions.copied().collect());
+                let spans = spans(times.len());
+                let versions = versions.copied().collect();
                 bundles.push(RowGroup { spans, times, versions, columns: vec![column] });
                 last_rows = Some(rows);
             }
@@ -463,7 +468,8 @@ fn read_spans(reader: &mut Reader<'_>, rows: usize) -> Result<Vec<Span>, BlockEr
     let series = packed::decode(reader, count)?;
     let counts = packed::decode(reader, count)?;
     let mut spans: Vec<Span> = Vec::with_capacity(count);
-    let (mut end, mut last) = (0, 0);
+    let mut end = 0;
+    let mut last = 0;
     for (series, count) in series.into_iter().zip(counts) {
         let series = series.cast_unsigned();
         if series <= last {

@@ -110,7 +110,8 @@ impl Browser {
         should_pause: impl Fn() -> bool,
         mut visit: impl FnMut(&Chunk<'_>) -> heed::Result<Next>,
     ) -> heed::Result<bool> {
-        let (mut visits, mut previous) = (0, Vec::new());
+        let mut visits = 0;
+        let mut previous = Vec::new();
         'seek: loop {
             let mut entries = AllEntries::new(txn, index, Bound::Included(&self.from))?;
             while let Some(entry) = entries.next() {

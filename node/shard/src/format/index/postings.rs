@@ -160,7 +160,8 @@ impl Postings {
     pub(crate) fn of<'a>(series: impl Iterator<Item = (SeriesId, &'a [u8])>) -> Self {
         let mut all = Collector::default();
         series.for_each(|(id, key)| all.add(id, key));
-        let (mut lists, mut ids) = (Vec::new(), Vec::new());
+        let mut lists = Vec::new();
+        let mut ids = Vec::new();
         all.tags.into_iter().for_each(|tag| tag.finish(&mut lists, &mut ids));
         lists.sort_unstable_by(|a, b| a.prefix.cmp(&b.prefix));
         // Two truncated names may have the same encoding, including the hash.
@@ -195,7 +196,8 @@ impl Postings {
 
     /// The end of the range of lists that starts at `from` and fits into a transaction of about `max` bytes.
     pub(crate) fn fitting(&self, from: usize, max: usize) -> usize {
-        let (mut end, mut bytes) = (from, 0);
+        let mut end = from;
+        let mut bytes = 0;
         for list in self.lists.get(from..).unwrap_or_default() {
             bytes += list.bytes();
             if end > from && bytes > max {

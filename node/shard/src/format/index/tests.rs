@@ -192,11 +192,13 @@ fn many_series_of_one_value_and_many_values_of_one_tag() {
     assert_eq!(count(Matcher::All(vec![hosts("^none$"), is("host", &["h17", "h18"])])), 2);
     let bytes = env
         .read(|txn, [index]| -> Result<_, EnvError> {
-            let (mut entries, mut bytes) = (0, 0);
+            let mut entries = 0;
+            let mut bytes = 0;
             for entry in index.iter(txn).unwrap() {
                 let (key, value) = entry.unwrap();
                 assert!(key.len() + value.len() < 2000);
-                (entries, bytes) = (entries + 1, bytes + value.len());
+                entries = entries + 1;
+                bytes = bytes + value.len();
             }
             assert!(entries < 20_100, "{entries}");
             Ok(bytes)

@@ -201,7 +201,8 @@ impl<'txn> InOrder<'txn> {
         let entries = keys.range(txn, &(Bound::Included(first_plain), Bound::Unbounded))?;
         // A short entry before the start may stand for a key after it.
         let before = keys.get_lower_than(txn, first_plain)?.map(Entry::parse).transpose()?;
-        let (ready, behind) = (VecDeque::new(), before.filter(Entry::is_short));
+        let ready = VecDeque::new();
+        let behind = before.filter(Entry::is_short);
         let plain = PlainInOrder { txn, ids: *ids, entries, ready, behind, from };
 
         let page = keys.get_lower_than(txn, &[&PREFIX, &start[..]].concat())?.map(|(key, _)| key);

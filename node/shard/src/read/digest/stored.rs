@@ -71,7 +71,8 @@ impl Buckets {
     fn change(
         &mut self,
         hasher: &mut Hasher,
-        (cells, mut rows): (Cells<'_>, Range<usize>),
+        cells: Cells<'_>,
+        mut rows: Range<usize>,
         combine: fn(Sum, Sum) -> Sum,
     ) -> Option<()> {
         while let Some(first) = cells.times[rows.clone()].first() {
@@ -87,11 +88,12 @@ impl Buckets {
 
     /// Replaces some rows of the series with this key by others.
     pub(crate) fn replace(&mut self, key: &[u8], old: &Rows, new: &Rows) -> Option<()> {
-        let (series, mut hasher) = (xxh3_128(key), Hasher::default());
+        let series = xxh3_128(key);
+        let mut hasher = Hasher::default();
         let mut change = |Rows { times, versions, columns }: &Rows,
                           combine: fn(Sum, Sum) -> Sum| {
             let cells = Cells { series, times, versions, columns, up_to: Version(u64::MAX) };
-            self.change(&mut hasher, (cells, 0..times.len()), combine)
+            self.change(&mut hasher, cells, 0..times.len(), combine)
         };
         change(old, minus)?;
         change(new, Sum::plus)
@@ -128,7 +130,8 @@ impl Buckets {
         }
         let mut rest = record.strip_prefix(&identity(run)[..])?;
         let highest = Version(rest.try_get_u64_le().ok()?);
-        let (origin, shift) = (rest.try_get_i64_le().ok()?, rest.try_get_u8().ok()?);
+        let origin = rest.try_get_i64_le().ok()?;
+        let shift = rest.try_get_u8().ok()?;
         let mut sums = [Sum::default(); BUCKETS];
         for sum in &mut sums {
             *sum =
@@ -142,8 +145,8 @@ impl Buckets {
     fn plan(&self, run: &Run, wanted: Range<i64>, late: Option<Range<i64>>) -> Plan {
         let rows = times(run.min_time, run.max_time);
         let is_late = |times: &Range<i64>| late.as_ref().is_some_and(|late| overlap(late, times));
-        let (mut plan, mut next) =
-            (Plan { known: Sum::default(), unread: Vec::new() }, wanted.start);
+        let mut plan = Plan { known: Sum::default(), unread: Vec::new() };
+        let mut next = wanted.start;
         for (index, sum) in self.sums.iter().enumerate() {
             let bucket = self.start(index).max(rows.start)..self.start(index + 1).min(rows.end);
             let is_wanted = wanted.start <= bucket.start && bucket.end <= wanted.end;
@@ -208,7 +211,8 @@ impl Inner {
         }
         // Fresh batches are read first, because a concurrent fold moves rows from them into the runs.
         let fresh = slot.fresh().within(filter.from, filter.to, Sequence(u64::MAX));
-        let (deletions, open) = (self.deletions(shard).ok()?, self.open.pin(shard).ok()??);
+        let deletions = self.deletions(shard).ok()?;
+        let open = self.open.pin(shard).ok()??;
         let pending = deletions.iter().flat_map(|it| it.pending(self.open.marks.purged(shard, it)));
         let deleted: Vec<_> = pending.map(|it| it.predicate().from..it.predicate().to).collect();
         let found = open.env.read(|txn, tables| {
@@ -264,7 +268,7 @@ impl<S> Digester<S> {
             }
             let series = self.series.front()?.1;
             let cells = Cells { series, times, versions, columns, up_to: Version(u64::MAX) };
-            buckets.change(&mut self.hasher, (cells, span.range()), Sum::plus)?;
+            buckets.change(&mut self.hasher, cells, span.range(), Sum::plus)?;
         }
         Some(())
     }

@@ -65,7 +65,8 @@ proptest! {
             pieces.swap(at, (seed.rotate_left(at as u32) % len_of as u64) as usize);
         }
         pieces.extend(pieces.first().cloned());
-        let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let one = tempfile::tempdir().unwrap();
+        let two = tempfile::tempdir().unwrap();
         let a = naive::deleting_store(tiny(), one.path(), &writes, &events, &deletions);
         let b = naive::deleting_store(small_blocks(), two.path(), &pieces, &others, &deletions);
         let part = DigestFilter {
@@ -124,7 +125,8 @@ fn the_specification_s_cells() {
             "boolean" => Values::Boolean(vec![text.parse().unwrap()]),
             _ => Values::String(vec![text.to_owned().into()]),
         };
-        let (field, up_to) = (FieldId(vector.number("field")), Version(vector.number("version")));
+        let field = FieldId(vector.number("field"));
+        let up_to = Version(vector.number("version"));
         let columns = vec![Column { field, name: "v".into(), present: Presence::all(1), values }];
         let rows = Rows { times: vec![vector.number("time")], versions: vec![up_to], columns };
         let series = xxh3_128(vector.one("key").as_bytes());
@@ -147,7 +149,9 @@ proptest! {
     ) {
         let mut expected = Sum::default();
         for (time, version, value) in rows.iter().skip(1).filter(|row| row.1 <= up_to) {
-            let (time, version, value) = (time.to_le_bytes(), version.to_le_bytes(), value.to_le_bytes());
+            let time = time.to_le_bytes();
+            let version = version.to_le_bytes();
+            let value = value.to_le_bytes();
             let cell = [&series.to_le_bytes()[..], &time, &version, &field.to_le_bytes(), &[2], &value];
             expected = expected.plus(Sum { values: 1, digest: xxh3_128(&cell.concat()) });
         }

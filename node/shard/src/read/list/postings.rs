@@ -42,8 +42,8 @@ pub(super) fn visit(
     listed: &Listed,
     names: &mut Names,
 ) -> heed::Result<Next> {
-    if let Some((mut name, next)) = judge(chunk, (scope, walk.is_none()), listed, names) {
-        if walk.is_some() && name.is_some() && !wanted_keys(chunk, (at, walk), scope, |_| false)? {
+    if let Some((mut name, next)) = judge(chunk, scope, walk.is_none(), listed, names) {
+        if walk.is_some() && name.is_some() && !wanted_keys(chunk, at, walk, scope, |_| false)? {
             name = None;
         }
         let is_passed_over = name.is_none() && matches!(next, Next::Chunk);
@@ -55,7 +55,7 @@ pub(super) fn visit(
         }
         return Ok(next);
     }
-    wanted_keys(chunk, (at, walk), scope, |key| {
+    wanted_keys(chunk, at, walk, scope, |key| {
         listed.names(key, |name| names.add(name));
         true
     })?;
@@ -65,7 +65,8 @@ pub(super) fn visit(
 /// Calls `each` with the keys of the chunk's wanted series, for as long as it returns true. Returns whether it was stopped.
 fn wanted_keys(
     chunk: &Chunk<'_>,
-    (at, walk): (Snapshot<'_>, Option<&Walk>),
+    at: Snapshot<'_>,
+    walk: Option<&Walk>,
     scope: &Scope,
     mut each: impl FnMut(&[u8]) -> bool,
 ) -> heed::Result<bool> {
@@ -86,7 +87,8 @@ fn wanted_keys(
 /// name.
 fn judge(
     chunk: &Chunk<'_>,
-    (scope, has_verdicts): (&Scope, bool),
+    scope: &Scope,
+    has_verdicts: bool,
     listed: &Listed,
     names: &Names,
 ) -> Option<(Option<Vec<u8>>, Next)> {

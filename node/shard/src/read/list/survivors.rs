@@ -24,7 +24,8 @@ pub(super) struct Survivors {
 
 /// Begins to find the wanted series that have a value. Returns `None` if deletions have emptied none of them.
 pub(super) fn begin(access: &Access, scope: &Scope) -> Option<Scanner<Survivors>> {
-    let (deletions, slot) = (access.deletions.as_ref()?, access.slot.as_ref()?);
+    let deletions = access.deletions.as_ref()?;
+    let slot = access.slot.as_ref()?;
     // Fresh batches are looked at first, because a concurrent fold moves rows from them into the runs. A batch of a later
     // version than all deletions was not acknowledged before any of them.
     let (last, fresh) = {
@@ -35,7 +36,10 @@ pub(super) fn begin(access: &Access, scope: &Scope) -> Option<Scanner<Survivors>
         fresh.iter().any(|it| it.batch.header().part.version <= deletions.set.version())
             || access.pending().is_some_and(|pending| pending.concerns(scope));
     is_emptied.then(|| {
-        let (newest_first, may_stop, wants_one_row, needs_versions) = (true, true, true, false);
+        let newest_first = true;
+        let may_stop = true;
+        let wants_one_row = true;
+        let needs_versions = false;
         let scope =
             Scope { newest_first, may_stop, wants_one_row, needs_versions, ..scope.clone() };
         Scanner::new(access, scope, (last, None), Survivors::default())

@@ -58,7 +58,8 @@ impl Blocks {
         if self.runs.is_empty() || !self.runs.iter().all(|run| at.runs.contains(run)) {
             (*self, *tally) = (Self::begin(at)?, Tally::default());
         }
-        let ([table, ..], mut visits) = (at.tables, 0);
+        let [table, ..] = at.tables;
+        let mut visits = 0;
         while let Some(run) = self.runs.last().map(|run| run.id) {
             let after = self.after.take().unwrap_or(BlockKey::before_blocks(run)).encode();
             for entry in table.range(at.txn, &(Bound::Excluded(&after[..]), Bound::Unbounded))? {
@@ -77,7 +78,8 @@ impl Blocks {
 
     fn begin(at: Snapshot<'_>) -> heed::Result<Self> {
         let state = state::read(at.txn, at.tables)?.ok_or(MdbError::Corrupted)?;
-        let (mut runs, applied) = (state.runs, state.applied);
+        let mut runs = state.runs;
+        let applied = state.applied;
         // Small runs are merged soon, so they are counted first.
         runs.cold_sort_by_key(|run| Reverse(run.bytes));
         let sample_bytes = SAMPLE_BLOCKS * at.shard.config.block_bytes.max(1) as u64;
@@ -94,7 +96,8 @@ impl Blocks {
         block: &[u8],
         tally: &mut Tally,
     ) -> heed::Result<usize> {
-        let (counted, bytes) = (tally.blocks_of(&measurement(at, first)?), block.len() as u64);
+        let counted = tally.blocks_of(&measurement(at, first)?);
+        let bytes = block.len() as u64;
         counted.blocks += 1;
         let is_due = counted.blocks <= FIRST_BLOCKS || counted.blocks.is_multiple_of(self.stride);
         // A damaged block only stays out of the sample. Verification and reads report it.

@@ -55,7 +55,8 @@ impl Sets {
     }
 
     pub(super) fn insert(&mut self, SetId(at): SetId, member: &[u8]) {
-        let (set, hash) = (&mut self.sets[at], xxh3_64(member));
+        let set = &mut self.sets[at];
+        let hash = xxh3_64(member);
         self.hashes += usize::from(hash.leading_zeros() >= set.zeros && set.hashes.insert(hash));
         let limit = self.budget + SMALL * self.sets.len();
         if self.hashes > limit {
@@ -98,7 +99,8 @@ mod tests {
             sets.insert(large, &member.to_le_bytes());
             assert!(sets.hashes <= 4000 + 2 * SMALL);
         }
-        let (small, large) = (sets.take(small), sets.take(large));
+        let small = sets.take(small);
+        let large = sets.take(large);
         assert_eq!((small.count(), small.is_estimate(), large.is_estimate()), (300, false, true));
         assert!(large.count().abs_diff(30_000) < 2400, "{}", large.count());
     }

@@ -153,7 +153,8 @@ impl Tally {
     /// Divides the files, with their free pages, in proportion to the blocks and the index of each measurement.
     pub(super) fn into_footprint(mut self, files: &Files) -> Footprint {
         let sum = |of: fn(&Measurement) -> u64| self.measurements.iter().map(of).sum::<u64>();
-        let (index_weight, fresh_bytes) = (sum(|it| it.index_weight), sum(|it| it.fresh_bytes));
+        let index_weight = sum(|it| it.index_weight);
+        let fresh_bytes = sum(|it| it.fresh_bytes);
         let used = sum(|it| it.blocks.bytes()) + files.index_bytes;
         let on_disk = |blocks: u64, series: u64, all_series: u64| {
             let index = scale(files.index_bytes, series, all_series);

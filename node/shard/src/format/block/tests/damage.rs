@@ -116,11 +116,13 @@ fn claims_beyond_the_limits_are_refused() {
         group.columns.push(column);
     }
     let block = encoded(&group, None, Density::Cheap);
-    let (view, too_many) = (View::parse(&block).unwrap(), BlockError::TooLarge("too many cells"));
+    let view = View::parse(&block).unwrap();
+    let too_many = BlockError::TooLarge("too many cells");
     assert!(view.is_oversized() && crate::fuzzing::block(&block).is_none());
     assert_eq!(view.within(MAX_CELLS).unwrap_err(), too_many);
     // No release has stored several series in so large a block.
-    let (mut packed, rows) = (group.clone(), MAX_ROWS as u32);
+    let mut packed = group.clone();
+    let rows = MAX_ROWS as u32;
     packed.spans = vec![Span { series: 1, rows: 0..1 }, Span { series: 2, rows: 1..rows }];
     assert_eq!(read(&encoded(&packed, None, Density::Cheap), &table), Err(too_many));
     group.columns.pop();

@@ -83,10 +83,12 @@ pub(super) fn group() -> impl Strategy<Value = RowGroup> {
         })
         .prop_map(|(((start, step), rows, solo, salt), mut columns)| {
             let mut keys: Vec<(u32, i64, Version)> = Vec::new();
-            let (mut series, mut time) = (1, start);
+            let mut series = 1;
+            let mut time = start;
             for (next, steps, version) in &rows {
                 if *next == 0 && !solo {
-                    (series, time) = (series + 1 + (salt % 3) as u32, start);
+                    series = series + 1 + (salt % 3) as u32;
+                    time = start;
                 }
                 time = time.saturating_add(steps * step).min(MAX_TIME);
                 keys.push((series, time, Version(salt.wrapping_add(*version))));

@@ -78,7 +78,8 @@ fn zeros_keep_their_signs() {
         let statistics = view.heads()[0].statistics.clone().unwrap();
         (statistics.min, statistics.max)
     };
-    let (negative, positive) = (Value::Float(-0.0), Value::Float(0.0));
+    let negative = Value::Float(-0.0);
+    let positive = Value::Float(0.0);
     assert_eq!(extremes(&[0.0, -0.0]), (negative.clone(), positive.clone()));
     assert_eq!(extremes(&[-0.0, -0.0]), (negative.clone(), negative));
     assert_eq!(extremes(&[0.0; 9]), (positive.clone(), positive));

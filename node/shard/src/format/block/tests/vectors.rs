@@ -22,7 +22,8 @@ fn group_of(vector: &Vector) -> RowGroup {
     for (row, entry) in (0_u32..).zip(&rows) {
         let mut words = entry.splitn(3, ' ');
         let mut number = || words.next().unwrap().parse::<u64>().unwrap();
-        let (series, version) = (number(), number());
+        let series = number();
+        let version = number();
         match group.spans.last_mut() {
             Some(span) if span.series == series => span.rows.end = row + 1,
             _ => group.spans.push(Span { series, rows: row..row + 1 }),
@@ -89,7 +90,8 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn blocks() {
     for vector in vectors("shard-block") {
-        let (group, table) = (group_of(&vector), table(&vector));
+        let group = group_of(&vector);
+        let table = table(&vector);
         if vector.one("density") == "cheap" {
             let block = encoded(&group, table.as_ref(), Density::Cheap);
             assert!(block == vector.bytes, "{}:\n{}", vector.name, hex(&block));
@@ -134,7 +136,8 @@ impl Entries for ListAndPage {
 
 #[test]
 fn bundles_with_a_list_a_page_of_versions_and_compressed_text() {
-    let (page, block) = (&vectors("shard-version-page")[0], &vectors("shard-bundles")[0]);
+    let page = &vectors("shard-version-page")[0];
+    let block = &vectors("shard-bundles")[0];
     let versions = page.one("versions").split(' ').map(|it| Version(it.parse().unwrap()));
     assert_eq!(version_page::encode(0, &Vec::from_iter(versions)), page.bytes);
 
@@ -169,7 +172,7 @@ fn bundles_with_a_list_a_page_of_versions_and_compressed_text() {
 #[test]
 fn a_page_gives_back_versions_of_any_spread() {
     for last in [255, 1 << 20, 1 << 63, u64::MAX] {
-        let versions = Vec::from_iter((0..255).chain([last]).map(Version));
+        let versions: Vec<_> = (0..255).chain([last]).map(Version).collect();
         let entries = ListAndPage(Vec::new(), version_page::encode(0, &versions));
         let page = version_page::Page::of(Shared { table: None, entries: &entries }, 0).unwrap();
         assert!(versions.iter().enumerate().all(|(at, it)| page.find(*it) == Some(at)), "{last}");

@@ -28,7 +28,8 @@ struct FinishedRun {
 
 impl FinishedRun {
     fn new() -> Self {
-        let (dir, pages) = (scratch(), Arc::new(AtomicUsize::new(0)));
+        let dir = scratch();
+        let pages = Arc::new(AtomicUsize::new(0));
         let probe = Arc::new(Pages(Arc::clone(&pages)));
         let config = Config { merge_runs: 2, ..Config::default() };
         let store = ShardStore::open_probed(config, dir.path(), Executor::Inline, probe).unwrap();
@@ -141,7 +142,11 @@ fn a_shard_with_known_damage_is_read() {
 
 #[test]
 fn a_record_that_is_damaged_or_describes_another_run_does_not_count() {
-    let (blocks, rows, bytes, min_time, max_time) = (2, 3, 4, i64::MIN, i64::MAX - 1);
+    let blocks = 2;
+    let rows = 3;
+    let bytes = 4;
+    let min_time = i64::MIN;
+    let max_time = i64::MAX - 1;
     let run = Run {
         id: 1,
         damaged: false,
@@ -179,7 +184,8 @@ proptest! {
         early in writes(1..6), late in writes(0..3),
         from in -150_i64..50, len in 0_i64..300, up_to in 3_u64..6,
     ) {
-        let (dir, mut journal) = (scratch(), Journal::default());
+        let dir = scratch();
+        let mut journal = Journal::default();
         let store = open(tiny(), dir.path());
         let mut write = |writes: &[(u64, Vec<Cell>, bool)], most: usize| {
             for (version, cells, folds) in writes {
