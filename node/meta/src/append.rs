@@ -73,7 +73,8 @@ impl Underway {
             heartbeat: None,
         }));
         let Entries { previous, last: sent, call, heartbeat: beat, .. } = entries;
-        let (previous, sent) = (*previous, *sent);
+        let previous = *previous;
+        let sent = *sent;
         let heartbeat = async {
             sleep(ttl / 2).await;
             let call = beat.get_or_insert_with(|| {

@@ -136,7 +136,8 @@ impl Meta {
         };
         match answer.map_err(|error| stopped(&error))?.await {
             Ok(Ok(response)) => {
-                let (index, outcome) = (MetaIndex(response.data.index), response.data.outcome);
+                let index = MetaIndex(response.data.index);
+                let outcome = response.data.outcome;
                 let has_failed = is_first && matches!(outcome, Outcome::Refused { .. });
                 if let Some(serial) = revoked.filter(|_| has_failed) {
                     self.appended.0.lock().await.revoked.remove(&serial);

@@ -146,7 +146,8 @@ fn go_on(
     let applied: Option<LogId> = store.get_in::<Option<LogId>>(txn, APPLIED)?.flatten();
     let vote: Option<Vote> = store.get_in(txn, VOTE)?;
     let mut level: u16 = store.get_in(txn, LEVEL)?.unwrap_or_default();
-    let (mut last, mut term) = (map.index.0, vote.map_or(0, |vote| vote.leader_id().term));
+    let mut last = map.index.0;
+    let mut term = vote.map_or(0, |vote| vote.leader_id().term);
     let behind = applied.map_or(0, |id| id.index + 1);
     let mut end = applied.map(last_entry).unwrap_or_default();
     for row in store.log.range(txn, &(behind..))? {
@@ -162,7 +163,8 @@ fn go_on(
 
     let addr = map.node(node).map(|node| node.addr.clone()).unwrap_or_default();
     let node = node.0;
-    let (lost, from) = (map.cluster, map.next);
+    let lost = map.cluster;
+    let from = map.next;
     (map.cluster, map.next) = (cluster, beyond(from, cluster));
     map.index = MetaIndex(last.saturating_add(stride(cluster)));
     let mut gaps: Vec<Gap> = store.get_in(txn, GAPS)?.unwrap_or_default();
@@ -171,7 +173,8 @@ fn go_on(
     map.definitions.retain(|it| **it != Definition::StillNew);
     // A member of an earlier version could not read the record. Returning nodes then leave their revocations to an operator.
     if level >= LostAccess::MINOR || gate.check_minor(&map, LostAccess::MINOR, None).is_ok() {
-        let (index, next_database) = (map.index.0, DatabaseId(map.next.database));
+        let index = map.index.0;
+        let next_database = DatabaseId(map.next.database);
         map.define(Definition::Recovered(Recovered { lost, end, index, next_database }));
         level = level.max(LostAccess::MINOR);
     }
@@ -194,7 +197,8 @@ fn go_on(
 /// How far indexes and 64-bit ids skip ahead. The stride depends on the new cluster's random id, so two recoveries of
 /// one cluster are unlikely to assign the same ids.
 const fn stride(cluster: ClusterId) -> u64 {
-    let (since, tail) = ((cluster.0 >> 16) as u64 & 0xfff, cluster.0 as u64 & 0xffff);
+    let since = (cluster.0 >> 16) as u64 & 0xfff;
+    let tail = cluster.0 as u64 & 0xffff;
     (tail + 1) << 32 | since << 20
 }
 
@@ -281,7 +285,8 @@ mod tests {
         // Half way from one voter to three, the two others are lost, with a command behind it.
         let store = meta.store().unwrap();
         let last = store.resident.get().last.unwrap().unwrap();
-        let (one, three) = (BTreeSet::from([1]), BTreeSet::from([1, 2, 3]));
+        let one = BTreeSet::from([1]);
+        let three = BTreeSet::from([1, 2, 3]);
         let joint = openraft::Membership::new(vec![one, three], BTreeMap::<u64, BasicNode>::new());
         let command = Command { at_ns: 1, change: database("late") };
         let payloads = [EntryPayload::Membership(joint), EntryPayload::Normal(command)];

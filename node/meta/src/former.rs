@@ -81,13 +81,16 @@ impl Former {
             others: map.grants_of(OTHERS).map(|it| ClientGrants::clone(it)),
             ..LostAccess::default()
         };
-        let (mut ranges, mut range, mut bytes) = (Vec::new(), empty.clone(), 0);
+        let mut ranges = Vec::new();
+        let mut range = empty.clone();
+        let mut bytes = 0;
         for allowed in self.holders() {
             let size = postcard::experimental::serialized_size(&allowed).unwrap_or_default();
             if bytes > 0 && bytes + size > most_bytes {
                 let from = Some(allowed.holder.clone());
                 ranges.push(LostAccess { to: from.clone(), ..range });
-                (range, bytes) = (LostAccess { from, ..empty.clone() }, 0);
+                range = LostAccess { from, ..empty.clone() };
+                bytes = 0;
             }
             range.holders.push(allowed);
             bytes += size;

@@ -102,7 +102,8 @@ mod tests {
             let mut log = Self { map: ClusterMap::default(), all: Vec::new() };
             log.apply(Change::Bootstrap { cluster: ClusterId(1), name: "test".to_owned() });
             for instance in 1..=3 {
-                let (name, addr) = (format!("n{instance}"), "host:1".to_owned());
+                let name = format!("n{instance}");
+                let addr = "host:1".to_owned();
                 log.apply(Change::AddNode { name, addr, zone: None, instance });
             }
             log.apply(Change::Wish { wish: Wish::Drain { node: NodeId(3), leave: true } });
@@ -110,13 +111,16 @@ mod tests {
         }
 
         fn apply(&mut self, change: Change) {
-            let (before, command) = (self.map.clone(), Command { at_ns: 0, change });
+            let before = self.map.clone();
+            let command = Command { at_ns: 0, change };
             state::apply(&mut self.map, before.index.0 + 1, &command);
             note(&mut self.all, (&before, &self.map), &command);
         }
 
         fn replace(&mut self, old: u64, name: &str, instance: u128) {
-            let (old, name, addr) = (NodeId(old), name.to_owned(), "host:1".to_owned());
+            let old = NodeId(old);
+            let name = name.to_owned();
+            let addr = "host:1".to_owned();
             self.apply(Change::Replace { old, name, addr, zone: None, instance });
         }
 

@@ -158,7 +158,8 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
     let (mut map, mut rest) = unseal_part::<ClusterMap>("snapshot", data)?;
     let rest = &mut rest;
     map.grants = next_part(rest)?;
-    let (level, gaps) = (next_part(rest)?, next_part(rest)?);
+    let level = next_part(rest)?;
+    let gaps = next_part(rest)?;
     (map.not_whole, map.tokens) = (next_part(rest)?, next_part(rest)?);
     for deletion in next_part::<Vec<Deletion>>(rest)? {
         map.insert_deletion(deletion).map_err(|_| StoreError::Corrupt { what: "snapshot" })?;
@@ -203,7 +204,8 @@ impl Machine {
         steps: Option<Vec<MapDelta>>,
     ) -> Result<(), StoreError> {
         let steps = Arc::new(steps);
-        let (new, saved) = (next.clone(), Arc::clone(&steps));
+        let new = next.clone();
+        let saved = Arc::clone(&steps);
         let inherited_differs = next.inherited != self.view.inherited;
         let written = self.store.persist(move |store, txn| {
             match &*saved {

@@ -142,7 +142,8 @@ impl MapHistory {
     /// Like [`Self::since`], for a watcher that speaks this minor version.
     pub(super) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
         let mut recent = self.recent.locked();
-        let (map, has_schemas) = (Arc::clone(&recent.map), minor >= SCHEMAS_MINOR);
+        let map = Arc::clone(&recent.map);
+        let has_schemas = minor >= SCHEMAS_MINOR;
         let mut news = News { index: map.index, map, has_schemas, ..News::default() };
         if after >= news.index {
             return news;
@@ -167,7 +168,8 @@ impl Recent {
         self.map = Arc::clone(map);
         for mut delta in steps.into_iter().filter(|step| step.from < step.index) {
             self.whole = [None, None];
-            let (from, index) = (delta.from, delta.index);
+            let from = delta.from;
+            let index = delta.index;
             let regranted = delta.changes.iter().filter_map(|it| it.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
@@ -265,7 +267,8 @@ mod tests {
 
     #[test]
     fn only_watchers_that_know_how_get_the_removal_of_a_field_as_a_step() {
-        let (map_history, next) = (map_history(1 << 20, &[1]), map(2));
+        let map_history = map_history(1 << 20, &[1]);
+        let next = map(2);
         let gone = MapChange::FieldsGone {
             database: 1.into(),
             measurement: "m".into(),

@@ -259,7 +259,8 @@ pub(super) async fn reconcile(
     mut map: watch::Receiver<Arc<ClusterMap>>,
     cancel: CancellationToken,
 ) {
-    let (raft, config) = (&control.raft, &control.config);
+    let raft = &control.raft;
+    let config = &control.config;
     let first_retry = Duration::from_millis(config.heartbeat_ms);
     let mut backoff = Backoff::new(first_retry, Duration::from_millis(config.retry_max_ms));
     let mut server = raft.server_metrics();
@@ -355,7 +356,8 @@ mod tests {
         members: &Membership,
         matched: &[(u64, u64)],
     ) -> Option<Step> {
-        let (matched, up) = (matched.iter().copied().collect(), up.iter().copied().collect());
+        let matched = matched.iter().copied().collect();
+        let up = up.iter().copied().collect();
         let progress = Progress { leader: 1, last_index: 20, matched, up };
         next_step(&map(states), members, &progress, 3)
     }

@@ -64,7 +64,8 @@ pub(super) fn refusal(
     let down = |other: &&Node| staying.contains(&other.id.0) && !up.contains(&other.id.0);
     let down: Vec<&str> = map.nodes.iter().filter(down).map(|node| &node.name[..]).collect();
     let first = down.first()?;
-    let (names, are) = (down.join(" and "), if down.len() == 1 { "is" } else { "are" });
+    let names = down.join(" and ");
+    let are = if down.len() == 1 { "is" } else { "are" };
     Some(format!(
         "{names} {are} down, and without {} too few voters would be up to agree on metadata; start \
          {first} or remove it first: quorate node-ctl remove {}",

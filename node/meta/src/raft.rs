@@ -96,7 +96,8 @@ pub async fn send(
 impl RaftTransport for Lanes {
     fn call(&self, op: RaftOp, peer: Peer, payload: Bytes, ttl: Duration) -> TransportFuture<'_> {
         Box::pin(async move {
-            let (to, deadline) = (peer.id, Instant::now() + ttl);
+            let to = peer.id;
+            let deadline = Instant::now() + ttl;
             if op != RaftOp::Vote
                 && let Some(via) = self.relay_to(to)
             {
@@ -126,7 +127,8 @@ impl RaftTransport for Lanes {
     }
 
     fn reconnected(&self, node: NodeId) -> BoxFuture<'static, ()> {
-        let (mut changes, peer) = (self.pool.changes(), self.pool.peer(node));
+        let mut changes = self.pool.changes();
+        let peer = self.pool.peer(node);
         let current = move || Some(peer.as_ref()?.connection()?.stable_id());
         let before = current();
         Box::pin(async move {
@@ -157,7 +159,8 @@ impl RaftTransport for Lanes {
 
     fn stand(&self, peer: Peer, term: u64, ttl: Duration) -> TransportFuture<'_> {
         Box::pin(async move {
-            let (connection, request) = (self.connection(&peer)?, RaftStand { term });
+            let connection = self.connection(&peer)?;
+            let request = RaftStand { term };
             let answer = connection.request(&request, Bytes::new(), Instant::now() + ttl).await;
             answer.map(|(_, payload)| payload).map_err(failed)
         })

@@ -106,7 +106,8 @@ pub(super) fn load(store: &Tables, txn: &RoTxn<'_>) -> Result<ClusterMap, StoreE
 pub(super) fn assemble<'r>(
     rows: impl Iterator<Item = Result<(&'r [u8], &'r [u8]), StoreError>>,
 ) -> Result<ClusterMap, StoreError> {
-    let (mut map, mut fields) = (ClusterMap::default(), Vec::new());
+    let mut map = ClusterMap::default();
+    let mut fields = Vec::new();
     for row in rows {
         let (key, record) = row?;
         add(&mut map, &mut fields, key, record)?;
@@ -131,7 +132,8 @@ fn add<'r>(
     let corrupt = StoreError::Corrupt { what: "map row" };
     if key == [HEAD] {
         let head: Head = unseal("map head", record)?;
-        (map.index, map.next) = (head.index, head.next);
+        map.index = head.index;
+        map.next = head.next;
         return Ok(());
     }
     // The head comes first, so before it this is the head under a damaged key.
@@ -193,7 +195,8 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
     match change {
         MapChange::Fields { database, measurement, fields } => {
             for field in fields {
-                let (measurement, fields) = (measurement.clone(), vec![field.clone()]);
+                let measurement = measurement.clone();
+                let fields = vec![field.clone()];
                 put(store, txn, &MapChange::Fields { database: *database, measurement, fields })?;
             }
         }
@@ -241,8 +244,10 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
         }
         MapChange::PolicyFields { database, policy, measurement, fields } => {
             for field in fields {
-                let (database, policy) = (*database, *policy);
-                let (measurement, fields) = (measurement.clone(), vec![field.clone()]);
+                let database = *database;
+                let policy = *policy;
+                let measurement = measurement.clone();
+                let fields = vec![field.clone()];
                 put(
                     store,
                     txn,

@@ -76,7 +76,8 @@ impl Drop for Waiting<'_> {
 
 impl Stall {
     pub(super) fn new(dir: &Path, reserve: u64) -> Self {
-        let (state, stop) = (watch::Sender::default(), CancellationToken::new());
+        let state = watch::Sender::default();
+        let stop = CancellationToken::new();
         Self {
             state,
             dir: dir.to_owned(),
@@ -149,7 +150,8 @@ impl Stall {
     /// The problem with the disk, if any, and what the operator should do about it.
     pub(super) fn trouble(&self) -> Option<Trouble> {
         let state = self.state.borrow();
-        let (dir, mib) = (self.dir.display(), self.reserve.div_ceil(1 << 20));
+        let dir = self.dir.display();
+        let mib = self.reserve.div_ceil(1 << 20);
         let (stops, detail) = match &*state {
             DiskStatus { waiting: 0, short: false, .. } => return None,
             DiskStatus { waiting: 0, .. } => (

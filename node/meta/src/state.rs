@@ -117,7 +117,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             groups::expire(map, *at_ns, *grace_ns).inspect(|_| deletions::forget_spent(map, now_ns))
         }
         Change::TruncateGroups { database, name, at } => {
-            truncate::begin(map, index, *at_ns, (database, name), *at)
+            truncate::begin(map, index, *at_ns, database, name, *at)
         }
         Change::ConsentGroups { node, groups } => truncate::consent(map, *at_ns, *node, groups),
         Change::ReopenGroups { older_ns } => truncate::reopen(map, *at_ns, *older_ns),
@@ -152,16 +152,16 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::StayNew => still_new::begin(map),
         Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
         Change::Delete { request, version } => {
-            deletions::delete(map, (index, *at_ns), request, *version, Rules::First)
+            deletions::delete(map, index, *at_ns, request, *version, Rules::First)
         }
         Change::DeleteShared { request, version } => {
-            deletions::delete(map, (index, *at_ns), request, *version, Rules::Shared)
+            deletions::delete(map, index, *at_ns, request, *version, Rules::Shared)
         }
         Change::RestoreSharedDeletions { database, deletions } => {
-            deletions::restore(map, (index, *at_ns), *database, deletions, Rules::Shared)
+            deletions::restore(map, index, *at_ns, *database, deletions, Rules::Shared)
                 .map(|()| Outcome::Done)
         }
-        Change::SeparateSchemas { database } => schemas::separate(map, (index, *at_ns), *database),
+        Change::SeparateSchemas { database } => schemas::separate(map, index, *at_ns, *database),
         Change::RegisterPolicyFields { database, policy, fields } => {
             schemas::register(map, (*database, *policy), fields)
         }
@@ -188,11 +188,9 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             let records = (&progress[..], &queries[..], cursors.as_deref());
             turn::checkpoint(map, *at_ns, (*runner, name, *for_ns), records)
         }
-        Change::RestoreQueryStates { states } => {
-            turn::restore_states(map, (*at_ns, *at_ns), states)
-        }
+        Change::RestoreQueryStates { states } => turn::restore_states(map, *at_ns, *at_ns, states),
         Change::RestoreQueryStatesAt { states, version } => {
-            turn::restore_states(map, (*at_ns, version.0), states)
+            turn::restore_states(map, *at_ns, version.0, states)
         }
         Change::DefineAt { edit, version } => turn::create(map, (index, *at_ns), edit, version.0),
         Change::Forget { step } => Ok(forgetting::apply(map, MetaIndex(index), step)),

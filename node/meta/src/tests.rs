@@ -402,7 +402,8 @@ async fn without_a_quorum_a_change_fails_within_its_deadline() {
 #[tokio::test(start_paused = true)]
 async fn who_has_no_vote_notices_that_the_leader_is_silent_and_that_it_is_back() {
     let config = MetaConfig { max_voters: 1, ..MetaConfig::default() };
-    let (heartbeat, silence_limit_ms) = (config.heartbeat_ms, 2 * config.election_timeout_ms);
+    let heartbeat = config.heartbeat_ms;
+    let silence_limit_ms = 2 * config.election_timeout_ms;
     let mut cluster = Cluster::new(config);
     cluster.bootstrap().await;
     cluster.join(2).await;

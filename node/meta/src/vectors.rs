@@ -38,13 +38,15 @@ const HASH: TokenHash = [
 ];
 
 fn drop_of_load() -> DeletionRequest {
-    let (measurement, field) = (Some("cpu".into()), Some("load".into()));
+    let measurement = Some("cpu".into());
+    let field = Some("load".into());
     let predicate = Predicate { measurement, field, ..Predicate::default() };
     DeletionRequest { nonce: 7, database: DatabaseId(1), predicate, drops: true }
 }
 
 fn changes() -> Vec<(&'static str, Change)> {
-    let (database, policy) = (DatabaseId(1), PolicyId(2));
+    let database = DatabaseId(1);
+    let policy = PolicyId(2);
     vec![
         ("change-bootstrap", Change::Bootstrap { cluster: ClusterId(7), name: "fetch".to_owned() }),
         (
@@ -451,13 +453,14 @@ fn commands_and_snapshots_are_encoded_as_specified() {
     assert_eq!(encode_snapshot(&missing, 1, &[]).unwrap(), bytes);
     assert_eq!(decode_snapshot(&bytes).unwrap(), (missing, 1, vec![]));
     let bytes = vector("snapshot", "snapshot-tokens").bytes;
-    let (name, all) = ("tel".to_owned(), Access::WRITE);
+    let name = "tel".to_owned();
+    let all = Access::WRITE;
     let token = Token { name, hash: HASH, at_ns: 300, admin: false, all, databases: vec![] };
     let open = ClusterMap { tokens: vec![token.into()], ..ClusterMap::default() };
     assert_eq!(encode_snapshot(&open, 2, &[]).unwrap(), bytes);
     assert_eq!(decode_snapshot(&bytes).unwrap(), (open, 2, vec![]));
-    let (bytes, mut deleted) =
-        (vector("snapshot", "snapshot-deletions").bytes, ClusterMap::default());
+    let bytes = vector("snapshot", "snapshot-deletions").bytes;
+    let mut deleted = ClusterMap::default();
     let deletion = Deletion {
         id: DeletionId(13),
         request: drop_of_load(),
@@ -480,8 +483,10 @@ fn a_change_of_a_later_version_is_an_error_not_something_else() {
 
 #[test]
 fn a_snapshot_keeps_the_moves() {
-    let (from, to, reason, step) =
-        (Some(NodeId(1)), None, MoveReason::Surplus, MoveStep::Releasing);
+    let from = Some(NodeId(1));
+    let to = None;
+    let reason = MoveReason::Surplus;
+    let step = MoveStep::Releasing;
     let known = Move { shard: ShardId(2), from, to, reason, step, since_ns: 300, vouches: true };
     let moving = ClusterMap { moves: vec![known.into()], ..map() };
     let bytes = encode_snapshot(&moving, 3, &[]).unwrap();

@@ -110,7 +110,8 @@ impl Gate {
                         .database_named(database)
                         .is_some_and(|it| it.policy_named(Some(&policy.name)).is_none()) =>
             {
-                let (database, policy) = (database.clone(), policy.clone());
+                let database = database.clone();
+                let policy = policy.clone();
                 Change::CreateGrowingPolicy { database, policy, default: *default }
             }
             _ => return change,

@@ -92,7 +92,8 @@ fn every_commit_leaves_a_file_that_passes() {
 #[test]
 #[ignore = "slow"]
 fn a_cut_or_a_flipped_bit_is_found_or_changes_nothing() {
-    let (dir, copy) = (directory(), directory());
+    let dir = directory();
+    let copy = directory();
     let store = open(dir.path());
     (0..5).for_each(|round| commit(&store, round));
     let before = content(&store);
@@ -101,7 +102,8 @@ fn a_cut_or_a_flipped_bit_is_found_or_changes_nothing() {
     let after = content(&store);
 
     let path = copy.path().join("data.mdb");
-    let (mut found, mut harmless) = (0, 0);
+    let mut found = 0;
+    let mut harmless = 0;
     let mut check = |what: String| match inspect(copy.path()).unwrap() {
         Stored::Intact(_) => {
             let store = open(copy.path());

@@ -51,7 +51,9 @@ pub(super) fn edit(
         }
         Edit::DropUser { name } => users::drop(map, name),
         Edit::CreateQuery { database, name, text, due, from } => {
-            let (database, name, text) = (database_id(map, database)?, name.clone(), text.clone());
+            let database = database_id(map, database)?;
+            let name = name.clone();
+            let text = text.clone();
             let query = ContinuousQuery {
                 database,
                 name,
@@ -85,8 +87,10 @@ pub(super) fn edit(
             });
         }
         Edit::CreateSubscription { database, policy, name, to_all, destinations } => {
-            let ((database, policy), to_all) = (policy_id(map, database, policy)?, *to_all);
-            let (name, destinations) = (name.clone(), destinations.clone());
+            let (database, policy) = policy_id(map, database, policy)?;
+            let to_all = *to_all;
+            let name = name.clone();
+            let destinations = destinations.clone();
             let new =
                 Subscription { database, policy, name, to_all, destinations, ..Default::default() };
             add(map, (index, at_ns), Definition::Subscription(new))?;
@@ -169,7 +173,7 @@ pub(super) fn job(definition: &Definition) -> Option<(u64, usize)> {
 
 /// Adds a query or a subscription under a new id, unless the same exists.
 fn add(map: &mut ClusterMap, (index, now): (u64, u64), mut new: Definition) -> Result<(), Refusal> {
-    let jobs = Vec::from_iter(map.definitions.iter().filter_map(|it| job(it)));
+    let jobs: Vec<_> = map.definitions.iter().filter_map(|it| job(it)).collect();
     let bytes = job(&new).map_or(0, |(_, bytes)| bytes);
     let (name, id, at_ns) = match &mut new {
         Definition::Query(new) => match query_named(map, new.database, &new.name) {
@@ -209,7 +213,8 @@ fn add(map: &mut ClusterMap, (index, now): (u64, u64), mut new: Definition) -> R
     }
     // One command can add many, so each index stands for a range of ids.
     let after = jobs.last().map_or(0, |(id, _)| id.saturating_add(1));
-    (*id, *at_ns) = (index.saturating_mul(MAX_JOBS as u64).max(after), now);
+    *id = index.saturating_mul(MAX_JOBS as u64).max(after);
+    *at_ns = now;
     map.define(new);
     Ok(())
 }

@@ -33,12 +33,14 @@ pub(super) enum Rules {
 
 pub(super) fn delete(
     map: &mut ClusterMap,
-    (index, at_ns): (u64, u64),
+    index: u64,
+    at_ns: u64,
     request: &DeletionRequest,
     version: Version,
     rules: Rules,
 ) -> Result<Outcome, Refusal> {
-    let (id, predicate) = (request.database, &request.predicate);
+    let id = request.database;
+    let predicate = &request.predicate;
     let database =
         map.database(id).ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;
     if is_recorded(map, id, request.nonce) {
@@ -64,7 +66,7 @@ pub(super) fn delete(
     let dropped = dropped_fields(map, database, request);
     let inherited = included.iter().flat_map(|known| &known.retired);
     let retired = retire(inherited.chain(&dropped).copied().collect(), is_short);
-    let deletion = record(map, (index, at_ns), request.clone(), version, retired);
+    let deletion = record(map, index, at_ns, request.clone(), version, retired);
     let included: Vec<DeletionId> = included.iter().map(|known| known.id).collect();
     check_size(&deletion)?;
     change_records(map, id, rules, |map| {
@@ -73,7 +75,7 @@ pub(super) fn delete(
         Ok(())
     })?;
     if !dropped.is_empty() {
-        schemas::drop_fields(map, (id, predicate.policy), &dropped);
+        schemas::drop_fields(map, id, predicate.policy, &dropped);
     }
     Ok(Outcome::Done)
 }
@@ -96,7 +98,8 @@ fn is_recorded(map: &ClusterMap, database: DatabaseId, nonce: u128) -> bool {
 /// predicates must name its new policies. Deletions that it has already are skipped.
 pub(super) fn restore(
     map: &mut ClusterMap,
-    (index, now_ns): (u64, u64),
+    index: u64,
+    now_ns: u64,
     database: DatabaseId,
     deletions: &[Deletion],
     rules: Rules,
@@ -104,15 +107,15 @@ pub(super) fn restore(
     if !is_restoring(map, database) {
         return Err(super::restore::ended());
     }
-    let new =
-        Vec::from_iter(deletions.iter().filter(|it| !is_recorded(map, database, it.request.nonce)));
+    let new: Vec<_> =
+        deletions.iter().filter(|it| !is_recorded(map, database, it.request.nonce)).collect();
     new.iter().copied().try_for_each(check_size)?;
     change_records(map, database, rules, |map| {
         for Deletion { request, version, retired, at_ns, .. } in new {
             // Continuous queries ask which windows had ended when the deletion was made.
             let at_ns = if rules == Rules::Shared { now_ns.min(*at_ns) } else { now_ns };
             let request = DeletionRequest { database, ..request.clone() };
-            let deletion = record(map, (index, at_ns), request, *version, retired.clone());
+            let deletion = record(map, index, at_ns, request, *version, retired.clone());
             map.insert_deletion(deletion)?;
         }
         Ok(())
@@ -149,14 +152,16 @@ fn is_needed(deletion: &Deletion, policy: &Policy, now_ns: u64) -> bool {
 /// The next record of a database. Its id is at least the index, which a recovery moves beyond all that lost nodes gave.
 fn record(
     map: &ClusterMap,
-    (index, at_ns): (u64, u64),
+    index: u64,
+    at_ns: u64,
     request: DeletionRequest,
     version: Version,
     retired: Vec<FieldId>,
 ) -> Deletion {
     let newest = map.deletions_of(request.database).map_or(0, |set| set.newest().0);
     let id = DeletionId(index.max(newest.saturating_add(1)));
-    let (index, next_group) = (MetaIndex(index), GroupId(map.next.group));
+    let index = MetaIndex(index);
+    let next_group = GroupId(map.next.group);
     Deletion { id, request, version, retired, index, at_ns, next_group }
 }
 
@@ -172,7 +177,8 @@ fn dropped_fields(
     };
     let named = |name| lists.iter().filter_map(move |it| it.measurement(name));
     let known = names.into_iter().flatten().flat_map(|name| named(&name[..]));
-    let (fields, only) = (known.flat_map(|known| &known.fields), request.predicate.field.as_ref());
+    let fields = known.flat_map(|known| &known.fields);
+    let only = request.predicate.field.as_ref();
     fields.filter(|it| only.is_none_or(|name| *name == it.name)).map(|it| it.id).collect()
 }
 
@@ -207,7 +213,8 @@ fn check_room(map: &ClusterMap, database: DatabaseId, rules: Rules) -> Result<()
     if used <= most {
         return Ok(());
     }
-    let (most, way_out) = (most >> 20, way_out(map));
+    let most = most >> 20;
+    let way_out = way_out(map);
     let detail =
         format!("the {keeper} keeps {most} MiB of deletions, which is the limit; {way_out}");
     Err(refuse(Code::LimitExceeded, detail))

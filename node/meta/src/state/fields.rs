@@ -111,7 +111,8 @@ pub(super) fn register(
     database: DatabaseId,
     fields: &[NewField],
 ) -> Result<Outcome, Refusal> {
-    let (mut ids, mut room) = (map.next, Room::for_new(map, database, fields));
+    let mut ids = map.next;
+    let mut room = Room::for_new(map, database, fields);
     let database = map
         .database_mut(database)
         .ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;

@@ -128,7 +128,8 @@ fn of_cluster(map: &ClusterMap) -> [Row; 10] {
     let of_tokens = map.tokens.iter().map(|it| it.databases.len()).sum();
     let of_clients = map.grants.iter().map(|it| it.databases.len()).sum();
     let of_users = users().map(|it| it.rights.databases.len()).sum();
-    let (texts, ids) = (jobs().map(|(_, bytes)| bytes).sum(), map.next.field as usize);
+    let texts = jobs().map(|(_, bytes)| bytes).sum();
+    let ids = map.next.field as usize;
     let revoke = "remove some tokens with 'quorate token revoke'";
     let forget =
         "remove the grants of revoked clients with 'quorate grant CLIENT --by-certificate'";

@@ -20,21 +20,24 @@ pub(super) fn apply(map: &mut ClusterMap, index: MetaIndex, step: &ForgetStep) -
     let state: &mut Forgetting = Arc::make_mut(&mut map.forgetting);
     match step {
         ForgetStep::Mark { policy, fields } => {
-            (state.round, state.policy, state.marked) = (index, *policy, fields.clone());
+            state.round = index;
+            state.policy = *policy;
+            state.marked = fields.clone();
             state.marked.cold_sort();
         }
         ForgetStep::Keep { fields } => {
-            let kept = BTreeSet::from_iter(fields.iter().copied());
+            let kept: BTreeSet<_> = fields.iter().copied().collect();
             state.marked.retain(|field| !kept.contains(field));
         }
         ForgetStep::Finish { round, fields } if *round == state.round => {
-            let (policy, marked) = (state.policy, std::mem::take(&mut state.marked));
+            let policy = state.policy;
+            let marked = std::mem::take(&mut state.marked);
             let unused = fields.iter().copied().filter(|it| marked.binary_search(it).is_ok());
             let unused = BTreeSet::from_iter(unused);
             if let Some(database) = may_forget(map, policy).map(|it| it.id)
                 && !unused.is_empty()
             {
-                schemas::drop_fields(map, (database, Some(policy)), &unused);
+                schemas::drop_fields(map, database, Some(policy), &unused);
                 Arc::make_mut(&mut map.forgetting).forgot_at = index;
             }
         }

@@ -33,7 +33,7 @@ pub(super) fn create(
 ) -> Result<Outcome, Refusal> {
     let known = map.policies().find(|known| known.id == policy).ok_or_else(unknown)?;
     let ordinary = |time: &i64| (*time, placement::group_bounds(*time, known.group_duration));
-    let asked = Vec::from_iter(times.iter().map(ordinary));
+    let asked: Vec<_> = times.iter().map(ordinary).collect();
     create_within(map, index, policy, &asked)
 }
 

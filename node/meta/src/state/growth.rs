@@ -54,6 +54,6 @@ pub(super) fn create_groups(
     wanted: &[GrownGroup],
 ) -> Result<Outcome, Refusal> {
     let Some(known) = map.growing_policy(policy) else { return Ok(Outcome::Done) };
-    let wanted = Vec::from_iter(wanted.iter().map(|it| (it.time, it.bounds(known))));
+    let wanted: Vec<_> = wanted.iter().map(|it| (it.time, it.bounds(known))).collect();
     groups::create_within(map, index, policy, &wanted)
 }

@@ -100,7 +100,8 @@ pub(super) fn advance(map: &mut ClusterMap, at_ns: u64, shards: &[ShardId], agre
 /// Returns the owners that a shard has with the new one, unless one is lacking. The new owner takes the place of one that
 /// has left, if any, so the number of trusted owners that must agree does not fall.
 fn add_owner(map: &mut ClusterMap, at_ns: u64, shard: &Shard, known: Move) -> Option<Owners> {
-    let (to, before) = (known.to?, map.not_whole_of(shard.id));
+    let to = known.to?;
+    let before = map.not_whole_of(shard.id);
     if before.is_some_and(|before| !before.lacking.is_empty()) {
         return None;
     }

@@ -81,7 +81,8 @@ pub(super) fn alter(
     change: &PolicyChange,
 ) -> Result<Outcome, Refusal> {
     let policy = policy(find(map, database)?, name)?.without_groups();
-    let (id, replication) = (policy.id, policy.replication);
+    let id = policy.id;
+    let replication = policy.replication;
     let duration = change.duration.unwrap_or(policy.duration);
     let fits = duration == 0 || policy.group_duration <= duration;
     let kept = if fits { policy.group_duration } else { 0 };

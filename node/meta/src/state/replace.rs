@@ -87,7 +87,9 @@ pub(super) fn replace(
 fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), Refusal> {
     let owns_both = |owners: &[NodeId]| owners.contains(&old) && owners.contains(&new);
     if let Some(place) = map.shards().find(|place| owns_both(&place.shard.owners)) {
-        let (shard, old, new) = (place.shard.id, map.name_of(old), map.name_of(new));
+        let shard = place.shard.id;
+        let old = map.name_of(old);
+        let new = map.name_of(new);
         let detail = format!(
             "nodes {old} and {new} both own shard {shard}: take a node that owns none yet, a new one"
         );

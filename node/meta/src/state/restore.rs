@@ -47,14 +47,14 @@ fn take(
     match step {
         RestoreStep::Begin { name, origin, policies, default_policy, next_field } => {
             let restore = Unfinished { name, origin: *origin };
-            return begin(map, restore, (policies, default_policy), *next_field);
+            return begin(map, restore, policies, default_policy, *next_field);
         }
         RestoreStep::Fields { database, fields } => add_fields(map, *database, fields)?,
         RestoreStep::Groups { database, groups } => {
             groups.iter().try_for_each(|group| add_group(map, *database, group))?;
         }
         RestoreStep::Deletions { database, deletions } => {
-            deletions::restore(map, (index, at_ns), *database, deletions, deletions::Rules::First)?;
+            deletions::restore(map, index, at_ns, *database, deletions, deletions::Rules::First)?;
         }
         RestoreStep::Loaded { shards } => mark_loaded(map, shards),
         RestoreStep::Finish { databases, durations, grants, tokens } => {
@@ -84,10 +84,12 @@ pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), Refus
 fn begin(
     map: &mut ClusterMap,
     restore: Unfinished<'_>,
-    (specs, default): (&[PolicySpec], &str),
+    specs: &[PolicySpec],
+    default: &str,
     next_field: FieldId,
 ) -> Result<Outcome, Refusal> {
-    let (name, working) = (restore.name, restore.working_name());
+    let name = restore.name;
+    let working = restore.working_name();
     check_database_name(map, "database", name)?;
     if let Some(database) = map.database_named(&working) {
         return Ok(Outcome::Database(database.id));
@@ -135,14 +137,16 @@ fn add_fields(
     database: DatabaseId,
     wanted: &[(Bytes, Field)],
 ) -> Result<(), Refusal> {
-    let (next, mut room) = (map.next, fields::Room::for_stored(map));
+    let next = map.next;
+    let mut room = fields::Room::for_stored(map);
     let database = restoring(map, database)?;
     let known = database.measurements.iter().flat_map(|measurement| &measurement.fields);
     let mut free: BTreeSet<FieldId> = wanted.iter().map(|(_, field)| field.id).collect();
     known.for_each(|field| _ = free.remove(&field.id));
     for (measurement, field) in wanted {
         if field.id.0 < next.field && free.remove(&field.id) {
-            let (measurement, kind) = (measurement.clone(), field.kind);
+            let measurement = measurement.clone();
+            let kind = field.kind;
             let new = NewField { measurement, field: field.name.clone(), kind };
             fields::register_one(
                 database,
@@ -152,7 +156,8 @@ fn add_fields(
             )?;
         }
         if database.field(measurement, &field.name) != Some(field) {
-            let (name, measurement) = (field.name.escape_ascii(), measurement.escape_ascii());
+            let name = field.name.escape_ascii();
+            let measurement = measurement.escape_ascii();
             let detail =
                 format!("field '{name}' of '{measurement}' cannot have the id {}", field.id);
             return Err(refuse(Code::Invalid, detail));
@@ -167,7 +172,8 @@ fn add_group(
     wanted: &RestoredGroup,
 ) -> Result<(), Refusal> {
     let RestoredGroup { policy, start, end, ref owners } = *wanted;
-    let (mut ids, lost) = (map.next, lost_shards(map, wanted));
+    let mut ids = map.next;
+    let lost = lost_shards(map, wanted);
     lost.iter().for_each(|shard| whole::note(map, *shard, |known| known.lacking.clear()));
     let outsider = owners.iter().find(|id| !map.node(**id).is_some_and(|node| node.is_member()));
     if let Some(outsider) = outsider {
@@ -180,7 +186,8 @@ fn add_group(
             // The rows of a shard that is not loaded can be sent to any member, so no lost node stops a restore.
             for (shard, owner) in Arc::make_mut(it).shards.iter_mut().zip(owners) {
                 if !is_loaded(shard) || lost.contains(&shard.id) {
-                    (shard.owners, shard.epoch) = (vec![*owner], groups::FIRST_EPOCH);
+                    shard.owners = vec![*owner];
+                    shard.epoch = groups::FIRST_EPOCH;
                 }
             }
             Ok(())

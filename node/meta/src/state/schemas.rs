@@ -29,7 +29,8 @@ fn insert(map: &mut ClusterMap, schema: PolicySchema) {
 
 pub(super) fn separate(
     map: &mut ClusterMap,
-    (index, at_ns): (u64, u64),
+    index: u64,
+    at_ns: u64,
     id: DatabaseId,
 ) -> Result<Outcome, Refusal> {
     let database = database(map, id)?.clone();
@@ -39,7 +40,8 @@ pub(super) fn separate(
         if database.policies.len() == 1 {
             schema.measurements.clone_from(&database.measurements);
         } else if !policy.groups.is_empty() {
-            let (index, next_group) = (MetaIndex(index), GroupId(map.next.group));
+            let index = MetaIndex(index);
+            let next_group = GroupId(map.next.group);
             schema.inventory =
                 Some(FieldInventory { index, at_ns, next_group, ..FieldInventory::default() });
         }
@@ -74,17 +76,18 @@ pub(super) fn register(
         Some(_) => fields::Room::for_new(map, id, wanted),
         None => fields::Room::for_stored(map),
     };
-    Ok(fields::register_each(wanted, |new| register_one(map, (id, policy), new, &mut room)))
+    Ok(fields::register_each(wanted, |new| register_one(map, id, policy, new, &mut room)))
 }
 
 fn register_one(
     map: &mut ClusterMap,
-    (id, policy): (DatabaseId, PolicyId),
+    id: DatabaseId,
+    policy: PolicyId,
     new: &NewField,
     room: &mut fields::Room,
 ) -> Result<(), Refusal> {
-    let (database, own) =
-        (database(map, id)?, map.policy_schema(policy).ok_or_else(policies::no_policy)?);
+    let database = database(map, id)?;
+    let own = map.policy_schema(policy).ok_or_else(policies::no_policy)?;
     let measurement = own.schema().measurement(&new.measurement);
     if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
         return Ok(());
@@ -107,17 +110,12 @@ fn register_one(
             kind: new.kind,
         },
     };
-    add(map, (id, policy), &fields::owned(&new.measurement), &field);
+    add(map, id, policy, &fields::owned(&new.measurement), &field);
     Ok(())
 }
 
 /// Adds a field to a policy, and to its database if that lacks the name.
-fn add(
-    map: &mut ClusterMap,
-    (id, policy): (DatabaseId, PolicyId),
-    measurement: &Bytes,
-    field: &Field,
-) {
+fn add(map: &mut ClusterMap, id: DatabaseId, policy: PolicyId, measurement: &Bytes, field: &Field) {
     let first = map.database(id).and_then(|it| it.field(measurement, &field.name)).map(|it| it.id);
     if first.is_none()
         && let Some(database) = map.database_mut(id)
@@ -147,7 +145,8 @@ pub(super) fn check_separate(map: &ClusterMap, database: &Database) -> Result<()
 /// Removes dropped fields from one policy of a database, or from all.
 pub(super) fn drop_fields(
     map: &mut ClusterMap,
-    (id, policy): (DatabaseId, Option<PolicyId>),
+    id: DatabaseId,
+    policy: Option<PolicyId>,
     dropped: &BTreeSet<FieldId>,
 ) {
     let Some(database) = map.databases.iter_mut().find(|it| it.id == id).map(Arc::make_mut) else {
@@ -221,7 +220,7 @@ pub(super) fn restore(
     insert(map, PolicySchema { database: id, policy, ..PolicySchema::default() });
     for (measurement, field) in wanted {
         let field = Field { name: fields::owned(&field.name), ..field.clone() };
-        add(map, (id, policy), &fields::owned(measurement), &field);
+        add(map, id, policy, &fields::owned(measurement), &field);
     }
     Ok(Outcome::Done)
 }

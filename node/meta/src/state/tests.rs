@@ -332,7 +332,8 @@ fn measurements_are_limited() {
 #[test]
 fn the_names_of_a_cluster_are_bounded_but_a_small_database_keeps_a_reserve() {
     use quorate_protocol::schema::MAX_NAME_BYTES;
-    let (mut cluster, long) = (Cluster::new(), "x".repeat(60_000));
+    let mut cluster = Cluster::new();
+    let long = "x".repeat(60_000);
     let register = |database, n: u32| Change::RegisterFields {
         database: DatabaseId(database),
         fields: vec![field(&format!("{n:04}{long}"), &long, FieldType::Float)],

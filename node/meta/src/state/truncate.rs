@@ -25,7 +25,8 @@ pub(super) fn begin(
     map: &mut ClusterMap,
     index: u64,
     now_ns: u64,
-    (database, name): (&str, &str),
+    database: &str,
+    name: &str,
     at: i64,
 ) -> Result<Outcome, Refusal> {
     let database = policies::find(map, database)?;

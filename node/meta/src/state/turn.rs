@@ -44,7 +44,8 @@ pub(super) fn checkpoint(
     take(map, at_ns, request, progress)?;
     let mut stored = Arc::clone(&map.checkpoint);
     let changed = Arc::make_mut(&mut stored);
-    (changed.runner, changed.at_ns) = (if for_ns == 0 { 0 } else { runner }, at_ns);
+    changed.runner = if for_ns == 0 { 0 } else { runner };
+    changed.at_ns = at_ns;
     if let Some(cursors) = cursors {
         changed.cursors = cursors.to_vec();
     }
@@ -77,7 +78,8 @@ pub(super) fn create(
 /// Gives restored queries their states. The ids of policies and nodes in a backup mean nothing here.
 pub(super) fn restore_states(
     map: &mut ClusterMap,
-    (at_ns, version): (u64, u64),
+    at_ns: u64,
+    version: u64,
     states: &[(DatabaseId, String, QueryState)],
 ) -> Result<Outcome, Refusal> {
     let mut stored = Arc::clone(&map.checkpoint);

@@ -100,7 +100,8 @@ pub(super) fn whole(
     confirmed: bool,
 ) -> Result<Outcome, Refusal> {
     let asked: BTreeMap<ShardId, Epoch> = shards.iter().copied().collect();
-    let (mut enough, mut refusals) = (Vec::new(), Vec::new());
+    let mut enough = Vec::new();
+    let mut refusals = Vec::new();
     for place in map.shards() {
         // Whoever asks again finds it whole, or gone.
         let Some(epoch) = asked.get(&place.shard.id) else { continue };
@@ -140,7 +141,8 @@ fn refusal(
     agreed: &[NodeId],
     confirmed: bool,
 ) -> Option<Refusal> {
-    let (shard, name) = (place.shard, name(place));
+    let shard = place.shard;
+    let name = name(place);
     if shard.epoch != epoch {
         let detail = format!(
             "{name} stays as it is: its owners have changed since epoch {epoch}, now it is {}; agree anew",

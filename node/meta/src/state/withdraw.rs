@@ -41,7 +41,7 @@ pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, 
     if done.doubts.is_empty() {
         return Ok(Outcome::Done);
     }
-    let detail = Vec::from_iter(done.doubts.into_iter().take(MAX_DOUBTS)).join("; ");
+    let detail = done.doubts.into_iter().take(MAX_DOUBTS).collect::<Vec<_>>().join("; ");
     Ok(Outcome::Partly { code: Code::Invalid, detail })
 }
 
@@ -216,7 +216,8 @@ impl<'a> Step<'a> {
         if let Some(most) = most.filter(|it| it.password != now.password) {
             let set = most.password_set.unwrap_or(self.end());
             if self.set_at(&holder, Part::Password) < Some(set) {
-                (left.password, left.rights.at_ns) = (most.password.clone(), most.rights.at_ns);
+                left.password = most.password.clone();
+                left.rights.at_ns = most.rights.at_ns;
                 set_since_recovery::set(self.map, &holder, Part::Password, set);
             }
         }

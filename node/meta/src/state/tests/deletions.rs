@@ -16,7 +16,8 @@ fn delete(nonce: u128, predicate: Predicate, drops: bool) -> Change {
 }
 
 fn names(measurement: &'static str, field: Option<&'static str>) -> Predicate {
-    let (measurement, field) = (Some(measurement.into()), field.map(Bytes::from));
+    let measurement = Some(measurement.into());
+    let field = field.map(Bytes::from);
     Predicate { measurement, field, ..Predicate::default() }
 }
 
@@ -90,7 +91,8 @@ fn a_drop_of_several_measurements_replaces_their_records_and_spares_the_others()
 #[test]
 fn a_record_stays_until_its_groups_are_gone_and_its_times_have_expired() {
     let mut cluster = Cluster::new();
-    (cluster.policy().duration, cluster.policy().group_duration) = (10 * DAY, DAY);
+    cluster.policy().duration = 10 * DAY;
+    cluster.policy().group_duration = DAY;
     let day = |n: u64| (n * DAY) as i64;
     cluster.apply(groups(&[day(0), day(20)]));
     cluster.at_ns = 5 * DAY;

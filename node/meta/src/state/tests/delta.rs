@@ -66,15 +66,19 @@ pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {
         1 => (1..7u64, 1..9u64).prop_map(|(node, shard)| lose(node, &[shard])),
         1 => (4..7u64).prop_map(|n| add_node(&format!("n{n}"), n.into())),
         3 => (1..4u32, prop::option::of("[a-c]"), any::<bool>(), 0..9u64).prop_map(|(database, field, drops, nonce)| {
-            let (measurement, field) = (Some("m".into()), field.map(Bytes::from));
+            let measurement = Some("m".into());
+            let field = field.map(Bytes::from);
             let predicate = Predicate { measurement, field, ..Predicate::default() };
             let request = DeletionRequest { nonce: nonce.into(), database: DatabaseId(database), predicate, drops };
             Change::Delete { request, version: Version(nonce) }
         }),
         4 => (1..9u64, 1..3u32, prop::option::of(1..5u64), prop::option::of(1..5u64), any::<bool>()).prop_map(
             |(shard, epoch, from, to, counts_at_once)| {
-                let (shard, epoch, reason) = (ShardId(shard), Epoch(epoch), MoveReason::Balance);
-                let (from, to) = (from.map(NodeId), to.map(NodeId));
+                let shard = ShardId(shard);
+                let epoch = Epoch(epoch);
+                let reason = MoveReason::Balance;
+                let from = from.map(NodeId);
+                let to = to.map(NodeId);
                 Change::BeginMoves { moves: vec![NewMove { shard, epoch, from, to, reason, counts_at_once }] }
             }
         ),
@@ -84,7 +88,8 @@ pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {
             .prop_map(|(database, name, at)| Change::TruncateGroups { database, name, at }),
         2 => (1..4u64, 1..9u64, 1..30u64, prop::option::of(0..DAY as i64)).prop_map(
             |(node, group, index, highest)| {
-                let (group, truncation) = (GroupId(group), MetaIndex(index));
+                let group = GroupId(group);
+                let truncation = MetaIndex(index);
                 let groups = vec![Consent { group, truncation, highest }];
                 Change::ConsentGroups { node: NodeId(node), groups }
             }
@@ -100,7 +105,8 @@ pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {
         }),
         1 => client().prop_map(|client| Change::ForgetGrants { client }),
         2 => (name(), name(), any::<bool>()).prop_map(|(name, database, admin)| {
-            let (hash, databases) = ([name.as_bytes()[0]; 32], vec![(database, Access::ALL)]);
+            let hash = [name.as_bytes()[0]; 32];
+            let databases = vec![(database, Access::ALL)];
             Change::CreateToken { name, hash, admin, all: Access::NONE, databases }
         }),
         1 => name().prop_map(|name| Change::GrantToken { name, all: Access::READ, databases: Vec::new() }),
@@ -136,7 +142,8 @@ proptest! {
         cut in any::<prop::sample::Index>(),
     ) {
         let maps = history(commands);
-        let (first, last) = (&maps[cut.index(maps.len())], maps.last().unwrap());
+        let first = &maps[cut.index(maps.len())];
+        let last = maps.last().unwrap();
         // One by one, with those before the first passed over; and all at once.
         let all: Vec<u8> = maps.windows(2).flat_map(|two| encode(&two[0], &two[1])).collect();
         let newest = apply_updates(first, &all).unwrap();
@@ -164,7 +171,8 @@ proptest! {
         cut in any::<prop::sample::Index>(),
     ) {
         let maps = history(commands);
-        let (old, new) = (&maps[cut.index(maps.len())], maps.last().unwrap());
+        let old = &maps[cut.index(maps.len())];
+        let new = maps.last().unwrap();
         let all = |map: &ClusterMap| {
             let policies = map.policies().flat_map(|policy| &policy.groups);
             policies.map(|group| (group.id, group.as_ref().clone())).collect()

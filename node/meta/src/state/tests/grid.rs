@@ -11,7 +11,9 @@ fn cluster(zones: &[Option<&str>], replication: u32) -> Cluster {
     let mut cluster = Cluster { map: ClusterMap::default(), index: 0, at_ns: 0 };
     cluster.apply(Change::Bootstrap { cluster: ClusterId(7), name: "test".to_owned() });
     for (zone, id) in zones.iter().zip(1..) {
-        let (name, addr, zone) = (format!("n{id}"), "h:1".to_owned(), zone.map(str::to_owned));
+        let name = format!("n{id}");
+        let addr = "h:1".to_owned();
+        let zone = zone.map(str::to_owned);
         cluster.apply(Change::AddNode { name, addr, zone, instance: id });
     }
     let policy = PolicySpec { replication, ..spec(0, DAY) };

@@ -28,8 +28,11 @@ fn cluster(owners: u64) -> Cluster {
 
 impl Cluster {
     fn begin_move(&mut self, from: Option<u64>, to: Option<u64>, counts_at_once: bool) {
-        let (shard, epoch, reason) = (self.shard().id, self.shard().epoch, MoveReason::Drain);
-        let (from, to) = (from.map(NodeId), to.map(NodeId));
+        let shard = self.shard().id;
+        let epoch = self.shard().epoch;
+        let reason = MoveReason::Drain;
+        let from = from.map(NodeId);
+        let to = to.map(NodeId);
         let new = NewMove { shard, epoch, from, to, reason, counts_at_once };
         assert_eq!(self.apply(Change::BeginMoves { moves: vec![new, new] }), Outcome::Done);
     }

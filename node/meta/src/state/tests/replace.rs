@@ -177,7 +177,8 @@ fn an_operator_may_confirm_what_a_majority_of_all_owners_has_agreed_on() {
 #[test]
 fn lost_files_count_as_a_lost_disk() {
     let mut cluster = owned_by(3);
-    let (shard, others) = (cluster.shard(), cluster.map.nodes.clone());
+    let shard = cluster.shard();
+    let others = cluster.map.nodes.clone();
     assert_eq!(cluster.apply(lose(2, &[shard.id.0, 99])), Outcome::Done);
     assert_eq!((cluster.owners(), cluster.lacking()), (vec![1, 2, 3], vec![2]));
     assert_eq!(cluster.shard().epoch, Epoch(shard.epoch.0 + 1));

@@ -48,7 +48,9 @@ impl Ids {
         let mut app = ClientGrants::nothing("app");
         app.set(self.0, Access::READ);
         let token = |name: &str, hash, access| {
-            let (name, all, hash) = (name.to_owned(), Access::NONE, [hash; 32]);
+            let name = name.to_owned();
+            let all = Access::NONE;
+            let hash = [hash; 32];
             let mut token =
                 Token { name, hash, at_ns: 1, admin: false, all, databases: Vec::new() };
             token.set(self.0, access);
@@ -168,7 +170,8 @@ fn a_shard_without_its_rows_can_move_and_a_loaded_one_stays() {
     cluster.twice(step(RestoreStep::Loaded { shards: vec![ShardId(1)] }));
     cluster.twice(ids.groups(&[(0, 1)], 2));
     assert_eq!(owners(&cluster.map)[..2], [(3, true), (2, false)]);
-    let (name, addr) = ("n3".to_owned(), "localhost:7".to_owned());
+    let name = "n3".to_owned();
+    let addr = "localhost:7".to_owned();
     cluster.apply(Change::Replace { old: NodeId(3), name, addr, zone: None, instance: 9 });
     cluster.twice(step(RestoreStep::Loaded { shards: (2..=5).map(ShardId).collect() }));
     assert_eq!(cluster.refused(ids.finish()), Code::Invalid);
@@ -180,7 +183,8 @@ fn a_shard_without_its_rows_can_move_and_a_loaded_one_stays() {
 #[test]
 fn only_a_cluster_that_cannot_have_revoked_a_token_gets_it() {
     let mut cluster = Cluster::new();
-    (cluster.map.databases, cluster.map.next.database) = (Vec::new(), 1);
+    cluster.map.databases = Vec::new();
+    cluster.map.next.database = 1;
     let first = cluster.begin("one");
     assert!(is_new(&cluster.map));
     cluster.twice(first.finish());

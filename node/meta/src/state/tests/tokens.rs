@@ -58,7 +58,9 @@ fn a_grant_adds_to_what_a_token_allows_or_changes_nothing() {
         let databases = databases.iter().map(|(name, may)| ((*name).to_owned(), *may)).collect();
         Change::GrantToken { name: name.to_owned(), all, databases }
     };
-    let (none, read, write) = (Access::NONE, Access::READ, Access::WRITE);
+    let none = Access::NONE;
+    let read = Access::READ;
+    let write = Access::WRITE;
     let mut cluster = Cluster::new();
     cluster.apply(token("tel", 1, none, &[("db", write)]));
     assert_eq!(cluster.refused(grant("other", read, &[])), Code::Invalid);
@@ -79,8 +81,10 @@ fn a_grant_adds_to_what_a_token_allows_or_changes_nothing() {
 #[test]
 fn an_admins_token_allows_everything() {
     let mut cluster = Cluster::new();
-    let (name, hash): (_, TokenHash) = ("boss".to_owned(), [1; 32]);
-    let (all, databases) = (Access::NONE, vec![("db".to_owned(), Access::READ)]);
+    let name = "boss".to_owned();
+    let hash: TokenHash = [1; 32];
+    let all = Access::NONE;
+    let databases = vec![("db".to_owned(), Access::READ)];
     let boss = Change::CreateToken { name, hash, admin: true, all, databases };
     assert_eq!(cluster.apply(boss), Outcome::Done);
     assert_eq!(cluster.allows("boss"), [Access::ALL; 2]);

@@ -179,7 +179,8 @@ impl World {
         let routed = &self.writers[writer];
         let group = policy_of(routed).group_at(time).unwrap();
         let point = Filed { time, group: group.id };
-        let (index, owners) = (routed.index.0, group.shards[0].owners.clone());
+        let index = routed.index.0;
+        let owners = group.shards[0].owners.clone();
         // Nobody answers by a map from before that of the writer.
         for member in 0..3 {
             self.members[member].map = self.later(&self.members[member].map, 0, index);

@@ -22,7 +22,8 @@ impl Cluster {
         next.index += 1 << 32;
         next.map.cluster = self.map.cluster.successor(1, 1);
         next.map.next.database += 1_000;
-        let (lost, next_database) = (self.map.cluster, DatabaseId(next.map.next.database));
+        let lost = self.map.cluster;
+        let next_database = DatabaseId(next.map.next.database);
         let recovery = Recovered { lost, end: self.end(), index: next.index, next_database };
         next.map.define(Definition::Recovered(recovery));
         next
@@ -70,9 +71,11 @@ const NAMES: [&str; 3] = ["u0", "u1", "*"];
 
 /// A change of access. Tokens with different numbers have different secrets.
 fn access_change(number: u8, (kind, name, database, access): (u8, usize, usize, usize)) -> Change {
-    let (name, database) = (NAMES[name].to_owned(), ["db", "other"][database].to_owned());
+    let name = NAMES[name].to_owned();
+    let database = ["db", "other"][database].to_owned();
     let access = [Access::READ, Access::WRITE, Access::ALL][access];
-    let (none, single) = (Access::NONE, vec![(database.clone(), access)]);
+    let none = Access::NONE;
+    let single = vec![(database.clone(), access)];
     let edit = match kind {
         0 => return Change::Grant { client: name, database: Some(database), access },
         1 => return Change::Grant { client: name, database: None, access },
@@ -114,7 +117,8 @@ proptest! {
         let mut lost = survivor.copy();
         run(&mut lost, 20..39);
         let recovered = survivor.recovered();
-        let (mut met, mut granted) = (recovered.copy(), recovered.copy());
+        let mut met = recovered.copy();
+        let mut granted = recovered.copy();
         met.meet(&lost);
         let once = met.map.clone();
         met.meet(&lost);
@@ -139,7 +143,8 @@ proptest! {
 
 #[test]
 fn a_log_that_is_behind_the_survivors_takes_nothing_away() {
-    let (behind, mut recovered) = (Cluster::new(), with_user().recovered());
+    let behind = Cluster::new();
+    let mut recovered = with_user().recovered();
     recovered.meet(&behind);
     assert_eq!(recovered.password(), 1);
 }
@@ -152,7 +157,8 @@ fn the_latest_password_wins_in_whichever_order_nodes_return_also_after_a_second_
     let mut newest = newer.copy();
     newest.apply(set_password(3));
     let first = survivor.recovered();
-    let (mut unaware, mut changed) = (first.copy(), first.copy());
+    let mut unaware = first.copy();
+    let mut changed = first.copy();
     unaware.apply(create("other", spec(0, 0)));
     changed.apply(set_password(4));
     for (logs, wanted) in
