@@ -70,7 +70,8 @@ pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
         (Some(upkeep), _) => return offline::run(upkeep),
         (None, dir) => dir.ok_or_else(|| Fail::usage("name the directory of the backup"))?,
     };
-    let (meter, began) = (Meter::new(), Instant::now());
+    let meter = Meter::new();
+    let began = Instant::now();
     let options = BackupOptions { database: args.database, transfer: meter.transfer(args.rate) };
     let backup = async |client: &Client| Ok(quorate_backup::backup(client, &dir, &options).await);
     let ended = args.connect.with(&env, backup).await;
@@ -117,7 +118,8 @@ fn report(snapshot: &Snapshot, seconds: f64, json: bool) -> Result<(), Fail> {
 pub(crate) fn warn_of_lost<'a>(number: u64, lost: impl IntoIterator<Item = &'a LostShard>) {
     let mut lost = lost.into_iter();
     for LostShard { shard, database, policy, times, unread, .. } in lost.by_ref().take(LOST_SHOWN) {
-        let (from, to) = (format_time(times.start), format_time(times.end));
+        let from = format_time(times.start);
+        let to = format_time(times.end);
         let why = unread.as_deref().unwrap_or("they were lost, or could not be read");
         tell(&format!(
             "warning: snapshot {number} is incomplete: it may lack points of shard {shard} \
@@ -137,7 +139,8 @@ pub(crate) fn began(snapshot: &Snapshot) -> String {
 
 fn document(snapshot: &Snapshot) -> Value {
     let lost = |LostShard { shard, database, policy, times, .. }: &LostShard| {
-        let (from, to) = (format_time(times.start), format_time(times.end));
+        let from = format_time(times.start);
+        let to = format_time(times.end);
         json!({ "shard": shard.0, "database": database, "policy": policy, "from": from, "to": to })
     };
     json!({
@@ -151,7 +154,7 @@ fn document(snapshot: &Snapshot) -> Value {
         "bytes": snapshot.bytes,
         "copied_bytes": snapshot.copied_bytes,
         "complete": snapshot.lost.is_empty(),
-        "lost_shards": Vec::from_iter(snapshot.lost.iter().map(lost)),
+        "lost_shards": snapshot.lost.iter().map(lost).collect::<Vec<_>>(),
     })
 }
 

@@ -185,7 +185,8 @@ impl Cluster {
                 stopping.push((member.name.clone(), child));
             }
         }
-        let (mut ended, deadline) = (Ok(()), Instant::now() + STOP_TIMEOUT);
+        let mut ended = Ok(());
+        let deadline = Instant::now() + STOP_TIMEOUT;
         for (name, mut child) in stopping {
             let status = timeout_at(deadline, child.wait()).await;
             if !matches!(status, Ok(Ok(status)) if status.success()) {
@@ -252,7 +253,8 @@ async fn ready_line(child: &mut Child) -> Option<(NodeId, String)> {
             continue;
         };
         if line["ready"] == true {
-            let (id, addr) = (line["id"].as_u64()?, line["addr"].as_str()?);
+            let id = line["id"].as_u64()?;
+            let addr = line["addr"].as_str()?;
             return Some((NodeId(id), addr.to_owned()));
         }
     }

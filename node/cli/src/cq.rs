@@ -37,8 +37,8 @@ pub(crate) async fn run(command: Cq, env: Env) -> Result<(), Fail> {
 
 async fn list(client: &Client, json: bool) -> Result<(), Fail> {
     let known = client.admin().definitions().await?;
-    let (queries, mut out) =
-        (quorate_status::continuous_queries(&known, &client.map()), Output::new());
+    let queries = quorate_status::continuous_queries(&known, &client.map());
+    let mut out = Output::new();
     if json {
         queries.iter().try_for_each(|query| out.json(query))?;
         return out.flush();
@@ -74,7 +74,8 @@ async fn list(client: &Client, json: bool) -> Result<(), Fail> {
     out.table(&table)?;
     out.flush()?;
     for query in &queries {
-        let (name, database) = (&query["name"], &query["database"]);
+        let name = &query["name"];
+        let database = &query["database"];
         if let Some(error) = query["error"].as_str() {
             tell(&format!("warning: {name} of {database} fails: {error}"));
         }

@@ -86,13 +86,16 @@ mod tests {
     fn a_shard_counts_once_and_silent_owners_do_not_count_as_empty() {
         let mut replicas = Replicas::default();
         for (node, bytes) in [(1, 100), (2, 300)] {
-            let (shard, damaged, poisoned) = (ShardId(1), false, false);
+            let shard = ShardId(1);
+            let damaged = false;
+            let poisoned = false;
             let state =
                 ShardState { shard, series: 1, runs: 1, bytes, fresh_bytes: 5, damaged, poisoned };
             replicas.add(NodeId(node), vec![state], &[]);
         }
         let sizes = Sizes(replicas);
-        let (known, unknown) = (group(1, &[1, 2, 3]), group(2, &[3]));
+        let known = group(1, &[1, 2, 3]);
+        let unknown = group(2, &[3]);
         assert_eq!(
             sizes.describe([&known]),
             "305 B of points in 1 shard group, from 1970-01-01T00:00:00Z to 1970-01-01T00:00:01Z"

@@ -96,7 +96,9 @@ pub(crate) struct Dev {
 impl Dev {
     fn gateway_config(&self) -> Result<GatewayConfig, Fail> {
         let mut config = GatewayConfig::default();
-        (config.create_databases, config.open, config.plain) = (true, self.open, self.open);
+        config.create_databases = true;
+        config.open = self.open;
+        config.plain = self.open;
         // Grafana's proxy on this machine names the browser's address.
         config.trusts_local_proxies = true;
         files::limit_connections(&mut config);

@@ -23,10 +23,12 @@ pub(crate) fn raise() {
 
 /// Reduces the connections of a gateway to what the limit allows, with a warning for those of HTTP.
 pub(crate) fn limit_connections(config: &mut GatewayConfig) {
-    let (limit, wanted) = (getrlimit(Resource::Nofile).current, config.max_connections);
+    let limit = getrlimit(Resource::Nofile).current;
+    let wanted = config.max_connections;
     let [_, graphite, _] = config.listener_addresses();
     let (allowed, for_graphite) = divide(room(limit), wanted, graphite.is_some());
-    (config.max_connections, config.graphite_files) = (allowed, Some(for_graphite));
+    config.max_connections = allowed;
+    config.graphite_files = Some(for_graphite);
     if allowed < wanted {
         let limit = limit.unwrap_or_default();
         tracing::warn!(

@@ -172,11 +172,14 @@ impl GatewayArgs {
         let (mut config, memory) = settings::open(self.serving.config.as_deref(), read)?;
         if self.tls_cert.is_some() {
             // A key in the file belongs to the certificate there.
-            (config.tls_cert, config.tls_key) = (self.tls_cert.clone(), self.tls_key.clone());
+            config.tls_cert = self.tls_cert.clone();
+            config.tls_key = self.tls_key.clone();
             config.plain = false;
         }
         if self.plain {
-            (config.plain, config.tls_cert, config.tls_key) = (true, None, None);
+            config.plain = true;
+            config.tls_cert = None;
+            config.tls_key = None;
         }
         config.open |= self.open;
         config.create_databases |= self.create_databases;

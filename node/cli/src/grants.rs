@@ -71,7 +71,8 @@ async fn change(
 ) -> Result<(), Fail> {
     let client = connect.open(env).await?;
     let done = make(&client, changes).await;
-    let (map, grants) = (client.map(), done);
+    let map = client.map();
+    let grants = done;
     client.close().await;
     let grants = grants?;
     let entry = grants.iter().find(|entry| entry.client == name);

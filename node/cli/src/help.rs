@@ -21,7 +21,8 @@ const GROUPS: &[(&str, &[&str])] = &[
 /// Gives the top-level command its grouped help.
 pub(crate) fn grouped(command: Command) -> Command {
     let styles = command.get_styles();
-    let (header, literal) = (*styles.get_header(), *styles.get_literal());
+    let header = *styles.get_header();
+    let literal = *styles.get_literal();
     let names = GROUPS.iter().flat_map(|(_, names)| names.iter());
     let width = names.map(|name| name.len()).max().unwrap_or(0);
     let line = |name: &&str| {
@@ -31,7 +32,7 @@ pub(crate) fn grouped(command: Command) -> Command {
         format!("  {literal}{name:width$}{literal:#}  {about}\n")
     };
     let groups = GROUPS.iter().map(|(title, names)| {
-        format!(" {header}{title}{header:#}\n{}", String::from_iter(names.iter().map(line)))
+        format!(" {header}{title}{header:#}\n{}", names.iter().map(line).collect::<String>())
     });
     let groups = Vec::from_iter(groups).join("\n");
     command.help_template(format!(
@@ -52,7 +53,8 @@ mod tests {
         let help = command.render_help().to_string();
         let is_entry = |line: &&str| line.starts_with("  ");
         let entries = help.lines().take_while(|line| *line != "Options:").filter(is_entry);
-        let mut listed = Vec::from_iter(entries.filter_map(|line| line.split_whitespace().next()));
+        let mut listed: Vec<_> =
+            entries.filter_map(|line| line.split_whitespace().next()).collect();
         let mut all = Vec::from_iter(command.get_subcommands().map(Command::get_name));
         listed.sort_unstable();
         all.sort_unstable();

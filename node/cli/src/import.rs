@@ -128,7 +128,8 @@ impl FromInflux {
     }
 
     async fn import(&self, influx: Influx, client: &Client, env: &Env) -> Result<(), Fail> {
-        let (json, started) = (self.connect.json, Instant::now());
+        let json = self.connect.json;
+        let started = Instant::now();
         let progress = Progress::new(json);
         let plan = Plan::plan(influx, client, progress.follow(self.options(env))).await;
         let plan = match plan {

@@ -124,7 +124,8 @@ impl Memory {
         node: Option<&NodeConfig>,
         gateway: Option<&GatewayConfig>,
     ) -> (u64, Vec<Part>) {
-        let (mut limit, mut all) = (self.bytes(), Vec::new());
+        let mut limit = self.bytes();
+        let mut all = Vec::new();
         let mut add = |parts: Vec<Part>, derived: Vec<Part>| {
             let added =
                 parts.iter().zip(derived).map(|(is, was)| is.bytes.saturating_sub(was.bytes));
@@ -144,7 +145,8 @@ impl Memory {
     pub(crate) fn install(self, node: Option<&NodeConfig>, gateway: Option<&GatewayConfig>) {
         let (bytes, parts) = self.divide(node, gateway);
         let parts = parts.iter().map(|part| format!("{} {}", part.name, format_size(part.bytes)));
-        let (total, parts) = (format_size(bytes), parts.collect::<Vec<_>>().join(", "));
+        let total = format_size(bytes);
+        let parts = parts.collect::<Vec<_>>().join(", ");
         tracing::info!("memory: {total}, {}; of that, {parts}", self.origin(bytes));
         if let Some(machine) = self.machine.filter(|machine| bytes > machine.bytes) {
             tracing::warn!(

@@ -224,7 +224,7 @@ async fn serve(args: &NodeArgs, mut settings: Settings, mut hangups: Signal) -> 
     }
     let mut is_first = true;
     while let Some(again) =
-        run_once(args, &settings, http.as_ref(), (&stop, &mut hangups), is_first).await?
+        run_once(args, &settings, http.as_ref(), &stop, &mut hangups, is_first).await?
     {
         // A restart keeps the ports that peers and senders know, also if the flags said port 0.
         settings.node.listen = again.node;
@@ -247,7 +247,8 @@ async fn run_once(
     args: &NodeArgs,
     settings: &Settings,
     http: Option<&Http>,
-    (stop, hangups): (&Stop, &mut Signal),
+    stop: &Stop,
+    hangups: &mut Signal,
     is_first: bool,
 ) -> Result<Option<Addresses>, Fail> {
     stop.waits_for("its start");
@@ -303,7 +304,7 @@ async fn run_once(
         () = node.left() => {}
         () = node.outlived() => again = true,
         why = node.broken() => broken = Some(why),
-        () = reload(&node, gateway.as_ref(), (args, settings), hangups) => {}
+        () = reload(&node, gateway.as_ref(), args, settings, hangups) => {}
     }
     let addresses = Addresses { node: node.addr(), gateway: gateway.as_ref().map(Gateway::addr) };
     if is_twin {
@@ -355,7 +356,8 @@ fn announce_ready(node: &Node, http: Option<&Http>, gateway: Option<&Gateway>) -
 async fn reload(
     node: &Node,
     gateway: Option<&Gateway>,
-    (args, settings): (&NodeArgs, &Settings),
+    args: &NodeArgs,
+    settings: &Settings,
     hangups: &mut Signal,
 ) {
     while hangups.recv().await.is_some() {

@@ -15,7 +15,8 @@ pub(crate) async fn note(client: &Client, query: &Query) {
         let probe = Query { policy: Some(other.name.clone()), limit: Some(1), ..query.clone() };
         let Ok(mut rows) = client.query(probe).await else { continue };
         if matches!(rows.next().await, Some(Ok(_))) {
-            let (read, other) = (&read.name, &other.name);
+            let read = &read.name;
+            let other = &other.name;
             crate::tell(&format!(
                 "note: only policy '{read}' was read; '{other}' has matching points: use {}",
                 shell::option("--rp", other)

@@ -113,7 +113,8 @@ impl Ql {
 }
 
 pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
-    let (look, limits) = (args.look()?, limits(&args.set)?);
+    let look = args.look()?;
+    let limits = limits(&args.set)?;
     let bound = Bound::read(args.params.as_deref().unwrap_or("null"));
     let bound = bound.map_err(|error| Fail::usage(format!("--params: {error}")))?;
     if args.database.as_ref().is_some_and(|first| {

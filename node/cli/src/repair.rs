@@ -80,10 +80,8 @@ type OwnerResult = (NodeId, Result<RepairReport, Error>);
 
 pub(crate) async fn run(args: RepairArgs, env: Env) -> Result<(), Fail> {
     let now = env.clock.wall_ns();
-    let (from, to) = (
-        args.from.map_or(i64::MIN, |time| time.resolve(now)),
-        args.to.map_or(i64::MAX, |time| time.resolve(now)),
-    );
+    let from = args.from.map_or(i64::MIN, |time| time.resolve(now));
+    let to = args.to.map_or(i64::MAX, |time| time.resolve(now));
     let mode = if args.dry_run { RepairMode::Look } else { RepairMode::Now };
     args.connect
         .with(&env, async |client| {
@@ -100,7 +98,7 @@ async fn repair(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     }
     let map = client.map();
     let only = args.node.as_deref().map(|name| node(&map, name)).transpose()?;
-    let mut shards = wanted(&map, args.target.as_deref(), None, (range.from, range.to))?;
+    let mut shards = wanted(&map, args.target.as_deref(), None, range.from, range.to)?;
     for shard in &mut shards {
         // A shard with a single replica has nothing to be compared with.
         let alone = shard.owners.len() < 2;
@@ -127,7 +125,7 @@ async fn repair(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
 /// Lets shards continue with their remaining copies. Shards that have not lost too many copies are left unchanged.
 async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Result<(), Fail> {
     let map = client.map();
-    let shards = wanted(&map, args.target.as_deref(), None, (range.from, range.to))?;
+    let shards = wanted(&map, args.target.as_deref(), None, range.from, range.to)?;
     if !args.yes {
         eprintln!(
             "So many owners have lost their disks that acknowledged writes may be gone. First start every node that \
@@ -138,7 +136,8 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     }
     let range = RepairRange { mode: RepairMode::Accept, ..range };
     let bar = progress_bar(shards.len());
-    let (mut failed, mut why) = (0, None);
+    let mut failed = 0;
+    let mut why = None;
     for shard in &shards {
         let mut done = false;
         for owner in &shard.owners {
@@ -184,7 +183,9 @@ async fn owners(
     let (sender, mut updates) = mpsc::unbounded_channel();
     let mut asked = JoinSet::new();
     for owner in shard.owners.iter().copied() {
-        let (client, id, sender) = (client.clone(), shard.id, sender.clone());
+        let client = client.clone();
+        let id = shard.id;
+        let sender = sender.clone();
         asked.spawn(async move {
             let progress = |progress: &Repaired| {
                 // The receiver is gone if the command was interrupted.
@@ -213,7 +214,8 @@ async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Re
     let mut noted = JoinSet::new();
     for shard in rest {
         for owner in shard.owners.iter().copied() {
-            let (client, id) = (client.clone(), shard.id);
+            let client = client.clone();
+            let id = shard.id;
             noted.spawn(async move {
                 matches!(
                     timeout(MARK_TIMEOUT, client.admin().repair_shard(id, owner, later, |_| {}))
@@ -353,7 +355,8 @@ impl<'a> Report<'a> {
             return Ok(());
         }
         let lines = self.unheard.iter().map(|((node, other), (why, shards))| {
-            let (node, other) = (name_of(self.map, *node), name_of(self.map, *other));
+            let node = name_of(self.map, *node);
+            let other = name_of(self.map, *other);
             let pair = if node == other { node } else { format!("{node} with {other}") };
             format!("  {pair} ({}): {why}", count(*shards, "shard", "shards"))
         });

@@ -80,7 +80,8 @@ async fn restore(client: &Client, args: &RestoreArgs) -> Result<(), Fail> {
     };
     let restore = Restore::prepare(client, &args.dir, options).await?;
     announce(&restore, args)?;
-    let (number, began) = (restore.snapshot().number, Instant::now());
+    let number = restore.snapshot().number;
+    let began = Instant::now();
     let restored = restore.run().await;
     meter.clear();
     report(&restored?, number, began.elapsed().as_secs_f64(), args.connect.json)
@@ -95,7 +96,7 @@ fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
         began(snapshot)
     ));
     let is_wanted = |name: &String| args.database.as_ref().is_none_or(|only| only == name);
-    let lost = Vec::from_iter(snapshot.lost.iter().filter(|it| is_wanted(&it.database)));
+    let lost: Vec<_> = snapshot.lost.iter().filter(|it| is_wanted(&it.database)).collect();
     if !lost.is_empty() {
         warn_of_lost(snapshot.number, lost);
         tell(

@@ -121,7 +121,7 @@ fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result
 }
 
 /// Reports that a policy was created, altered or dropped.
-fn report(connect: &Connect, database: &str, (what, name): (&str, &str)) -> Result<(), Fail> {
+fn report(connect: &Connect, database: &str, what: &str, name: &str) -> Result<(), Fail> {
     let mut out = Output::new();
     if connect.json {
         out.json(&json!({ what: name, "database": database }))?;

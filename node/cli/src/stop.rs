@@ -31,7 +31,8 @@ impl Stop {
     pub(crate) fn within(limit: Duration, with_stdin: bool) -> Result<Self, Fail> {
         let stop =
             Self { begun: CancellationToken::new(), awaited: Arc::new(Mutex::new("its start")) };
-        let (own, (report, handled)) = (stop.clone(), mpsc::channel());
+        let own = stop.clone();
+        let (report, handled) = mpsc::channel();
         let watch = move || match own.wait_for_signal(with_stdin, || drop(report.send(Ok(())))) {
             Ok(()) => own.cut_short_after(limit),
             Err(fail) => drop(report.send(Err(fail))),

@@ -78,7 +78,8 @@ async fn show_databases(client: &Client, args: &Usage) -> Result<(), Fail> {
     if names.is_empty() {
         tell("note: there are no databases; 'quorate db create' makes one");
     }
-    let (mut out, mut is_complete) = (Output::new(), true);
+    let mut out = Output::new();
+    let mut is_complete = true;
     for (at, name) in names.iter().enumerate() {
         let usage = match measure(client, name).await {
             Err(error) if args.database.is_none() && is_out_of_reach(&error) => {
@@ -151,7 +152,8 @@ fn show(out: &mut Output, usage: &DatabaseUsage, all: bool) -> Result<(), Fail> 
 
 fn title(usage: &DatabaseUsage) -> String {
     let one_copy = bytes(usage.measurements.iter().map(|it| it.bytes).sum());
-    let (name, shards) = (&usage.database, count(usage.shards, "shard", "shards"));
+    let name = &usage.database;
+    let shards = count(usage.shards, "shard", "shards");
     let disk = bytes(usage.disk_bytes);
     format!("database '{name}': {one_copy} in one copy; all copies of {shards} take {disk} on disk")
 }

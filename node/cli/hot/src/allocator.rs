@@ -115,7 +115,8 @@ fn refuse_huge_pages() {
     // SAFETY: the call takes no pointer. If the kernel refuses it, the process keeps its huge pages.
     #[cfg(target_os = "linux")]
     unsafe {
-        let (yes, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+        let yes: libc::c_ulong = 1;
+        let unused: libc::c_ulong = 0;
         libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused);
     }
 }

@@ -80,8 +80,9 @@ impl LogQueue {
         loop {
             let state = self.changed.wait_while(self.state.locked(), |it| it.written == it.queued);
             let mut state = ignore_poison(state);
-            let (bytes, dropped, last) =
-                (take(&mut state.bytes), take(&mut state.dropped), state.queued);
+            let bytes = take(&mut state.bytes);
+            let dropped = take(&mut state.dropped);
+            let last = state.queued;
             drop(state);
             // If standard error fails, there is nowhere to report that.
             let _ = out.write_all(&bytes);
@@ -142,7 +143,9 @@ mod tests {
         for n in 0..LINES {
             (&QUEUE).write_all(format!("{n:01000}\n").as_bytes()).unwrap();
         }
-        let (mut lines, mut next, mut dropped) = (BufReader::new(reader).lines(), 0, 0);
+        let mut lines = BufReader::new(reader).lines();
+        let mut next = 0;
+        let mut dropped = 0;
         while next < LINES {
             let line = lines.next().unwrap().unwrap();
             if let Some(count) = line.split(' ').nth(1) {

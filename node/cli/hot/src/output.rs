@@ -35,7 +35,8 @@ impl Output {
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         let stdout = io::stdout();
-        let (has_colour, is_terminal) = (has_colour(&stdout), stdout.is_terminal());
+        let has_colour = has_colour(&stdout);
+        let is_terminal = stdout.is_terminal();
         Self { has_colour, is_terminal, out: BufWriter::with_capacity(64 << 10, stdout) }
     }
 

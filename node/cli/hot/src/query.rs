@@ -38,7 +38,8 @@ pub fn show(
 ) -> LocalBoxFuture<'static, Result<usize, Fail>> {
     Box::pin(async move {
         let most = limit.unwrap_or(usize::MAX);
-        let (mut left, mut failure) = (most, None);
+        let mut left = most;
+        let mut failure = None;
         while left > 0 {
             let piece = match &mut answer {
                 Answer::Rows(rows) => piece::next(rows, &mut names).await,

@@ -56,7 +56,8 @@ impl Transient {
     /// The lines, as Prometheus reads them. `meaning` gives the help text for the name of a metric.
     pub fn page(&self, meaning: fn(&str) -> &'static str) -> String {
         let lines = self.0.locked();
-        let (mut page, mut last) = (String::new(), None);
+        let mut page = String::new();
+        let mut last = None;
         for ((name, labels), (kind, value)) in lines.iter() {
             let bits = value.load(Ordering::Acquire);
             let (kind, value) = match kind {
@@ -71,7 +72,7 @@ impl Transient {
                 |it: &Label| format!("{}=\"{}\"", it.key(), sanitize_label_value(it.value()));
             page += &format!(
                 "{name}{{{}}} {value}\n",
-                Vec::from_iter(labels.iter().map(pair)).join(",")
+                labels.iter().map(pair).collect::<Vec<_>>().join(",")
             );
         }
         page

@@ -76,7 +76,7 @@ fn list(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
         }
         let names = first_few(&snapshot.databases, 3);
         let mut names = if snapshot.is_whole_cluster { names } else { format!("only {names}") };
-        let affected = BTreeSet::from_iter(snapshot.lost.iter().map(|it| it.database.clone()));
+        let affected: BTreeSet<_> = snapshot.lost.iter().map(|it| it.database.clone()).collect();
         if !affected.is_empty() {
             names = format!("{names}; incomplete: {}", first_few(&Vec::from_iter(affected), 3));
         }
@@ -132,7 +132,7 @@ fn verdict(verified: &Verified) -> Value {
         "intact": verified.intact,
         "broken": verified.broken,
         "incomplete": verified.incomplete,
-        "damage": Vec::from_iter(verified.damage.iter().map(damage)),
+        "damage": verified.damage.iter().map(damage).collect::<Vec<_>>(),
     })
 }
 
@@ -149,7 +149,8 @@ fn describe(verified: &Verified, out: &mut Output) -> Result<(), Fail> {
             count(verified.intact.len(), "snapshot is", "snapshots are")
         ));
     }
-    let (intact, broken) = (numbers(&verified.intact), numbers(&verified.broken));
+    let intact = numbers(&verified.intact);
+    let broken = numbers(&verified.broken);
     out.line(&format!("{read}; broken snapshots: {broken}; intact snapshots: {intact}"))
 }
 
@@ -170,7 +171,9 @@ fn prune(
         tell(&format!("note: snapshot {number} stays, because the later ones are incomplete"));
     }
     if location.json {
-        let (kept, removed, freed) = (pruned.kept, pruned.removed, pruned.freed_bytes);
+        let kept = pruned.kept;
+        let removed = pruned.removed;
+        let freed = pruned.freed_bytes;
         return out.json(
             &json!({ "kept": kept, "removed": removed, "freed_bytes": freed, "dry_run": dry_run }),
         );
@@ -185,6 +188,6 @@ fn prune(
 }
 
 fn numbers(snapshots: &[u64]) -> String {
-    let words = Vec::from_iter(snapshots.iter().map(u64::to_string));
+    let words: Vec<_> = snapshots.iter().map(u64::to_string).collect();
     if words.is_empty() { "none".to_owned() } else { words.join(", ") }
 }

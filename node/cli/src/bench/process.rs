@@ -11,7 +11,8 @@ pub(super) fn cpu_seconds(pid: u32) -> Option<f64> {
     // The name in brackets may contain anything.
     let (_, rest) = text.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
-    let (user, system) = (fields.next()?, fields.next()?);
+    let user = fields.next()?;
+    let system = fields.next()?;
     let ticks = user.parse::<f64>().ok()? + system.parse::<f64>().ok()?;
     Some(ticks / rustix::param::clock_ticks_per_second() as f64)
 }

@@ -210,7 +210,9 @@ impl Write {
             timeout: Duration::from_nanos(self.timeout),
             ..WriteOptions::at(self.consistency)
         };
-        let (rows, batch, tasks) = (self.rows, u64::from(self.batch), self.tasks as usize);
+        let rows = self.rows;
+        let batch = u64::from(self.batch);
+        let tasks = self.tasks as usize;
         let distinct = self.distinct.unwrap_or(rows).min(rows);
         BenchPlan { rows, distinct, batch, tasks, rate: self.rate, input: self.input, options }
     }

@@ -83,7 +83,8 @@ fn in_list(args: &Revoke, dir: &Path, now: UnixTime) -> Result<(), Fail> {
 async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fail> {
     let (known, pki, now) =
         (client.admin().definitions().await?, Host::from_env()?.pki(), env.unix_time());
-    let mut wanted = BTreeMap::from_iter(args.serial.iter().map(|serial| (serial.clone(), "")));
+    let mut wanted: BTreeMap<_, _> =
+        args.serial.iter().map(|serial| (serial.clone(), "")).collect();
     for name in &args.name {
         let recorded =
             known.certificates().filter(|it| it.name == *name).map(|it| Serial::new(&it.serial));
@@ -120,7 +121,7 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
         };
         client.admin().define(Edit::RecordCertificate(revoked)).await?;
     }
-    let serials = Vec::from_iter(wanted.keys().cloned());
+    let serials: Vec<_> = wanted.keys().cloned().collect();
     // The CA then refuses to renew a certificate for the same key.
     if let Ok(ca) = Authority::open(&pki, Config::default())
         && let Err(error) = ca.revoke(&pki, &serials, now)

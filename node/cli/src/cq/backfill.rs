@@ -75,7 +75,7 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     let query = query.ok_or_else(|| args.missing())?;
     let times = args.times(&known, query, &map)?;
     let (tally, failure) = match args.overwrite {
-        true => overwrite(client, args, (&known, query), times.clone()).await?,
+        true => overwrite(client, args, &known, query, times.clone()).await?,
         false => have_computed(client, args, query.id, times.clone()).await?,
     };
     let mut out = Output::new();
@@ -86,7 +86,8 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
             });
             json!({"added": it.added, "replaced": it.replaced, "left_out": left_out})
         });
-        let (database, name) = (&args.database, &args.name);
+        let database = &args.database;
+        let name = &args.name;
         out.json(&json!({"database": database, "name": name, "from": times.start, "to": times.end, "results": counts}))?;
     } else {
         let counts =
@@ -139,7 +140,8 @@ impl Backfill {
         query: &ContinuousQuery,
         map: &ClusterMap,
     ) -> Result<Range<i64>, Fail> {
-        let (now, to) = (known.now_ns, self.to.map(|time| time.resolve(known.now_ns)));
+        let now = known.now_ns;
+        let to = self.to.map(|time| time.resolve(known.now_ns));
         let end = to.unwrap_or(now.cast_signed());
         let starts = map.policies().filter_map(|policy| Some(policy.groups.first()?.start));
         let oldest = starts.fold(end.saturating_sub(1), i64::min);
@@ -280,7 +282,8 @@ type Report = (Option<Tally>, Option<String>);
 async fn overwrite(
     client: &Client,
     args: &Backfill,
-    (known, query): (&Definitions, &ContinuousQuery),
+    known: &Definitions,
+    query: &ContinuousQuery,
     times: Range<i64>,
 ) -> Result<Report, Fail> {
     args.check_selectors(query)?;
@@ -288,10 +291,8 @@ async fn overwrite(
     let work =
         Overwrite::selected(client, known, query, times, &selection).await.map_err(Fail::failed)?;
     let run = async |writes, doing: &str| {
-        let (bar, lines) = (
-            args.bar(&format!("{doing} {{wide_bar}} {{pos}}%")),
-            Throttle::new(LINE_GAP, LINE_GAP),
-        );
+        let bar = args.bar(&format!("{doing} {{wide_bar}} {{pos}}%"));
+        let lines = Throttle::new(LINE_GAP, LINE_GAP);
         let show = |percent| {
             bar.set_position(percent);
             if bar.is_hidden() && lines.allows() {
@@ -327,8 +328,10 @@ async fn have_computed(
     id: u64,
     times: Range<i64>,
 ) -> Result<Report, Fail> {
-    let (admin, Range { start: from, end: to }) = (client.admin(), times);
-    let (database, name) = (args.database.clone(), args.name.clone());
+    let admin = client.admin();
+    let Range { start: from, end: to } = times;
+    let database = args.database.clone();
+    let name = args.name.clone();
     admin.define(Edit::Backfill { database, name, from, to }).await?;
     let (mut known, bar) = (admin.definitions().await?, args.bar("computing {wide_bar} {pos}%"));
     let [lines, warnings] = [(); 2].map(|()| Throttle::new(LINE_GAP, LINE_GAP));

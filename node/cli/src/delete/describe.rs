@@ -38,7 +38,8 @@ pub(crate) fn dropped(query: &DeleteQuery) -> String {
 /// The same for the record of a lost shard, whose query has the shard's policy and times.
 pub(super) fn accepted_loss(shard: ShardId, query: &DeleteQuery) -> String {
     let place = query.policy.as_ref().map(|it| format!(" in policy {it:?}")).unwrap_or_default();
-    let (from, to) = (format_time(query.from), format_time(query.to));
+    let from = format_time(query.from);
+    let to = format_time(query.to);
     format!("nothing: the loss of shard {shard} was accepted,{place} from {from} before {to}")
 }
 

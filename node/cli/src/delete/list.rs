@@ -46,7 +46,8 @@ pub(crate) async fn list(args: Deletions, env: Env) -> Result<(), Fail> {
         Ok((client.map(), deletions))
     });
     let (map, deletions) = listed.await?;
-    let (database, mut out) = (database(&map, &args.database)?, Output::new());
+    let database = database(&map, &args.database)?;
+    let mut out = Output::new();
     if args.connect.json {
         deletions.iter().try_for_each(|it| out.json(&described(database, it)))?;
         return out.flush();
@@ -76,7 +77,9 @@ fn query(database: &Database, deletion: &Deletion) -> DeleteQuery {
     let name =
         |id: PolicyId| database.policy(id).map_or_else(|| id.to_string(), |it| it.name.clone());
     let mut query = DeleteQuery::all(&database.name).condition(tags).range(from..to);
-    (query.policy, query.measurement, query.field) = (policy.map(name), measurement, field);
+    query.policy = policy.map(name);
+    query.measurement = measurement;
+    query.field = field;
     query
 }
 

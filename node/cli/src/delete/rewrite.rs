@@ -137,7 +137,9 @@ pub(crate) async fn rewrite(args: Rewrite, env: Env) -> Result<(), Fail> {
             return Err(Fail::usage(format!("the tag {key:?} is set or removed twice")));
         }
     }
-    let (policy, measurement, field) = (changes.to_rp, changes.to_measurement, changes.to_field);
+    let policy = changes.to_rp;
+    let measurement = changes.to_measurement;
+    let field = changes.to_field;
     let change = Change { policy, measurement, field, tags, scale, kind };
     command.run(&database.unwrap_or_default(), &selectors, Some(change)).await
 }

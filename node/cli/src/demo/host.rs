@@ -130,7 +130,8 @@ fn disks(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
             return None;
         }
         let number = |at: usize| words.get(at)?.parse::<i64>().ok();
-        let (reads, writes) = (number(3)?, number(7)?);
+        let reads = number(3)?;
+        let writes = number(7)?;
         if reads + writes == 0 {
             return None;
         }

@@ -282,10 +282,15 @@ impl Story<'_> {
     /// Compares all replicas with the ledger concurrently.
     async fn compare(&self, admin: &Client, ledger: &Arc<Ledger>) -> Result<Vec<Replica>, Fail> {
         let hosts = Arc::new(hosts(ledger.fleet.fleet).map_err(Fail::failed)?);
-        let (mut tasks, read) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+        let mut tasks = JoinSet::new();
+        let read = Arc::new(AtomicU64::new(0));
         for member in &self.cluster.members {
-            let (client, ledger, hosts) = (admin.clone(), Arc::clone(ledger), Arc::clone(&hosts));
-            let (id, name, read) = (member.id, member.name.clone(), Arc::clone(&read));
+            let client = admin.clone();
+            let ledger = Arc::clone(ledger);
+            let hosts = Arc::clone(&hosts);
+            let id = member.id;
+            let name = member.name.clone();
+            let read = Arc::clone(&read);
             tasks.spawn(async move { replica(&client, id, name, &ledger, &hosts, &read).await });
         }
         let points = ledger.points() * self.cluster.members.len() as u64;
@@ -341,7 +346,9 @@ async fn replica(
     let mut names = FieldNames::new(client, DATABASE);
     let mut stream = client.query(query).await?;
     let mut verifier = Verifier::new(ledger, hosts);
-    let (mut digest, mut bytes, mut lines) = (sha256()?, 0, Vec::new());
+    let mut digest = sha256()?;
+    let mut bytes = 0;
+    let mut lines = Vec::new();
     while let Some(piece) = piece::next(&mut stream, &mut names).await? {
         lines.clear();
         piece.write_lines(&mut lines);

@@ -152,7 +152,8 @@ pub(super) async fn live(desk: Desk, env: Env) -> Result<(LiveLedger, Acks), Fai
     let failed =
         |error: std::io::Error| Fail::failed(format!("cannot read this host's metrics: {error}"));
     let mut host = Host::new().map_err(failed)?;
-    let (mut ledger, mut acks) = (LiveLedger::default(), Acks::default());
+    let mut ledger = LiveLedger::default();
+    let mut acks = Acks::default();
     let mut ticker = interval(SAMPLE);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = 0;
@@ -177,7 +178,8 @@ pub(super) async fn live(desk: Desk, env: Env) -> Result<(LiveLedger, Acks), Fai
 
 /// Writes the fleet's ticks, some batches at a time, until told to stop.
 pub(super) async fn fleet(desk: Desk, fleet: Fleet) -> Result<(FleetLedger, Acks), Fail> {
-    let (mut ledger, mut acks) = (FleetLedger::new(fleet), Acks::default());
+    let mut ledger = FleetLedger::new(fleet);
+    let mut acks = Acks::default();
     let mut generator = Generator::new(fleet);
     let slots: Result<Vec<Slot>, _> = (0..IN_FLIGHT).map(|_| Slot::new(fleet)).collect();
     let mut slots = slots.map_err(Fail::failed)?;

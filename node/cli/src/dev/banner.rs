@@ -78,7 +78,8 @@ impl Banner<'_> {
     }
 
     fn commands(&self) -> [String; 3] {
-        let (quorate, flags) = (shell_word(&program()).into_owned(), self.cluster_flags());
+        let quorate = shell_word(&program()).into_owned();
+        let flags = self.cluster_flags();
         let write = if self.needs_token {
             format!("echo {POINT} | {quorate} write metrics{flags}")
         } else {

@@ -77,7 +77,8 @@ pub(super) async fn start(
     }
     let mut failures = Vec::new();
     for index in order {
-        let (name, preferred) = (node_name(index), addresses[index]);
+        let name = node_name(index);
+        let preferred = addresses[index];
         let is_free = UdpSocket::bind(preferred).is_ok();
         let listen = if is_free { preferred } else { loopback(0) };
         let running = cluster.seeds().join(",");

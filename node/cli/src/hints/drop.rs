@@ -67,13 +67,15 @@ async fn drop(client: &Client, args: &DropArgs) -> Result<(), Fail> {
     let holders = Holders::find(client, Some(&args.target), args.on.as_deref()).await?;
     let mut out = Output::new();
     let mut table = Table::new(&["on", "for", ">dropped", ">kept for any", ">damaged"]);
-    let (mut any, mut damaged) = (0, 0);
+    let mut any = 0;
+    let mut damaged = 0;
     let action = if args.quarantined { HintAction::DropQuarantined } else { HintAction::Drop };
     let (all, failed) = holders.act(client, action, args.shard, args.force_any).await;
     for (node, target, done) in all {
         any += done.any;
         damaged += done.damaged;
-        let (on, to) = (holders.name(node), holders.name(target));
+        let on = holders.name(node);
+        let to = holders.name(target);
         if args.connect.json {
             out.json(&json!({
                 "node": node, "node_name": on, "target": target, "target_name": to,

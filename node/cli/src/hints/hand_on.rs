@@ -47,7 +47,8 @@ pub(super) async fn run(args: HandOnArgs, env: Env) -> Result<(), Fail> {
     if args.connect.json {
         out.json(&json!({ "node": node, "moved": handed.moved, "pending": handed.pending }))?;
     } else {
-        let (moved, pending) = (grouped(handed.moved), grouped(handed.pending));
+        let moved = grouped(handed.moved);
+        let pending = grouped(handed.pending);
         out.line(&format!("{moved} handed on, {pending} left"))?;
     }
     out.flush()?;

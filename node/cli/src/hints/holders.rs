@@ -67,7 +67,8 @@ impl Holders {
         shard: Option<u64>,
         force_any: bool,
     ) -> (Vec<(NodeId, NodeId, HintsDone)>, Option<Error>) {
-        let (mut all, mut failed) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut failed = None;
         for (node, target) in self.pairs() {
             let request = HintsDo { target, action, shard: shard.map(ShardId), force_any };
             match client.admin().retry_or_drop_hints(node, request, ACTION_TIMEOUT).await {

@@ -54,7 +54,8 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
     let (all, failed) = holders.act(client, HintAction::Retry, args.shard, false).await;
     for (node, target, done) in all {
         damaged += done.damaged;
-        let (on, to) = (holders.name(node), holders.name(target));
+        let on = holders.name(node);
+        let to = holders.name(target);
         if args.connect.json {
             out.json(&json!({
                 "node": node, "node_name": on, "target": target, "target_name": to,

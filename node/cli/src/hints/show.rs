@@ -69,7 +69,8 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
             let (info, _) = hint?;
             if args.limit > 0 && shown == args.limit {
                 out.flush()?;
-                let (on, to) = (holders.name(holder), holders.name(target));
+                let on = holders.name(holder);
+                let to = holders.name(target);
                 tell(&format!("there are more on {on} for {to}; --limit 0 shows all"));
                 break;
             }
@@ -136,7 +137,8 @@ fn paragraph(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -
             format!("{rows} of {into}: {}", names.join(", "))
         }
     };
-    let (on, to) = (holders.name(node), holders.name(target));
+    let on = holders.name(node);
+    let to = holders.name(target);
     let head = format!("{} on {on} for {to}: {what}\n", hint_name(info));
     let mut words = Vec::new();
     if info.shard.0 > 0 {

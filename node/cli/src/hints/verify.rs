@@ -57,7 +57,8 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     let map = client.map();
     let mut asked = JoinSet::new();
     for node in map.active_nodes() {
-        let (client, id) = (client.clone(), node.id);
+        let client = client.clone();
+        let id = node.id;
         asked.spawn(async move { (id, client.admin().verify_hints(id, TIMEOUT).await) });
     }
     let mut findings = Findings::new(args.connect.json, asked.len(), &HEADER);

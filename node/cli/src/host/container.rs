@@ -128,7 +128,7 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
     volume::check(host)?;
     directories::check_disk(&host.data(), "mount a volume of a local disk or a block device")?;
     if let (Some(dir), None) = (&args.invitations, &args.advertise) {
-        return pod::prepare((args, dir), host, &variables, env).await;
+        return pod::prepare(args, dir, host, &variables, env).await;
     }
     let (_lock, earlier) = host.lock()?;
     if let Some(file) = args.join.as_ref().filter(|_| !host.has_run()) {
@@ -206,9 +206,10 @@ async fn found(
     }
     let record = init::founder(host, earlier, "n1")?;
     host.save(&record)?;
-    let (name, sans) = (record.name.clone(), advertised.names(&[]));
-    let certify = || init::certify(host, (DEFAULT_CLUSTER, &name), &sans, env.unix_time());
-    start_first(args, (host, record), (variables, advertised), certify, env).await
+    let name = record.name.clone();
+    let sans = advertised.names(&[]);
+    let certify = || init::certify(host, DEFAULT_CLUSTER, &name, &sans, env.unix_time());
+    start_first(args, host, record, variables, advertised, certify, env).await
 }
 
 fn load(file: Option<&Path>) -> Result<Settings, Fail> {
@@ -218,8 +219,10 @@ fn load(file: Option<&Path>) -> Result<Settings, Fail> {
 /// Takes the founder through its first start, unless that is over. `certify` gives the node its certificate.
 async fn start_first(
     args: &Container,
-    (host, mut record): (&Host, Record),
-    (variables, advertised): (&Variables, &Advertised),
+    host: &Host,
+    mut record: Record,
+    variables: &Variables,
+    advertised: &Advertised,
     certify: impl FnOnce() -> Result<(), Fail>,
     env: &Env,
 ) -> Result<Record, Fail> {

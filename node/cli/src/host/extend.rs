@@ -43,7 +43,8 @@ pub(crate) struct Extend {
 pub(crate) fn run(args: &Extend) -> Result<(), Fail> {
     // Root may write the certificates, and the node must read them. No key is written.
     umask(Mode::WGRP | Mode::WOTH);
-    let (host, mut out) = (Host::at(args.dir.clone())?, Output::new());
+    let host = Host::at(args.dir.clone())?;
+    let mut out = Output::new();
     out.line(&match host.extend()? {
         Some(true) => host.extended(),
         Some(false) => "no certificate was changed".to_owned(),

@@ -84,7 +84,7 @@ pub(crate) async fn run(args: Init, env: Env) -> Result<(), Fail> {
     let configuration = args.place.configuration(&host, &args.advertise)?;
     host.save(&record)?;
     host.configure(configuration)?;
-    certify(&host, (&args.cluster, &args.name), &args.advertise.names(&args.san), env.unix_time())?;
+    certify(&host, &args.cluster, &args.name, &args.advertise.names(&args.san), env.unix_time())?;
     let client = host.client(&env)?;
     let finish = async {
         host.start(&record, &client).await?;
@@ -129,7 +129,8 @@ pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Resul
 /// Creates the CA and the certificates of the node and the admin, unless the node has run with them.
 pub(super) fn certify(
     host: &Host,
-    (cluster, name): (&str, &str),
+    cluster: &str,
+    name: &str,
     sans: &[String],
     now: UnixTime,
 ) -> Result<(), Fail> {
@@ -167,7 +168,8 @@ pub(super) async fn record_certificates(
 
 /// Creates a token with all rights, in the place of one whose secret an interrupted run has lost.
 pub(super) async fn admin_token(client: &Client, name: &str) -> Result<String, Fail> {
-    let (admin, rights) = (client.admin(), TokenRights::default().admin(true).all(Access::ALL));
+    let admin = client.admin();
+    let rights = TokenRights::default().admin(true).all(Access::ALL);
     let secret = match admin.create_token(name, &rights).await {
         Err(error) if error.code() == Code::AlreadyExists => {
             admin.revoke_token(name).await?;
@@ -179,9 +181,11 @@ pub(super) async fn admin_token(client: &Client, name: &str) -> Result<String, F
 }
 
 fn report(args: &Init, host: &Host, token: Option<&str>) -> Result<(), Fail> {
-    let (mut out, pki) = (Output::new(), host.pki());
+    let mut out = Output::new();
+    let pki = host.pki();
     if args.json {
-        let (addr, ca) = (args.advertise.address(), host.trusted_ca());
+        let addr = args.advertise.address();
+        let ca = host.trusted_ca();
         out.json(&json!({"name": args.name, "addr": addr, "gateway": host.setting("gateway"), "ca": ca.to_string_lossy(), "token": token}))?;
         return out.flush();
     }

@@ -63,13 +63,15 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
         )));
     }
     let ca = Authority::open(&pki, lasting()).map_err(Fail::failed)?;
-    let (name, now) = (&args.name, env.unix_time());
+    let name = &args.name;
+    let now = env.unix_time();
     let invite = async |client: &Client| {
         let (bearer, sans) = match &args.advertise {
             Some(advertised) => (Bearer::Node, advertised.names(&args.san)),
             None => (Bearer::Client(roles(&args.role)), Vec::new()),
         };
-        let (map, advertise) = (client.map(), args.advertise.as_ref().map(Advertised::address));
+        let map = client.map();
+        let advertise = args.advertise.as_ref().map(Advertised::address);
         if let Some(other) =
             map.active_nodes().find(|it| Some(&it.addr) == advertise.as_ref() && it.name != *name)
         {

@@ -95,7 +95,8 @@ impl Invited {
     pub(super) fn through(&self, seeds: Vec<String>, listen: SocketAddr) -> Self {
         let mut invitation = self.invitation.clone();
         invitation.seeds = seeds;
-        let (name, advertised) = (self.name.clone(), self.advertised.clone());
+        let name = self.name.clone();
+        let advertised = self.advertised.clone();
         Self { invitation, name, advertised, listen: Some(listen) }
     }
 
@@ -126,7 +127,8 @@ impl Invited {
         replace: bool,
         env: &Env,
     ) -> Result<Record, Fail> {
-        let (name, seeds) = (self.name.clone(), self.invitation.seeds.clone());
+        let name = self.name.clone();
+        let seeds = self.invitation.seeds.clone();
         let record = earlier.filter(|_| host.has_run()).unwrap_or(Record {
             name,
             seeds,
@@ -175,7 +177,8 @@ impl Invited {
                 ))
             })?;
         }
-        let (map, name) = (client.map(), &self.name);
+        let map = client.map();
+        let name = &self.name;
         let member = map.active_nodes().find(|node| node.name == *name);
         match member {
             Some(node) if replace || (host.has_run() && node.addr == self.advertised.address()) => {

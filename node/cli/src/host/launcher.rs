@@ -29,7 +29,7 @@ const PLAIN_START: &str = "'quorate node --certs DIR/certs --config DIR/node.tom
 
 /// Becomes the node of the copy, if the copy's script has started this process with the files of its origin.
 pub(crate) fn follow() -> Result<(), Fail> {
-    let line = Vec::from_iter(env::args_os().skip(1));
+    let line: Vec<_> = env::args_os().skip(1).collect();
     let Some((dir, flags)) = script::released_line(&line) else { return Ok(()) };
     let origin = Host::at(Some(dir.to_owned()))?;
     // The package's unit and a container have such a line, but no script.
@@ -60,7 +60,7 @@ fn started(origin: &Host) -> Result<Option<Host>, Fail> {
         return Ok(Some(host));
     }
     let command = launcher_command().unwrap_or_default();
-    let mut named = Vec::from_iter(script::words(&command).map(at_home).filter_map(host_of));
+    let mut named: Vec<_> = script::words(&command).map(at_home).filter_map(host_of).collect();
     let is_direct = script::words(&command).map(at_home).any(|word| word == origin.config());
     if is_single(&command) && named.len() + usize::from(is_direct) == 1 {
         return Ok(named.pop());
@@ -91,7 +91,7 @@ fn launcher_command() -> Option<String> {
         [.., flags, command] if flags.starts_with('-') && flags.ends_with('c') => {
             command.to_owned()
         }
-        ref words => Vec::from_iter(words.iter().map(|it| shell_word(it))).join(" "),
+        ref words => words.iter().map(|it| shell_word(it)).collect::<Vec<_>>().join(" "),
     })
 }
 

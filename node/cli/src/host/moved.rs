@@ -232,9 +232,8 @@ impl Host {
         if let Some(original) = found.origins.iter().find_map(|origin| data_of(origin)) {
             copies::note_original(data, &original).map_err(unusable(data))?;
         }
-        let mut edits = Vec::from_iter(
-            found.paths.iter().filter_map(|it| Some((it.place.clone(), found.own(it)?))),
-        );
+        let mut edits: Vec<_> =
+            found.paths.iter().filter_map(|it| Some((it.place.clone(), found.own(it)?))).collect();
         edits.sort_by_key(|(place, _)| place.start);
         let mut text = found.text.clone();
         for (place, own) in edits.into_iter().rev() {
@@ -259,7 +258,8 @@ impl Host {
                 // It names the process of the original.
                 let _ = fs::remove_file(self.dir.join("node.pid"));
             }
-            let (dir, origin) = (self.dir.display(), origin.display());
+            let dir = self.dir.display();
+            let origin = origin.display();
             tell(&format!("note: {dir} was copied or moved from {origin}, and uses its own files"));
         }
         self.record_place()

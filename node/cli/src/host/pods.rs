@@ -62,7 +62,8 @@ pub(crate) async fn run(command: Pods, env: Env) -> Result<(), Fail> {
 async fn found(args: Found, env: &Env) -> Result<String, Fail> {
     const EXISTS: &str =
         "The cluster exists, so nothing was changed. Empty pods join it by themselves.";
-    let (host, all) = (Host::at(Some(args.dir))?, Invitations::read(&args.invitations, env)?);
+    let host = Host::at(Some(args.dir))?;
+    let all = Invitations::read(&args.invitations, env)?;
     host.check_namespace()?;
     if host.has_run() {
         return Ok(EXISTS.to_owned());

@@ -66,7 +66,8 @@ pub(super) async fn before_joining(
     checked.map_err(|why| {
         Fail::failed(format!("{why}; {name} has not joined, so repeat this command afterwards"))
     })?;
-    let (map, admin) = (client.map(), client.admin());
+    let map = client.map();
+    let admin = client.admin();
     let is_old = |node: &&Node| admin.minor_version(node.id).is_some_and(|it| it < Relay::MINOR);
     for Node { name: old, .. } in map.active_nodes().filter(is_old) {
         tell(&format!(
@@ -83,7 +84,8 @@ async fn rehearse(client: &Client, name: &str, addr: &str) -> Vec<String> {
     let is_living = |node: &&Node| node.name != name && survey.answer(node.id).is_some();
     let living = Vec::from_iter(survey.map.active_nodes().filter(is_living));
     let asked = living.iter().map(|node| client.admin().dial_back(node.id, addr, DIAL_BACK));
-    let (mut failures, mut by_reason) = (Vec::new(), BTreeMap::<_, Vec<String>>::new());
+    let mut failures = Vec::new();
+    let mut by_reason = BTreeMap::<_, Vec<String>>::new();
     for (member, answer) in living.iter().zip(join_all(asked).await) {
         match answer {
             Ok(None) => {}

@@ -56,7 +56,8 @@ pub(crate) struct Reset {
 }
 
 pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
-    let (host, mut out) = (Host::at(args.dir.clone())?, Output::new());
+    let host = Host::at(args.dir.clone())?;
+    let mut out = Output::new();
     let _lock = host.dir.exists().then(|| host.lock_directory()).transpose()?;
     host.check_settings()?;
     let record = host.record().ok().flatten().filter(|record| !record.name.is_empty());
@@ -65,7 +66,8 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
         out.line(&format!("{} has no node, so there is nothing to delete.", host.dir.display()))?;
         return out.flush();
     }
-    let (data, cluster_file) = (host.data(), host.cluster_file());
+    let data = host.data();
+    let cluster_file = host.cluster_file();
     host.check_own(&data)?;
     let mut inventory = match Inventory::take(&data) {
         Err(DataError::Locked(_)) => return Err(host.still_runs()),
@@ -77,7 +79,7 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
     let name = record.as_ref().map_or("NAME", |it| &it.name);
     let losses = host.losses(&inventory, &files, record.as_ref(), name);
     if !losses.is_empty() && !args.accept_loss {
-        let lines = String::from_iter(losses.iter().map(|it| format!("\n  {it}")));
+        let lines: String = losses.iter().map(|it| format!("\n  {it}")).collect();
         return Err(Fail::failed(format!(
             "nothing was deleted; do as follows, or add --accept-loss to go on anyway:{lines}"
         )));
@@ -99,7 +101,7 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
     files.others.sort();
     files.others.dedup();
     for (title, paths) in [("This deletes:", &files.own), ("These stay:", &files.others)] {
-        let lines = String::from_iter(paths.iter().map(|it| format!("\n  {}", it.display())));
+        let lines: String = paths.iter().map(|it| format!("\n  {}", it.display())).collect();
         if !paths.is_empty() {
             out.line(&format!("{title}{lines}"))?;
         }
@@ -205,7 +207,8 @@ impl Host {
         record: Option<&Record>,
         name: &str,
     ) -> Vec<String> {
-        let (data, mut losses) = (self.data(), Vec::new());
+        let data = self.data();
+        let mut losses = Vec::new();
         let data = data.display();
         let leave =
             format!("start the node and run 'quorate node-ctl leave {}'", shell::operand(name));

@@ -104,7 +104,8 @@ impl Host {
         let Some(twin) = Running::all().find(|node| node.stands_in_for(self)) else {
             return Ok(());
         };
-        let (own, other) = (self.dir.display(), twin.dir.display());
+        let own = self.dir.display();
+        let other = twin.dir.display();
         Err(Fail::failed(format!(
             "the node of {own} is not running, and this command would reach that of {other}, which has the same address and \
              other data; stop that node and start this one, or set {DIR_VARIABLE}={other}"

@@ -24,8 +24,9 @@ pub(super) fn quoted(path: &Path) -> String {
 
 /// The text of a new script.
 pub(super) fn text(program: &Path, dir: &Path, flags: &[String]) -> String {
-    let flags = Vec::from_iter(flags.iter().map(|it| shell_word(it))).join(" ");
-    let (program, dir) = (quoted(program), quoted(dir));
+    let flags = flags.iter().map(|it| shell_word(it)).collect::<Vec<_>>().join(" ");
+    let program = quoted(program);
+    let dir = quoted(dir);
     format!(
         "#!/bin/sh\n# Runs the node in the foreground.\n{FIND}{FALLBACK}{dir}\nexec {program} node {FILES} {flags}\n"
     )
@@ -79,7 +80,8 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 fn next_word(characters: &mut Chars<'_>) -> PathBuf {
-    let (mut word, mut quote) = (String::new(), None);
+    let mut word = String::new();
+    let mut quote = None;
     while let Some(character) = characters.next() {
         match (quote, character) {
             (None, ' ' | '\t' | '\n' | ';' | '&' | '|' | '<' | '>' | '(' | ')') => break,
@@ -98,7 +100,8 @@ mod tests {
 
     #[test]
     fn a_script_of_any_release_names_its_directory_and_follows_a_move() {
-        let (program, flags) = (Path::new("/bin/quorate"), ["--bootstrap".to_owned()]);
+        let program = Path::new("/bin/quorate");
+        let flags = ["--bootstrap".to_owned()];
         let dirs = ["/srv/q", "/srv/my q", "/srv/it's", "/srv/it's $5 \\ \"q\""].map(Path::new);
         for (from, to) in dirs.into_iter().zip(dirs.into_iter().rev()) {
             let released = format!(

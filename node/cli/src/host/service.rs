@@ -46,7 +46,8 @@ fn tool(program: &str, arguments: &[&str]) -> Result<(), Fail> {
 
 /// Copies the `ca.crt` of a directory to [`PUBLIC_CA`], durably. Only root can do that.
 pub(super) fn publish_ca(directory: &Path) -> Result<(), Fail> {
-    let (source, public) = (directory.join(CA_CERT), Path::new(PUBLIC_CA));
+    let source = directory.join(CA_CERT);
+    let public = Path::new(PUBLIC_CA);
     let text = fs::read(&source).map_err(unusable(&source))?;
     disk::replace_with_mode(public, &text, 0o644).map_err(unusable(public))
 }
@@ -153,7 +154,8 @@ impl Host {
 
     /// Starts that script in the background, unless the node's port is taken.
     fn spawn(&self) -> Result<Option<Child>, Fail> {
-        let (script, log) = (self.dir.join("run"), self.dir.join("node.log"));
+        let script = self.dir.join("run");
+        let log = self.dir.join("node.log");
         let listen = self.setting("listen").and_then(|it| it.parse::<SocketAddr>().ok());
         if listen.is_some_and(|addr| {
             UdpSocket::bind(addr).is_err_and(|it| it.kind() == std::io::ErrorKind::AddrInUse)
@@ -207,7 +209,8 @@ impl Host {
 /// Waits until the node of this record answers, follows a leader, has finished joining, and can do its work.
 pub(super) async fn wait_for_member(client: &Client, record: &Record) -> Result<(), String> {
     let name = record.name.as_str();
-    let (begun, mut told) = (Instant::now(), Instant::now());
+    let begun = Instant::now();
+    let mut told = Instant::now();
     loop {
         let survey = Survey::take(client).await;
         let node = survey.map.active_nodes().find(|node| node.name == name);
@@ -251,9 +254,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_network_is_blamed_for_a_silent_node_only_if_there_are_others() {
-        let (directory, env) = (tempfile::tempdir().unwrap(), Env::system());
+        let directory = tempfile::tempdir().unwrap();
+        let env = Env::system();
         let host = Host::at(Some(directory.path().to_owned())).unwrap();
-        certify(&host, ("prod", "n1"), &[], env.unix_time()).unwrap();
+        certify(&host, "prod", "n1", &[], env.unix_time()).unwrap();
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
         let client = Client::builder().seed(address.clone()).certificates(host.certs());

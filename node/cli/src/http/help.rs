@@ -83,8 +83,10 @@ mod tests {
     fn whatever_is_counted_is_in_the_table() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut counted = BTreeSet::new();
-        let (client, gateway) = ("../../client/src", "../../client/gateway/src");
-        let (memory, transport) = ("../../protocol/memory/src", "../../protocol/transport/src");
+        let client = "../../client/src";
+        let gateway = "../../client/gateway/src";
+        let memory = "../../protocol/memory/src";
+        let transport = "../../protocol/transport/src";
         // The directory above this crate has all crates of the node and of the command.
         for sources in ["..", client, gateway, memory, transport] {
             names(&root.join(sources), &mut counted);

@@ -61,7 +61,8 @@ fn told(health: &Health) -> (bool, String) {
 }
 
 fn of_client(client: &Client, level: Level) -> Value {
-    let (up, map) = (client.admin().connected_nodes(), client.map());
+    let up = client.admin().connected_nodes();
+    let map = client.map();
     let trouble = |reason: &str, detail: String| json!([{ "reason": reason, "detail": detail }]);
     let down: Vec<&str> =
         map.active_nodes().filter(|node| !up.contains(&node.id)).map(|node| &*node.name).collect();

@@ -30,7 +30,8 @@ impl Progress {
 
     /// Makes an import with these options report to this bar.
     pub(super) fn follow(&self, options: ImportOptions) -> ImportOptions {
-        let (bar, lines) = (self.0.clone(), Throttle::new(LINE_EVERY, LINE_EVERY));
+        let bar = self.0.clone();
+        let lines = Throttle::new(LINE_EVERY, LINE_EVERY);
         options.on_event(move |event| match event {
             Event::Began(phase, steps) => begin(&bar, phase, steps),
             Event::Advanced(steps) => advance(&bar, steps, &lines),
@@ -64,7 +65,8 @@ fn begin(bar: &ProgressBar, phase: Phase, steps: u64) {
 
 fn advance(bar: &ProgressBar, steps: u64, lines: &Throttle) {
     bar.inc(steps);
-    let (done, all) = (bar.position(), bar.length().unwrap_or_default());
+    let done = bar.position();
+    let all = bar.length().unwrap_or_default();
     if !bar.is_hidden() {
         if bar.prefix() == "copying" {
             let rate = done as f64 / bar.elapsed().as_secs_f64().max(0.001);

@@ -26,7 +26,9 @@ pub(super) fn print(
     is_dry_run: bool,
     json: bool,
 ) -> Result<(), Fail> {
-    let (mut out, total, seconds) = (Output::new(), report.total(), took.as_secs_f64());
+    let mut out = Output::new();
+    let total = report.total();
+    let seconds = took.as_secs_f64();
     if json {
         let measurements: Vec<Value> = report.measurements.iter().map(describe).collect();
         let head = json!({ "seconds": round(seconds, 3), "measurements": measurements, "obstacles": report.obstacles });
@@ -49,7 +51,8 @@ pub(super) fn print(
     if !report.measurements.is_empty() {
         out.table(&table(report))?;
     }
-    let (influx, copied) = (values(total.influx), values(total.copied));
+    let influx = values(total.influx);
+    let copied = values(total.copied);
     out.line(&match total.missing {
         missing if is_dry_run => {
             format!("dry run: {source} has {influx}, of which {} would be new here; nothing was changed", grouped(missing))

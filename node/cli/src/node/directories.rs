@@ -99,9 +99,11 @@ impl<'m> Mount<'m> {
         let is_read_only = |options: &str| options.split(',').next() == Some("ro");
         let mount = |line: &'m str| {
             let (own, system) = line.split_once(" - ")?;
-            let (mut own, mut system) = (own.split(' '), system.split(' '));
+            let mut own = own.split(' ');
+            let mut system = system.split(' ');
             // Spaces and the like are written as octal numbers.
-            let (root, at) = (own.nth(3)?, own.next()?.replace("\\040", " "));
+            let root = own.nth(3)?;
+            let at = own.next()?.replace("\\040", " ");
             let kind = system.next()?;
             let is_protected = is_read_only(own.next()?) && !is_read_only(system.nth(1)?);
             path.starts_with(&at).then_some((at.len(), Self { root, kind, is_protected }))
@@ -138,7 +140,8 @@ mod tests {
     #[test]
     fn a_key_that_others_can_use_is_refused_for_new_nodes_only() {
         let root = tempfile::tempdir().unwrap();
-        let (data, key) = (root.path().join("data"), root.path().join(LEAF_KEY));
+        let data = root.path().join("data");
+        let key = root.path().join(LEAF_KEY);
         fs::write(&key, "key").unwrap();
         let set = |mode| fs::set_permissions(&key, fs::Permissions::from_mode(mode)).unwrap();
         set(0o640);

@@ -136,7 +136,8 @@ struct File {
 impl File {
     /// Prints the common settings, and then the others: all of them, or those that are set.
     fn print(&self, head: &str, all: bool) -> String {
-        let (mut out, sections) = (head.to_owned(), sections());
+        let mut out = head.to_owned();
+        let sections = sections();
         for common in COMMON {
             let settings = sections.iter().flat_map(|section| &section.settings);
             out.extend(

@@ -16,7 +16,8 @@ use crate::fail::Fail;
 /// The advice for a node with these settings and certificates, if the sandbox is in its way.
 pub(super) fn advice(settings: &Settings, certs: Option<&Path>) -> Option<String> {
     env::var_os("INVOCATION_ID")?;
-    let (node, gateway) = (&settings.node, &settings.hosted.gateway_settings);
+    let node = &settings.node;
+    let gateway = &settings.hosted.gateway_settings;
     // The certificates must stay read-only. A node that needs its record says so itself, if the record lies beside them.
     let beside = certs.map(|certs| certs.join(CLUSTER_FILE));
     let record = node.cluster_file.as_deref().filter(|_| node.cluster_file != beside);
@@ -28,7 +29,9 @@ pub(super) fn advice(settings: &Settings, certs: Option<&Path>) -> Option<String
         (gateway.tls_key.as_deref(), false),
         (Some(gateway.collectd_typesdb.as_path()), false),
     ];
-    let (mounts, mut blocked, mut lines) = (mounts(), Vec::new(), BTreeSet::<String>::new());
+    let mounts = mounts();
+    let mut blocked = Vec::new();
+    let mut lines = BTreeSet::<String>::new();
     for (path, is_written) in paths {
         let Some(path) = path.and_then(|it| std::path::absolute(it).ok()) else { continue };
         let Some(mount) = Mount::of(&existing(&path), &mounts) else { continue };

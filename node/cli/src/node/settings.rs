@@ -77,7 +77,8 @@ pub(crate) fn open<T>(
     file: Option<&Path>,
     read: impl Fn(&str) -> Result<T, Problem>,
 ) -> Result<T, Fail> {
-    let (shown, variables) = (file.unwrap_or(Path::new("")).display(), variables::all());
+    let shown = file.unwrap_or(Path::new("")).display();
+    let variables = variables::all();
     let text = file.map(fs::read_to_string).transpose();
     let text = text
         .map_err(|error| Fail::failed(format!("cannot read {shown}: {error}")))?

@@ -31,7 +31,7 @@ pub(super) fn apply(
     for (variable, value) in variables {
         let name = variable.trim_start_matches(PREFIX).to_lowercase().replace("__", ".");
         // A value needs no quotes, so its meaning depends on the setting: TOML, text, or a list of texts.
-        let texts = Vec::from_iter(value.split(',').map(str::trim));
+        let texts: Vec<_> = value.split(',').map(str::trim).collect();
         let toml = format!("value = {value}").parse::<Table>().ok().filter(|it| it.len() == 1);
         let meanings =
             toml.map(|it| json!(it["value"])).into_iter().chain([json!(value), json!(texts)]);
@@ -92,12 +92,16 @@ mod tests {
 
     #[test]
     fn every_setting_can_come_from_a_variable() {
-        let (expected, mut lines) = (Settings::derived(Memory::default(), true), BTreeMap::new());
+        let expected = Settings::derived(Memory::default(), true);
+        let mut lines = BTreeMap::new();
         flatten("", expected.table().unwrap(), &mut lines);
-        let variables = Vec::from_iter(lines.values().map(|line| {
-            let (name, value) = line.trim().split_once(" = ").unwrap();
-            (format!("{PREFIX}{}", name.to_uppercase().replace('.', "__")), value.to_owned())
-        }));
+        let variables: Vec<_> = lines
+            .values()
+            .map(|line| {
+                let (name, value) = line.trim().split_once(" = ").unwrap();
+                (format!("{PREFIX}{}", name.to_uppercase().replace('.', "__")), value.to_owned())
+            })
+            .collect();
         assert!(variables.len() > 190, "{}", variables.len());
         assert_eq!(settings("", &variables).unwrap().table().unwrap(), expected.table().unwrap());
     }

@@ -37,7 +37,8 @@ pub(super) async fn run(args: ConfirmTime, env: Env) -> Result<(), Fail> {
         Ok((time, groups))
     });
     let (time, groups) = read.await?;
-    let (waits, now) = (time.trusted_ns < time.now_ns, date(time.now_ns));
+    let waits = time.trusted_ns < time.now_ns;
+    let now = date(time.now_ns);
     if waits {
         if !args.yes {
             eprintln!("The cluster's clocks say {now}, and it trusts {}.", date(time.trusted_ns));

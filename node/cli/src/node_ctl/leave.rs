@@ -125,7 +125,8 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
 
 /// Moves the shards of a node to other nodes, unless every member has all of them already. The error says why some are left.
 async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), String> {
-    let (map, begun) = (client.map(), Instant::now());
+    let map = client.map();
+    let begun = Instant::now();
     let members = map.active_nodes().count();
     if !map.shards().any(|it| it.shard.owners.contains(&node) && it.shard.owners.len() < members) {
         return Ok(());

@@ -171,7 +171,9 @@ async fn current_plan(client: &Client) -> Result<MovePlan, quorate_client::Error
 
 /// Shows the plan until it is carried out. A terminal is redrawn in place, and a log gets a block for each change.
 async fn watch(client: &Client, json: bool) -> Result<(), Fail> {
-    let (in_place, mut out, mut last) = (stdout().is_terminal() && !json, Output::new(), None);
+    let in_place = stdout().is_terminal() && !json;
+    let mut out = Output::new();
+    let mut last = None;
     loop {
         let plan = match current_plan(client).await {
             Ok(plan) => plan,

@@ -53,7 +53,8 @@ pub(super) async fn run(args: Replace, env: Env) -> Result<(), Fail> {
 
 async fn replace(client: &Client, args: &Replace) -> Result<(NodeId, NodeId), Fail> {
     let map = client.map();
-    let (old, new) = (node_id(&map, &args.node)?, node_id(&map, &args.with)?);
+    let old = node_id(&map, &args.node)?;
+    let new = node_id(&map, &args.with)?;
     let Some(node) = map.node(new).filter(|node| old != new && node.is_member()) else {
         return Err(Fail::failed(format!(
             "{} cannot take the place of {}: start a new node and name that one",

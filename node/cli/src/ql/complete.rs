@@ -39,7 +39,7 @@ impl Validator for Words {}
 impl Helper for Words {}
 
 fn names(map: &ClusterMap, database: Option<&str>) -> BTreeSet<String> {
-    let mut names = BTreeSet::from_iter(map.databases.iter().map(|it| it.name.clone()));
+    let mut names: BTreeSet<_> = map.databases.iter().map(|it| it.name.clone()).collect();
     if let Some(database) = database.and_then(|name| map.database_named(name)) {
         names.extend(database.policies.iter().map(|it| it.name.clone()));
         let keys =
@@ -57,9 +57,11 @@ fn candidates(text: &str, names: &BTreeSet<String>) -> (usize, Vec<String>) {
     let start = open_quote
         .unwrap_or_else(|| text.trim_end_matches(|c: char| c.is_alphanumeric() || c == '_').len());
     let word = text[start..].trim_start_matches('"');
-    let mut found = Vec::from_iter(
-        names.iter().filter(|name| name.starts_with(word)).map(|name| Name(name).to_string()),
-    );
+    let mut found: Vec<_> = names
+        .iter()
+        .filter(|name| name.starts_with(word))
+        .map(|name| Name(name).to_string())
+        .collect();
     if open_quote.is_none() && !word.is_empty() {
         let capitals = word.to_ascii_uppercase();
         let in_case = |keyword: &str| {
@@ -86,7 +88,7 @@ mod tests {
         ] {
             let (at, found) = candidates(text, &names);
             assert_eq!(
-                (at, Vec::from_iter(found.iter().map(String::as_str))),
+                (at, found.iter().map(String::as_str).collect::<Vec<_>>()),
                 (start, expected.to_vec()),
                 "{text}"
             );

@@ -47,7 +47,8 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
     }
     tell("Type InfluxQL, or 'help'.");
     loop {
-        let (client, database) = (session.client.clone(), session.context.database.clone());
+        let client = session.client.clone();
+        let database = session.context.database.clone();
         editor.set_helper(Some(Words { client, database }));
         let prompt =
             format!("{}> ", printable(session.context.database.as_deref().unwrap_or_default()));

@@ -40,7 +40,7 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
 pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
     let commands = |text: &str| {
         let step = |it: Command| Step::Command(it.into());
-        parse_commands(text, bound).map(|all| Vec::from_iter(all.into_iter().map(step)))
+        parse_commands(text, bound).map(|all| all.into_iter().map(step).collect::<Vec<_>>())
     };
     // The error of a text that has this many lines before it.
     let error = |text: &str, before: usize| {
@@ -53,7 +53,8 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
             for (at, line) in (before..).zip(text.lines()) {
                 steps.extend(commands(line).map_err(|_| {
                     // The reading that gets further is the one that was meant.
-                    let (whole, alone) = (error(text, before), error(line, at));
+                    let whole = error(text, before);
+                    let alone = error(line, at);
                     let reached = position(&alone).unwrap_or((at + 1, usize::MAX));
                     let is_by_line = position(&whole).is_some_and(|it| it < reached);
                     let error = if is_by_line { alone } else { whole };
@@ -65,7 +66,9 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
     };
     // A line that begins with INSERT may also lie in a comment.
     commands(text).or_else(|_| {
-        let (mut steps, mut pending, mut before) = (Vec::new(), String::new(), 0);
+        let mut steps = Vec::new();
+        let mut pending = String::new();
+        let mut before = 0;
         for (at, line) in text.split_inclusive('\n').enumerate() {
             let step = if let Some(rest) = after(line, "insert") {
                 let insert = Insert::new(rest);

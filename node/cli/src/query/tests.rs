@@ -113,7 +113,8 @@ proptest! {
         let bits: Vec<u64> = floats.iter().map(|float| float.to_bits()).collect();
         let read = |text: &str| text.parse::<f64>().unwrap().to_bits();
         let series = series("t", "v", floats.iter().map(|float| (*float).into()).collect());
-        let (lines, csv) = (lines(&series), csv(&series, false).0);
+        let lines = lines(&series);
+        let csv = csv(&series, false).0;
         let in_lines = lines.lines().map(|line| read(line.split([' ', '=']).nth(3).unwrap()));
         prop_assert_eq!(&in_lines.collect::<Vec<_>>(), &bits);
         // So equal lines mean equal bits.

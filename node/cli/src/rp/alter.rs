@@ -69,10 +69,12 @@ pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
         group_duration: args.shard_duration,
         replication: args.replication,
     };
-    let (database, name) = (args.database.clone(), args.name.clone());
+    let database = args.database.clone();
+    let name = args.name.clone();
     let mut changes = Vec::new();
     if alter != PolicyChange::default() {
-        let (database, name) = (database.clone(), name.clone());
+        let database = database.clone();
+        let name = name.clone();
         changes.push(Change::AlterPolicy { database, name, change: alter });
     }
     if args.default {
@@ -91,7 +93,7 @@ pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
         Ok(())
     });
     altered.await?;
-    report(&args.connect, &args.database, ("altered", &args.name))
+    report(&args.connect, &args.database, "altered", &args.name)
 }
 
 /// Sets the number of copies of new and existing groups.
@@ -133,7 +135,8 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
         chosen => chosen.unwrap_or(old.group_duration),
     };
     let mut new = Policy { duration, group_duration, ..old.clone() };
-    let (now, mut sooner) = (i64::try_from(now_ns).unwrap_or(i64::MAX), String::new());
+    let now = i64::try_from(now_ns).unwrap_or(i64::MAX);
+    let mut sooner = String::new();
     if trusted_ns.is_some() {
         let grew = super::grows(old, &client.admin().growth().await);
         let grows = is_auto || grew && args.shard_duration.is_none();

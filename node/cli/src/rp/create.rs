@@ -44,7 +44,8 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
         group_duration: args.shard_duration.unwrap_or(0),
         replication: args.replication,
     };
-    let (database, default) = (args.database.clone(), args.default);
+    let database = args.database.clone();
+    let default = args.default;
     let create = Change::CreatePolicy { database, policy, default };
     let created = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
@@ -59,5 +60,5 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
         Ok(())
     });
     created.await?;
-    report(&args.connect, &args.database, ("created", &args.name))
+    report(&args.connect, &args.database, "created", &args.name)
 }

@@ -33,7 +33,8 @@ pub(super) async fn run(args: Drop, env: Env) -> Result<(), Fail> {
             args.name
         )));
     }
-    let (database, name) = (args.database.clone(), args.name.clone());
+    let database = args.database.clone();
+    let name = args.name.clone();
     let drop = Change::DropPolicy { database, name };
     let dropped = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
@@ -47,5 +48,5 @@ pub(super) async fn run(args: Drop, env: Env) -> Result<(), Fail> {
         Ok::<_, Fail>(())
     });
     dropped.await?;
-    report(&args.connect, &args.database, ("dropped", &args.name))
+    report(&args.connect, &args.database, "dropped", &args.name)
 }

@@ -83,7 +83,8 @@ impl Move<'_> {
 
     /// The warning for a stored query, if that reads or writes the old policy.
     fn query(&self, text: &str) -> Option<String> {
-        let (old, new) = (&self.old.name, self.new);
+        let old = &self.old.name;
+        let new = self.new;
         let stored = ContinuousQuery::parse(text).ok()?;
         let mut moved = stored.clone();
         let Ok(()) = moved.change_places(|database, policy| {
@@ -95,7 +96,8 @@ impl Move<'_> {
         if moved == stored {
             return None;
         }
-        let (name, database) = (&stored.name, &stored.database);
+        let name = &stored.name;
+        let database = &stored.database;
         let state = match self.event {
             Event::Replaced => format!("still uses '{old}'"),
             Event::Dropped => format!("cannot work without '{old}'"),
@@ -125,7 +127,8 @@ impl Move<'_> {
     }
 
     fn subscription(&self, subscription: &Subscription, known: &Definitions) -> String {
-        let (old, new) = (&self.old.name, self.new);
+        let old = &self.old.name;
+        let new = self.new;
         let Subscription { name, to_all, destinations, .. } = subscription;
         let subject = match self.event {
             Event::Replaced => format!("the subscription '{name}' forwards the writes of '{old}'"),

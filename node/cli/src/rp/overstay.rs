@@ -41,10 +41,13 @@ pub(super) async fn end_groups(
     grows: bool,
     now: i64,
 ) -> String {
-    let (settings, mut said) = (policy.without_groups(), String::new());
-    let (client, mut is_any_cut) = (client.with_read_timeout(ANSWER), false);
+    let settings = policy.without_groups();
+    let mut said = String::new();
+    let client = client.with_read_timeout(ANSWER);
+    let mut is_any_cut = false;
     for group in &mut policy.groups {
-        let (id, wanted) = (group.id, allowed_end(&settings, grows, group, now));
+        let id = group.id;
+        let wanted = allowed_end(&settings, grows, group, now);
         if wanted == group.end {
             continue;
         }
@@ -114,7 +117,8 @@ pub(super) fn describe(database: &str, policy: &Policy, now: i64) -> String {
     let Some(oldest) = lasting().next().filter(|_| longest > WEEK) else { return String::new() };
     let days = longest.div_ceil(WEEK / 7);
     let until = format_time(whole_seconds(oldest.end.saturating_add_unsigned(policy.duration)));
-    let (to, days) = (format_time(whole_seconds(horizon)), counted(days, "day"));
+    let to = format_time(whole_seconds(horizon));
+    let days = counted(days, "day");
     let options = format!("{} --to {to}", shell::option("--rp", &policy.name));
     format!(
         "; grown groups expire whole, so points stay up to {days} longer, and the oldest until {until}; \

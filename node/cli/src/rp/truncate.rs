@@ -103,7 +103,8 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
     let mut out = Output::new();
     let mut failed: Vec<NodeId> = Vec::new();
     if before.is_empty() && !args.connect.json {
-        let (name, at) = (&policy.name, format_time(at));
+        let name = &policy.name;
+        let at = format_time(at);
         out.line(&format!("no shard group of '{name}' ends after {at}: nothing to do"))?;
     }
     for group in &before {
@@ -164,7 +165,8 @@ fn names(nodes: &[NodeId], map: &ClusterMap) -> String {
 }
 
 fn sentence(group: &Group, ending: &Ending, map: &ClusterMap) -> String {
-    let (id, end) = (group.id, format_time(group.end));
+    let id = group.id;
+    let end = format_time(group.end);
     match ending {
         Ending::Cut(at) => format!("group {id} ends at {} now, instead of {end}", format_time(*at)),
         Ending::Emptied => format!("group {id} was empty and is deleted"),
@@ -222,7 +224,8 @@ mod tests {
         };
         let truncation = |state, consents: &[u64]| {
             let consents = consents.iter().copied().map(NodeId).collect();
-            let (index, highest) = (MetaIndex(1), Some(99));
+            let index = MetaIndex(1);
+            let highest = Some(99);
             Some(Truncation { index, at: 5, since_ns: 0, highest, consents, state })
         };
         let node = |id: u64| Node {
@@ -240,7 +243,10 @@ mod tests {
             group(4, 100, truncation(TruncationState::Closing, &[1, 2])),
         ];
         let stone = |group, reason| {
-            let (start, end, shards, at_ns) = (0, 100, Vec::new(), 7);
+            let start = 0;
+            let end = 100;
+            let shards = Vec::new();
+            let at_ns = 7;
             Tombstone { group: GroupId(group), start, end, shards, at_ns, reason }
         };
         let policy = Policy {
@@ -259,7 +265,8 @@ mod tests {
             policies: vec![policy.into()],
             measurements: Vec::new(),
         };
-        let (nodes, databases) = ((1..=3).map(node).collect(), vec![database.into()]);
+        let nodes = (1..=3).map(node).collect();
+        let databases = vec![database.into()];
         let map = ClusterMap { nodes, databases, ..ClusterMap::default() };
         let said: Vec<String> = (1..=6)
             .map(|id| {

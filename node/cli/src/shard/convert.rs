@@ -61,10 +61,12 @@ pub(super) async fn run(args: ConvertArgs, env: Env) -> Result<(), Fail> {
 /// Converts the shards one after the other, each on all of its owners concurrently.
 async fn convert_all(client: &Client, args: &ConvertArgs) -> Result<(), Fail> {
     let map = client.map();
-    let shards = wanted(&map, args.target.as_deref(), None, (i64::MIN, i64::MAX))?;
+    let shards = wanted(&map, args.target.as_deref(), None, i64::MIN, i64::MAX)?;
     client.admin().check_shard_format(FORMAT, None).await?;
-    let (bar, log) = (progress_bar(shards.len()), Throttle::new(LOG_GAP, LOG_GAP));
-    let (mut out, mut tally) = (Output::new(), Tally::default());
+    let bar = progress_bar(shards.len());
+    let log = Throttle::new(LOG_GAP, LOG_GAP);
+    let mut out = Output::new();
+    let mut tally = Tally::default();
     for shard in &shards {
         for (owner, result) in convert_copies(client, shard).await {
             let line = tally.add(shard.id, &name_of(&map, owner), result);
@@ -103,7 +105,8 @@ async fn convert_copies(
     let map = client.map();
     let place = client.admin().find_shard(&map, shard.id);
     for owner in place.iter().flat_map(|it| &it.shard.owners).copied() {
-        let (client, shard) = (client.clone(), shard.id);
+        let client = client.clone();
+        let shard = shard.id;
         asked.spawn(async move { (owner, convert_copy(&client, shard, owner).await) });
     }
     let mut answers = asked.join_all().await;
@@ -143,7 +146,8 @@ impl Tally {
             Ok(Conversion::Done { before, after }) => {
                 self.done += 1;
                 (self.before, self.after) = (self.before + before, self.after + after);
-                (line["bytes_before"], line["bytes_after"]) = (json!(before), json!(after));
+                line["bytes_before"] = json!(before);
+                line["bytes_after"] = json!(after);
                 "converted"
             }
             Ok(Conversion::NotNeeded) => {
@@ -169,7 +173,8 @@ impl Tally {
     }
 
     fn converted(&self) -> String {
-        let (before, after) = (bytes(self.before), bytes(self.after));
+        let before = bytes(self.before);
+        let after = bytes(self.after);
         format!("converted {} from {before} to {after}", count(self.done, "copy", "copies"))
     }
 

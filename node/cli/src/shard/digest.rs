@@ -97,7 +97,7 @@ async fn compare(client: &Client, args: &DigestArgs, mut range: DigestRange) -> 
     }
     let map = client.map();
     let policy = policy(&map, args)?;
-    let shards = wanted(&map, Some(&args.target), policy, (range.from, range.to))?;
+    let shards = wanted(&map, Some(&args.target), policy, range.from, range.to)?;
     let mut report = Report::new(&map, &shards, args.connect.json);
     let mut unequal = Vec::new();
     for shard in &shards {
@@ -160,7 +160,8 @@ fn policy(map: &ClusterMap, args: &DigestArgs) -> Result<Option<PolicyId>, Fail>
 async fn ask(client: &Client, shard: &Wanted, range: DigestRange) -> Answers {
     let mut asked = JoinSet::new();
     for owner in shard.owners.iter().copied() {
-        let (client, id) = (client.clone(), shard.id);
+        let client = client.clone();
+        let id = shard.id;
         asked.spawn(async move { (owner, read(&client, id, owner, range).await) });
     }
     asked.join_all().await.into_iter().collect()
@@ -219,7 +220,8 @@ impl<'a> Report<'a> {
             .chain(names)
             .chain([String::new()])
             .collect();
-        let (table, out) = (Table::new(&header), Output::new());
+        let table = Table::new(&header);
+        let out = Output::new();
         Self { map, nodes, json, out, table, differing: 0, errors: BTreeMap::new() }
     }
 

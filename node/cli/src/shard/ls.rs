@@ -32,11 +32,13 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
     let (survey, states) = Survey::with_replicas(&client, STATUS_TIMEOUT).await;
     client.close().await;
-    let (mut out, now) = (Output::new(), env.clock.wall_ns());
+    let mut out = Output::new();
+    let now = env.clock.wall_ns();
     let mut table = Table::new(&HEADER).with_max_width(100);
     let name = |id| survey.name(id);
     for place in survey.map.shards() {
-        let (group, shard) = (place.group, place.shard);
+        let group = place.group;
+        let shard = place.shard;
         let replicas = || shard.owners.iter().map(|node| (*node, states.of(*node, shard.id)));
         if connect.json {
             let replicas: Vec<Value> = replicas()

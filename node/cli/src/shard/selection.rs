@@ -28,7 +28,8 @@ pub(crate) fn wanted(
     map: &ClusterMap,
     name: Option<&str>,
     policy: Option<PolicyId>,
-    (from, to): (i64, i64),
+    from: i64,
+    to: i64,
 ) -> Result<Vec<Wanted>, Fail> {
     let target = match name {
         None => Target::All,

@@ -208,7 +208,8 @@ fn queue_section(status: &Snapshot) -> Section {
 
 /// The totals, which also count the entries that the sections leave out.
 fn footer(status: &Snapshot, columns: usize) -> Vec<Line> {
-    let (survey, policies) = (&status.survey, status.policy_totals());
+    let survey = &status.survey;
+    let policies = status.policy_totals();
     let sum = |of: fn(&PolicyTotals) -> u64| policies.iter().map(|(_, it)| of(it)).sum::<u64>();
     let totals = format!(
         "{} of {} up; {}, {}; {} of {} sound",

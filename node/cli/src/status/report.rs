@@ -22,7 +22,9 @@ pub(super) fn report(status: &Snapshot) -> String {
     });
     let last = [protocol_line(status), memory_line(status), expiry_line(status)];
     let notes: String = late.chain(last.iter().flatten().map(|line| fit(line))).collect();
-    let (title, nodes, shards) = (title(status), nodes(status), shards(status));
+    let title = title(status);
+    let nodes = nodes(status);
+    let shards = shards(status);
     format!("{title}\n\n{nodes}\n{shards}\n{}{notes}", hints(status))
 }
 
@@ -64,7 +66,8 @@ fn missing_copies(status: &Snapshot) -> String {
     let map = &status.survey.map;
     let mut counts: BTreeMap<(&str, &str, u32, usize), usize> = BTreeMap::new();
     for place in map.shards().filter(|place| status.missing_copies(place) > 0) {
-        let (policy, copies) = (place.policy, place.shard.owners.len());
+        let policy = place.policy;
+        let copies = place.shard.owners.len();
         let key = (&place.database.name[..], &policy.name[..], policy.replication, copies);
         *counts.entry(key).or_default() += 1;
     }

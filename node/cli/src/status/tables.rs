@@ -70,7 +70,8 @@ pub(super) fn queue_table(status: &Snapshot, queues: &[(NodeId, &QueueStatus)]) 
 
 /// The protocol of the nodes, with their names if they differ.
 pub(super) fn protocol_line(status: &Snapshot) -> Option<String> {
-    let (survey, mut speakers) = (&status.survey, std::collections::BTreeMap::<_, Vec<_>>::new());
+    let survey = &status.survey;
+    let mut speakers = std::collections::BTreeMap::<_, Vec<_>>::new();
     for node in survey.minors.keys() {
         speakers.entry(survey.protocol(*node)?).or_default().push(survey.name(*node));
     }
@@ -78,7 +79,7 @@ pub(super) fn protocol_line(status: &Snapshot) -> Option<String> {
         1 => protocol.clone(),
         _ => format!("{protocol} ({})", crate::table::first_few(names, 2)),
     };
-    let all = Vec::from_iter(speakers.iter().map(with_names));
+    let all: Vec<_> = speakers.iter().map(with_names).collect();
     (!all.is_empty()).then(|| format!("protocol: {}", all.join(", ")))
 }
 
@@ -159,7 +160,8 @@ pub(super) fn policy_table(policies: &[(PolicyName<'_>, PolicyTotals)]) -> Table
 
 /// Breaks text into indented lines of at most `width` columns. A command stays on one line, however long it is.
 pub(super) fn wrap(text: &str, width: usize) -> String {
-    let (mut out, mut column) = (String::from(" "), 1);
+    let mut out = String::from(" ");
+    let mut column = 1;
     for word in shell::unbreakable_pieces(text) {
         let length = word.chars().count();
         if column + 1 + length > width && column > 4 {

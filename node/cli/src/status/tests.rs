@@ -348,7 +348,7 @@ fn the_overview_names_damaged_and_lagging_replicas_and_otherwise_says_healthy() 
         let notice = Notice { kind: kind.to_owned(), detail: "words".to_owned(), stops: false };
         status.survey.notices.insert(NodeId(2), vec![notice]);
         let lines = screen(&status, Some(21), 80);
-        let shown = Vec::from_iter(lines.iter().filter(|line| line.contains("words")).cloned());
+        let shown: Vec<_> = lines.iter().filter(|line| line.contains("words")).cloned().collect();
         assert_eq!(shown, [format!("  {label}: storage-2: words")]);
         assert!(lines[0].ends_with(verdict) && report(&status).contains("words"), "{lines:?}");
         assert_eq!(describe(&status)["nodes"][1]["notices"][0]["information"], label == "note");
@@ -392,9 +392,11 @@ fn every_key_of_the_json_is_explained() {
 fn moves_are_shown_with_what_they_wait_for_and_a_rebalance_is_suggested_when_it_would_help() {
     let mut status = example();
     let shard = status.survey.map.shards().next().unwrap().shard.clone();
-    let (from, to) =
-        (shard.owners[0], (1..).map(NodeId).find(|it| !shard.owners.contains(it)).unwrap());
-    let (bytes, damaged, poisoned) = (2 << 30, false, false);
+    let from = shard.owners[0];
+    let to = (1..).map(NodeId).find(|it| !shard.owners.contains(it)).unwrap();
+    let bytes = 2 << 30;
+    let damaged = false;
+    let poisoned = false;
     let state = ShardState {
         shard: shard.id,
         series: 1,

@@ -97,7 +97,8 @@ async fn reach(
     };
     // A snapshot must finish even within a short --timeout, so that the error can name the node that did not answer.
     let timeout = STATUS_TIMEOUT.min(Duration::from_nanos(args.timeout) / 4);
-    let (mut told, mut told_at) = (String::new(), Instant::now());
+    let mut told = String::new();
+    let mut told_at = Instant::now();
     loop {
         let (status, mut unmet) = wait.look(&client, timeout).await;
         let up = status.survey.answers().count();
@@ -110,7 +111,8 @@ async fn reach(
         *missing = first_few(&unmet, LISTED);
         if told_at.elapsed() >= TELL_EVERY && told != *missing {
             tell(&format!("note: still waiting: {missing}"));
-            (told, told_at) = (missing.clone(), Instant::now());
+            told = missing.clone();
+            told_at = Instant::now();
         }
         sleep(POLL).await;
     }

@@ -137,7 +137,9 @@ mod tests {
 
     #[test]
     fn a_token_writes_unless_something_else_is_said() {
-        let (read, write, admin) = (Role::Read, Role::Write, Role::Admin);
+        let read = Role::Read;
+        let write = Role::Write;
+        let admin = Role::Admin;
         assert_eq!(said(&["a", "b"], false, &[]).unwrap(), "write 'a', 'b'");
         assert_eq!(said(&["a"], false, &[read]).unwrap(), "read 'a'");
         assert_eq!(said(&[], true, &[write, read]).unwrap(), "read and write all databases");

@@ -101,8 +101,10 @@ mod tests {
 
     #[test]
     fn every_token_has_a_row_for_each_place() {
-        let (name, hash) = ("t".to_owned(), [0; 32]);
-        let (all, databases) = (Access::NONE, Vec::new());
+        let name = "t".to_owned();
+        let hash = [0; 32];
+        let all = Access::NONE;
+        let databases = Vec::new();
         let mut token = Token { name, hash, at_ns: 0, admin: false, all, databases };
         let rows = |token: &Token| -> Vec<String> {
             let rows = rows(&ClusterMap::default(), token).into_iter();

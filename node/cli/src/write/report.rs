@@ -49,7 +49,8 @@ pub(crate) fn sentence(tally: &Tally, seconds: f64) -> String {
         text.push_str(&format!("; {} rejected", number(tally.rejected)));
     }
     if let Some((min, max)) = tally.dropped_times {
-        let (min, max) = (format_time(min), format_time(max));
+        let min = format_time(min);
+        let max = format_time(max);
         text.push_str(&format!(
             "; {} dropped, their policy does not keep data that old ({min} to {max})",
             number(tally.dropped)
@@ -98,7 +99,8 @@ const fn unit_name(precision: Precision) -> &'static str {
 
 /// Warnings about points that were written, but probably not as the user intended.
 pub(super) fn warnings(report: &Report) -> Vec<String> {
-    let (tally, mut warnings) = (&report.tally, Vec::new());
+    let tally = &report.tally;
+    let mut warnings = Vec::new();
     if let Some((unit, times)) = report.suggested_precision.zip(tally.times) {
         warnings.push(wrong_unit(unit, times));
     } else if report.times_near_epoch {
@@ -132,7 +134,9 @@ pub(super) fn check_types(report: &Report) -> Result<(), Fail> {
 }
 
 fn wrong_unit(unit: Precision, (first, last): (i64, i64)) -> String {
-    let (first, last, name) = (format_time(first), format_time(last), unit_name(unit));
+    let first = format_time(first);
+    let last = format_time(last);
+    let name = unit_name(unit);
     format!("warning: all times lie between {first} and {last}; did you mean --precision {name}?")
 }
 
@@ -164,7 +168,8 @@ mod tests {
     #[test]
     fn the_object_has_the_keys_of_the_contract() {
         let mut tally = Tally::default();
-        (tally.points, tally.batches) = (10, 2);
+        tally.points = 10;
+        tally.batches = 2;
         let object = describe(&tally, 0.5);
         let keys: Vec<&str> = object.as_object().unwrap().keys().map(String::as_str).collect();
         let expected = [

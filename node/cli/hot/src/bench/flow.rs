@@ -53,7 +53,8 @@ async fn flow(
     // The channel holds the send times of unanswered messages, so its capacity limits their number.
     let (tx, mut rx) = mpsc::channel::<Instant>(in_flight);
     let begun = Instant::now();
-    let (from, to) = (begun + time / 4, begun + time / 4 + time);
+    let from = begun + time / 4;
+    let to = begun + time / 4 + time;
     // The first answer that counts sets this, so even the shortest measurement has one sample.
     let last = Cell::new(None);
     let write = async {
@@ -71,7 +72,8 @@ async fn flow(
         Ok::<(), FlowError>(())
     };
     let read = async {
-        let (mut samples, mut held) = (Samples::of(size), 0);
+        let mut samples = Samples::of(size);
+        let mut held = 0;
         while let Some(chunk) = recv.read_chunk(usize::MAX, true).await? {
             held += chunk.bytes.len();
             while held >= ANSWER {
@@ -103,7 +105,8 @@ async fn echo(mut send: quinn::SendStream, mut recv: quinn::RecvStream) -> Optio
     if size == 0 || size > MAX_MESSAGE {
         return None;
     }
-    let (size, mut held) = (size as usize, 0);
+    let size = size as usize;
+    let mut held = 0;
     let answers = vec![7; ANSWER * 256];
     while let Some(chunk) = recv.read_chunk(usize::MAX, true).await.ok()? {
         held += chunk.bytes.len();

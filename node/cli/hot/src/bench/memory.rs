@@ -25,7 +25,8 @@ pub struct Memory {
 pub fn measure(time: Duration) -> Memory {
     let from: Vec<u8> = (0..MEMORY).map(|at| (at * 167 % 251) as u8).collect();
     let mut to = vec![1; MEMORY];
-    let (some, mut room) = (&from[..CACHE], vec![1; CACHE]);
+    let some = &from[..CACHE];
+    let mut room = vec![1; CACHE];
     Memory {
         copy: rate(time, MEMORY, || black_box(&mut to).copy_from_slice(black_box(&from))),
         copy_cached: rate(time, CACHE, || black_box(&mut room).copy_from_slice(black_box(some))),
@@ -40,7 +41,8 @@ pub fn measure(time: Duration) -> Memory {
 
 fn rate(time: Duration, bytes: usize, mut work: impl FnMut()) -> f64 {
     work();
-    let (begun, mut times) = (Instant::now(), 0_u32);
+    let begun = Instant::now();
+    let mut times = 0_u32;
     loop {
         work();
         times += 1;

@@ -56,7 +56,8 @@ pub fn verify<'a>(
             bar.reset();
             let begun = Instant::now();
             let mut stream = client.query(Query { level, ..Query::all(database) }).await?;
-            let (mut verified, mut seen) = (0, vec![i64::MIN; shape.hosts]);
+            let mut verified = 0;
+            let mut seen = vec![i64::MIN; shape.hosts];
             while let Some(next) = stream.next().await {
                 let (key, rows) = next?;
                 let Some(host) = hosts.get(&key) else { continue };

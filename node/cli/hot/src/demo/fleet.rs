@@ -140,7 +140,8 @@ mod tests {
             let measurement = &slot.batch.measurements()[0];
             assert_eq!(measurement.len(), HOSTS * TICKS);
             for (at, (row, series, time)) in measurement.rows().enumerate() {
-                let (tick, host) = (ticks.start + at / HOSTS, at % HOSTS);
+                let tick = ticks.start + at / HOSTS;
+                let host = at % HOSTS;
                 assert_eq!(FLEET.tick(time), Some(tick));
                 assert_eq!(measurement.series_key(series), keys[host]);
                 let expected = walks[host].step();

@@ -87,7 +87,8 @@ impl LiveLedger {
     /// Points are about to be sent; times only grow.
     pub fn sent(&mut self, points: &[Point]) {
         for point in points {
-            let (time, fields) = (point.time(), point.fields().to_vec());
+            let time = point.time();
+            let fields = point.fields().to_vec();
             let series = self.series.entry(point.key().clone()).or_default();
             series.push(LivePoint { time, fields, fate: Fate::Sent });
         }

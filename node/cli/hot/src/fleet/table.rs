@@ -95,7 +95,8 @@ mod tests {
                 assert_eq!(table.values(step, 2), table.values(again, 2));
                 assert!(table.time(step) > table.time(again));
             }
-            let (mut lines, mut own) = (Vec::new(), Vec::new());
+            let mut lines = Vec::new();
+            let mut own = Vec::new();
             Lines::new(shape).append(60, &mut lines);
             let heads = table.heads();
             (0..60).for_each(|at| table.append_line(&heads, at / 3, at % 3, &mut own));

@@ -46,7 +46,8 @@ impl Formatter {
     /// `fields` lists all fields that can occur, sorted bytewise. `guards` says whether CSV guards formulas. Tables show
     /// times in `zone`.
     pub fn new(format: Format, fields: Vec<Bytes>, guards: bool, zone: Zone) -> Result<Self, Fail> {
-        let (mut out, mut csv) = (Output::new(), Csv::new(fields, guards));
+        let mut out = Output::new();
+        let mut csv = Csv::new(fields, guards);
         if format == Format::Csv {
             out.data(csv.header().as_bytes())?;
         }

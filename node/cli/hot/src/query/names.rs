@@ -15,7 +15,8 @@ pub fn print(
     json: bool,
 ) -> LocalBoxFuture<'static, Result<bool, Fail>> {
     Box::pin(async move {
-        let (mut out, mut is_empty) = (Output::new(), true);
+        let mut out = Output::new();
+        let mut is_empty = true;
         while let Some(name) = names.next().await.transpose()? {
             is_empty = false;
             if json {

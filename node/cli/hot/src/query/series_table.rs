@@ -44,7 +44,8 @@ impl SeriesTable {
         }
         let mut text = String::new();
         if !fits(&joined) {
-            (text, joined) = (self.flush(), own);
+            text = self.flush();
+            joined = own;
         }
         self.widths = joined;
         self.waiting.push((part.times.len(), columns));
@@ -65,7 +66,7 @@ impl SeriesTable {
         self.waiting_rows = 0;
         for (rows, columns) in take(&mut self.waiting) {
             let cells_of = |column| columns.get(column).map_or("", String::as_str).lines();
-            let mut cells = Vec::from_iter(self.widths.keys().map(cells_of));
+            let mut cells: Vec<_> = self.widths.keys().map(cells_of).collect();
             for _ in 0..rows {
                 self.write_row(&mut text, cells.iter_mut().map(|it| it.next().unwrap_or_default()));
             }
@@ -95,10 +96,12 @@ fn fits(widths: &ByColumn<usize>) -> bool {
 
 /// The widths and the cells of a part, unless it is too wide for a table.
 fn in_columns(part: &Series, zone: Zone) -> Option<(ByColumn<usize>, ByColumn<String>)> {
-    let (mut widths, mut columns) = (ByColumn::new(), ByColumn::new());
+    let mut widths = ByColumn::new();
+    let mut columns = ByColumn::new();
     for column in [None].into_iter().chain(part.columns.iter().map(Some)) {
         let field = column.map(|it| it.name.clone());
-        let (mut width, mut cells) = (heading(field.as_ref()).chars().count(), String::new());
+        let mut width = heading(field.as_ref()).chars().count();
+        let mut cells = String::new();
         for (row, time) in part.times.iter().enumerate() {
             let value = |it: &Column| it.get(row).map(plain).unwrap_or_default();
             let cell = column.map_or_else(|| zone.format(*time), value);
@@ -135,7 +138,8 @@ mod tests {
 
     /// The headers and the number of lines for parts that each have one field, with one text in so many rows.
     fn shown(parts: &[(&'static str, &str, usize)]) -> (Vec<String>, usize) {
-        let (mut table, mut text) = (SeriesTable::default(), String::new());
+        let mut table = SeriesTable::default();
+        let mut text = String::new();
         for &(field, value, rows) in parts {
             let mut column = Column::new(FieldId(1), Bytes::from(field), FieldType::String);
             for _ in 0..rows {

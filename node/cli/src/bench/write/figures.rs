@@ -209,7 +209,8 @@ impl Figures {
             let rate = self.drained.rows_per_s.map_or_else(String::new, |rate| {
                 format!(", {} rows/s from the node's return on", number(rate))
             });
-            let (accepted, delivered) = (grouped(hints.accepted), grouped(hints.delivered));
+            let accepted = grouped(hints.accepted);
+            let delivered = grouped(hints.delivered);
             lines.push(("hints", format!("{accepted} accepted, {delivered} delivered{rate}")));
         }
         if let Some(share) = self.limit_share() {

@@ -26,7 +26,8 @@ pub(super) fn invitation(
     advertised: &Advertised,
     env: &Env,
 ) -> Result<Option<Invited>, Fail> {
-    let (mut own, mut others) = (None, Vec::new());
+    let mut own = None;
+    let mut others = Vec::new();
     for invitation in in_directory(dir)? {
         match invitation.advertise.clone() {
             Some(address) if address == advertised.address() => own = Some(invitation),

@@ -145,7 +145,8 @@ async fn create_place(
 
 /// Returns the notes that tell the generated passwords.
 async fn create(client: &Client, Setup { database, users }: &Setup) -> Result<Vec<String>, Fail> {
-    let (admin, mut notes) = (client.admin(), Vec::new());
+    let admin = client.admin();
+    let mut notes = Vec::new();
     if let Some(database) = database {
         admin.create_database(database).await?;
     }

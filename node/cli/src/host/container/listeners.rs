@@ -28,7 +28,8 @@ pub(super) struct Listeners {
 
 impl Listeners {
     pub(super) fn read() -> Result<Self, Fail> {
-        let (mut all, mut read_buffer) = (Self::default(), None);
+        let mut all = Self::default();
+        let mut read_buffer = None;
         for (section, address, texts) in KINDS {
             let enabled = all.get(section, "enabled")?;
             if !enabled.map_or(Ok(false), |(name, value)| switch(&name, &value))? {
@@ -104,7 +105,8 @@ impl Listeners {
                 _ => items.push(piece.to_owned()),
             }
         }
-        let (listed, mut numbered) = (items.len(), Vec::new());
+        let listed = items.len();
+        let mut numbered = Vec::new();
         for number in 0.. {
             match self.get(section, &format!("{key}_{number}"))? {
                 Some((_, item)) => numbered.push(item),

@@ -27,7 +27,8 @@ use crate::{
 type Listening = Option<(StandIn, Credentials)>;
 
 pub(super) async fn prepare(
-    (args, dir): (&Container, &Path),
+    args: &Container,
+    dir: &Path,
     host: &Host,
     variables: &Variables,
     env: &Env,
@@ -48,7 +49,7 @@ pub(super) async fn prepare(
         match host.record()? {
             Some(record) if record.seeds.is_empty() && !record.is_finished => {
                 close(&mut stand_in).await;
-                return found((args, dir), (host, record), variables, env).await;
+                return found(args, dir, host, record, variables, env).await;
             }
             Some(record) if host.has_run() => {
                 if let Err(Fail::Failed(why)) = install_host_names(dir, host) {
@@ -104,8 +105,10 @@ fn resume(host: &Host, mut record: Record, variables: &Variables) -> Result<Reco
 
 /// Carries out the order of `quorate pods found`, or continues with it.
 async fn found(
-    (args, dir): (&Container, &Path),
-    (host, record): (&Host, Record),
+    args: &Container,
+    dir: &Path,
+    host: &Host,
+    record: Record,
     variables: &Variables,
     env: &Env,
 ) -> Result<Record, Fail> {
@@ -114,7 +117,7 @@ async fn found(
     tell(&format!("note: founding the cluster as {}", own.name));
     let install = || own.install(host);
     let mut record =
-        start_first(args, (host, record), (variables, &own.advertised), install, env).await?;
+        start_first(args, host, record, variables, &own.advertised, install, env).await?;
     record.seeds = all.addresses();
     host.save(&record).map(|()| record)
 }
@@ -127,7 +130,8 @@ async fn try_to_join(
     env: &Env,
 ) -> Result<(Record, Advertised), Fail> {
     let all = Invitations::read(dir, env)?;
-    let (newest, credentials) = (all.newest()?, all.newest()?.credentials(env)?);
+    let newest = all.newest()?;
+    let credentials = all.newest()?.credentials(env)?;
     let listen = listen_address(host, &newest.advertised);
     // The operator may have begun again with another CA.
     if stand_in.as_ref().is_none_or(|(_, shown)| shown.chain() != credentials.chain()) {

@@ -93,9 +93,10 @@ impl Variables {
         let is_ignored = |name: &String| {
             name.starts_with("INFLUXDB_") && !known.contains(&name.trim_end_matches("_FILE"))
         };
-        let ignored = Vec::from_iter(
-            env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ignored),
-        );
+        let ignored: Vec<_> = env::vars_os()
+            .filter_map(|(name, _)| name.into_string().ok())
+            .filter(is_ignored)
+            .collect();
         if !ignored.is_empty() {
             tell(&format!(
                 "warning: these variables have no effect: {}; see 'quorate container --help'",

@@ -98,7 +98,8 @@ fn let_pass(volume: &Path, uid: u32) -> io::Result<()> {
 
 /// Checks that this user can use the node's files.
 pub(super) fn check(host: &Host) -> Result<(), Fail> {
-    let (dir, me) = (&host.dir, geteuid());
+    let dir = &host.dir;
+    let me = geteuid();
     let needs = |rights: Access| {
         move |path: &Path, found: &Metadata| {
             let rights = if found.is_dir() { rights | Access::EXEC_OK } else { rights };
@@ -132,7 +133,8 @@ pub(super) fn check(host: &Host) -> Result<(), Fail> {
             dir.display()
         )
     };
-    let (me, path) = (me.as_raw(), path.display());
+    let me = me.as_raw();
+    let path = path.display();
     Err(Fail::failed(format!("the user {me} cannot use {path}: {error}; {advice}")))
 }
 
@@ -147,8 +149,8 @@ pub(super) fn warn_of_influxdb(dir: &Path) {
         ));
     }
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let points =
-        Vec::from_iter(mounts.lines().filter_map(|it| it.split(' ').nth(4)).map(Path::new));
+    let points: Vec<_> =
+        mounts.lines().filter_map(|it| it.split(' ').nth(4)).map(Path::new).collect();
     let is_mounted = |path: &Path| points.contains(&path);
     if ["data", "meta", "wal"].iter().any(|it| is_mounted(&volume.join(it))) && !is_mounted(dir) {
         tell(&format!(

@@ -52,7 +52,8 @@ fn host(root: &TempDir, name: &str) -> Host {
 
 /// Starts a host twice, and returns the paths of its file from the root.
 fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
-    let (host, read) = (host(root, name), |file| fs::read_to_string(file).unwrap());
+    let host = host(root, name);
+    let read = |file| fs::read_to_string(file).unwrap();
     let expected = (host.data(), host.cluster_file());
     before_start(&host.config(), None)?;
     let text = read(host.config());
@@ -95,7 +96,7 @@ fn paths_follow_the_directory_unless_the_user_has_chosen_them() {
     {
         let root = machine(form);
         sh(&root, &format!("{choice}\n{change}"));
-        let mut expected = Vec::from_iter(expected.iter().map(|it| (*it).to_owned()));
+        let mut expected: Vec<_> = expected.iter().map(|it| (*it).to_owned()).collect();
         expected.extend(form.has_script.then(|| format!("{name}/certs")));
         assert_eq!(
             paths_after_start(&root, name).unwrap(),

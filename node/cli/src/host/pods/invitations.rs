@@ -178,7 +178,7 @@ impl Invitations {
 
     /// The addresses of all pods.
     pub(in crate::host) fn addresses(&self) -> Vec<String> {
-        let mut all = Vec::from_iter(self.nodes.iter().map(|it| it.advertised.address()));
+        let mut all: Vec<_> = self.nodes.iter().map(|it| it.advertised.address()).collect();
         all.dedup();
         all
     }

@@ -82,7 +82,10 @@ fn what_is_printed_is_what_is_read() {
     assert!(same(&read(&printed).unwrap(), &default));
     let Settings { mut node, mut hosted, memory } = read(&spelt_out(&printed)).unwrap();
     assert_eq!(node.http.take().unwrap().port(), 7180);
-    (node.advertise, node.zone, node.members, node.cluster_file) = (None, None, None, None);
+    node.advertise = None;
+    node.zone = None;
+    node.members = None;
+    node.cluster_file = None;
     assert_eq!(hosted.gateway.take().unwrap().port(), 8086);
     let gateway = &mut hosted.gateway_settings;
     assert_eq!(gateway.database.take().as_deref(), Some("metrics"));
@@ -91,8 +94,10 @@ fn what_is_printed_is_what_is_read() {
     assert!(same(&Settings { node, hosted, memory }, &default));
 
     let mut other = defaults();
-    (other.node.zone, other.node.data) = (Some("a \"b\" \\".to_owned()), "/var/lib/quorate".into());
-    (other.node.limits.queries, other.node.transport.max_mtu) = (7, 1_300);
+    other.node.zone = Some("a \"b\" \\".to_owned());
+    other.node.data = "/var/lib/quorate".into();
+    other.node.limits.queries = 7;
+    other.node.transport.max_mtu = 1_300;
     other.node.drain.rate_limit += 1;
     other.hosted.gateway_settings.open = true;
     other.hosted.gateway_settings.allowed_hosts = vec!["a".to_owned(), "b.example".to_owned()];
@@ -154,7 +159,8 @@ fn without_default(meaning: &str, default: &str) -> String {
 
 /// The manual's page of all settings.
 fn page() -> String {
-    let (mut page, defaults) = (PAGE_HEAD.replace("docs/", "../"), defaults().table().unwrap());
+    let mut page = PAGE_HEAD.replace("docs/", "../");
+    let defaults = defaults().table().unwrap();
     for section in sections() {
         page += &match section.table {
             "" => "

@@ -111,7 +111,8 @@ mod tests {
             epoch: Epoch(1),
             owners: owners.iter().copied().map(NodeId).collect(),
         };
-        let (id, shards) = (GroupId(1), vec![shard(4, &[1, 2]), shard(5, &[3, 1, 2])]);
+        let id = GroupId(1);
+        let shards = vec![shard(4, &[1, 2]), shard(5, &[3, 1, 2])];
         let group = Group { id, start: 0, end: 1, shards, truncation: None };
         let policy = Policy {
             id: PolicyId(1),

@@ -86,7 +86,8 @@ fn check(change: impl Fn(&mut Vec<Series>)) -> Found {
     }
     replica.push(live());
     change(&mut replica);
-    let (ledger, hosts) = (ledger(), hosts(FLEET).unwrap());
+    let ledger = ledger();
+    let hosts = hosts(FLEET).unwrap();
     let mut verifier = Verifier::new(&ledger, &hosts);
     replica.iter().for_each(|piece| verifier.feed(piece));
     verifier.finish()
