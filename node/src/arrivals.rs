@@ -283,7 +283,8 @@ impl Ledger {
 
     /// At most `most` shards whose comparison as a whole is due. A shard without a date gets one, `period` from now.
     pub(crate) fn due(&self, now_ms: u64, period: Duration, most: usize) -> Vec<ShardId> {
-        let (mut due, latest) = (Vec::new(), now_ms + period.as_millis() as u64);
+        let mut due = Vec::new();
+        let latest = now_ms + period.as_millis() as u64;
         for (id, shard) in &mut self.state.locked().shards {
             // A date that is too far ahead comes from a wrong clock.
             if shard.due_ms == 0 || shard.due_ms > latest + period.as_millis() as u64 {
@@ -357,7 +358,8 @@ impl Ledger {
                 }
                 (*node, cursor.folded)
             });
-            let (cursors, history) = (cursors.collect(), shard.log.history());
+            let cursors = cursors.collect();
+            let history = shard.log.history();
             (*id, SavedShard { stamp, due_ms: shard.due_ms, history, cursors })
         };
         Saved {

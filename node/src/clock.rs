@@ -85,7 +85,8 @@ impl Clocks {
         let at_ns = own.steady_ns();
         let trusted = Trusted::new(&*own);
         // There may be other members, so one unknown clock is assumed.
-        let (others, unknown_since) = (Others::new(Vec::new(), 1), Some(at_ns));
+        let others = Others::new(Vec::new(), 1);
+        let unknown_since = Some(at_ns);
         let known = Estimate { others, at_ns, error_ns: 0, unknown_since };
         Self {
             floor: Floor::new(Arc::clone(&own)),
@@ -141,10 +142,13 @@ impl Clocks {
 
     /// Computes a new estimate from the readings of these other members.
     fn judge_by(&self, others: &[NodeId]) {
-        let (wall, at_ns) = (self.own.wall_ns(), self.own.steady_ns());
+        let wall = self.own.wall_ns();
+        let at_ns = self.own.steady_ns();
         let mut peers = self.readings.locked();
         peers.retain(|node, _| others.contains(node));
-        let (mut clocks, mut unknown, mut error_ns) = (Vec::new(), 0, 0);
+        let mut clocks = Vec::new();
+        let mut unknown = 0;
+        let mut error_ns = 0;
         for node in others {
             match peers.get(node) {
                 Some(PeerClock::Clock(reading)) => {

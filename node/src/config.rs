@@ -299,7 +299,8 @@ mod tests {
         assert!(old.differences(&new).is_empty());
         new.drain.rate_limit += 1;
         assert!(old.differences(&new).is_empty());
-        (new.zone, new.handoff.max_bytes) = (Some("a".to_owned()), 5);
+        new.zone = Some("a".to_owned());
+        new.handoff.max_bytes = 5;
         assert_eq!(old.differences(&new), ["handoff", "zone"]);
         assert_eq!(new.differences(&old), ["handoff", "zone"]);
     }

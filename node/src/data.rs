@@ -216,7 +216,9 @@ impl Identity {
         if self.node != node && self.node != NodeId(0) {
             self.first.get_or_insert(self.node);
         }
-        (self.node, self.fresh, self.rejoins) = (node, true, false);
+        self.node = node;
+        self.fresh = true;
+        self.rejoins = false;
     }
 }
 

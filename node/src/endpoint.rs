@@ -126,7 +126,8 @@ pub fn server_config(
     let tls = QuicServerConfig::try_from(credentials.server_config(ALPN)?)
         .map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls));
-    let (handshakes, buffer) = (config.max_handshakes.max(1), u64::from(config.handshake_buffer));
+    let handshakes = config.max_handshakes.max(1);
+    let buffer = u64::from(config.handshake_buffer);
     server
         .transport_config(config.quic_for_strangers())
         .time_source(Arc::new(TokenClock(Instant::now())))

@@ -279,7 +279,8 @@ impl Feeds {
         let feed = self.feed(shard).unwrap_or_else(|| self.make(shard));
         let mut inner = feed.inner.locked();
         inner.followers.push((Arc::clone(wake), index));
-        let (mut start, added) = (inner.ring.start(after), inner.added);
+        let mut start = inner.ring.start(after);
+        let added = inner.added;
         drop(inner);
         let known = self.added.locked().get(&shard).copied();
         if let Some(last) = known.filter(|last| after.is_some_and(|after| after <= *last)) {
@@ -344,7 +345,7 @@ impl Feeds {
             let is_unused = inner.followers.is_empty() && !kept.contains(shard);
             (is_unused && inner.idle.elapsed() >= keep).then_some(*shard)
         };
-        let unused = Vec::from_iter(self.by_shard().iter().filter_map(unused));
+        let unused: Vec<_> = self.by_shard().iter().filter_map(unused).collect();
         for shard in unused {
             // The batches are freed outside the lock, which writes need.
             let removed = self.by_shard_mut().remove(&shard);

@@ -207,7 +207,8 @@ impl Delivery {
         if swept.is_some_and(|swept| swept.is_subset(&owned)) {
             return true;
         }
-        let (mut whole, mut next) = (true, None);
+        let mut whole = true;
+        let mut next = None;
         loop {
             let picked = self.deliveries.handoff.pick(self.target, Arc::clone(&owned), next);
             let picked = match picked.await {
@@ -255,9 +256,10 @@ impl Delivery {
                     Some(records) => {
                         let bytes = records.iter().map(|record| record.bytes.len()).sum();
                         self.pace.take(bytes).await;
-                        let (deliveries, connection) =
-                            (Arc::clone(&self.deliveries), Arc::clone(connection));
-                        let (target, timeout_ms) = (self.target, config.timeout_ms);
+                        let deliveries = Arc::clone(&self.deliveries);
+                        let connection = Arc::clone(connection);
+                        let target = self.target;
+                        let timeout_ms = config.timeout_ms;
                         under_way
                             .spawn(send::send(deliveries, connection, target, records, timeout_ms));
                     }
@@ -298,7 +300,8 @@ impl Delivery {
             for shard in sorted.ended {
                 self.resume_shard(shard);
             }
-            let (mut left, mut held) = (sorted.left, Vec::new());
+            let mut left = sorted.left;
+            let mut held = Vec::new();
             left.retain(|record| {
                 let holds = self.aside.holds(record.shard);
                 if holds {

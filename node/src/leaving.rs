@@ -61,7 +61,8 @@ impl Departure {
         deliveries: Arc<Deliveries>,
         repairs: Arc<Repairs>,
     ) -> Self {
-        let (left, awaited) = (watch::Sender::new(false), AtomicBool::new(false));
+        let left = watch::Sender::new(false);
+        let awaited = AtomicBool::new(false);
         Self { cx, data, membership, deliveries, repairs, left, awaited }
     }
 }

@@ -94,10 +94,10 @@ pub(crate) async fn submit(
 
 /// Fails unless the members that a truncation needs answer now. Otherwise it would hold up writes until it is given up.
 async fn check_all_answer(cx: &Context, group: GroupId) -> Result<(), Failure> {
-    let (map, deadline) = (cx.meta.map(), Instant::now() + ROLL_CALL);
-    let members = Vec::from_iter(
-        map.nodes.iter().filter(|it| it.is_member() && it.id != cx.node).map(|it| it.id),
-    );
+    let map = cx.meta.map();
+    let deadline = Instant::now() + ROLL_CALL;
+    let members: Vec<_> =
+        map.nodes.iter().filter(|it| it.is_member() && it.id != cx.node).map(|it| it.id).collect();
     // A member whose disk hangs answers here, but could not answer the truncation.
     let is_sick = |it: Vitals| {
         it.is_withdrawn
@@ -106,7 +106,8 @@ async fn check_all_answer(cx: &Context, group: GroupId) -> Result<(), Failure> {
     let ask = |node| async move {
         cx.read_vitals(node, deadline).await.is_none_or(is_sick).then_some(node)
     };
-    let silent = Vec::from_iter(join_all(members.into_iter().map(ask)).await.into_iter().flatten());
+    let silent: Vec<_> =
+        join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect();
     let needed =
         map.group(group).and_then(|(_, it)| group_end::needed_to_end(cx, &map, it, &silent));
     needed.map(|node| map.name_of(node)).map_or(Ok(()), |silent| {

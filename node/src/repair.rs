@@ -269,7 +269,8 @@ impl Repairs {
         let Some(place) = snapshot.shard(task.shard) else {
             return Err(self.cx.failure(Code::ShardGone, format!("shard {}", task.shard)));
         };
-        let (from, to) = (task.from.max(place.start), task.to.min(place.end));
+        let from = task.from.max(place.start);
+        let to = task.to.min(place.end);
         let mut unheard = Unheard::new();
         if from >= to {
             return Ok(unheard);

@@ -186,7 +186,8 @@ mod tests {
     #[test]
     fn a_deletion_wakes_no_task_that_goes_through_all_shards() {
         let table = RoutingTable::new(NodeId(1));
-        let (all, layout) = (table.changes(), table.layout_changes());
+        let all = table.changes();
+        let layout = table.layout_changes();
         let deletions = vec![Arc::new(Deletions::new(DatabaseId(1)))];
         let deleted = ClusterMap { index: MetaIndex(1), deletions, ..ClusterMap::default() };
         table.install(Arc::new(deleted.clone()));

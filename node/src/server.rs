@@ -171,7 +171,8 @@ async fn secure(
         Ok(early) => early,
         Err(connecting) => return timeout(limit, connecting).await.map_err(|_| limit),
     };
-    let (begun, mut heard) = (Instant::now(), 1);
+    let begun = Instant::now();
+    let mut heard = 1;
     while timeout(limit, &mut ended).await.is_err() {
         let stats = quic.stats();
         let is_waiting = stats.frame_rx.acks == 0 && stats.udp_rx.datagrams > heard;
@@ -197,7 +198,8 @@ async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTrack
         };
         let Some(incoming) = incoming else { return };
         let remote = canonical(incoming.remote_address());
-        let (proven, may_retry) = (incoming.remote_address_validated(), incoming.may_retry());
+        let proven = incoming.remote_address_validated();
+        let may_retry = incoming.may_retry();
         match shared.limits.knock(remote, proven, may_retry) {
             Verdict::Enter(handshake) => {
                 tasks.spawn(serve(incoming, remote, Arc::clone(&shared), handshake).boxed());

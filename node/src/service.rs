@@ -166,7 +166,8 @@ impl Service for NodeService {
     /// A node that has restarted usually dials this node before this node's next dial is due.
     fn seen(&self, peer: &Peer) {
         addresses::seen(&self.core.cx, peer);
-        let (node, minor) = (peer.node, peer.minor);
+        let node = peer.node;
+        let minor = peer.minor;
         // Such a member is still served, because a refusal could cost the cluster its majority.
         if node != NodeId(0) && self.core.cx.is_too_old(minor) {
             tracing::warn!(
@@ -232,7 +233,8 @@ impl Service for NodeService {
                 ($request:ty, $answer:ident) => {
                     match request.message::<$request>() {
                         Ok(body) => {
-                            let (shard, answer) = (body.shard, core.$answer(body, reply));
+                            let shard = body.shard;
+                            let answer = core.$answer(body, reply);
                             core.repairs.on_behalf_of(peer.node, shard, answer).await
                         }
                         Err(error) => reply.fail(malformed(&core, &error)).await,
@@ -244,7 +246,7 @@ impl Service for NodeService {
                 Select::OP => {
                     return match query::select_op::decode(&request) {
                         Ok((body, epoch, cut)) => {
-                            core.select(body, (epoch, cut), peer.minor, reply).await
+                            core.select(body, epoch, cut, peer.minor, reply).await
                         }
                         Err(error) => reply.fail(malformed(&core, &error)).await,
                     };
@@ -265,8 +267,7 @@ impl Service for NodeService {
                     return match request.message_with_more::<Pull, bool>() {
                         Ok((body, compress)) => {
                             let shard = body.shard;
-                            let answer =
-                                core.pull(body, (compress == Some(true), peer.minor), reply);
+                            let answer = core.pull(body, compress == Some(true), peer.minor, reply);
                             core.repairs.on_behalf_of(peer.node, shard, answer).await
                         }
                         Err(error) => reply.fail(malformed(&core, &error)).await,

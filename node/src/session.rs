@@ -238,7 +238,8 @@ async fn refused(session: &Session, mut credentials: watch::Receiver<Arc<Credent
 /// Widens the windows of an authenticated peer. A node gets the largest windows, and a client gets a share of the pool.
 fn widen(quic: &quinn::Connection, peer: &Peer, shared: &Shared) -> Option<(Window, Window)> {
     let config = &shared.config;
-    let (receive, send) = (config.receive_window(), u64::from(config.send_window));
+    let receive = config.receive_window();
+    let send = u64::from(config.send_window);
     let windows = (!peer.identity.is_node()).then(|| shared.limits.windows(receive, send));
     let (receive, send) = match &windows {
         Some((received, sent)) => (received.bytes(), sent.bytes()),

@@ -168,7 +168,8 @@ impl Node {
         if !owner.is_node() {
             return Err(StartError::NotANode(owner.to_string()));
         }
-        let (cluster_name, name) = (owner.cluster.clone(), owner.name().to_owned());
+        let cluster_name = owner.cluster.clone();
+        let name = owner.name().to_owned();
         let data = DataDir::open(&config.data, Arc::clone(&world.disk))?;
         data.check_rights()?;
         data.check_unshared()?;
@@ -186,7 +187,8 @@ impl Node {
                 );
             })
             .ok();
-        let (listen, transport) = (config.listen, &config.transport);
+        let listen = config.listen;
+        let transport = &config.transport;
         let bind =
             || endpoint::bind_with(&world.env, listen, &credentials, transport, key.as_ref());
         let (endpoint, port) = endpoint::once_free(bind).await?;
@@ -233,11 +235,15 @@ impl Node {
         }
         let startup = Arc::new(StartupService::new(Arc::clone(&dialer), outside));
         let serve = {
-            let (transport, limits) = (config.transport.clone(), config.limits.clone());
-            let (endpoint, service) = (endpoint.clone(), Arc::clone(&startup));
+            let transport = config.transport.clone();
+            let limits = config.limits.clone();
+            let endpoint = endpoint.clone();
+            let service = Arc::clone(&startup);
             move || {
-                let (endpoint, credentials) = (endpoint.clone(), credentials.clone());
-                let (transport, limits) = (transport.clone(), limits.clone());
+                let endpoint = endpoint.clone();
+                let credentials = credentials.clone();
+                let transport = transport.clone();
+                let limits = limits.clone();
                 let service = Arc::clone(&service);
                 Arc::new(Server::start_with(endpoint, credentials, transport, limits, service))
             }
@@ -375,7 +381,8 @@ impl Node {
     pub async fn broken(&self) -> String {
         loop {
             sleep(POLL_INTERVAL).await;
-            let (Context { meta, env, .. }, data) = (&*self.core.cx, &self.core.data);
+            let Context { meta, env, .. } = &*self.core.cx;
+            let data = &self.core.data;
             let now = env.clock.wall_ns();
             if let Some(why) = meta.failure().filter(|_| meta.restart_helps())
                 && let Ok(true) =

@@ -65,7 +65,8 @@ pub(crate) async fn follow_map(cx: Arc<Context>) {
 /// Tells the store which format it may begin to write: before this function returns, and then whenever the members or
 /// their versions change.
 pub(crate) fn follow_format(cx: Arc<Context>, shards: ShardStore) -> impl Future<Output = ()> {
-    let (mut maps, mut spoken) = (cx.meta.watch(), cx.meta.watch_spoken());
+    let mut maps = cx.meta.watch();
+    let mut spoken = cx.meta.watch_spoken();
     let allow = move || shards.allow_format(cx.check_format(FORMAT).map_or(1, |()| FORMAT));
     allow();
     async move {

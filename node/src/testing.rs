@@ -255,7 +255,8 @@ async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
     let founder = first.start(StartMode::Bootstrap).await?;
     let seeds: Vec<String> = first.addr().iter().map(ToString::to_string).collect();
     let mut map = founder.cx.meta.watch();
-    let (mut cores, mut joining) = (vec![founder], JoinSet::new());
+    let mut cores = vec![founder];
+    let mut joining = JoinSet::new();
     for (count, member) in (2..).zip(members) {
         let mode = StartMode::Join(seeds.clone());
         joining.spawn(async move { member.start(mode).await });

@@ -183,8 +183,9 @@ impl Backlog {
             let mut comparison =
                 before.remove(&shard).unwrap_or_else(|| PendingComparison::new(self.answered_ms));
             if let Some(cause) = started {
-                (comparison.cause, comparison.until, comparison.last_failure) =
-                    (comparison.cause.min(cause), position, None);
+                comparison.cause = comparison.cause.min(cause);
+                comparison.until = position;
+                comparison.last_failure = None;
             }
             // A comparison may have ended while the answer was on its way.
             arrivals.retain(|arrival| arrival.last > *cursor);
@@ -212,7 +213,9 @@ impl Backlog {
             ..comparison
         };
         self.pending.extend(whole.map(|(shard, comparison)| (shard, only_whole(comparison))));
-        (self.position, self.answered_ms, self.refuses) = (position, now_ms, false);
+        self.position = position;
+        self.answered_ms = now_ms;
+        self.refuses = false;
         moved
     }
 
@@ -263,7 +266,9 @@ impl Backlog {
         let up_to = if comparison.cause == Cause::Routine { highest } else { Version(u64::MAX) };
         let ranges =
             if is_whole { vec![(i64::MIN, i64::MAX)] } else { ranges(&comparison.arrivals) };
-        let (cause, reach, position) = (comparison.cause, comparison.reach, self.position);
+        let cause = comparison.cause;
+        let reach = comparison.reach;
+        let position = self.position;
         let process = self.process?;
         Some(Job { shard: *shard, cause, is_whole, ranges, up_to, reach, position, process })
     }
@@ -277,8 +282,10 @@ impl Backlog {
         if let Some(comparison) = self.pending.get_mut(&job.shard) {
             comparison.arrivals.retain(|it| it.last > job.position && it.age_ms >= SETTLE_MS);
             comparison.is_whole &= !job.is_whole;
-            (comparison.cause, comparison.until, comparison.is_read, comparison.last_failure) =
-                (Cause::Routine, 0, false, None);
+            comparison.cause = Cause::Routine;
+            comparison.until = 0;
+            comparison.is_read = false;
+            comparison.last_failure = None;
             comparison.since = Instant::now();
             if comparison.is_empty() {
                 self.pending.remove(&job.shard);

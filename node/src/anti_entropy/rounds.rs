@@ -153,7 +153,8 @@ impl Rounds {
 
     /// Asks every co-owner whose turn it is.
     fn ask(&mut self) {
-        let (anti_entropy, period) = (Arc::clone(&self.anti_entropy), self.period());
+        let anti_entropy = Arc::clone(&self.anti_entropy);
+        let period = self.period();
         let mut backlogs = anti_entropy.backlogs.locked();
         let has_pending = backlogs.values().any(|backlog| !backlog.pending().is_empty());
         for connection in anti_entropy
@@ -163,7 +164,8 @@ impl Rounds {
             .iter()
             .filter_map(|it| comparable(&anti_entropy.cx, it.node()))
         {
-            let (node, id) = (connection.node(), connection.stable_id());
+            let node = connection.node();
+            let id = connection.stable_id();
             let backlog = backlogs.entry(node).or_default();
             let is_due = self.asked.get(&node).is_none_or(|asked| {
                 let pause = if asked.has_failed {
@@ -185,7 +187,8 @@ impl Rounds {
             let asked =
                 Asked { connection: id, at: Instant::now(), is_open: true, has_failed: false };
             self.asked.insert(node, asked);
-            let (anti_entropy, cursors) = (Arc::clone(&anti_entropy), backlog.cursors.clone());
+            let anti_entropy = Arc::clone(&anti_entropy);
+            let cursors = backlog.cursors.clone();
             self.running.spawn(
                 async move {
                     let answer = arrivals(&anti_entropy, &connection, cursors).await;
@@ -197,7 +200,8 @@ impl Rounds {
     }
 
     fn answered(&mut self, connection: &Connection, answer: Result<Answer, RequestError>) {
-        let (anti_entropy, node) = (&self.anti_entropy, connection.node());
+        let anti_entropy = &self.anti_entropy;
+        let node = connection.node();
         if let Some(asked) = self.asked.get_mut(&node) {
             (asked.is_open, asked.has_failed) = (false, answer.is_err());
         }
@@ -227,7 +231,8 @@ impl Rounds {
         anti_entropy.repairs.hint_limit.heard(connection, head.hints, held);
         backlog.awaited = awaited.unwrap_or_default();
         anti_entropy.ledger.keep_unmatched(&mut list);
-        (backlog.connection, backlog.has_hints) = (connection.stable_id(), head.hints > 0);
+        backlog.connection = connection.stable_id();
+        backlog.has_hints = head.hints > 0;
         for (shard, cursor) in backlog.take(process(connection), head.position, list, self.now_ms())
         {
             self.keep(connection, shard, cursor);
@@ -247,7 +252,8 @@ impl Rounds {
             let Some(pacing) = self.anti_entropy.repairs.hint_limit.pacing(job.shard) else {
                 return;
             };
-            let (kind, outdated) = ((job.cause, job.is_whole, pacing), CancellationToken::new());
+            let kind = (job.cause, job.is_whole, pacing);
+            let outdated = CancellationToken::new();
             self.comparing.insert((job.shard, connection.node()), (kind, outdated.clone()));
             let anti_entropy = Arc::clone(&self.anti_entropy);
             self.running.spawn(
@@ -280,14 +286,18 @@ impl Rounds {
         let snapshot = anti_entropy.cx.routing.current();
         // This is computed only if there is work, because it makes the node probe its peers.
         let sick = LazyCell::new(|| {
-            BTreeSet::from_iter(backlogs.keys().copied().filter(|it| anti_entropy.cx.is_sick(*it)))
+            backlogs
+                .keys()
+                .copied()
+                .filter(|it| anti_entropy.cx.is_sick(*it))
+                .collect::<BTreeSet<_>>()
         });
         let jobs = backlogs.iter().filter_map(|(node, backlog)| {
             let connection = comparable(&anti_entropy.cx, *node)?;
             let may = |shard, cause, is_whole| {
                 let is_lacking = |owner| snapshot.map.is_lacking(shard, owner);
                 let has_place =
-                    |pacing| self.has_place((shard, *node), (cause, is_whole, pacing), &sick);
+                    |pacing| self.has_place(shard, *node, (cause, is_whole, pacing), &sick);
                 snapshot.shard(shard).is_some()
                     && is_shared(&snapshot, shard, [anti_entropy.cx.node, *node])
                     && !is_lacking(anti_entropy.cx.node)
@@ -308,7 +318,8 @@ impl Rounds {
     /// runs alone in its kind.
     fn has_place(
         &self,
-        (shard, owner): (ShardId, NodeId),
+        shard: ShardId,
+        owner: NodeId,
         kind: Kind,
         sick: &BTreeSet<NodeId>,
     ) -> bool {
@@ -372,8 +383,10 @@ impl Rounds {
             return;
         }
         self.planned = Instant::now();
-        let (anti_entropy, now_ms) = (&self.anti_entropy, self.now_ms());
-        let (ledger, snapshot) = (&anti_entropy.ledger, anti_entropy.cx.routing.current());
+        let anti_entropy = &self.anti_entropy;
+        let now_ms = self.now_ms();
+        let ledger = &anti_entropy.ledger;
+        let snapshot = anti_entropy.cx.routing.current();
         for shard in anti_entropy.shards.take_finished() {
             ledger.finish(shard);
             ledger.plan(shard, now_ms + AFTER_DENSE.as_millis() as u64);
@@ -425,7 +438,8 @@ async fn compare(
     // whole shard queues behind repairs.
     let queues = job.is_whole && pacing != Pacing::Limited;
     let _permit = if queues { Some(anti_entropy.repairs.take_permit().await) } else { None };
-    let (mut differing, mut unreadable) = (Vec::new(), None);
+    let mut differing = Vec::new();
+    let mut unreadable = None;
     for (from, to) in job.ranges.iter().copied() {
         let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false, pacing };
         match repair::pull_if_different::include(&anti_entropy.repairs, connection.node(), task)

@@ -33,7 +33,8 @@ impl Extent {
     pub(crate) const ALL: Self = Self { from: i64::MIN, to: i64::MAX, highest: Version(u64::MAX) };
 
     fn join(self, other: Self) -> Self {
-        let (from, to) = (self.from.min(other.from), self.to.max(other.to));
+        let from = self.from.min(other.from);
+        let to = self.to.max(other.to);
         Self { from, to, highest: self.highest.max(other.highest) }
     }
 
@@ -190,7 +191,8 @@ mod tests {
     }
 
     fn log_of(batches: impl IntoIterator<Item = (u64, i64)>) -> Log {
-        let (mut log, now) = (Log::default(), Instant::now());
+        let mut log = Log::default();
+        let now = Instant::now();
         for (position, (interval, time)) in (1..).zip(batches) {
             let hash = xxhash_rust::xxh3::xxh3_64(&time.to_le_bytes());
             log.note(position, batch(interval, time), Some(hash), now);

@@ -29,7 +29,8 @@ impl Clocks {
         let mut asked = JoinSet::new();
         let mut looked_at = BTreeSet::new();
         for connection in pool.up() {
-            let (node, id) = (connection.node(), connection.stable_id());
+            let node = connection.node();
+            let id = connection.stable_id();
             // A second connection to a node comes from the search for a missing node, and closes soon.
             if !looked_at.insert(node) {
                 continue;

@@ -86,7 +86,8 @@ impl Floor {
     /// Continues from what the data directory holds.
     pub(crate) fn resume(&self, floor_ns: u64, reached: Version) {
         let mut state = self.state();
-        (state.floor_ns, state.reached) = (floor_ns, reached);
+        state.floor_ns = floor_ns;
+        state.reached = reached;
     }
 
     /// The floor, or 0 if there is none.
@@ -129,7 +130,8 @@ impl Floor {
     pub(crate) fn judge_by(&self, others: Vec<NodeId>, may_begin: bool) {
         let mut state = self.state();
         state.heard.retain(|node, _| others.contains(node));
-        (state.others, state.may_begin) = (Some(others), may_begin);
+        state.others = Some(others);
+        state.may_begin = may_begin;
         state.follow_majority();
     }
 }

@@ -162,7 +162,8 @@ mod tests {
             later in 0..1000_u64,
         ) {
             let others = Others::new(others, 0);
-            let (now, then) = (others.median(own, 0), others.median(own + later, later));
+            let now = others.median(own, 0);
+            let then = others.median(own + later, later);
             prop_assert_eq!(then.earliest, now.earliest.map(|at| at + later));
             prop_assert_eq!(then.latest, now.latest.map(|at| at + later));
         }

@@ -137,7 +137,8 @@ fn the_only_clock_that_is_set_ahead_deletes_nothing_until_it_is_confirmed() {
 
 #[test]
 fn nothing_expires_by_a_clock_that_has_lost_its_setting_and_people_are_told_after_a_while() {
-    let (hands, right) = (Arc::new(Hands::default()), trust::RELEASE_NS + DAY);
+    let hands = Arc::new(Hands::default());
+    let right = trust::RELEASE_NS + DAY;
     hands.set(right);
     let clocks = Clocks::new(hands.clone());
     clocks.judge_by(&[]);

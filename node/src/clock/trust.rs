@@ -156,7 +156,8 @@ mod tests {
     #[test]
     fn a_correction_ends_the_wait_and_the_belief() {
         for hours in [23, 25] {
-            let (mut trust, right) = (Trust::new(NOW), NOW + hours * HOUR);
+            let mut trust = Trust::new(NOW);
+            let right = NOW + hours * HOUR;
             run(&mut trust, WRONG, hours * HOUR);
             assert_eq!((run(&mut trust, right, 0), trust.wait_ns()), (right, None));
             assert_eq!(run(&mut trust, WRONG + hours * HOUR, 23 * HOUR), right + 23 * HOUR);
@@ -186,7 +187,8 @@ mod tests {
     fn a_machine_that_is_off_every_night_keeps_up_also_if_it_starts_in_1970() {
         for (daily, lag) in [(8 * HOUR, 3 * DAY), (20 * MINUTE_NS, 120 * DAY)] {
             for start in [None, Some(0), Some(RELEASE_NS)] {
-                let (mut trust, mut reached) = (Trust::new(NOW), NOW);
+                let mut trust = Trust::new(NOW);
+                let mut reached = NOW;
                 for morning in (1..400).map(|day| NOW + day * DAY) {
                     if let Some(start) = start {
                         run(&mut trust, start, MINUTE_NS);

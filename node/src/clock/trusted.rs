@@ -44,7 +44,8 @@ impl Doubt {
     /// Describes the jump for operators. `groups` is the number of shard groups that have expired only by the new time.
     pub(crate) fn describe(&self, groups: usize) -> String {
         let by = span(self.median_ns.saturating_sub(self.trusted_ns));
-        let (wait, ending) = (span(self.wait_ns), if groups == 1 { "" } else { "s" });
+        let wait = span(self.wait_ns);
+        let ending = if groups == 1 { "" } else { "s" };
         format!(
             "the clock has jumped ahead by {by}, or the cluster was off for that long, so retention lags for \
              another {wait} of running, and keeps {groups} expired shard group{ending}; if the clock is wrong, \
@@ -166,7 +167,7 @@ impl Clocks {
             }
             _ => None,
         };
-        let mut told = Vec::from_iter(self.readings.locked().values().filter_map(time));
+        let mut told: Vec<_> = self.readings.locked().values().filter_map(time).collect();
         told.cold_sort();
         told
     }

@@ -76,11 +76,13 @@ impl NodeConfig {
         config.journal.queue_bytes = config.journal.queue_bytes.min(size(shard.fresh_bytes));
 
         // The largest values here fit into u32.
-        let (requests, answers) = (of(REQUESTS, 512 * MIB), of(ANSWERS, 256 * MIB));
+        let requests = of(REQUESTS, 512 * MIB);
+        let answers = of(ANSWERS, 256 * MIB);
         let peer_requests = (requests / 4 * 3).max(FRAME + HEADERS);
         let limits = &mut config.limits;
         limits.query_bytes = of(READS, u64::MAX);
-        (limits.request_bytes, limits.peer_request_bytes) = (requests as u32, peer_requests as u32);
+        limits.request_bytes = requests as u32;
+        limits.peer_request_bytes = peer_requests as u32;
         limits.answer_bytes = answers as u32;
         limits.peer_answer_bytes = (answers / 4 * 3).max(FRAME) as u32;
         limits.window_bytes = (of(WINDOWS, 1024 * MIB) / 2) as u32;
@@ -102,7 +104,9 @@ impl NodeConfig {
     /// The most memory that each part of a node with these settings takes.
     #[must_use]
     pub fn memory_parts(&self) -> Vec<Part> {
-        let (limits, shard, drain) = (&self.limits, &self.shard, &self.drain);
+        let limits = &self.limits;
+        let shard = &self.shard;
+        let drain = &self.drain;
         let part = |name, bytes: &[u64]| Part {
             name,
             bytes: bytes.iter().fold(0, |sum, bytes| sum.saturating_add(*bytes)),

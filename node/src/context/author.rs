@@ -64,7 +64,8 @@ impl Context {
         request: R,
         deadline: Instant,
     ) -> Result<Forwarded<R>, Failure> {
-        let (minor, mut serials) = (leader.welcome().minor, Vec::new());
+        let minor = leader.welcome().minor;
+        let mut serials = Vec::new();
         match Author::current() {
             Some(author) if minor >= MINOR => {
                 serials.extend(author.serials().iter().map(|serial| serial.bytes().to_vec()));

@@ -26,8 +26,8 @@ impl HeldGroups {
     pub(crate) fn notice(&self) -> Option<Notice> {
         const NAMED: usize = 3;
         let all = self.0.locked();
-        let texts = BTreeMap::from_iter(all.values().rev().flatten());
-        let mut parts = Vec::from_iter(texts.values().take(NAMED).map(|it| (*it).clone()));
+        let texts: BTreeMap<_, _> = all.values().rev().flatten().collect();
+        let mut parts: Vec<_> = texts.values().take(NAMED).map(|it| (*it).clone()).collect();
         if texts.len() > NAMED {
             parts.push(format!("and {} more", texts.len() - NAMED));
         }

@@ -147,8 +147,10 @@ async fn probe(health: PeerHealth, connection: Arc<Connection>) {
     if let Some(probes) = health.0.locked().get_mut(&connection.node())
         && probes.connection == connection.stable_id()
     {
-        (probes.open_since, probes.ended) = (None, Some(Instant::now()));
-        (probes.took, probes.vitals) = ([begun.elapsed(), probes.took[0]], vitals);
+        probes.open_since = None;
+        probes.ended = Some(Instant::now());
+        probes.took = [begun.elapsed(), probes.took[0]];
+        probes.vitals = vitals;
     }
 }
 
@@ -158,6 +160,7 @@ async fn vitals_over(connection: &Connection, deadline: Instant) -> Option<Vital
         return Some(connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0);
     }
     let (status, _) = connection.request(&Status {}, Bytes::new(), deadline).await.ok()?;
-    let (meta_index, is_withdrawn) = (status.meta_index, status.poisoned);
+    let meta_index = status.meta_index;
+    let is_withdrawn = status.poisoned;
     Some(Vitals { meta_index, is_withdrawn, ..Vitals::default() })
 }

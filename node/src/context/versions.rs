@@ -45,7 +45,8 @@ impl Context {
 
     /// Returns whether a version is credible, and raises the floor so that it stays so.
     pub(crate) fn admit_version(&self, version: Version) -> bool {
-        let (earliest, latest) = (self.clocks.earliest(), self.clocks.latest());
+        let earliest = self.clocks.earliest();
+        let latest = self.clocks.latest();
         let is_credible = version <= self.limit(latest, self.config.max_clock_skew_ns());
         if is_credible {
             self.clocks.floor.accept(version, earliest, latest);
@@ -91,7 +92,8 @@ impl Context {
         if last_round.is_some_and(|begun| begun > called) {
             return;
         }
-        let (begun, mut asked) = (Instant::now(), FuturesUnordered::new());
+        let begun = Instant::now();
+        let mut asked = FuturesUnordered::new();
         self.judge_floor();
         for connection in self.pool.up() {
             if connection.welcome().minor >= ReadTimes::MINOR {

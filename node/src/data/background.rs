@@ -32,7 +32,8 @@ impl DataDir {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, DataError> + Send + 'static,
     ) -> Result<T, DataError> {
-        let (data, token) = (Arc::clone(self), self.background.running.token());
+        let data = Arc::clone(self);
+        let token = self.background.running.token();
         let done = self.background.executor.run(move || {
             let done = work(&data);
             // The handle goes first, because it keeps the directory locked.
@@ -60,7 +61,8 @@ impl DataDir {
 
     /// Like [`Self::measure_free_bytes`], on the thread of [`Self::space_meter`].
     pub(crate) async fn measure_free_bytes_on(&self, meter: &mut Worker) {
-        let (disk, path) = (self.disk(), self.path.clone());
+        let disk = self.disk();
+        let path = self.path.clone();
         if let Ok(free) = meter.run(move || disk.available(&path).ok()).await {
             *self.background.free_bytes.locked() = free;
         }

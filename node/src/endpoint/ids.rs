@@ -78,7 +78,8 @@ mod tests {
     /// quinn's own ids repeat about 75 times here. These repeat three times in fewer than one of a billion runs.
     #[test]
     fn ids_hardly_ever_repeat() {
-        let (mut ids, count) = (ConnectionIds::new(&KEY), 50_000);
+        let mut ids = ConnectionIds::new(&KEY);
+        let count = 50_000;
         let distinct = HashSet::<ConnectionId>::from_iter((0..count).map(|_| ids.generate_cid()));
         assert!(count - distinct.len() < 3, "{}", distinct.len());
     }

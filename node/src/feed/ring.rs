@@ -152,7 +152,8 @@ mod tests {
     }
 
     fn read(ring: &Ring, cursor: &mut u64) -> (u64, Vec<u64>) {
-        let (mut missed, mut found) = (0, Vec::new());
+        let mut missed = 0;
+        let mut found = Vec::new();
         loop {
             let (more, entry) = ring.next(cursor, Sequence(u64::MAX));
             missed += more;
@@ -167,7 +168,8 @@ mod tests {
     fn what_went_before_it_was_read_is_counted_for_each_reader() {
         let cost = entry(1).cost();
         let mut ring = Ring::new(Sequence(10), cost * 3);
-        let (mut slow, mut quick) = (ring.start(None).cursor, ring.start(None).cursor);
+        let mut slow = ring.start(None).cursor;
+        let mut quick = ring.start(None).cursor;
         for sequence in 11..=18 {
             ring.push(entry(sequence));
             ring.push(entry(sequence));

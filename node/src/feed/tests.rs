@@ -42,7 +42,9 @@ impl World {
     }
 
     fn write(&self, shard: u64, sequence: u64) {
-        let (id, place, batch) = (ShardId(shard), Sequence(sequence), batch(shard, sequence));
+        let id = ShardId(shard);
+        let place = Sequence(sequence);
+        let batch = batch(shard, sequence);
         self.feeds.shards.accept(id, place, batch.clone()).unwrap();
         self.feeds.push(id, place, || Some(batch));
     }
@@ -89,7 +91,8 @@ async fn a_feed_that_begins_late_finds_what_is_not_folded_and_says_if_that_is_no
 async fn nothing_is_told_before_its_sync_and_then_its_followers_are_woken() {
     let world = World::new(FeedConfig::default());
     let joined = world.join(7, None);
-    let (mut cursor, dirty) = (joined.start.cursor, &joined.wake.dirty[0]);
+    let mut cursor = joined.start.cursor;
+    let dirty = &joined.wake.dirty[0];
     world.write(7, 1);
     assert!(world.read(&joined, &mut cursor).is_empty() && !dirty.load(Ordering::Relaxed));
     world.feeds.synced(Sequence(1));
@@ -99,7 +102,8 @@ async fn nothing_is_told_before_its_sync_and_then_its_followers_are_woken() {
 
 #[tokio::test(start_paused = true)]
 async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() {
-    let (one, total) = (batch(1, 1).bytes().len() as u64 + 192, 40);
+    let one = batch(1, 1).bytes().len() as u64 + 192;
+    let total = 40;
     let config = FeedConfig {
         shard_bytes: one * 20,
         total_bytes: one * total,

@@ -144,7 +144,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_refused_shard_is_tried_with_a_few_and_freed_when_one_was_taken() {
-        let (mut aside, now) = (Aside::default(), Instant::now());
+        let mut aside = Aside::default();
+        let now = Instant::now();
         assert!(!aside.holds(A));
         aside.refused(A, refused(3..5, Duration::ZERO), now);
         // A second message was on its way already.
@@ -176,7 +177,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn shards_are_waited_for_apart() {
-        let (mut aside, now) = (Aside::default(), Instant::now());
+        let mut aside = Aside::default();
+        let now = Instant::now();
         aside.refused(A, refused(1..2, Duration::from_secs(9)), now);
         aside.refused(B, refused(2..3, Duration::from_secs(1)), now);
         assert_eq!(aside.due(now + Duration::from_secs(1), 9), sequences(2..3));
@@ -187,7 +189,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_node_is_waited_for_as_long_as_it_asks_for_and_no_longer() {
-        let (mut aside, mut now) = (Aside::default(), Instant::now());
+        let mut aside = Aside::default();
+        let mut now = Instant::now();
         for _ in 0..9 {
             let busy = Refused { busy: true, ..refused(1..2, Duration::from_millis(70)) };
             aside.refused(A, busy, now);
@@ -200,7 +203,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_has_ended_meanwhile_holds_nothing_up() {
-        let (mut aside, now) = (Aside::default(), Instant::now());
+        let mut aside = Aside::default();
+        let now = Instant::now();
         aside.refused(A, refused(1..30, Duration::ZERO), now);
         aside.refused(B, refused(30..33, Duration::ZERO), now);
         aside.retain(|sequence| sequence.0 < 30 && sequence.0 != 2);

@@ -64,7 +64,8 @@ impl Pace {
 
     fn read(&mut self) {
         let config = self.config.borrow_and_update();
-        (self.limit, self.floor) = (config.rate_limit, config.rate_floor.max(1));
+        self.limit = config.rate_limit;
+        self.floor = config.rate_floor.max(1);
     }
 
     /// Applies a changed limit.
@@ -129,7 +130,8 @@ impl Pace {
         self.answered = (now, 0);
         let quiet = self.busy.is_none_or(|busy| busy + SAMPLE_INTERVAL <= now);
         if let Some(slowed) = self.slowed.filter(|_| quiet) {
-            let (rate, faster) = (self.rate(), slowed * RECOVERY);
+            let rate = self.rate();
+            let faster = slowed * RECOVERY;
             let most = if self.limit > 0 { self.limit as f64 } else { UNLIMITED };
             self.slowed = (faster < most).then_some(faster);
             if let Some(rate) = rate {
@@ -151,7 +153,8 @@ impl Pace {
             return;
         }
         self.busy = Some(now);
-        let (speed, before) = (self.speed(now), self.rate());
+        let speed = self.speed(now);
+        let before = self.rate();
         // The rate falls in steps, because the target may have lacked room only for a moment.
         let least = before.map_or(0.0, |rate| rate * RETREAT);
         let slowed = (speed * SHARE).max(least).max(self.floor as f64);
@@ -250,8 +253,11 @@ mod tests {
     async fn a_busy_target_is_sent_what_it_takes() {
         for limit in [0, 20_000_000] {
             let (_sender, mut pace) = pace(limit);
-            let (start, mut kept, mut at) = (Instant::now(), 0.0_f64, Instant::now());
-            let (mut taken, mut refused) = (0_usize, 0_usize);
+            let start = Instant::now();
+            let mut kept = 0.0_f64;
+            let mut at = Instant::now();
+            let mut taken = 0_usize;
+            let mut refused = 0_usize;
             while start.elapsed() < Duration::from_secs(20) {
                 let bytes = pace.message_bytes(50_000);
                 pace.take(bytes).await;

@@ -76,7 +76,8 @@ pub(super) async fn sort(
     let gaps = deliveries.cx.meta.gaps();
     let is_lost = |shard: ShardId| gaps.iter().any(|gap| gap.shards().contains(&shard.0));
     let mut sorted = Sorted { left: Vec::with_capacity(records.len()), ended: BTreeSet::new() };
-    let (mut ends, mut whole) = (Vec::new(), true);
+    let mut ends = Vec::new();
+    let mut whole = true;
     for record in &records {
         let end = match destination(&snapshot, target, record) {
             Destination::Deliver => {
@@ -172,7 +173,8 @@ mod tests {
             PartHeader { shard: SHARD, meta_index: MetaIndex(index), ..PartHeader::default() };
         let id = |_: &[u8], _: &[u8], _| Some(FieldId(1));
         let bytes = encode_part(&batch, &header, Selection::All, &id).unwrap();
-        let (sequence, appended_at) = (Sequence(1), 7);
+        let sequence = Sequence(1);
+        let appended_at = 7;
         HintRecord { sequence, shard: SHARD, appended_at, any_ack: false, bytes }
     }
 
@@ -180,7 +182,8 @@ mod tests {
     fn verdict(owners: Option<&[u64]>, state: NodeState, record: &HintRecord) -> String {
         let owners = owners.map(|owners| owners.iter().copied().map(NodeId).collect());
         let shard = owners.map(|owners| Shard { id: SHARD, epoch: Default::default(), owners });
-        let (start, end) = (0, 10);
+        let start = 0;
+        let end = 10;
         let shards = shard.into_iter().collect();
         let group = Group { id: Default::default(), start, end, shards, truncation: None };
         let policy = Policy {
@@ -199,7 +202,8 @@ mod tests {
             policies: vec![policy.into()],
             measurements: Vec::new(),
         };
-        let (name, addr) = ("n3".to_owned(), String::new());
+        let name = "n3".to_owned();
+        let addr = String::new();
         let node = Node { id: TARGET, name, addr, zone: None, state, instance: 1 };
         let map = ClusterMap {
             index: MetaIndex(5),

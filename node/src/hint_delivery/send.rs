@@ -79,7 +79,8 @@ pub(super) async fn send(
             return Sent::lost();
         }
     };
-    let (mut sent, mut ends) = (Sent::default(), Vec::with_capacity(records.len()));
+    let mut sent = Sent::default();
+    let mut ends = Vec::with_capacity(records.len());
     for (record, answer) in records.iter().zip(answers) {
         match verdict(answer) {
             Verdict::Ended(terminal) => {

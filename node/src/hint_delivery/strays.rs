@@ -52,5 +52,5 @@ async fn write(
     let place = map.shard(record.shard).filter(|it| it.group.start <= batch.header().min_time);
     let place = place.ok_or("a hint does not belong to its shard")?;
     let rows = batch.decode()?.into_rows().map(|(key, _, rows)| SeriesRows { key, rows }).collect();
-    deliveries.membership.write_again(client, (map, &place), rows).await
+    deliveries.membership.write_again(client, map, &place, rows).await
 }

@@ -155,7 +155,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn forged_handshakes_take_nothing_from_who_has_proven_the_address() {
-        let (mut all, limits, now) = (Addresses::default(), limits(), Instant::now());
+        let mut all = Addresses::default();
+        let limits = limits();
+        let now = Instant::now();
         let one = key("10.0.0.1:5");
         for _ in 0..2 {
             all.enter(one, false, &limits, now).unwrap();
@@ -176,7 +178,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_rate_is_kept_and_comes_back() {
         let limits = LimitsConfig { address_burst: 3, ..limits() };
-        let (mut all, mut now) = (Addresses::default(), Instant::now());
+        let mut all = Addresses::default();
+        let mut now = Instant::now();
         let one = key("[2001:db8::1]:5");
         let mut begin = |now| {
             let begun = all.enter(one, true, &limits, now);
@@ -207,7 +210,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_is_remembered_is_bounded() {
         let limits = LimitsConfig { addresses: 1_000, ..limits() };
-        let (mut all, mut now) = (Addresses::default(), Instant::now());
+        let mut all = Addresses::default();
+        let mut now = Instant::now();
         let key = |n: u32| Key(IpAddr::V4(n.into()));
         for n in 0..2_000 {
             let entered = all.enter(key(n), false, &limits, now);

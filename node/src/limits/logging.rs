@@ -44,7 +44,8 @@ impl Seldom {
     fn take(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.locked();
         if state.since.is_none_or(|since| now - since >= SPAN) {
-            (state.since, state.lines) = (Some(now), 0);
+            state.since = Some(now);
+            state.lines = 0;
         }
         if state.lines >= self.most {
             state.left_out += 1;
@@ -61,7 +62,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lines_are_few_and_what_was_left_out_is_told() {
-        let (log, now) = (Seldom::new(7), Instant::now());
+        let log = Seldom::new(7);
+        let now = Instant::now();
         let said = (0..10_000).filter(|_| log.take(now).is_some()).count();
         assert_eq!(said, 7);
         assert_eq!(log.take(now + SPAN), Some(10_000 - 7));

@@ -27,7 +27,8 @@ impl Rate {
         if self.per_second == 0 {
             return false;
         }
-        let (now, rate) = (Instant::now(), self.per_second.into());
+        let now = Instant::now();
+        let rate = self.per_second.into();
         let due = self.limiter.locked().reserve(1, rate, now);
         if due > now {
             sleep_until(due).await;
@@ -42,7 +43,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_seconds_worth_comes_at_once_and_the_rest_in_time() {
-        let (rate, begun) = (Rate::per_second(10), Instant::now());
+        let rate = Rate::per_second(10);
+        let begun = Instant::now();
         for n in 0..10 {
             assert!(!rate.wait().await, "{n}");
         }

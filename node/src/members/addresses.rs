@@ -41,7 +41,8 @@ const ALONE_AFTER: Duration = Duration::from_secs(10);
 /// addresses as seeds, and a member that answers brings the map. A node whose map is lost or old also tries the
 /// addresses in its identity (`former`) and in its cluster file.
 pub(crate) fn look_at(membership: &Membership, named: Vec<String>, former: &[String]) {
-    let (map, mut places) = (membership.cx.meta.map(), membership.freshness.places(named));
+    let map = membership.cx.meta.map();
+    let mut places = membership.freshness.places(named);
     let is_new = |addr: &&String| map.nodes.iter().all(|node| node.addr != **addr);
     places.extend(membership.second_cluster.addresses().filter(is_new).cloned());
     if membership.cx.meta.has_forgotten() {
@@ -65,7 +66,8 @@ pub(crate) fn call_back(cx: &Context, hello: &Hello, addr: SocketAddr) {
 
 /// Keeps this node's address in the map for as long as the node runs.
 pub(crate) async fn announce(cx: Arc<Context>, addr: String) {
-    let (mut watch, mut changes) = (cx.meta.watch(), cx.pool.changes());
+    let mut watch = cx.meta.watch();
+    let mut changes = cx.pool.changes();
     // A zone that an operator sets later stays until the node is started with another zone.
     let mut zone = cx.config.zone.clone();
     let mut backoff = Backoff::new(PAUSE, MAX_PAUSE);
@@ -90,7 +92,8 @@ pub(crate) async fn announce(cx: Arc<Context>, addr: String) {
                 sleep(backoff.step()).await;
             }
             Err(failure) => {
-                let (code, detail) = (failure.code, failure.detail);
+                let code = failure.code;
+                let detail = failure.detail;
                 tracing::debug!(%code, detail, "address not announced yet");
                 // A member that connects now may know the leader.
                 let _ = timeout(PAUSE, changes.changed()).await;

@@ -31,7 +31,8 @@ fn deadline() -> Instant {
 /// Runs until the node leads or has caught up.
 pub(crate) async fn run(membership: Arc<Membership>) {
     // The leader and the end of this node's log, at the last check and at the last request for a command.
-    let (mut seen, mut asked) = (None, None);
+    let mut seen = None;
+    let mut asked = None;
     while membership.cx.meta.leads().is_none() {
         sleep(POLL_INTERVAL).await;
         let Some(leader) = membership.cx.meta.known_leader() else { continue };

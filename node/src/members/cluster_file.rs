@@ -142,7 +142,8 @@ pub(crate) async fn keep(membership: Arc<Membership>) {
     let mut warned = false;
     loop {
         let map = Arc::clone(&watch.borrow_and_update());
-        let (file, node) = (path.clone(), membership.cx.node);
+        let file = path.clone();
+        let node = membership.cx.node;
         let updated = spawn_blocking(move || update(&file, &map, node)).await;
         if let (Ok(Err(error)), false) = (updated, warned) {
             warned = true;
@@ -196,7 +197,8 @@ mod tests {
             state: *state,
             instance: 1,
         });
-        let (nodes, name) = (nodes.collect(), "prod".to_owned());
+        let nodes = nodes.collect();
+        let name = "prod".to_owned();
         ClusterMap { cluster: ClusterId(cluster), name, nodes, ..ClusterMap::default() }
     }
 
@@ -215,7 +217,9 @@ mod tests {
         update(&path, &map(3, &states[..1]), NodeId(1)).unwrap();
         let second = read().unwrap();
         assert!(second.members.is_empty());
-        let (seven, three, other) = (ClusterId(7), ClusterId(3), ClusterId(5));
+        let seven = ClusterId(7);
+        let three = ClusterId(3);
+        let other = ClusterId(5);
         assert!(second.is_later(three, seven) && !second.is_later(seven, three));
         assert!(!second.is_later(other, seven) && !second.is_later(seven, other));
         // The first one's disk is back.

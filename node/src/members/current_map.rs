@@ -56,7 +56,8 @@ impl Membership {
     /// if this node is behind and its disk keeps it there.
     async fn collect(&self, ends: &mut BTreeMap<NodeId, MetaLogEnd>, deadline: Instant) -> bool {
         let mut connections = self.cx.pool.changes();
-        let (mut asked, mut answers) = (BTreeSet::new(), JoinSet::new());
+        let mut asked = BTreeSet::new();
+        let mut answers = JoinSet::new();
         let mut own = std::pin::pin!(self.meta_log());
         asked.insert(self.cx.node);
         let mut has_own = false;

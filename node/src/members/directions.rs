@@ -33,7 +33,7 @@ pub(crate) async fn check_dialable(cx: &Context, peer: &Peer) -> Result<(), Fail
     if missed.is_none_or(|missed| missed <= cx.config.transport.connect_timeout) {
         return Ok(());
     }
-    let mut linked = Vec::from_iter(cx.pool.peers().iter().map(PeerHandle::node));
+    let mut linked: Vec<_> = cx.pool.peers().iter().map(PeerHandle::node).collect();
     linked.retain(|node| cx.is_up(*node) && cx.links.incoming_for(*node).is_some());
     // An earlier version cannot send its messages through the member that reaches it.
     let is_needed =

@@ -186,7 +186,9 @@ pub(crate) async fn admit(membership: &Arc<Membership>, peer: &Peer) -> Result<(
         }
         Ok(_) => Ok(()),
         Err(_) => {
-            let (cx, theirs, node) = (&membership.cx, Arc::clone(theirs), peer.node);
+            let cx = &membership.cx;
+            let theirs = Arc::clone(theirs);
+            let node = peer.node;
             let membership = Arc::clone(membership);
             cx.spawn(async move {
                 if is_older(&known, &theirs) && answers_late(connection).await {

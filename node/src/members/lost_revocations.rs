@@ -105,7 +105,10 @@ impl Membership {
 pub(crate) async fn run(membership: Arc<Membership>) {
     let stage = &membership.lost_revocations.stage;
     let unsettled = membership.data.run(|data| {
-        Ok(Vec::from_iter(directories(data).into_iter().filter(|it| !it.join(SETTLED).exists())))
+        Ok(directories(data)
+            .into_iter()
+            .filter(|it| !it.join(SETTLED).exists())
+            .collect::<Vec<_>>())
     });
     // This work fails only if the runtime is ending.
     let Ok(unsettled) = unsettled.await else { return };
@@ -141,7 +144,7 @@ fn directories(data: &DataDir) -> Vec<PathBuf> {
 fn doubts_in(file: &Path) -> Option<String> {
     let bytes = fs::read(file).ok()?;
     let text = String::from_utf8_lossy(&bytes);
-    let mut quoted = Vec::from_iter(text.lines().take(QUOTED)).join("; ");
+    let mut quoted = text.lines().take(QUOTED).collect::<Vec<_>>().join("; ");
     if let Some(more) = text.lines().count().checked_sub(QUOTED + 1) {
         quoted += &format!("; and {} more", more + 1);
     }
@@ -214,10 +217,12 @@ async fn revoke_certificates(
     membership: &Membership,
     former: &ClusterMap,
 ) -> Result<Vec<String>, String> {
-    let (cx, mut doubts) = (&membership.cx, Vec::new());
+    let cx = &membership.cx;
+    let mut doubts = Vec::new();
     let known = former.definitions.iter().filter_map(|it| Some((it.key(), it.as_certificate()?)));
     for (key, revoked) in known.filter(|(_, it)| it.is_revoked) {
-        let (map, serial) = (cx.meta.map(), Serial::new(&revoked.serial));
+        let map = cx.meta.map();
+        let serial = Serial::new(&revoked.serial);
         let now = map.definition(&key).and_then(Definition::as_certificate);
         if now.is_some_and(|it| it.is_revoked)
             || cx.pool.dialer().credentials().is_authority(&serial)
@@ -244,7 +249,8 @@ async fn limit_access(
     former: &Former,
     recovery: &Recovered,
 ) -> Result<Vec<String>, String> {
-    let (cx, mut doubts) = (&membership.cx, Withdrawn::default());
+    let cx = &membership.cx;
+    let mut doubts = Withdrawn::default();
     for lost in former.access() {
         let mut tried = Withdrawn::default();
         withdraw(&mut ClusterMap::clone(&cx.meta.map()), recovery, &lost, &mut tried);
@@ -252,7 +258,8 @@ async fn limit_access(
             doubts
                 .doubts
                 .extend(commit(membership, Change::Withdraw { lost: lost.clone() }).await?);
-            let holders = Vec::from_iter(tried.holders.iter().map(Holder::to_string)).join(", ");
+            let holders =
+                tried.holders.iter().map(Holder::to_string).collect::<Vec<_>>().join(", ");
             tracing::warn!(holders, "access that the lost nodes had revoked is revoked again");
             // The first map may have lacked what an admin has just set.
             withdraw(&mut ClusterMap::clone(&cx.meta.map()), recovery, &lost, &mut doubts);
@@ -271,7 +278,8 @@ fn differences(cx: &Context, map: &ClusterMap, former: &Former) -> Vec<String> {
     }
     let next_database = DatabaseId(gap.as_ref().map_or(u32::MAX, |gap| gap.to.database));
     let recovery = Recovered { index: u64::MAX, next_database, ..Recovered::default() };
-    let (mut copy, mut tried) = (map.clone(), Withdrawn::default());
+    let mut copy = map.clone();
+    let mut tried = Withdrawn::default();
     former.access().iter().for_each(|lost| withdraw(&mut copy, &recovery, lost, &mut tried));
     let is_new = |holder: &Holder| {
         let rights = match holder {
@@ -300,7 +308,8 @@ const fn recovered_at_ns(cluster: ClusterId) -> u64 {
 
 /// Commits a change. Returns the reason if the cluster refuses it for good, and fails if another attempt may succeed.
 async fn commit(membership: &Membership, change: Change) -> Result<Option<String>, String> {
-    let (cx, refused_by) = (&membership.cx, membership.lost_revocations.refused_by.get());
+    let cx = &membership.cx;
+    let refused_by = membership.lost_revocations.refused_by.get();
     let is_member = refused_by.is_none();
     let asked = match refused_by {
         Some(members) => ask_members(cx, members, &change).await,
@@ -331,7 +340,8 @@ async fn ask_members(
 ) -> Result<Proposed, Failure> {
     let payload = change.encode().map_err(|why| cx.failure(Code::Internal, why.to_string()))?;
     let request = Propose { deadline_ms: PROPOSE_MS, forwarded: false, after: MetaIndex(u64::MAX) };
-    let (request, payload) = (&request, &payload);
+    let request = &request;
+    let payload = &payload;
     let ask = |address| async move {
         let member =
             cx.pool.dialer().dial(address, NodeId(0)).await.map_err(|why| why.to_string())?;

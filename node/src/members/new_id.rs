@@ -93,7 +93,8 @@ async fn take_place(
 
 /// The saved instance for the node's next id.
 async fn next_instance(membership: &Membership, map: &Arc<ClusterMap>) -> Result<u128, String> {
-    let (map, env) = (Arc::clone(map), membership.cx.env.clone());
+    let map = Arc::clone(map);
+    let env = membership.cx.env.clone();
     let drawn = membership.data.run(move |data| data.next_instance(&map, || env.next_u128()));
     drawn.await.map_err(|error| error.to_string())
 }

@@ -77,7 +77,8 @@ impl Membership {
         }
         let pool = Arc::clone(&self.cx.pool);
         let own: Peers = Arc::new(move |node| pool.peer(node));
-        let (gateway, map) = (self.gateway.peers(), self.cx.meta.map());
+        let gateway = self.gateway.peers();
+        let map = self.cx.meta.map();
         // The map bounds the work. A member that this node does not know yet counts as joining anyway.
         let mut attempts = Vec::new();
         for node in map.active_nodes().map(|node| node.id).filter(|it| request.to.contains(it)) {
@@ -112,7 +113,8 @@ impl Membership {
         peer: &Peer,
         request: DialBack,
     ) -> Result<DialledBack, Failure> {
-        let (env, config) = (&self.cx.env, &self.cx.config.transport);
+        let env = &self.cx.env;
+        let config = &self.cx.config.transport;
         let failed = |why: String| self.cx.failure(Code::Internal, format!("cannot dial: {why}"));
         let endpoint = env.client_endpoint(config).map_err(|why| failed(why.to_string()))?;
         let credentials = self.cx.pool.dialer().credentials();
@@ -131,8 +133,8 @@ impl Membership {
 
     /// Reports members that the gateway of this node has found much slower than the others.
     pub(crate) fn slow_node_notice(&self) -> Option<Notice> {
-        let names =
-            Vec::from_iter(self.gateway.slow_nodes().into_iter().map(|it| self.cx.name_of(it)));
+        let names: Vec<_> =
+            self.gateway.slow_nodes().into_iter().map(|it| self.cx.name_of(it)).collect();
         (!names.is_empty()).then(|| {
             let detail = format!(
                 "the gateway of this node finds {} much slower than the other nodes, and asks there last: check the link and \
@@ -145,7 +147,8 @@ impl Membership {
 
     /// Reports members that are running, and that the gateway of this node does not reach.
     pub(crate) fn unreached_notice(&self) -> Option<Notice> {
-        let (peers, map) = (self.gateway.peers()?, self.cx.meta.map());
+        let peers = self.gateway.peers()?;
+        let map = self.cx.meta.map();
         let is_long = |time: Option<Duration>| time.is_some_and(|time| time >= UNREACHED_AFTER);
         let unreached = map.active_nodes().filter(|node| {
             is_long(self.cx.links.incoming_for(node.id))

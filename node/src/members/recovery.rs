@@ -336,7 +336,8 @@ mod tests {
     fn the_second_leader_of_a_term_outweighs_a_longer_log_of_the_first() {
         let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
         let by = |author, report| Report { author: Some(NodeId(author)), ..report };
-        let (first, second) = (by(1, standing(1, 4, 90, five)), by(2, standing(5, 4, 8, five)));
+        let first = by(1, standing(1, 4, 90, five));
+        let second = by(2, standing(5, 4, 8, five));
         let all = [first.clone(), down(2), down(3), down(4), second.clone()];
         assert_eq!(judged(&all), (5, None));
         let stranger = |report: &Report| [("n9".to_owned(), report.clone())];

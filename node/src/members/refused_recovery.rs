@@ -94,7 +94,8 @@ fn has_created_something(cx: &Context) -> bool {
 
 /// The map of a node of another cluster, which answers only dials that name no cluster.
 async fn map_at(cx: &Context, addr: SocketAddr) -> Option<Arc<ClusterMap>> {
-    let (own, config) = (cx.pool.dialer(), cx.config.transport.clone());
+    let own = cx.pool.dialer();
+    let config = cx.config.transport.clone();
     let most = config.max_message as usize;
     let dialer =
         Dialer::new(cx.env.clone(), own.endpoint().clone(), own.credentials(), config).ok()?;

@@ -112,10 +112,12 @@ impl Membership {
     pub(crate) async fn write_again(
         &self,
         client: &dyn Writer,
-        (former, place): (&ClusterMap, &ShardPlace<'_>),
+        former: &ClusterMap,
+        place: &ShardPlace<'_>,
         rows: Vec<SeriesRows>,
     ) -> Result<(), WriterError> {
-        let (current, mut batches) = (self.cx.meta.map(), BTreeMap::new());
+        let current = self.cx.meta.map();
+        let mut batches = BTreeMap::new();
         for mut series in rows {
             strip(former, place, &mut series);
             strip(&current, place, &mut series);
@@ -238,7 +240,8 @@ async fn make(
     place: &ShardPlace<'_>,
     gaps: &[Gap],
 ) -> Result<bool, WriterError> {
-    let (database, policy) = (place.database, place.policy);
+    let database = place.database;
+    let policy = place.policy;
     let spec = PolicySpec {
         name: policy.name.clone(),
         duration: policy.duration,
@@ -249,7 +252,8 @@ async fn make(
     let change = match map.database_named(&database.name) {
         Some(known) if known.policy_named(Some(&policy.name)).is_some() => return Ok(true),
         Some(_) if gaps.iter().any(|gap| gap.has_policy(policy.id)) => {
-            let (database, default) = (database.name.clone(), false);
+            let database = database.name.clone();
+            let default = false;
             Change::CreatePolicy { database, policy: spec, default }
         }
         None if gaps.iter().any(|gap| gap.has_database(database.id)) => {
@@ -277,7 +281,7 @@ async fn write(
             return Ok(());
         }
         let rows = page.into_iter().collect::<Result<_, _>>()?;
-        membership.write_again(client, (former, place), rows).await?;
+        membership.write_again(client, former, place, rows).await?;
     }
 }
 

@@ -157,7 +157,8 @@ mod tests {
     fn every_policy_that_has_data_is_copied_and_made_as_it_is() {
         let policy = |id, name: &str, duration, replication, groups: &[u64]| {
             let group = |id: &u64| {
-                let (id, shards) = (GroupId(*id), Vec::new());
+                let id = GroupId(*id);
+                let shards = Vec::new();
                 Group { id, start: 0, end: 1, shards, truncation: None }.into()
             };
             let policy = Policy {

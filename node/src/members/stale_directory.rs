@@ -127,7 +127,9 @@ pub(crate) struct Freshness {
 /// nodes.
 fn judge(own: Extent, known: impl Iterator<Item = Option<Extent>>, members: usize) -> Verdict {
     // The node itself counts as a member that has answered and agrees.
-    let (mut newer, mut agree, mut spoken) = (0, 1, 1);
+    let mut newer = 0;
+    let mut agree = 1;
+    let mut spoken = 1;
     for known in known {
         spoken += 1;
         match known {
@@ -136,7 +138,8 @@ fn judge(own: Extent, known: impl Iterator<Item = Option<Extent>>, members: usiz
             None => {}
         }
     }
-    let (half, silent) = (members / 2, members.saturating_sub(spoken));
+    let half = members / 2;
+    let silent = members.saturating_sub(spoken);
     if newer == 0 || agree > half {
         Verdict::Newest
     } else if agree + silent > half {
@@ -523,7 +526,8 @@ mod tests {
         {
             let freshness = Freshness::of(NodeId(1), Saved::default());
             for (id, known) in [(4, first), (5, Some(later))] {
-                let (known, next_shard) = (known.map(extent), ShardId(1));
+                let known = known.map(extent);
+                let next_shard = ShardId(1);
                 freshness.record(
                     (NodeId(id), "n4"),
                     &Contacted { known, next_shard, places: Vec::new() },

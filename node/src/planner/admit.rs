@@ -57,7 +57,8 @@ impl Plan<'_> {
                 && self.delay(planned).is_none()
             {
                 slots.take(planned);
-                let (shard, epoch) = (place.shard.id, place.shard.epoch);
+                let shard = place.shard.id;
+                let epoch = place.shard.epoch;
                 next.push(NewMove { shard, epoch, from, to, reason, counts_at_once });
             }
         }
@@ -96,8 +97,8 @@ impl Plan<'_> {
     /// A silent node that a move needs. Only a missing copy is made while an owner is silent, because a further
     /// owner raises the quorum, and the shard could then take no writes.
     pub(super) fn absentee(&self, planned: &Planned<'_>) -> Option<NodeId> {
-        let (shard, is_silent) =
-            (planned.place.shard, |node: &NodeId| !self.loads.contains_key(node));
+        let shard = planned.place.shard;
+        let is_silent = |node: &NodeId| !self.loads.contains_key(node);
         let heard: Vec<NodeId> = shard.owners.iter().copied().filter(|it| !is_silent(it)).collect();
         let are_enough =
             planned.reason == MoveReason::LostCopy && self.map.is_enough(shard, &heard);

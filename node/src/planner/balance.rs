@@ -58,8 +58,8 @@ fn better_zone(layout: &Layout<'_>, planned: usize) -> Option<(usize, usize)> {
     let crowding = |owner: &usize| layout.in_zone(planned, *owner, Some(*owner));
     let crowded = layout.shards[planned].owners.iter().copied().filter(|owner| crowding(owner) > 0);
     let from = crowded.max_by_key(|owner| (crowding(owner), layout.hosts[*owner].bytes))?;
-    let (limit, in_zone) =
-        (crowding(&from), |host: &usize| layout.in_zone(planned, *host, Some(from)));
+    let limit = crowding(&from);
+    let in_zone = |host: &usize| layout.in_zone(planned, *host, Some(from));
     let better = layout.candidates(planned).filter(|to| in_zone(to) < limit);
     let roomy = better.filter(|to| layout.has_room(*to, planned));
     Some((from, roomy.min_by_key(|to| (in_zone(to), layout.hosts[*to].bytes))?))
@@ -95,7 +95,8 @@ impl<'l, 'm> Balance<'l, 'm> {
 
     fn keeps_promise(&self) -> bool {
         let bytes = || self.hosts.iter().map(|host| self.layout.hosts[*host].bytes);
-        let (emptiest, fullest) = (bytes().min().unwrap_or(0), bytes().max().unwrap_or(0));
+        let emptiest = bytes().min().unwrap_or(0);
+        let fullest = bytes().max().unwrap_or(0);
         fullest - emptiest <= self.largest_shard().max(emptiest / PROMISE)
     }
 

@@ -80,7 +80,8 @@ fn successor(layout: &Layout<'_>, planned: usize, from: usize) -> Result<usize, 
     let node = layout.hosts[from].node.id;
     let in_zone = |host: usize| layout.in_zone(planned, host, Some(from));
     let best = layout.candidates(planned).map(in_zone).min().ok_or(Obstacle::TooFewNodes(node))?;
-    let (worst, in_group) = (best.max(in_zone(from)), layout.in_group(planned));
+    let worst = best.max(in_zone(from));
+    let in_group = layout.in_group(planned);
     let rank = |to: &usize| {
         let host = &layout.hosts[*to];
         (in_zone(*to), host.is_silent, in_group[*to], host.bytes)

@@ -107,9 +107,12 @@ impl<'m> Layout<'m> {
         for at in 0..self.shards.len() {
             let PlannedShard { place, bytes, .. } = self.shards[at];
             let Some(running) = map.move_of(place.shard.id) else { continue };
-            let (from, to, reason) = (running.from, running.to, running.reason);
+            let from = running.from;
+            let to = running.to;
+            let reason = running.reason;
             let position = |node: Option<NodeId>| self.position(node?);
-            let (giver, taker) = (position(from), position(to));
+            let giver = position(from);
+            let taker = position(to);
             let copied_bytes = match running.step {
                 MoveStep::Releasing => bytes,
                 _ => copied.get(&place.shard.id).map_or(0, |copied| bytes.min(*copied)),
@@ -134,7 +137,8 @@ impl<'m> Layout<'m> {
         let PlannedShard { place, bytes, .. } = self.shards[planned];
         self.shift(planned, from, to, bytes);
         let id = |host: Option<usize>| host.map(|host| self.hosts[host].node.id);
-        let (from, to) = (id(from), id(to));
+        let from = id(from);
+        let to = id(to);
         self.planned.push(Planned { place, from, to, reason, bytes, copied_bytes: 0 });
     }
 

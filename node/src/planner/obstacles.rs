@@ -78,8 +78,8 @@ impl Plan<'_> {
 
     /// A line for the first move that fails for a reason which only its nodes know, such as a damaged copy.
     fn failing_move(&self, explained: &BTreeMap<Obstacle, Vec<ShardId>>) -> Option<String> {
-        let (progress, explained) =
-            (self.progress(), BTreeSet::from_iter(explained.values().flatten()));
+        let progress = self.progress();
+        let explained: BTreeSet<_> = explained.values().flatten().collect();
         let mut shards = self.running.iter().map(|running| running.place.shard.id);
         shards.find_map(|shard| {
             let why = progress.get(&shard)?.waits_for.as_ref();
@@ -92,7 +92,8 @@ impl Plan<'_> {
     }
 
     fn explain(&self, obstacle: Obstacle, ids: &[ShardId]) -> String {
-        let (map, shards) = (self.map, name(ids));
+        let map = self.map;
+        let shards = name(ids);
         let first = ids.first().and_then(|shard| map.shard(*shard));
         let restore = first.and_then(|place| unfinished_restore(map, place.database.id));
         let takers = || map.active_nodes().filter(|node| !map.is_draining(node.id));
@@ -147,7 +148,8 @@ impl Plan<'_> {
                     [] => "a node that is to leave",
                     _ => &shards,
                 };
-                let (name, remedy) = (map.name_of(node), if_gone_for_good(map, node));
+                let name = map.name_of(node);
+                let remedy = if_gone_for_good(map, node);
                 format!("node {name} does not answer, which holds up {held}: start it. {remedy}")
             }
             Obstacle::CopiesLost => {

@@ -40,7 +40,8 @@ impl World {
         };
         let group = |id: u64| {
             let shards = placement::owners(&nodes, replication, id).into_iter().map(&mut shard);
-            let (start, shards) = (i64::try_from(id).unwrap(), shards.collect());
+            let start = i64::try_from(id).unwrap();
+            let shards = shards.collect();
             Arc::new(Group { id: GroupId(id), start, end: start + 1, shards, truncation: None })
         };
         let policy = Policy {
@@ -66,8 +67,10 @@ impl World {
     fn grow(&mut self, zones: &[&str]) {
         for zone in zones {
             let id = NodeId(self.map.nodes.len() as u64 + 1);
-            let (name, zone) = (format!("n{id}"), (!zone.is_empty()).then(|| (*zone).to_owned()));
-            let (addr, state) = (String::new(), NodeState::Active);
+            let name = format!("n{id}");
+            let zone = (!zone.is_empty()).then(|| (*zone).to_owned());
+            let addr = String::new();
+            let state = NodeState::Active;
             self.map.nodes.push(Node { id, name, addr, zone, state, instance: 0 });
         }
     }
@@ -146,7 +149,8 @@ impl World {
     /// Checks the promise of a rebalance.
     fn assert_even(&self) {
         let bytes = self.bytes();
-        let (emptiest, fullest) = (bytes.iter().min().unwrap(), bytes.iter().max().unwrap());
+        let emptiest = bytes.iter().min().unwrap();
+        let fullest = bytes.iter().max().unwrap();
         let allowed = (emptiest / 10).max(*self.sizes.iter().max().unwrap());
         assert!(fullest - emptiest <= allowed, "{bytes:?}");
     }

@@ -41,7 +41,8 @@ pub(crate) fn weight(config: &NodeConfig, bytes: u64, series: u64) -> u64 {
 }
 
 pub(crate) fn lead(cx: &Context) -> Lead {
-    let (term, map) = (cx.meta.leads()?, cx.meta.map());
+    let term = cx.meta.leads()?;
+    let map = cx.meta.map();
     Some((term, map.active_nodes().map(|it| it.id).filter(|it| cx.is_up(*it)).collect()))
 }
 
@@ -140,11 +141,13 @@ mod tests {
     /// The weeks before and after week 100, beside groups with their first week, their weeks and their weight.
     fn weeks(groups: &[(i64, i64, Option<u64>)], now: i64) -> Option<(u64, u64)> {
         let week = WEEK.cast_signed();
-        let (mut weights, mut known) = (Weights::new(), Vec::new());
+        let mut weights = Weights::new();
+        let mut known = Vec::new();
         for (&(first, weeks, weight), id) in groups.iter().zip(1..) {
             weights.extend(weight.map(|weight| (ShardId(id), weight)));
             let shards = vec![Shard { id: ShardId(id), epoch: Epoch(1), owners: Vec::new() }];
-            let (start, end) = (first * week, (first + weeks) * week);
+            let start = first * week;
+            let end = (first + weeks) * week;
             known.push(Arc::new(Group { id: GroupId(id), start, end, shards, truncation: None }));
         }
         let policy = Policy {

@@ -121,7 +121,8 @@ impl Repairs {
                 self.spread_shard(shard.id, node, &sound).await
             };
             spread.await.map_err(|why| {
-                let (name, shard) = (map.name_of(node), shard.id);
+                let name = map.name_of(node);
+                let shard = shard.id;
                 format!(
                     "{name} may be the only node that has some points of shard {shard}: {why}. Start its other owners \
                      ('quorate status') and ask again, or let the node leave anyway with 'quorate node-ctl leave {}'",
@@ -143,7 +144,8 @@ impl Repairs {
         let checks = others.iter().map(|owner| self.await_sound(shard, *owner, progress));
         let results = join_all(Vec::from_iter(checks)).await;
         progress.send_modify(|it| it.waits_for = None);
-        let (mut sound, mut unread) = (Vec::new(), None);
+        let mut sound = Vec::new();
+        let mut unread = None;
         for (owner, result) in others.iter().zip(results) {
             match result {
                 Ok(()) => sound.push(*owner),
@@ -170,7 +172,8 @@ impl Repairs {
         progress.send_modify(|it| {
             it.waits_for = Some(format!("shard {shard} waits, because {damage}"))
         });
-        let (began, mut pause) = (Instant::now(), RETRY_PAUSE);
+        let began = Instant::now();
+        let mut pause = RETRY_PAUSE;
         while began.elapsed() < REPAIR_PATIENCE {
             sleep(pause).await;
             pause += RETRY_PAUSE;
@@ -200,7 +203,8 @@ impl Repairs {
         if others.is_empty() {
             return Err("no other owner of it is up".to_owned());
         }
-        let (up_to, with) = (Version(u64::MAX), Some(from));
+        let up_to = Version(u64::MAX);
+        let with = Some(from);
         let task = Task {
             shard,
             from: i64::MIN,

@@ -34,7 +34,8 @@ pub(crate) async fn keep_marks(repairs: Arc<Repairs>) {
     let mut maps = repairs.cx.routing.changes();
     loop {
         maps.borrow_and_update();
-        let (mut unknown, mut failed) = (false, false);
+        let mut unknown = false;
+        let mut failed = false;
         let waiting = repairs.shards.losses().waiting().clone();
         for ((who, shard), range) in waiting {
             match keep(&repairs, who, shard, range).await {
@@ -150,7 +151,9 @@ impl Repairs {
                 && place.is_some_and(|place| place.owners.contains(&mark.owner))
         });
         let first = marks.first()?;
-        let (shard, owner, count) = (first.shard, first.owner, marks.len());
+        let shard = first.shard;
+        let owner = first.owner;
+        let count = marks.len();
         let alone = snapshot.shard(shard).is_some_and(|place| place.owners.len() == 1);
         let is_stopped = self.shards.damaged().contains(&shard);
         let remedy = if alone && owner == self.cx.node && self.shards.lacks(shard) && !is_stopped {

@@ -82,7 +82,9 @@ impl Source<'_> {
         let _claim = self.repairs.shards.claim(self.shard);
         let mut open = vec![Stretch { region, after: None }];
         let run = Run::new(self.repairs.cx.config.shard.repair_run_bytes());
-        let (mut page, mut run, mut early) = (Page::new(), run, 0);
+        let mut page = Page::new();
+        let mut run = run;
+        let mut early = 0;
         let mut outcome = Ok(());
         while outcome.is_ok()
             && let Some(stretch) = open.pop()
@@ -119,7 +121,8 @@ impl Source<'_> {
         } else {
             self.connection.open_stream(&request, Bytes::new(), deadline).await?
         };
-        let (mut bytes, mut end) = (0, End::Series);
+        let mut bytes = 0;
+        let mut end = End::Series;
         while let Some((Pulled { complete, .. }, payload)) = self
             .answer(timeout(IDLE_TIMEOUT, stream.next()))
             .await?
@@ -147,7 +150,8 @@ impl Source<'_> {
     async fn take_in(&self, mut page: Page, run: &mut Run) -> Result<u64, AgreeError> {
         let mut early = 0;
         while !page.is_empty() {
-            let (shards, mut open) = (&self.repairs.shards, run.take());
+            let shards = &self.repairs.shards;
+            let mut open = run.take();
             let full;
             (full, *run, page) =
                 shards.run_repair(move || (open.fill(&mut page), open, page)).await?;
@@ -195,7 +199,8 @@ impl Stretch {
         }
         let LastPiece { key, from, offset } =
             last_piece(page)?.ok_or(AgreeError::Malformed("a page without rows"))?;
-        let (hash, region) = (series_hash(&key), self.region);
+        let hash = series_hash(&key);
+        let region = self.region;
         let mut rest = vec![Self { region, after: Some(key) }];
         if matches!(end, End::Within) {
             // The pieces of a series may overlap, but they ascend by their first times. So no earlier row is still to come.
@@ -296,7 +301,8 @@ fn credible(mut rows: Vec<SeriesRows>, highest: Version) -> (Vec<SeriesRows>, u6
             continue;
         }
         early += count as u64;
-        let (mut kept, mut from) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut from = 0;
         for same in versions.chunk_by(|a, b| is_early(a) == is_early(b)) {
             let to = from + same.len();
             if !same.first().is_some_and(is_early) {

@@ -125,12 +125,14 @@ impl HintLimit {
         let held = held.or_else(|| self.assumed_limit().map(assumed));
         let held = held.filter(|held| hints > 0 && held.rate_limit > 0);
         let is_long = held.as_ref().is_some_and(|held| held.bytes > held.rate_limit);
-        let (node, own_limit, mut state) =
-            (connection.node(), self.own_limit(), self.state.locked());
+        let node = connection.node();
+        let own_limit = self.own_limit();
+        let mut state = self.state.locked();
         let before = state.reports.get(&node).filter(|it| it.limited.is_some() && !is_long);
         let short_since = before.map(|before| before.short_since.unwrap_or_else(Instant::now));
         let is_ending = short_since.is_some_and(|since| since.elapsed() < LAST_HINTS);
-        let (connection, limited) = (connection.stable_id(), held.filter(|_| is_long || is_ending));
+        let connection = connection.stable_id();
+        let limited = held.filter(|_| is_long || is_ending);
         state.reports.insert(node, Report { connection, limited, short_since, own_limit });
     }
 

@@ -60,11 +60,13 @@ async fn copy(source: &Source<'_>) -> Result<bool, AgreeError> {
     if repairs.shards.has_runs(shard) {
         return Ok(false);
     }
-    let (connection, index) = (Arc::clone(&source.connection), repairs.cx.routing.index());
+    let connection = Arc::clone(&source.connection);
+    let index = repairs.cx.routing.index();
     let download = Download::begin(connection, shard, index).await?;
     let is_allowed = |download: &Download| repairs.cx.check_format(download.format()).is_ok();
     let Some(mut download) = download.filter(is_allowed) else { return Ok(false) };
-    let (image, replicas) = (*download.image(), &repairs.replicas);
+    let image = *download.image();
+    let replicas = &repairs.replicas;
     let incoming = replicas.receive_image(shard, image.bytes).await.map_err(AgreeError::Here)?;
     let Some(incoming) = incoming else { return Ok(false) };
     let mut offset = 0;
@@ -90,7 +92,8 @@ impl Repairs {
         let mut portions = self.pace.portions(piece);
         loop {
             let (portion, is_last) = portions.next().await;
-            let (bytes, sync) = (portion.len() as u64, portions.is_paced());
+            let bytes = portion.len() as u64;
+            let sync = portions.is_paced();
             let written =
                 self.shards.write_image(Arc::clone(incoming), offset, portion, sync).await;
             written.map_err(|error| self.replicas.shard_failure(&error))?;

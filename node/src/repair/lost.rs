@@ -97,7 +97,8 @@ async fn follow(repairs: &Repairs, index: MetaIndex, losses: u64) {
     // The context holds the sender, so the channel cannot close.
     let _ = maps.wait_for(|current| *current >= index).await;
     repairs.reported_losses.store(losses, Ordering::Release);
-    let (node, mut refilling) = (repairs.cx.node, Vec::new());
+    let node = repairs.cx.node;
+    let mut refilling = Vec::new();
     loop {
         maps.borrow_and_update();
         let snapshot = repairs.cx.routing.current();

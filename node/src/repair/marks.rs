@@ -74,7 +74,8 @@ enum Outcome {
 
 /// Works marks off for as long as the node runs.
 pub(crate) async fn work_off(repairs: Arc<Repairs>) {
-    let (mut owners, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut owners = BTreeSet::new();
+    let mut running = FuturesUnordered::new();
     loop {
         for SeenMark { mark: Mark { owner, .. }, .. } in repairs.marks.seen() {
             if owners.insert(owner) {
@@ -126,7 +127,8 @@ async fn work_off_for(repairs: Arc<Repairs>, owner: NodeId) {
             } else {
                 let pause =
                     if outcome == Outcome::Postponed { MIN_BACKOFF } else { backoff.step() };
-                let (added, next) = (seen.added, Instant::now() + pause);
+                let added = seen.added;
+                let next = Instant::now() + pause;
                 tried.insert(seen.mark.key(), Attempt { added, up, next, backoff, since, is_left });
             }
         }
@@ -177,7 +179,8 @@ pub(super) async fn accept_own_loss(
     repairs: &Repairs,
     shard: ShardId,
 ) -> Result<(), message::Failure> {
-    let (cx, shards) = (&repairs.cx, &repairs.shards);
+    let cx = &repairs.cx;
+    let shards = &repairs.shards;
     if shards.damaged().contains(&shard) || shards.with_damaged_blocks().contains(&shard) {
         let detail = format!(
             "the only copy of shard {shard} has damaged files: stop its node, move the shard's directory away, and start it"
@@ -339,7 +342,9 @@ mod tests {
 
     #[test]
     fn a_mark_is_not_over_because_one_peer_does_not_know_its_owner_yet() {
-        let (taken, behind, busy) = (None, Some(Code::NotOwner), Some(Code::DiskFull));
+        let taken = None;
+        let behind = Some(Code::NotOwner);
+        let busy = Some(Code::DiskFull);
         assert!(is_over(&[taken]) && is_over(&[behind, taken]) && is_over(&[busy, taken]));
         assert!(!is_over(&[behind, busy]), "the second may know better");
         assert!(is_over(&[behind, Some(Code::ShardGone)]));

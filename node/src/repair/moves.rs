@@ -130,7 +130,8 @@ async fn observe(repairs: &Repairs) {
 
 async fn fill_all(repairs: &Arc<Repairs>) {
     let mut maps = repairs.cx.routing.changes();
-    let (mut running, mut tried) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut running = FuturesUnordered::new();
+    let mut tried = BTreeSet::new();
     let mut active = BTreeSet::new();
     loop {
         maps.borrow_and_update();
@@ -191,7 +192,8 @@ async fn advance(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     if repairs.shards.lacks(known.shard) {
         // The owners have everything, so a copy that has lost data simply begins again.
         let cx = Arc::clone(&repairs.cx);
-        let (shard, last) = (known.shard, repairs.shards.last_record(known.shard));
+        let shard = known.shard;
+        let last = repairs.shards.last_record(known.shard);
         let is_filling = move || cx.routing.current().map.filling(shard) == Some(cx.node);
         repairs.shards.forget(shard, last, is_filling).await.map_err(|error| error.to_string())?;
         repairs.fills.with(known, |fill| fill.filled = None);
@@ -241,19 +243,21 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
 /// Copies the file of a finished shard. Otherwise it pulls the rows until a pass is so short that few writes have come
 /// meanwhile.
 async fn copy_from(repairs: &Arc<Repairs>, known: &Move, source: NodeId) -> Result<(), AgreeError> {
-    let (progress, from) = (repairs.fills.with(known, |fill| fill.progress.clone()), [source]);
+    let progress = repairs.fills.with(known, |fill| fill.progress.clone());
+    let from = [source];
     if !measured(repairs, known, image::fill(repairs, known.shard, &from, &progress)).await? {
         let _alone = repairs.fills.rows.lock().await;
         for _ in 0..PASSES {
-            let (began, pass) =
-                (Instant::now(), bulk::fetch(repairs, known.shard, &from, &progress));
+            let began = Instant::now();
+            let pass = bulk::fetch(repairs, known.shard, &from, &progress);
             if measured(repairs, known, pass).await?.is_empty() || began.elapsed() <= CLOSE_ENOUGH {
                 break;
             }
         }
     }
     let (bytes, ms) = repairs.fills.with(known, |fill| {
-        (fill.filled, fill.pause) = (Some(Instant::now()), Pause::default());
+        fill.filled = Some(Instant::now());
+        fill.pause = Pause::default();
         (fill.progress.borrow().bytes, fill.copied_for.as_millis() as u64)
     });
     tracing::info!(shard = %known.shard, %source, bytes, ms, "the new copy of a shard has filled up");
@@ -269,7 +273,8 @@ async fn measured<T>(repairs: &Repairs, known: &Move, pass: impl Future<Output =
     });
     let result = pass.await;
     let after = repairs.fills.with(known, |fill| {
-        (fill.copied_for, fill.copying_since) = (fill.copied_for + began.elapsed(), None);
+        fill.copied_for = fill.copied_for + began.elapsed();
+        fill.copying_since = None;
         fill.progress.borrow().bytes
     });
     metrics::counter!("quorate_moves_copied_bytes_total").increment(after.saturating_sub(before));

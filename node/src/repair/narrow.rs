@@ -84,7 +84,9 @@ impl Grid {
     pub(super) fn compare(&self, here: &[BucketDigest], there: &[BucketDigest]) -> Found {
         let known: BTreeMap<_, _> =
             here.iter().map(|cell| ((cell.part, cell.start), (cell.cells, cell.digest))).collect();
-        let (mut missing, mut differing, mut lacking) = (Vec::new(), Vec::new(), 0);
+        let mut missing = Vec::new();
+        let mut differing = Vec::new();
+        let mut lacking = 0;
         for cell in there.iter().filter(|cell| cell.cells > 0) {
             let (values, digest) = known.get(&(cell.part, cell.start)).copied().unwrap_or_default();
             if (values, digest) == (cell.cells, cell.digest) {
@@ -135,10 +137,9 @@ impl Grid {
     /// The ways to join neighbouring cells in one direction. A way that gives the whole region again is left out,
     /// because narrowing would not end.
     fn joined(&self, cells: &[Cell]) -> impl Iterator<Item = Vec<Cell>> + use<> {
-        let (whole, ways) = (
-            self.region,
-            [along_slices(cells.to_vec()), along_times(cells.to_vec(), |end, next| end == next)],
-        );
+        let whole = self.region;
+        let ways =
+            [along_slices(cells.to_vec()), along_times(cells.to_vec(), |end, next| end == next)];
         ways.into_iter().filter(move |all| all.iter().all(|(region, _)| *region != whole))
     }
 }
@@ -159,7 +160,8 @@ fn lacks(here: u64, there: u64) -> u64 {
 impl Region {
     /// The part of this region in which a copy has rows, if there is one.
     pub(super) fn within(self, span: Spanned) -> Option<Self> {
-        let (from, to) = (self.from.max(span.from), self.to.min(span.to));
+        let from = self.from.max(span.from);
+        let to = self.to.min(span.to);
         (from < to).then_some(Self { from, to, ..self })
     }
 

@@ -53,7 +53,8 @@ fn has_lost_records(data: &DataDir) -> bool {
 }
 
 async fn end(repairs: &Repairs, seen: SeenMark) {
-    let (cx, shard) = (&repairs.cx, seen.mark.shard);
+    let cx = &repairs.cx;
+    let shard = seen.mark.shard;
     if cx.routing.current().shard(shard).is_none_or(|place| place.owners != [cx.node]) {
         return;
     }

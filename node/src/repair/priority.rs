@@ -55,7 +55,8 @@ mod tests {
             map.not_whole.push(Arc::new(NotWhole { shard: SHARD, lacking, gone }));
         }
         map.moves.extend(moving.map(|(reason, step)| {
-            let (from, to) = (None, Some(NodeId(4)));
+            let from = None;
+            let to = Some(NodeId(4));
             Arc::new(Move { shard: SHARD, from, to, reason, step, since_ns: 0, vouches: false })
         }));
         assert!((0..=4).all(|node| !heals(&map, ShardId(8), NodeId(node))), "another shard");

@@ -79,7 +79,8 @@ pub(super) async fn push_missing(
         return Err(AgreeError::Old);
     }
     // The owner's later writes are left out, because they cannot be in this copy.
-    let (up_to, target) = (repairs.shards.highest_version(), &target);
+    let up_to = repairs.shards.highest_version();
+    let target = &target;
     let both = |region, cells| async move {
         let request = digests(target, region, cells, up_to);
         let here = async { repairs.replicas.compare_copy(request).await.map_err(AgreeError::Here) };
@@ -107,7 +108,8 @@ async fn send(target: &Source<'_>, Region { from, to, slice }: Region) -> Result
     let takes_bundles = target.connection.welcome().minor >= BUNDLES_MINOR;
     let filter = ScanFilter { from, to, slice, takes_bundles, ..ScanFilter::default() };
     let scan = repairs.shards.repair_scan(shard, filter).await;
-    let (mut scan, mut frame) = (scan.map_err(|error| failed(error.into()))?, BytesMut::new());
+    let mut scan = scan.map_err(|error| failed(error.into()))?;
+    let mut frame = BytesMut::new();
     loop {
         let entries;
         (scan, entries) = scan.page(encode).await.map_err(|error| failed(error.into()))?;
@@ -135,9 +137,11 @@ async fn ingest(target: &Source<'_>, rows: Bytes) -> Result<(), AgreeError> {
 
 /// Entries of the payload of [`Ingest`], each of which fits into a frame.
 fn encode(item: ScanItem) -> Result<Vec<Vec<u8>>, ScanError> {
-    let (SeriesRows { key, rows }, mut entries) = (item?, Vec::new());
+    let SeriesRows { key, rows } = item?;
+    let mut entries = Vec::new();
     rows.for_each_piece(Size::FRAME, |rows| {
-        let (mut block, mut entry) = (Vec::new(), Vec::new());
+        let mut block = Vec::new();
+        let mut entry = Vec::new();
         rows.encode(&mut block);
         for piece in [&key[..], &block] {
             entry.put_u32_le(piece.len() as u32);

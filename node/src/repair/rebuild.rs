@@ -159,7 +159,8 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
                     stuck.get_or_insert((one.shard, None));
                 }
                 Err(why @ RoundError::TooFew { .. }) => {
-                    let (until, why) = (Instant::now() + backoff.step(), why.to_string());
+                    let until = Instant::now() + backoff.step();
+                    let why = why.to_string();
                     stuck.get_or_insert((one.shard, Some(why.clone())));
                     postponed.insert(one.key(), Postponed { until, backoff, why: Some(why) });
                 }
@@ -271,7 +272,8 @@ struct Round<'a> {
 impl Round<'_> {
     /// Gathers the rows, distributes them, and records in the metadata that the shard is whole.
     async fn run(mut self) -> Result<(), RoundError> {
-        let (repairs, work) = (self.repairs, self.work);
+        let repairs = self.repairs;
+        let work = self.work;
         let epoch = repairs.cx.routing.current().shard(work.shard).map(|place| place.epoch);
         if epoch != Some(work.epoch) {
             return Err(RoundError::Changed);
@@ -291,7 +293,8 @@ impl Round<'_> {
             && self.map.not_whole_of(work.shard).is_none()
         {
             // The shard is whole already, so the command would change nothing.
-            let (node, why) = (self.map.name_of(former), self.why.unwrap_or_default());
+            let node = self.map.name_of(former);
+            let why = self.why.unwrap_or_default();
             return Err(RoundError::Failed(format!(
                 "the copy of node {node} cannot be compared{why}"
             )));
@@ -340,7 +343,8 @@ impl Round<'_> {
 
     /// Fetches most of the missing rows. Returns the times at which the owners may still differ.
     async fn fetch_bulk(&self, owners: &[NodeId]) -> Vec<Range<i64>> {
-        let (repairs, shard) = (self.repairs, self.work.shard);
+        let repairs = self.repairs;
+        let shard = self.work.shard;
         let others: Vec<NodeId> =
             owners.iter().copied().filter(|it| *it != repairs.cx.node).collect();
         let fetched = match image::fill(repairs, shard, &others, self.progress).await {
@@ -377,7 +381,8 @@ impl Round<'_> {
         owners: Vec<NodeId>,
         times: &Range<i64>,
     ) -> Result<Vec<NodeId>, RoundError> {
-        let (node, former) = (self.repairs.cx.node, self.work.former);
+        let node = self.repairs.cx.node;
+        let former = self.work.former;
         let (mut agreed, takers): (Vec<NodeId>, Vec<NodeId>) =
             owners.into_iter().partition(|owner| *owner == node || Some(*owner) == former);
         for other in takers {
@@ -396,7 +401,9 @@ impl Round<'_> {
     async fn mark_others(&self, agreed: &[NodeId]) -> Result<(), RoundError> {
         let snapshot = self.repairs.cx.routing.current();
         let place = snapshot.shard(self.work.shard).ok_or(RoundError::Changed)?;
-        let (shard, from, to) = (self.work.shard, place.start, place.end - 1);
+        let shard = self.work.shard;
+        let from = place.start;
+        let to = place.end - 1;
         let others = self.work.others.iter().filter(|owner| !agreed.contains(owner));
         for owner in others.filter(|owner| !self.map.is_lacking(shard, **owner)) {
             let mark = Mark { shard, owner: *owner, reason: MarkReason::Asked, from, to };

@@ -116,7 +116,9 @@ impl<'a> Source<'a> {
 }
 
 async fn agree_with(source: &Source<'_>, task: Task, region: Region) -> Result<(), AgreeError> {
-    let (mut open, mut is_whole, mut early) = (vec![region], true, 0);
+    let mut open = vec![region];
+    let mut is_whole = true;
+    let mut early = 0;
     while let Some(region) = open.pop() {
         source.repairs.hint_limit.admit(source.shard, source.pacing).await?;
         let grid = Grid::over(region);
@@ -170,7 +172,8 @@ pub(super) fn digests(
     (bucket, parts): (u64, u32),
     up_to: Version,
 ) -> Compare {
-    let (shard, meta_index) = (source.shard, source.repairs.cx.routing.index());
+    let shard = source.shard;
+    let meta_index = source.repairs.cx.routing.index();
     Compare { shard, meta_index, from, to, bucket, up_to, slice, parts }
 }
 

@@ -59,13 +59,16 @@ impl Stuck {
 
     /// The notice for the operator. There is none if the cause has passed, because the next attempt will succeed.
     fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
-        let (shard, minutes) = (self.shard, self.since.elapsed().as_secs().div_ceil(60));
+        let shard = self.shard;
+        let minutes = self.since.elapsed().as_secs().div_ceil(60);
         map.not_whole_of(shard)?;
         let place = map.shard(shard)?.shard;
-        let (sound, needed) = (map.trusted(place).count(), map.may_lack(place) + 1);
+        let sound = map.trusted(place).count();
+        let needed = map.may_lack(place) + 1;
         let down = map.trusted(place).filter(|owner| !is_up(*owner));
         let down: Vec<String> = down.map(|owner| map.name_of(owner)).collect();
-        let (there, down) = (sound - down.len(), down.join(" and "));
+        let there = sound - down.len();
+        let down = down.join(" and ");
         if sound < needed {
             let first =
                 if down.is_empty() { String::new() } else { format!("start {down}, then ") };

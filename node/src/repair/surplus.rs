@@ -53,7 +53,8 @@ impl Repairs {
 /// Runs for as long as the node does.
 pub(crate) async fn run(repairs: Arc<Repairs>) {
     let mut maps = repairs.cx.routing.layout_changes();
-    let (mut pauses, mut is_current) = (BTreeMap::<ShardId, Pause>::new(), false);
+    let mut pauses = BTreeMap::<ShardId, Pause>::new();
+    let mut is_current = false;
     loop {
         maps.borrow_and_update();
         let mut surplus = repairs.shards.shards();
@@ -145,7 +146,8 @@ async fn own_again(
     let Some(epoch) = snapshot.shard(shard).map(|place| place.epoch) else { return Ok(()) };
     // A new owner may count at once only after a fence.
     fence(repairs, only, snapshot.map.index).await?;
-    let (to, reason) = (Some(repairs.cx.node), MoveReason::LostCopy);
+    let to = Some(repairs.cx.node);
+    let reason = MoveReason::LostCopy;
     let moves = vec![NewMove { shard, epoch, from: None, to, reason, counts_at_once: true }];
     propose(&repairs.cx, Change::BeginMoves { moves }).await.map_err(|failure| failure.detail)?;
     tracing::warn!(%shard, "the only copy of a shard is damaged, so its former owner owns it again");

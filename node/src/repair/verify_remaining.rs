@@ -76,7 +76,8 @@ impl Readings {
                 None => "the copies that stay are being read".to_owned(),
                 Some((_, result)) => result.as_ref().err()?.to_string(),
             };
-            let (shard, waits_for) = (*shard, Some(why));
+            let shard = *shard;
+            let waits_for = Some(why);
             let wait = MoveProgress { shard, copied_bytes: 0, bytes_per_second: 0, waits_for };
             map.move_of(shard).is_none().then_some(wait)
         };
@@ -91,7 +92,7 @@ impl Repairs {
         shard: ShardId,
         owners: &[NodeId],
     ) -> Result<(), Unsound> {
-        let readings = Vec::from_iter(owners.iter().map(|owner| self.read_copy(shard, *owner)));
+        let readings: Vec<_> = owners.iter().map(|owner| self.read_copy(shard, *owner)).collect();
         let failures = join_all(readings).await.into_iter().filter_map(Result::err);
         failures.min_by_key(|it| matches!(it, Unsound::Unread(..))).map_or(Ok(()), Err)
     }
@@ -158,8 +159,8 @@ impl Repairs {
             let goes = new.from.filter(|_| new.to.is_none());
             (new, goes.map(|from| self.begin_reading(map, (new.shard, new.epoch, from))))
         };
-        let (begun, deadline) =
-            (Vec::from_iter(moves.into_iter().map(begin)), Instant::now() + BRIEFLY);
+        let begun: Vec<_> = moves.into_iter().map(begin).collect();
+        let deadline = Instant::now() + BRIEFLY;
         let mut ready = Vec::new();
         for (new, reading) in begun {
             if let Some(mut reading) = reading {
@@ -178,7 +179,8 @@ impl Repairs {
             let (shard, _, from) = key;
             let mut staying = map.shard(shard).map_or(Vec::new(), |it| it.shard.owners.clone());
             staying.retain(|owner| *owner != from);
-            let (repairs, (ended, seen)) = (Arc::clone(self), watch::channel(None));
+            let repairs = Arc::clone(self);
+            let (ended, seen) = watch::channel(None);
             self.cx.spawn(async move {
                 let checks = staying.iter().map(|owner| repairs.check_copy(shard, *owner));
                 let result = join_all(Vec::from_iter(checks)).await.into_iter().collect();

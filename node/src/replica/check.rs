@@ -94,7 +94,8 @@ impl Checks {
         }
         // The semaphore is never closed, and no part has more rows than it has permits.
         let _permit = self.rows.acquire_many(batch.header().rows).await;
-        let (snapshot, known) = (Arc::clone(snapshot), self.known.load_full());
+        let snapshot = Arc::clone(snapshot);
+        let known = self.known.load_full();
         let checked = self.executor.run(move || check(&snapshot, batch, &known)).await;
         checked.unwrap_or_else(|stopped| {
             Err(Violation { code: Code::ShuttingDown, rule: stopped.to_string() })
@@ -191,7 +192,8 @@ fn check_rows(
         return Err(Violation { code: Code::ShardGone, rule: "the map lacks it".to_owned() });
     };
     let mut known: Option<(&[u8], Option<&Measurement>)> = None;
-    let (mut times, mut highest) = ((i64::MAX, i64::MIN), Version(0));
+    let mut times = (i64::MAX, i64::MIN);
+    let mut highest = Version(0);
     for SeriesRows { key, rows } in &rows {
         if !key::is_series_key(key) {
             let rule = format!("{} is not a series", key.escape_ascii());
@@ -232,7 +234,8 @@ fn fits(name: &[u8], registered: Option<&Measurement>, column: &Column) -> Resul
     if known.is_some_and(|known| (known.id, known.kind) == (column.field, column.kind())) {
         return Ok(());
     }
-    let (measurement, field) = (Bytes::copy_from_slice(name), column.name.clone());
+    let measurement = Bytes::copy_from_slice(name);
+    let field = column.name.clone();
     Err(if known.is_some_and(|known| known.id == column.field) {
         PartError::OtherType { measurement, field }
     } else {

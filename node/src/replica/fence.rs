@@ -33,7 +33,8 @@ impl Sides {
 
     /// Switches to the other side, unless that still has writes. Returns the side that must now end.
     fn flip(&mut self) -> Option<usize> {
-        let (old, new) = (self.current, 1 - self.current);
+        let old = self.current;
+        let new = 1 - self.current;
         if self.under_way[new] > 0 {
             return None;
         }

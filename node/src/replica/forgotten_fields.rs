@@ -53,7 +53,8 @@ impl Replicas {
         snapshot: &Arc<Snapshot>,
         batch: EncodedBatch,
     ) -> Result<Checked, Violation> {
-        let (part, mut newer) = (batch.header().part, None::<Arc<Snapshot>>);
+        let part = batch.header().part;
+        let mut newer = None::<Arc<Snapshot>>;
         let is_late = || part.meta_index < self.cx.routing.current().map.forgetting.forgot_at;
         loop {
             let snapshot = newer.as_ref().unwrap_or(snapshot);
@@ -97,7 +98,8 @@ impl Replicas {
     async fn check_late(&self, batch: &EncodedBatch) -> Result<Checked, Violation> {
         loop {
             let snapshot = self.cx.routing.current();
-            let (map, part) = (Arc::clone(&snapshot), batch.clone());
+            let map = Arc::clone(&snapshot);
+            let part = batch.clone();
             let late = self.executor.run(move || renumber(&map, part)).await.map_err(stopped)??;
             match late {
                 Late::Unlisted(fields) => {
@@ -124,7 +126,7 @@ impl Replicas {
         for new in &fields {
             check_new_field(&new.measurement, &new.field).map_err(corrupt)?;
         }
-        match self.register_fields((place.database, place.policy), fields).await {
+        match self.register_fields(place.database, place.policy, fields).await {
             Err(Failure { code: Code::LimitExceeded, detail, .. }) => {
                 Err(Violation { code: ROUTE_AGAIN, rule: detail })
             }
@@ -140,7 +142,7 @@ impl Replicas {
     ) -> Result<Arc<Snapshot>, Violation> {
         let snapshot = self.cx.routing.current();
         if !marked(&snapshot, shard).is_empty() {
-            let fields = Vec::from_iter(columns_of(rows).into_keys());
+            let fields: Vec<_> = columns_of(rows).into_keys().collect();
             self.keep_fields(&snapshot, shard, fields).await.map_err(failed)?;
         }
         self.list_fields_of(shard, rows).await
@@ -168,7 +170,8 @@ impl Replicas {
 }
 
 fn renumber(snapshot: &Snapshot, batch: EncodedBatch) -> Result<Late, Violation> {
-    let (map, found) = (&snapshot.map, home(snapshot, batch.header().part.shard));
+    let map = &snapshot.map;
+    let found = home(snapshot, batch.header().part.shard);
     // The values of a retired id must not return under another one.
     let stripped = match found.and_then(|(home, _)| map.deletions_of(home.database.id)) {
         Some(deletions) => deletions.strip(batch).map_err(corrupt)?,
@@ -177,7 +180,8 @@ fn renumber(snapshot: &Snapshot, batch: EncodedBatch) -> Result<Late, Violation>
     let (Some((_, schema)), Some(kept)) = (found, &stripped.kept) else {
         return Ok(Late::Renumbered(stripped));
     };
-    let (decoded, mut unlisted) = (kept.decode().map_err(corrupt)?, Vec::new());
+    let decoded = kept.decode().map_err(corrupt)?;
+    let mut unlisted = Vec::new();
     for measurement in &decoded.measurements {
         for column in &measurement.columns {
             if column.field.0 >= map.next.field {
@@ -187,7 +191,8 @@ fn renumber(snapshot: &Snapshot, batch: EncodedBatch) -> Result<Late, Violation>
                 None => unlisted.push(new_field(measurement.name.clone(), column)),
                 Some(listed) if listed.kind == column.kind() => {}
                 Some(listed) => {
-                    let (name, kind) = (listed.name.escape_ascii(), listed.kind.name());
+                    let name = listed.name.escape_ascii();
+                    let kind = listed.kind.name();
                     let rule = format!("field '{name}' is now {kind}");
                     return Err(Violation { code: ROUTE_AGAIN, rule });
                 }
@@ -234,7 +239,7 @@ fn renumber_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>
     let Some((_, schema)) = home(snapshot, shard) else { return };
     for SeriesRows { key, rows } in rows {
         let name = unescape_measurement(measurement_of(key));
-        let mut taken = BTreeSet::from_iter(rows.columns.iter().map(|column| column.field));
+        let mut taken: BTreeSet<_> = rows.columns.iter().map(|column| column.field).collect();
         for column in &mut rows.columns {
             if let Some(listed) = schema.field(&name, &column.name)
                 && column.field.0 < snapshot.map.next.field

@@ -37,7 +37,8 @@ impl VersionsAhead {
             highest.of_others = highest.of_others.max(version.min(highest.version));
         }
         if version > highest.version {
-            (highest.version, highest.session) = (version, session);
+            highest.version = version;
+            highest.session = session;
         }
     }
 

@@ -39,7 +39,8 @@ impl Replicas {
         // The journal refuses writes without room for its next segment.
         let needed = bytes.saturating_add(self.cx.config.journal.segment_bytes.saturating_mul(2));
         if let Some(free) = self.data.measure_free_bytes().await.filter(|free| *free < needed) {
-            let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
+            let needed = needed.div_ceil(1 << 20);
+            let free = free >> 20;
             let detail = format!(
                 "shard {shard} needs {needed} MiB, and {free} MiB are free; make room and try again"
             );
@@ -73,7 +74,8 @@ impl Replicas {
         incoming: Arc<Incoming>,
         checksum: u128,
     ) -> Result<(), Failure> {
-        let (replicas, shard) = (Arc::clone(self), incoming.shard());
+        let replicas = Arc::clone(self);
+        let shard = incoming.shard();
         let install = async move {
             let _under_way = replicas.passed_on.enter();
             // The file may have any of the marked fields.
@@ -83,7 +85,8 @@ impl Replicas {
             let gone = || replicas.cx.failure(Code::ShardGone, format!("shard {shard}"));
             let image = replicas.shards.verify_image(incoming, checksum, home.ok_or_else(gone)?);
             let image = image.await.map_err(|error| replicas.shard_failure(&error))?;
-            let (times, highest) = (image.times, image.highest);
+            let times = image.times;
+            let highest = image.highest;
             replicas.enter(shard, times, highest, replicas.shards.install_image(image)).await
         };
         let done = self.cx.tasks.spawn(healing::scope(healing::is_healing(), install)).await;

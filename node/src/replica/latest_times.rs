@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn only_writes_that_have_ended_are_forgotten() {
-        let (accepted, shard) = (Accepted::default(), ShardId(1));
+        let accepted = Accepted::default();
+        let shard = ShardId(1);
         drop(accepted.note(shard, 3));
         let open = accepted.note(shard, 5);
         accepted.note(shard, 9).end();

@@ -35,7 +35,8 @@ pub(crate) struct Taken {
 
 impl Taken {
     fn of(rows: &[SeriesRows]) -> Self {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for one in rows {
             count += one.rows.len() as u64;
             bytes += one.approximate_bytes() as u64;

@@ -129,7 +129,8 @@ impl Replicas {
         let checked = self.check_part(snapshot, batch).await;
         let checked = checked.map_err(|Violation { code, rule }| {
             if code.class() == Class::Never {
-                let (shard, version) = (part.shard, part.version);
+                let shard = part.shard;
+                let version = part.version;
                 tracing::warn!(%shard, %version, rule, "a hint is refused for good");
             }
             code

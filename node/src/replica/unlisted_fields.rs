@@ -35,7 +35,8 @@ impl Replicas {
             Err(violation) if violation.code == Code::StaleMeta => violation,
             other => return other,
         };
-        let (shard, decoded) = (batch.header().part.shard, batch.clone());
+        let shard = batch.header().part.shard;
+        let decoded = batch.clone();
         let Ok(Ok(decoded)) = self.executor.run(move || decoded.decode()).await else {
             return Err(violation);
         };
@@ -103,14 +104,15 @@ impl Replicas {
                 }
             }
         }
-        let registered = self.register_fields((own.database, own.policy), unlisted).await;
+        let registered = self.register_fields(own.database, own.policy, unlisted).await;
         registered.map_err(|Failure { code, detail, .. }| Violation { code, rule: detail })
     }
 
     /// Registers fields in a policy, and returns a map that has them.
     pub(crate) async fn register_fields(
         &self,
-        (database, policy): (DatabaseId, PolicyId),
+        database: DatabaseId,
+        policy: PolicyId,
         wanted: Vec<NewField>,
     ) -> Result<Arc<Snapshot>, Failure> {
         let mut index = self.cx.routing.index();

@@ -144,7 +144,8 @@ impl Replicas {
 
     /// Disputes the highest version if the other members do not confirm it.
     pub(crate) async fn review_versions(&self) {
-        let (cx, Versions { highest, disputed, ahead, .. }) = (&self.cx, &self.versions);
+        let cx = &self.cx;
+        let Versions { highest, disputed, ahead, .. } = &self.versions;
         cx.judge_floor();
         cx.learn_floor_for(self.highest_version()).await;
         let is_known = cx.clocks.earliest().is_some() && cx.clocks.floor.is_known();

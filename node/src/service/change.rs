@@ -56,7 +56,7 @@ impl Core {
             self.check_own(asker, &request, *node)?;
         }
         if let Change::Replace { old, name, instance, .. } = &change {
-            self.check_lost(asker, &request, *old, (name, *instance)).await?;
+            self.check_lost(asker, &request, *old, name, *instance).await?;
         }
         let left_out = self.check(&mut change)?;
         // A deletion from the future would otherwise hide the writes of every client whose clock is right.
@@ -224,7 +224,8 @@ impl Core {
         asker: &Peer,
         request: &Propose,
         old: NodeId,
-        (name, instance): (&str, u128),
+        name: &str,
+        instance: u128,
     ) -> Result<(), Failure> {
         let map = self.cx.meta.map();
         let is_member = map.member_named(name).is_some_and(|node| node.instance == instance);
@@ -340,7 +341,8 @@ fn take_unsayable(fields: &mut Vec<NewField>) -> Option<String> {
     fields.retain(|new| {
         let checked = check_new_field(&new.measurement, &new.field);
         if let Err(error) = &checked {
-            let (measurement, field) = (new.measurement.escape_ascii(), new.field.escape_ascii());
+            let measurement = new.measurement.escape_ascii();
+            let field = new.field.escape_ascii();
             first.get_or_insert_with(|| format!("field '{field}' of '{measurement}': {error}"));
         }
         checked.is_ok()

@@ -41,16 +41,17 @@ impl Core {
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
         // The snapshot follows the index, which progress does not change.
         let map = self.map_with_renewals();
-        let mut list = Vec::from_iter(
-            map.definitions.iter().filter_map(|it| visible(&map, it, &peer.identity)),
-        );
+        let mut list: Vec<_> =
+            map.definitions.iter().filter_map(|it| visible(&map, it, &peer.identity)).collect();
         list.retain(|it| peer.minor >= growth::MINOR || !it.is_growth());
         let mut runs = Runs::clone(&map.runs);
         runs.progress.retain(|it| {
             list.binary_search_by_key(&DefinitionKey::Job(it.id), |it| it.key()).is_ok()
         });
-        let (runs, list) = (self.cx.encoded(&runs)?, self.cx.encoded(&list)?);
-        let (edition, is_admin) = (xxh3_64(&list).max(1), peer.identity.permits(Role::Admin));
+        let runs = self.cx.encoded(&runs)?;
+        let list = self.cx.encoded(&list)?;
+        let edition = xxh3_64(&list).max(1);
+        let is_admin = peer.identity.permits(Role::Admin);
         let answer =
             DefinitionList { index: map.index, edition, now_ns: self.cx.clocks.now(), is_admin };
         Ok((answer, if edition == request.edition { runs } else { [runs, list].concat().into() }))
@@ -150,7 +151,9 @@ fn visible(
 }
 
 fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
-    let (mut oldest, mut queries, mut subscriptions) = (u64::MAX, Vec::new(), Vec::new());
+    let mut oldest = u64::MAX;
+    let mut queries = Vec::new();
+    let mut subscriptions = Vec::new();
     for definition in &map.definitions {
         let (id, name, at_ns, problems) = match &**definition {
             Definition::Query(it) => (it.id, &it.name, it.at_ns, &mut queries),

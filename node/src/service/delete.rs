@@ -78,7 +78,9 @@ impl Core {
         let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
         let ask = |node| async move { Some((node, self.highest_of(node, limit).await?)) };
         let mut answers: FuturesUnordered<_> = members.into_iter().map(ask).collect();
-        let (mut heard, mut highest, mut until) = (BTreeSet::new(), now, limit);
+        let mut heard = BTreeSet::new();
+        let mut highest = now;
+        let mut until = limit;
         while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
             let Some((node, version)) = answer else { continue };
             heard.insert(node);

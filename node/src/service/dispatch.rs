@@ -50,12 +50,14 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
     }
     let work = Arc::clone(&core);
     let payload = frame.payload.clone();
-    let (asker, introduced) = (peer.node, peer.introduction.is_some());
+    let asker = peer.node;
+    let introduced = peer.introduction.is_some();
     let is_other = frame.op == RaftVote::OP && duplicates::is_other(&core.cx, peer);
     match frame.op {
         Ping::OP => answer!(Ping, |_ping| async move { Ok((Pong {}, Bytes::new())) }),
         ReadClock::OP => answer!(ReadClock, |_body| async move {
-            let (wall_ns, median_ns) = (work.cx.env.clock.wall_ns(), work.cx.clocks.now());
+            let wall_ns = work.cx.env.clock.wall_ns();
+            let median_ns = work.cx.clocks.now();
             Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
         }),
         ReadTimes::OP => answer!(ReadTimes, |_body| async move { Ok(bare(work.read_times())) }),
@@ -226,7 +228,8 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             answer!(Status, |_body| async move { Ok((work.status().await, Bytes::new())) })
         }
         Survey::OP => answer!(Survey, |body| async move {
-            let (node, meta_index) = (work.cx.node, work.cx.routing.index());
+            let node = work.cx.node;
+            let meta_index = work.cx.routing.index();
             Ok((Surveyed { node, meta_index }, work.survey(&peer.identity, body).await?))
         }),
         Contact::OP => {

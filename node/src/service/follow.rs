@@ -46,7 +46,8 @@ impl Core {
                 return reply.fail(busy).await;
             }
         }
-        let (stopping, outlet) = (reply.stopping(), reply.outlet());
+        let stopping = reply.stopping();
+        let outlet = reply.outlet();
         let mut subscriber = Subscriber { peer, reply: &mut reply };
         let ended = tokio::select! {
             biased;

@@ -131,7 +131,8 @@ impl Core {
         let newest =
             newest.map_err(|code| self.cx.failure(code, "this node's map is an old copy"))?;
         let Some(place) = newest.shard(shard) else { return Ok(()) };
-        let (from, to) = (from.max(place.start), to.min(place.end));
+        let from = from.max(place.start);
+        let to = to.min(place.end);
         let mut later =
             newest.map.deletions_in(place.database).rev().take_while(|it| it.index > index);
         let is_wanted = |predicate: &Predicate| {

@@ -61,7 +61,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reports_are_bounded_and_harmless_on_a_terminal() {
-        let (reports, detail) = (Reports::default(), "\x1b\n\u{202e}".repeat(5_000));
+        let reports = Reports::default();
+        let detail = "\x1b\n\u{202e}".repeat(5_000);
         for source in (0..40).chain([39]) {
             reports.add(
                 "g",

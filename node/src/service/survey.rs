@@ -42,7 +42,8 @@ impl Core {
         if !request.forwarded {
             let map = self.cx.routing.current().map.clone();
             for node in map.active_nodes().filter(|node| node.id != self.cx.node) {
-                let (peer, id) = (self.cx.pool.peer(node.id), node.id);
+                let peer = self.cx.pool.peer(node.id);
+                let id = node.id;
                 asked.spawn(async move {
                     let answer = ask(peer, id, deadline).await;
                     answer.unwrap_or_else(|why| Member::silent(id, why))

@@ -57,7 +57,8 @@ impl Core {
 
     /// Reports a jump that retention waits for. A cluster that keeps everything has nothing to lose by it.
     pub(crate) fn clock_jump_notice(&self) -> Option<Notice> {
-        let (doubt, map) = (self.cx.clocks.doubt()?, self.cx.meta.map());
+        let doubt = self.cx.clocks.doubt()?;
+        let map = self.cx.meta.map();
         let kept = |policy: &Policy| {
             let over = policy.groups.iter().filter(|it| policy.is_over(it, doubt.median_ns, 0));
             over.filter(|it| !policy.is_over(it, doubt.trusted_ns, 0)).count()

@@ -109,7 +109,8 @@ mod tests {
     use super::*;
 
     fn token(name: &str, admin: bool, single: &[(u32, Access)]) -> Arc<Token> {
-        let (name, all) = (name.to_owned(), if admin { Access::ALL } else { Access::NONE });
+        let name = name.to_owned();
+        let all = if admin { Access::ALL } else { Access::NONE };
         let at_ns = name.len() as u64;
         let mut token = Token { name, hash: [1; 32], at_ns, admin, all, databases: Vec::new() };
         single.iter().for_each(|(id, access)| token.set(DatabaseId(*id), *access));
@@ -136,11 +137,12 @@ mod tests {
             let access = |token: &Token| [1, 2].map(|id| token.access(DatabaseId(id)));
             list.iter().map(|it| (it.name.clone(), it.admin, access(it))).collect()
         };
-        let (none, write) = (Access::NONE, Access::WRITE);
+        let none = Access::NONE;
+        let write = Access::WRITE;
         let expected = [("created@3", [write, none]), ("created@4", [write, none])];
         let expected = expected.map(|(name, access)| (name.to_owned(), false, access));
         assert_eq!(learns(&client("gate", Role::Write)), expected);
-        let names = |who: &Identity| Vec::from_iter(learns(who).into_iter().map(|it| it.0));
+        let names = |who: &Identity| learns(who).into_iter().map(|it| it.0).collect::<Vec<_>>();
         assert_eq!(names(&client("free", Role::Write)), ["created@3", "created@4", "created@6"]);
         let both = |name| Identity::client("c", name, Roles::from_iter([Role::Read, Role::Write]));
         assert_eq!(names(&both("free").unwrap()), ["boss", "dash", "tel", "theirs"]);

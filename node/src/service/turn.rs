@@ -66,7 +66,8 @@ impl Renewals {
         let parts = file.as_ref().and_then(|it| it.split_first_chunk());
         let saved = parts.filter(|(sum, rest)| u64::from_le_bytes(**sum) == xxh3_64(rest));
         let saved = saved.map(|(_, rest)| Bytes::copy_from_slice(rest)).unwrap_or_default();
-        let (at, handover) = (Instant::now(), (saved, Sequence(0)));
+        let at = Instant::now();
+        let handover = (saved, Sequence(0));
         Self(Mutex::new(Heard { runner: 0, at, progress: Vec::new(), handover, asked: None }))
     }
 }
@@ -95,7 +96,8 @@ fn renewing(map: &ClusterMap) -> Option<u128> {
 impl Core {
     /// The newest map, with the turn and the progress as this node has last heard of them.
     pub(super) fn map_with_renewals(&self) -> ClusterMap {
-        let (mut map, heard) = (ClusterMap::clone(&self.cx.meta.map()), self.renewals.0.locked());
+        let mut map = ClusterMap::clone(&self.cx.meta.map());
+        let heard = self.renewals.0.locked();
         let mut runs = Runs::clone(&map.runs);
         if let Some(turn) = &mut runs.turn {
             turn.until_ns = heard.until_ns(&map, self.cx.clocks.now());
@@ -112,12 +114,15 @@ impl Core {
     pub(super) fn keep_turn(&self, request: KeepTurn, payload: &[u8]) -> Result<TurnKept, Failure> {
         let (progress, handover) = postcard::take_from_bytes(payload)
             .map_err(|why| self.cx.failure(Code::Malformed, why.to_string()))?;
-        let (map, now_ns, mut heard) =
-            (self.cx.meta.map(), self.cx.clocks.now(), self.renewals.0.locked());
+        let map = self.cx.meta.map();
+        let now_ns = self.cx.clocks.now();
+        let mut heard = self.renewals.0.locked();
         let is_in_use = self.cx.meta.all_speak(&map, KeepTurn::MINOR);
         let is_renewed = renewing(&map) == Some(request.runner);
         if is_renewed {
-            (heard.runner, heard.at, heard.progress) = (request.runner, Instant::now(), progress);
+            heard.runner = request.runner;
+            heard.at = Instant::now();
+            heard.progress = progress;
             heard.handover = (Bytes::copy_from_slice(handover), self.feeds.durable());
         }
         heard.asked = is_in_use.then(Instant::now);
@@ -137,7 +142,8 @@ impl Core {
 
     /// Keeps the handover for the next start. Without it, a restart of all nodes would look like a gap in forwarding.
     pub(crate) async fn save_handover(&self) {
-        let (handover, map) = (self.read_handover().1, self.cx.meta.map());
+        let handover = self.read_handover().1;
+        let map = self.cx.meta.map();
         if handover.is_empty() || !map.definitions.iter().any(|it| it.as_subscription().is_some()) {
             return;
         }
@@ -150,7 +156,8 @@ impl Core {
     /// Refuses the turn to a gateway of an earlier version, while a newer one has it or asks for it.
     pub(super) fn check_earlier_runner(&self, change: &Change) -> Result<(), String> {
         let Change::Run { for_ns: 1.., .. } = change else { return Ok(()) };
-        let (map, heard) = (self.cx.meta.map(), self.renewals.0.locked());
+        let map = self.cx.meta.map();
+        let heard = self.renewals.0.locked();
         let is_kept = renewing(&map).is_some() && heard.at.elapsed() < LEASE;
         if is_kept || heard.asked.is_some_and(|at| at.elapsed() < LEASE) {
             return Err("a gateway of a later version takes the turn; upgrade this one".to_owned());
@@ -218,8 +225,8 @@ fn joined(mut all: Vec<ArrivedTimes>) -> Vec<ArrivedTimes> {
     let policies = all.chunk_by(|one, other| one.policy == other.policy).flat_map(|list| {
         let mut list = list.to_vec();
         join_within(&mut list, 0);
-        let mut gaps =
-            Vec::from_iter(list.windows(2).map(|it| it[1].from.saturating_sub(it[0].to)));
+        let mut gaps: Vec<_> =
+            list.windows(2).map(|it| it[1].from.saturating_sub(it[0].to)).collect();
         gaps.cold_sort();
         if let Some(surplus) = gaps.len().checked_sub(RANGES) {
             join_within(&mut list, gaps[surplus]);
@@ -241,9 +248,9 @@ mod tests {
         fn joined_ranges_are_few_and_cover_every_arrival(
             arrivals in vec((1..3_u32, -9_000..9_000_i64, 1..9_i64, 0..99_u32), 0..400),
         ) {
-            let all = Vec::from_iter(arrivals.into_iter().map(|(policy, from, length, age_ms)| {
+            let all: Vec<_> = arrivals.into_iter().map(|(policy, from, length, age_ms)| {
                 ArrivedTimes { policy: PolicyId(policy), from, to: from + length, age_ms }
-            }));
+            }).collect();
             let list = joined(all.clone());
             prop_assert!(list.chunk_by(|a, b| a.policy == b.policy).all(|it| it.len() <= RANGES));
             for one in all {

@@ -75,7 +75,8 @@ impl Core {
         if let Some(why) = self.membership.superseded().or_else(|| self.membership.replaced()) {
             return Err(self.cx.failure(Code::Unavailable, why));
         }
-        let (core, sender) = (Arc::clone(self), (peer.session, peer.minor));
+        let core = Arc::clone(self);
+        let sender = (peer.session, peer.minor);
         let gone = CancellationToken::new();
         let _waiting = gone.clone().drop_guard();
         let write = async move { core.write(sender, request, is_ahead, payload, &gone).await };
@@ -229,8 +230,8 @@ impl Core {
     }
 
     fn written(&self, copy: Option<Answer>, hints: Vec<HintAnswer>, buffered: bool) -> Written {
-        let (highest_version, meta_index) =
-            (self.replicas.highest_version(), self.cx.routing.index());
+        let highest_version = self.replicas.highest_version();
+        let meta_index = self.cx.routing.index();
         Written { copy, hints, highest_version, meta_index, buffered }
     }
 
@@ -259,7 +260,8 @@ impl Core {
         let mut stores = Vec::with_capacity(request.items.len());
         for item in &request.items {
             let bytes = payload.split_to(item.length as usize);
-            let (core, shard) = (Arc::clone(self), item.shard);
+            let core = Arc::clone(self);
+            let shard = item.shard;
             stores.push(self.cx.tasks.spawn(async move {
                 let batch = EncodedBatch::parse(bytes).map_err(|_| Refusal::from(Code::Corrupt))?;
                 if batch.header().part.shard != shard {
@@ -314,12 +316,14 @@ impl Core {
     /// Comparisons would bring the rows too, but only the mark shows the target as behind until then. If another node
     /// takes the hint, or this node refuses its copy, the mark costs one needless comparison.
     async fn mark_refused(&self, batch: &EncodedBatch, hints: &[HintAnswer]) {
-        let (from, to) = (batch.header().min_time, batch.header().max_time);
+        let from = batch.header().min_time;
+        let to = batch.header().max_time;
         for hint in hints {
             let Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) = hint.answer.error else {
                 continue;
             };
-            let (shard, owner) = (batch.header().part.shard, hint.target);
+            let shard = batch.header().part.shard;
+            let owner = hint.target;
             let reason = MarkReason::HintRefused;
             let mark = marks::Mark { shard, owner, reason, from, to };
             if let Err(error) = self.marks.add(mark).await {
@@ -370,7 +374,8 @@ impl Core {
         target: NodeId,
         batch: &EncodedBatch,
     ) -> Result<(), Refusal> {
-        let (shard, resolved) = (batch.header().part.shard, batch.header().part.meta_index);
+        let shard = batch.header().part.shard;
+        let resolved = batch.header().part.meta_index;
         let place = snapshot.shard(shard).ok_or_else(|| absent(snapshot, resolved))?;
         let part = batch.header().part;
         // The grants were checked for the shard's database.

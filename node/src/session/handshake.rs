@@ -130,7 +130,8 @@ pub(crate) async fn handshake(
     let share = shared.limits.share(&identity);
     let share = share.ok_or_else(|| Refused::Enough(identity.to_string()))?;
     let (send, recv) = quic.accept_bi().await.map_err(StreamError::from)?;
-    let (mut writer, mut reader) = (FrameWriter::new(send), FrameReader::new(recv));
+    let mut writer = FrameWriter::new(send);
+    let mut reader = FrameReader::new(recv);
     let first = reader.next().await?.ok_or(StreamError::Ended)?;
     let hello: Hello = first.message()?;
     shared.service.knock(&identity, &hello, addr).await.map_err(Refused::Closed)?;
@@ -188,7 +189,9 @@ fn check(hello: &Hello, ours: &Greeting, peer: &Peer) -> Result<(), Refused> {
     let who = || peer.identity.to_string();
     let unknown = ClusterId(0);
     if hello.cluster != ours.cluster && hello.cluster != unknown && ours.cluster != unknown {
-        let (who, theirs, ours) = (who(), hello.cluster.0, ours.cluster.0);
+        let who = who();
+        let theirs = hello.cluster.0;
+        let ours = ours.cluster.0;
         return Err(match ClusterId(ours).kin(hello.cluster) {
             Kin::Predecessor => Refused::Outdated { who, theirs, ours },
             Kin::Successor => Refused::Newer { who, theirs, ours },

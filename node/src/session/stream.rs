@@ -61,7 +61,8 @@ pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameRe
             }
         }
         // After a clean end, dropping `answers` lets the writer finish after the last answer.
-        let (_finished, gone) = (stream.session.finished.token(), stream.gone.clone());
+        let _finished = stream.session.finished.token();
+        let gone = stream.gone.clone();
         drop(stream);
         gone.cancelled().await;
     });
@@ -375,7 +376,8 @@ async fn write(
     let work = async {
         let mut class = Some(class);
         let pace = pace(&session);
-        let (mut answers, mut frames) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
+        let mut frames = Vec::new();
         while queued.recv_many(&mut answers, ANSWERS).await > 0 {
             if let Some(Ok(class)) = class.take().map(|mut class| class.try_recv()) {
                 writer.set_priority(class.priority());

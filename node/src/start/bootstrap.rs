@@ -193,7 +193,8 @@ async fn search(
     let until = Instant::now() + timeout;
     let mut asked = JoinSet::new();
     for address in addresses {
-        let (dialer, address) = (Arc::clone(dialer), address.clone());
+        let dialer = Arc::clone(dialer);
+        let address = address.clone();
         asked.spawn(async move {
             let connection = ask(dialer, address.clone()).await;
             connection.close(Close::Done, "");
@@ -249,7 +250,8 @@ async fn come_back(
         if refused != Some(Code::AlreadyExists) {
             return Err(StartError::Join { addresses: member, reason });
         }
-        let (name, data) = (identity.name.clone(), config.data.clone());
+        let name = identity.name.clone();
+        let data = config.data.clone();
         let known = StartError::DataLost { name, data, member, reason };
         if Instant::now() + REFUSED_PAUSE >= deadline {
             return Err(known);

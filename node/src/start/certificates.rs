@@ -26,10 +26,12 @@ impl Node {
 
     /// Follows the directory that the credentials came from, until the node is shut down. Call it once.
     pub fn follow_certificates(&self, directory: Folder) {
-        let (cx, server) = (Arc::clone(&self.core.cx), Arc::clone(&self.server));
+        let cx = Arc::clone(&self.core.cx);
+        let server = Arc::clone(&self.server);
         let changed = Arc::clone(&self.certificates_changed);
         self.core.cx.spawn(async move {
-            let (config, env) = (&cx.config.certificates, &cx.env);
+            let config = &cx.config.certificates;
+            let env = &cx.env;
             let new = |credentials| take(&cx, &server, credentials);
             follow(directory, config, env, &changed, new).await;
         });
@@ -43,7 +45,9 @@ impl Node {
 
 /// Refuses the certificates that the metadata has revoked, now and until the node is shut down.
 pub(super) fn follow_revocations(cx: &Arc<Context>, server: &Arc<Server>) {
-    let (mut maps, context, server) = (cx.meta.watch(), Arc::clone(cx), Arc::clone(server));
+    let mut maps = cx.meta.watch();
+    let context = Arc::clone(cx);
+    let server = Arc::clone(server);
     let apply = move || {
         if let Err(error) = update(&context, &server, None) {
             tracing::error!(%error, "revoked certificates are not refused");

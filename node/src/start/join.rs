@@ -83,7 +83,8 @@ pub(super) async fn join_again(
 ) {
     let mut watch = core.cx.meta.watch();
     loop {
-        let (config, dialer) = (&core.cx.config, core.cx.pool.dialer());
+        let config = &core.cx.config;
+        let dialer = core.cx.pool.dialer();
         let deadline = Instant::now() + config.join_timeout();
         let joined = tokio::select! {
             biased;

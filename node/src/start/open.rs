@@ -58,7 +58,8 @@ pub(super) async fn open(
     if doubtful {
         tracing::warn!("this node ended twice in ten minutes without a stop; reading its files");
     }
-    let (root, names) = (data.join("shards"), data.join("stored"));
+    let root = data.join("shards");
+    let names = data.join("stored");
     let shards = ShardStore::open_named(
         config.shard,
         [&root, &names],
@@ -83,7 +84,8 @@ pub(super) async fn open(
     // A version that a broken clock left far ahead would hide all others from clients.
     let time = saved.version.0.max(saved.floor_ns).max(world.env.clock.wall_ns());
     let limit = Version(time.saturating_add(config.max_clock_skew_ns()));
-    let (mut highest_version, mut found) = (saved.version, shards.highest_version());
+    let mut highest_version = saved.version;
+    let mut found = shards.highest_version();
     // Folds during the replay would hide that a shard has gone back.
     ledger.drop_outdated_cursors(&shards);
     let mut unfoldable = BTreeSet::new();
@@ -176,7 +178,9 @@ pub(super) async fn open(
         losses.note(Owner::Here, None, None);
     }
     data.watch_presence()?;
-    let (data, handoff, marks) = (data.share(executor), Arc::new(handoff), Arc::new(marks));
+    let data = data.share(executor);
+    let handoff = Arc::new(handoff);
+    let marks = Arc::new(marks);
     let cx = Arc::new(Context {
         config,
         env: world.env,
@@ -251,7 +255,8 @@ fn assemble(
     handoff: Arc<Handoff>,
     marks: Arc<Marks>,
 ) -> Core {
-    let (cx, data) = (Arc::clone(&replicas.cx), Arc::clone(&replicas.data));
+    let cx = Arc::clone(&replicas.cx);
+    let data = Arc::clone(&replicas.data);
     let transfers = Transfers::new(cx.config.shard.image_pieces());
     let intake = Arc::new(Intake::new(&cx.config));
     let deliveries = Arc::new(Deliveries::new(

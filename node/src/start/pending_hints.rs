@@ -40,7 +40,8 @@ pub(super) fn save(data: &DataDir, cluster: ClusterId, handoff: &Handoff) -> Res
 /// Notes a loss for each recorded queue that is gone, or has gone back. This call blocks.
 pub(super) fn check(data: &DataDir, cluster: ClusterId, handoff: &Handoff, losses: &Losses) {
     let Ok(Some(record)) = data.read_json::<Record>(FILE) else { return };
-    let (is_own, mut lost) = (record.cluster == format!("{:032x}", cluster.0), record.accepted);
+    let is_own = record.cluster == format!("{:032x}", cluster.0);
+    let mut lost = record.accepted;
     let found = handoff.stats();
     lost.retain(|target, had| is_own && found.get(target).is_none_or(|it| it.accepted < *had));
     for target in lost.keys() {

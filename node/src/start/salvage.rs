@@ -52,7 +52,8 @@ pub(super) fn identity(
         Err(DataError::Damaged { reason, .. }) => reason,
         Err(error) => return Err(error.into()),
     };
-    let (stored, journal) = (inspect(data)?, journal_owner(data, &*world.disk)?);
+    let stored = inspect(data)?;
+    let journal = journal_owner(data, &*world.disk)?;
     if let Stored::Intact(intact) = &stored
         && let Some(own) = intact.map.node(intact.node)
     {

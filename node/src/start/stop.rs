@@ -32,7 +32,8 @@ impl Node {
     }
 
     async fn stop_parts(self) {
-        let (core, cx) = (&self.core, &self.core.cx);
+        let core = &self.core;
+        let cx = &self.core.cx;
         wait_for("another leader", cx.meta.hand_over()).await;
         wait_for("running requests", self.server.shutdown()).await;
         contact::farewell(&core.membership).await;
@@ -49,7 +50,8 @@ impl Node {
             core.data.settle().await;
             core.membership.save_extents().await;
             core.save_handover().await;
-            let (cluster, handoff) = (cx.cluster, Arc::clone(&core.handoff));
+            let cluster = cx.cluster;
+            let handoff = Arc::clone(&core.handoff);
             let saved = core.data.run(move |data| pending_hints::save(data, cluster, &handoff));
             if let Err(error) = saved.await {
                 tracing::warn!(%error, "the record of pending hints could not be saved");

@@ -28,7 +28,8 @@ impl Checkpoints {
 
     /// Releases folded segments, and trims the journal and the cache of checked series when they are idle.
     pub(super) async fn advance(&mut self, replicas: &Arc<Replicas>) {
-        let (folded, journal) = (replicas.shards.applied_through(), replicas.journal.stats());
+        let folded = replicas.shards.applied_through();
+        let journal = replicas.journal.stats();
         let last = journal.last_sequence;
         let is_idle = last == self.idle.0 && last <= folded;
         if !is_idle {

@@ -108,8 +108,8 @@ fn policies_to_search(
 
 /// The fields of a policy, and those of its database that no policy lists, as after an inventory or a dropped policy.
 fn candidates(map: &ClusterMap, database: &Database, policy: PolicyId) -> Vec<FieldId> {
-    let lists = Vec::from_iter(database.policies.iter().map(|it| map.schema(database, it.id)));
-    let mut listed = Vec::from_iter(lists.iter().flat_map(|it| it.fields()).map(|(_, it)| it.id));
+    let lists: Vec<_> = database.policies.iter().map(|it| map.schema(database, it.id)).collect();
+    let mut listed: Vec<_> = lists.iter().flat_map(|it| it.fields()).map(|(_, it)| it.id).collect();
     listed.cold_sort();
     let unlisted =
         database.schema().fields().filter(|(_, it)| listed.binary_search(&it.id).is_err());
@@ -134,7 +134,8 @@ impl Forgetting {
     /// Forgets those of these fields that have no value in a policy. Returns whether it has marked any. Such a round may have
     /// been disturbed, so only a search that finds nothing ends the work.
     async fn forget_unused(&self, policy: PolicyId, fields: Vec<FieldId>) -> Result<bool, Failure> {
-        let (map, mut has_marked) = (self.cx.meta.map(), false);
+        let map = self.cx.meta.map();
+        let mut has_marked = false;
         if let Some(down) = map.active_nodes().find(|node| !self.cx.is_up(node.id)) {
             return Err(self.cx.failure(Code::Unavailable, format!("node {} is down", down.name)));
         }

@@ -38,14 +38,16 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// Keeps the sizes current by which the leader lets groups grow.
 pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
     let mut timer = cx.ticks().every(cx.config.housekeeping());
-    let (mut remote, mut round) = (Weights::new(), 0_u64);
+    let mut remote = Weights::new();
+    let mut round = 0_u64;
     loop {
         tokio::select! {
             biased;
             () = timer.tick() => {}
             () = cx.reported.wanted.notified() => {}
         }
-        let (lead, mut wanted) = (group_length::lead(&cx), reporters(&cx));
+        let lead = group_length::lead(&cx);
+        let mut wanted = reporters(&cx);
         let own = wanted.remove(&cx.node).map_or_else(Weights::new, |own| {
             let sizes = shards.sizes().into_iter();
             weights(&cx, own, sizes.map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series)))
@@ -54,7 +56,8 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
             cx.reported.replace(remote.clone().into_iter().chain(own.clone()).collect())
         };
         if wanted.is_empty() {
-            (remote, round) = (Weights::new(), 0);
+            remote = Weights::new();
+            round = 0;
         } else {
             if round.is_multiple_of(REMOTE_ROUNDS) || *cx.reported.lead.borrow() != lead {
                 // A slow node must not delay the sizes that this node has itself.
@@ -71,7 +74,8 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
 
 /// The shards of growing policies by the owner whose size counts. There are none unless this node leads.
 fn reporters(cx: &Context) -> BTreeMap<NodeId, Vec<ShardId>> {
-    let (map, mut wanted) = (cx.meta.map(), BTreeMap::<NodeId, Vec<ShardId>>::new());
+    let map = cx.meta.map();
+    let mut wanted = BTreeMap::<NodeId, Vec<ShardId>>::new();
     if cx.meta.leads().is_none() {
         return wanted;
     }
@@ -87,7 +91,8 @@ fn reporters(cx: &Context) -> BTreeMap<NodeId, Vec<ShardId>> {
 
 /// The weights of these shards on another node, if it answers.
 async fn report(cx: &Context, node: NodeId, shards: Vec<ShardId>) -> Option<Weights> {
-    let (deadline, most) = (Instant::now() + ANSWER, cx.config.transport.max_message as usize);
+    let deadline = Instant::now() + ANSWER;
+    let most = cx.config.transport.max_message as usize;
     let connection = cx.connection(node)?;
     let (_, states) = connection.exchange(&Shards {}, Bytes::new(), deadline, most).await.ok()?;
     let states: Vec<ShardState> = postcard::from_bytes(&states).ok()?;
@@ -111,10 +116,13 @@ fn weights(
 /// Ends the grown groups that are too long for their policy by now, or that keep writes from the owners who should get them.
 pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
     let mut timer = cx.ticks().every(cx.config.housekeeping());
-    let (mut logged, mut held, mut wanted) = (None, Watch::new(Cause::Outdated), Vec::new());
+    let mut logged = None;
+    let mut held = Watch::new(Cause::Outdated);
+    let mut wanted = Vec::new();
     loop {
         timer.tick().await;
-        let (map, leads) = (cx.meta.map(), cx.meta.leads().is_some());
+        let map = cx.meta.map();
+        let leads = cx.meta.leads().is_some();
         let before = std::mem::replace(&mut wanted, wanted_ends(&map, cx.clocks.now()));
         held.update(&cx, &shards, &wanted).await;
         for &(id, at) in &wanted {
@@ -144,7 +152,8 @@ pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
 
 /// The groups to end, each with the end to ask for.
 fn wanted_ends(map: &ClusterMap, now_ns: u64) -> Vec<(GroupId, i64)> {
-    let (now, mut ends) = (i64::try_from(now_ns).unwrap_or(i64::MAX), Vec::new());
+    let now = i64::try_from(now_ns).unwrap_or(i64::MAX);
+    let mut ends = Vec::new();
     // The groups of a restore must keep the bounds of the backup.
     let databases = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
     for policy in databases.flat_map(|database| &database.policies) {
@@ -189,11 +198,11 @@ fn has_outdated_owners(map: &ClusterMap, policy: &Policy, group: &Group) -> bool
     let shape = |shards: &[Vec<NodeId>]| {
         // A node without a zone is a failure domain of its own.
         let zone = |id: &NodeId| map.node(*id).and_then(|node| node.zone.as_deref()).ok_or(*id);
-        let zones = |owners: &Vec<NodeId>| BTreeSet::from_iter(owners.iter().map(zone)).len();
-        let nodes = BTreeSet::from_iter(shards.iter().flatten()).len();
+        let zones = |owners: &Vec<NodeId>| owners.iter().map(zone).collect::<BTreeSet<_>>().len();
+        let nodes = shards.iter().flatten().collect::<BTreeSet<_>>().len();
         (shards.iter().map(Vec::len).min(), nodes, shards.iter().map(zones).min())
     };
-    let own = Vec::from_iter(group.shards.iter().map(|shard| shard.owners.clone()));
+    let own: Vec<_> = group.shards.iter().map(|shard| shard.owners.clone()).collect();
     let (copies, nodes, zones) = shape(&own);
     // With zones of unequal sizes, a placement depends on the node at which it begins.
     (0..map.active_nodes().count() as u64).all(|offset| {

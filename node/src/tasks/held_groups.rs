@@ -58,7 +58,8 @@ pub(super) async fn fold_deleted(cx: &Context, shards: &ShardStore, shard: Shard
 /// Whether a group was kept for its last point, and would probably be kept again.
 pub(super) async fn is_still_held(cx: &Context, shards: &ShardStore, group: &Group) -> bool {
     let Some(last) = kept(group) else { return false };
-    let (map, point) = (cx.meta.map(), group.end.saturating_sub(1));
+    let map = cx.meta.map();
+    let point = group.end.saturating_sub(1);
     // Hints and the memory of earlier versions show only in an attempt. The pauses double from the last deletion on.
     let deleted = group.shards.first().and_then(|shard| last_deletion(&map, shard.id, point));
     let pause = last.since_ns.saturating_sub(deleted.unwrap_or(0)).min(RETRY_NS);
@@ -107,7 +108,8 @@ impl Watch {
         shards: &ShardStore,
         wanted: &[(GroupId, i64)],
     ) {
-        let (map, mut texts) = (cx.meta.map(), BTreeMap::new());
+        let map = cx.meta.map();
+        let mut texts = BTreeMap::new();
         let mut before = std::mem::take(&mut self.searches);
         for &(id, at) in wanted {
             let Some((_, group)) = map.group(id) else { continue };
@@ -170,7 +172,8 @@ impl Watch {
                 date(group.end.saturating_add_unsigned(duration))
             ),
         };
-        let (database, policy) = (shell_word(&database.name), shell_word(&policy.name));
+        let database = shell_word(&database.name);
+        let policy = shell_word(&policy.name);
         Some(format!(
             "group {} of {database}.{policy} should end because {why}, but {holder}{expiry}; {advice}",
             group.id

@@ -65,8 +65,10 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
         timer.tick().await;
         let mut before = std::mem::take(&mut known);
         let is_large = |size: &ShardSize| size.bytes >= limit.max(size.series * BYTES_PER_SERIES);
-        let (map, now) = (cx.meta.map(), i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX));
-        let (grown, mut present) = (first_ends(&map), Vec::new());
+        let map = cx.meta.map();
+        let now = i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX);
+        let grown = first_ends(&map);
+        let mut present = Vec::new();
         for size in shards.sizes() {
             let has_outgrown = group_length::weight(&cx.config, size.bytes, size.series)
                 >= group_length::limit(&cx.config);
@@ -104,7 +106,8 @@ impl Large {
         let Some(group) = map.shard(size.shard).map(|place| place.group) else { return };
         let margin = margin(earlier, latest, longest_truncation(cx));
         let Some(at) = wanted_end(group, time, margin, cx.clocks.now()) else { return };
-        let (shard, bytes) = (size.shard, size.bytes);
+        let shard = size.shard;
+        let bytes = size.bytes;
         match end(cx, shards, group, at.max(earliest)).await {
             Ok(Some(end_ns)) => {
                 tracing::info!(group = %group.id, %shard, bytes, end_ns, "a large group ends early");
@@ -197,7 +200,8 @@ mod tests {
     fn no_end_is_wanted_that_gains_little_or_has_just_failed() {
         let wanted = |latest, state: Option<TruncationState>, now_ns| {
             let truncation = state.map(|state| {
-                let (index, consents) = (MetaIndex(1), Vec::new());
+                let index = MetaIndex(1);
+                let consents = Vec::new();
                 Truncation { index, at: 0, since_ns: 7, highest: None, consents, state }
             });
             let group =

@@ -62,7 +62,8 @@ pub(crate) async fn precreate(cx: Arc<Context>, shards: ShardStore) {
 /// Proposes a change. The next tick retries after a failure.
 async fn ask(cx: &Context, change: Change) {
     if let Err(failure) = proposals::propose(cx, change, TIMEOUT_MS).await {
-        let (code, detail) = (failure.code, failure.detail);
+        let code = failure.code;
+        let detail = failure.detail;
         tracing::warn!(%code, detail, "shard groups were not made or deleted");
     }
 }
@@ -165,7 +166,8 @@ mod tests {
     #[test]
     fn nothing_is_asked_before_a_group_is_over_and_a_grace_has_passed() {
         let kept = map(&[(0, HOUR)], 2 * HOUR as u64);
-        let (over, grace) = (3 * HOUR as u64, 60);
+        let over = 3 * HOUR as u64;
+        let grace = 60;
         assert!(!is_due(&kept, over + grace - 1, grace));
         assert!(is_due(&kept, over + grace, grace));
         assert!(!is_due(&map(&[(0, HOUR)], 0), u64::MAX, grace), "for ever");

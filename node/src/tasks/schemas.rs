@@ -47,7 +47,8 @@ pub(crate) struct Schemas {
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(schemas: Arc<Schemas>) {
-    let (mut maps, mut found) = (schemas.cx.meta.watch(), Found::new());
+    let mut maps = schemas.cx.meta.watch();
+    let mut found = Found::new();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
         if unseparated(&map).next().is_none() && inventories(&map).next().is_none() {
@@ -87,14 +88,16 @@ impl Schemas {
     }
 
     async fn advance(&self, map: &ClusterMap, found: &mut Found) -> Result<(), Failure> {
-        let (cx, node) = (&self.cx, self.cx.node);
+        let cx = &self.cx;
+        let node = self.cx.node;
         if cx.meta.role() == RaftRole::Leader && cx.meta.all_speak(map, SCHEMAS_MINOR) {
             for database in Vec::from_iter(unseparated(map)) {
                 propose(cx, Change::SeparateSchemas { database }).await?;
             }
         }
         for (schema, inventory) in Vec::from_iter(inventories(map).filter(|_| !cx.has_left(node))) {
-            let (policy, epochs) = (schema.policy, map.searched_epochs(schema.policy, inventory));
+            let policy = schema.policy;
+            let epochs = map.searched_epochs(schema.policy, inventory);
             let has_searched = |node| inventory.searched.contains(&(node, epochs));
             // If the last missing member has left, another report must end the inventory.
             let is_due = !has_searched(node) || map.active_nodes().all(|it| has_searched(it.id));
@@ -104,7 +107,7 @@ impl Schemas {
                     propose(cx, Change::ReportInventory { node, policy, searched: None }).await?;
                 }
             } else if is_due && map.active_nodes().all(|it| inventory.settled.contains(&it.id)) {
-                self.register_stored(map, (schema, inventory), found).await?;
+                self.register_stored(map, schema, inventory, found).await?;
                 propose(cx, Change::ReportInventory { node, policy, searched: Some(epochs) })
                     .await?;
             }
@@ -116,11 +119,12 @@ impl Schemas {
     async fn register_stored(
         &self,
         map: &ClusterMap,
-        (schema, inventory): (&PolicySchema, &FieldInventory),
+        schema: &PolicySchema,
+        inventory: &FieldInventory,
         found: &mut Found,
     ) -> Result<(), Failure> {
-        let (held, mut stored) =
-            (BTreeSet::from_iter(self.replicas.shards.shards()), BTreeSet::new());
+        let held = BTreeSet::from_iter(self.replicas.shards.shards());
+        let mut stored = BTreeSet::new();
         let older = map
             .shards()
             .filter(|it| it.policy.id == schema.policy && it.group.id < inventory.next_group);
@@ -148,12 +152,13 @@ impl Schemas {
             kind: field.kind,
         });
         let fields = Vec::from_iter(fields);
-        self.replicas.register_fields((schema.database, schema.policy), fields).await.map(drop)
+        self.replicas.register_fields(schema.database, schema.policy, fields).await.map(drop)
     }
 
     /// Reports an inventory that takes long, with the members that it waits for. Only the leader does, so that it shows once.
     pub(crate) fn inventory_notice(&self) -> Option<Notice> {
-        let (map, now) = (self.cx.meta.map(), self.cx.clocks.now());
+        let map = self.cx.meta.map();
+        let now = self.cx.clocks.now();
         let (schema, inventory) = inventories(&map)
             .find(|(_, inventory)| now.saturating_sub(inventory.at_ns) > SLOW_NS)?;
         let epochs = map.searched_epochs(schema.policy, inventory);

@@ -49,7 +49,8 @@ mod tests {
     use super::*;
 
     fn rate(hours: u32, used: impl Fn(u64) -> u64) -> Option<u64> {
-        let (trend, start) = (SpaceTrend::default(), Instant::now());
+        let trend = SpaceTrend::default();
+        let start = Instant::now();
         for half in 0..=2 * hours {
             trend.note(start + HOUR * half / 2, 1_000_000 - used(u64::from(half / 2)));
         }

@@ -31,8 +31,10 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
-    let (routing, shards) = (&replicas.cx.routing, &replicas.shards);
-    let (mut maps, mut backoff) = (routing.layout_changes(), Backoff::new(MIN_PAUSE, MAX_PAUSE));
+    let routing = &replicas.cx.routing;
+    let shards = &replicas.shards;
+    let mut maps = routing.layout_changes();
+    let mut backoff = Backoff::new(MIN_PAUSE, MAX_PAUSE);
     // The end after which each shard is known to have no rows.
     let mut examined: BTreeMap<ShardId, i64> = BTreeMap::new();
     loop {
@@ -77,7 +79,7 @@ async fn settle(
     }
     let Some(place) = map.shard(shard) else { return Ok(()) };
     let mut client = None;
-    let written = write(replicas, membership, (map, &place), &mut client).await;
+    let written = write(replicas, membership, map, &place, &mut client).await;
     if let Some(client) = client {
         client.close().await;
     }
@@ -93,7 +95,8 @@ async fn settle(
 async fn write(
     replicas: &Replicas,
     membership: &Membership,
-    (map, place): (&ClusterMap, &ShardPlace<'_>),
+    map: &ClusterMap,
+    place: &ShardPlace<'_>,
     client: &mut Option<Box<dyn Writer>>,
 ) -> Result<(), WriterError> {
     let filter = ScanFilter { from: place.group.end, takes_bundles: true, ..ScanFilter::default() };
@@ -109,6 +112,6 @@ async fn write(
             None => client.insert(membership.connect_writer().await?),
         };
         let rows = page.into_iter().collect::<Result<_, _>>()?;
-        membership.write_again(&**client, (map, place), rows).await?;
+        membership.write_again(&**client, map, place, rows).await?;
     }
 }

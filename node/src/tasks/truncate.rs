@@ -75,7 +75,8 @@ pub(crate) async fn reopen(cx: Arc<Context>) {
             continue;
         }
         answer_for_silent(&cx, older_ns).await;
-        let (map, now) = (cx.meta.map(), cx.clocks.now());
+        let map = cx.meta.map();
+        let now = cx.clocks.now();
         let is_old = |group: &&Arc<Group>| {
             group.closing().is_some_and(|it| it.since_ns.saturating_add(older_ns) <= now)
         };
@@ -96,7 +97,8 @@ pub(crate) async fn reopen(cx: Arc<Context>) {
 
 /// Answers for the members that a group can end without, if they are down or have used up half of the patience.
 async fn answer_for_silent(cx: &Context, patience_ns: u64) {
-    let (map, now) = (cx.meta.map(), cx.clocks.now());
+    let map = cx.meta.map();
+    let now = cx.clocks.now();
     let mut answers: BTreeMap<NodeId, Vec<Consent>> = BTreeMap::new();
     for group in map.policies().flat_map(|policy| &policy.groups) {
         let Some(closing) = group.closing() else { continue };
@@ -114,7 +116,8 @@ async fn answer_for_silent(cx: &Context, patience_ns: u64) {
         for some in groups.chunks(GROUPS) {
             let change = Change::ConsentGroups { node, groups: some.to_vec() };
             if propose(cx, change, "shard groups could not end without a node").await.is_some() {
-                let (groups, node) = (some.len(), map.name_of(node));
+                let groups = some.len();
+                let node = map.name_of(node);
                 tracing::info!(
                     groups,
                     node,
@@ -130,7 +133,8 @@ async fn propose(cx: &Context, change: Change, what: &'static str) -> Option<Met
     match proposals::propose(cx, change, TIMEOUT_MS).await {
         Ok(proposed) => Some(proposed.index),
         Err(failure) => {
-            let (code, detail) = (failure.code, failure.detail);
+            let code = failure.code;
+            let detail = failure.detail;
             tracing::warn!(%code, detail, what);
             None
         }

@@ -198,7 +198,8 @@ impl Withdrawal {
 
     /// Gives up as much of its work as the members that are `well` can do, or takes it back.
     fn update_verdict(&self, symptoms: Symptoms, stays_resigned: bool, well: BTreeSet<NodeId>) {
-        let (cx, map) = (Arc::clone(&self.cx), self.cx.meta.map());
+        let cx = Arc::clone(&self.cx);
+        let map = self.cx.meta.map();
         let is_spared = symptoms.cause().is_some() && is_majority(&cx, &well);
         let resigns = is_spared || stays_resigned;
         let with_room = well.iter().copied().filter(|it| !map.is_nearly_full(*it)).collect();
@@ -240,7 +241,8 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
         }
         let (answers, mut well) =
             (vitals_of_others(&withdrawal.cx, VITALS_TIMEOUT).await, BTreeSet::new());
-        let (now, others) = (Instant::now(), answers.len());
+        let now = Instant::now();
+        let others = answers.len();
         let needs_reads = symptoms.reads_stall || is_calming;
         for (node, vitals) in answers {
             let from = proved.entry(node).or_insert(now + PROBATION);
@@ -288,7 +290,8 @@ fn is_majority(cx: &Context, nodes: &BTreeSet<NodeId>) -> bool {
 
 /// All other members, each with its vitals if it answers within `limit`.
 async fn vitals_of_others(cx: &Context, limit: Duration) -> Vec<(NodeId, Option<Vitals>)> {
-    let (map, deadline) = (cx.meta.map(), Instant::now() + limit);
+    let map = cx.meta.map();
+    let deadline = Instant::now() + limit;
     let others = Vec::from_iter(map.active_nodes().map(|it| it.id).filter(|it| *it != cx.node));
     let ask = |node| async move { (node, cx.read_vitals(node, deadline).await) };
     join_all(others.into_iter().map(ask)).await

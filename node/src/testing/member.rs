@@ -62,7 +62,8 @@ impl Member {
         }
         state.port = None;
         let failed = |error| ClusterError::Node { node: self.number, source: Box::new(error) };
-        let (config, credentials) = (self.config(), self.credentials.clone());
+        let config = self.config();
+        let credentials = self.credentials.clone();
         let started = Node::start(config, credentials, NodeEnv::system(), mode).await;
         let node = started.map_err(failed)?;
         self.addr.get_or_init(|| node.addr());

@@ -96,7 +96,8 @@ fn check_deletable(path: &Path) -> io::Result<()> {
     let parent = path.parent().unwrap_or(path);
     access(parent, Access::WRITE_OK | Access::EXEC_OK).map_err(|it| at(parent)(it.into()))?;
     let around = fs::metadata(parent).map_err(at(parent))?;
-    let (found, me) = (fs::symlink_metadata(path).map_err(at(path))?, geteuid().as_raw());
+    let found = fs::symlink_metadata(path).map_err(at(path))?;
+    let me = geteuid().as_raw();
     if around.mode() & STICKY != 0 && ![0, around.uid(), found.uid()].contains(&me) {
         return Err(at(path)(Errno::PERM.into()));
     }

@@ -48,7 +48,9 @@ pub(crate) fn change(map: &ClusterMap, change: &Change) -> Option<String> {
         }
         Change::DeleteGroup { group: id } => match map.group(*id) {
             Some((of, group)) => {
-                let (of, start, end) = (policy(map, of.id), group.start, group.end);
+                let of = policy(map, of.id);
+                let start = group.start;
+                let end = group.end;
                 format!("delete group {id} of policy {of}, from {start} ns, before {end} ns")
             }
             None => format!("delete group {id}"),

@@ -19,7 +19,8 @@ fn many_short_series_are_more_than_one_run() {
         key: number.to_string().into(),
         rows: Rows { times: vec![0], versions: vec![Version(1)], columns: Vec::new() },
     };
-    let (mut run, mut runs) = (Run::new(Config::default().repair_run_bytes()), Vec::new());
+    let mut run = Run::new(Config::default().repair_run_bytes());
+    let mut runs = Vec::new();
     for number in 0..70_000 {
         runs.extend(run.add(series(number)));
     }
@@ -85,7 +86,8 @@ async fn what_has_come_is_kept_when_the_connection_breaks() {
         .unwrap();
 
     let (progress, mut seen) = watch::channel(Repaired::default());
-    let (span, progress) = (Spanned::UNKNOWN, &progress);
+    let span = Spanned::UNKNOWN;
+    let progress = &progress;
     let source = Source {
         repairs: &core.repairs,
         connection,
@@ -123,7 +125,8 @@ async fn what_short_series_have_in_common_does_not_come_with_each() {
         .unwrap();
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let (span, progress) = (Spanned::UNKNOWN, &progress);
+    let span = Spanned::UNKNOWN;
+    let progress = &progress;
     let source = Source {
         repairs: &core.repairs,
         connection,

@@ -27,7 +27,9 @@ fn is_in(region: &Region, (hash, time): &(u64, i64)) -> bool {
 
 /// Narrows down and fetches until nothing is left to be looked at; how many values came, and comparisons.
 fn repair(here: &mut Copy, there: &Copy, region: Region) -> (usize, usize) {
-    let (mut open, mut fetched, mut compared) = (vec![region], 0, 0);
+    let mut open = vec![region];
+    let mut fetched = 0;
+    let mut compared = 0;
     while let Some(region) = open.pop() {
         compared += 1;
         assert!(compared < 10_000, "narrowing does not end");
@@ -140,7 +142,8 @@ proptest! {
             let here = values.iter().filter(|(.., who)| who & side == 0);
             here.map(|(hash, time, _)| (hash >> shift, *time)).collect()
         };
-        let (mut here, there) = (copy(1), copy(2));
+        let mut here = copy(1);
+        let there = copy(2);
         let region = Region { from: -50_000, to: 50_000, slice: Slice::ALL };
         repair(&mut here, &there, region);
         prop_assert!(here.is_superset(&there));

@@ -37,7 +37,8 @@ impl Service for Forgetful {
     }
 
     fn call(&self, _: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
-        let (core, left) = (Arc::clone(&self.core), self.left.load(Ordering::Relaxed));
+        let core = Arc::clone(&self.core);
+        let left = self.left.load(Ordering::Relaxed);
         if request.op == Pull::OP {
             self.left.store(left.saturating_sub(1), Ordering::Relaxed);
         }
@@ -47,7 +48,7 @@ impl Service for Forgetful {
                     let nothing = Pulled { entries: 0, complete: true };
                     reply.send(&nothing, Bytes::new()).await;
                 }
-                Pull::OP => core.pull(request.message().unwrap(), (false, 6), reply).await,
+                Pull::OP => core.pull(request.message().unwrap(), false, 6, reply).await,
                 _ => core.compare(request.message().unwrap(), reply).await,
             }
         })
@@ -69,8 +70,9 @@ async fn what_was_fetched_is_compared_again() {
     let authority = Authority::ephemeral("c", Default::default(), UnixTime::now()).unwrap();
     let sans = ["127.0.0.1".to_owned()];
     let credentials = |name| authority.issue_node_in_memory(name, &sans, UnixTime::now()).unwrap();
-    let (env, config, any) =
-        (Env::system(), TransportConfig::default(), ([127, 0, 0, 1], 0).into());
+    let env = Env::system();
+    let config = TransportConfig::default();
+    let any = ([127, 0, 0, 1], 0).into();
     let (at, _port) = endpoint::bind(&env, any, &credentials("n9"), &config).unwrap();
     let forgetful = Forgetful { core: Arc::clone(&full.core), left: AtomicU32::new(TRIES) };
     let server = Server::start(at, credentials("n9"), config.clone(), Arc::new(forgetful));
@@ -80,7 +82,8 @@ async fn what_was_fetched_is_compared_again() {
     let connection = dialer.dial(&addr, FORGETFUL).await.unwrap();
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let (repairs, page_bytes) = (&empty.core.repairs, 4 << 20);
+    let repairs = &empty.core.repairs;
+    let page_bytes = 4 << 20;
     let source = Source {
         repairs,
         connection,
@@ -91,7 +94,9 @@ async fn what_was_fetched_is_compared_again() {
         pacing: Pacing::Exempt,
     };
     let region = Region { from: START, to: START + 9, slice: Slice::ALL };
-    let (from, to, up_to) = (region.from, region.to, Version(u64::MAX));
+    let from = region.from;
+    let to = region.to;
+    let up_to = Version(u64::MAX);
     let task =
         Task { shard: OWN, from, to, up_to, with: None, dry_run: false, pacing: Pacing::Exempt };
     let lacking = agree_with(&source, task, region).await;

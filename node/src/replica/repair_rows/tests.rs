@@ -123,7 +123,8 @@ async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_fo
     core.cx.routing.install(map(node.id(), 1_000, None).into());
     let take = async |shard, rows| core.replicas.take_in(shard, rows).await.map_err(|it| it.code);
 
-    let (good, now) = (rows(key(true), &[START, END - 1], 7), core.cx.clocks.latest());
+    let good = rows(key(true), &[START, END - 1], 7);
+    let now = core.cx.clocks.latest();
     for (shard, refused, code) in [
         (OTHER, rows(key(false), &[START], 7), Code::NotOwner),
         (GONE, good.clone(), Code::ShardGone),
@@ -196,7 +197,8 @@ async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_fo
     assert_eq!(core.replicas.compare_of(compare).await.unwrap_err().code, Code::Invalid);
 
     for (key, count) in [(key(true), 1), (key(false), 0)] {
-        let (slice, after) = (slice(&key), None);
+        let slice = slice(&key);
+        let after = None;
         let pull = Pull { shard: OWN, meta_index, from: START, to: END, slice, after, limit: 0 };
         let asked = connection.exchange(&pull, Bytes::new(), deadline, 1 << 20).await;
         let (Pulled { entries, complete }, payload) = asked.unwrap();
@@ -218,7 +220,8 @@ async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_fo
 /// The same rows with their field under another id or name.
 fn other_field(good: &[SeriesRows], id: u32, name: &'static str) -> Rows {
     let mut rows = good[0].rows.clone();
-    (rows.columns[0].field, rows.columns[0].name) = (FieldId(id), name.into());
+    rows.columns[0].field = FieldId(id);
+    rows.columns[0].name = name.into();
     rows
 }
 

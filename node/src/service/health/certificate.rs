@@ -18,7 +18,8 @@ impl Core {
 }
 
 fn ending(credentials: &Credentials, now: UnixTime, warn_before: Duration) -> Option<Notice> {
-    let (ends, name) = (credentials.not_after(), credentials.identity().name());
+    let ends = credentials.not_after();
+    let name = credentials.identity().name();
     let renew = format!(
         "renew it with 'quorate certs renew {}' where the CA is, and bring it here: no restart is \
          needed",

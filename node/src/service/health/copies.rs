@@ -23,7 +23,8 @@ impl Core {
         let map = &self.cx.routing.current().map;
         let mut thin = map.shards().filter(|place| self.is_thin(place));
         let first = thin.next().filter(|_| map.nodes.len() > 1)?;
-        let (shards, policy) = (1 + thin.count(), first.policy);
+        let shards = 1 + thin.count();
+        let policy = first.policy;
         let wanted = policy.replication;
         let grows = map.copies_wanted(policy, first.group.id).is_none_or(|copies| copies >= wanted);
         let remedy = if grows && map.active_nodes().count() < wanted as usize {

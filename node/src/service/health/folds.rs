@@ -29,7 +29,8 @@ impl Core {
 
     pub(crate) fn compactions_notice(&self) -> Option<Notice> {
         let failed = self.shards.failed_compactions();
-        let ((shard, cause), others) = (failed.first()?, others(failed.len()));
+        let (shard, cause) = failed.first()?;
+        let others = others(failed.len());
         let detail = format!(
             "shard {shard}{others} cannot be compacted: {cause}. Its stored data is unchanged and can be read, and the node \
              keeps trying"
@@ -39,7 +40,8 @@ impl Core {
 
     pub(crate) fn purges_notice(&self) -> Option<Notice> {
         let failed = self.shards.failed_purges();
-        let ((shard, cause), others) = (failed.first()?, others(failed.len()));
+        let (shard, cause) = failed.first()?;
+        let others = others(failed.len());
         let detail = format!(
             "deleted values cannot be removed from the file of shard {shard}{others}: {cause}. Reads do not show them, \
              and the node keeps trying. A purge needs free space for the points that remain in the shard. If the disk is full, \
@@ -53,7 +55,8 @@ impl Core {
         let (snapshot, mut shards) = (self.cx.routing.current(), self.shards.shards());
         shards
             .retain(|it| snapshot.shard(*it).is_some_and(|at| self.shards.has_strays(*it, at.end)));
-        let (shard, others) = (shards.first()?, others(shards.len()));
+        let shard = shards.first()?;
+        let others = others(shards.len());
         let detail = format!(
             "shard {shard}{others} holds points after the end of its group, and this node moves them to their present \
              groups. That needs a quorum of their owners, and room for a copy of the shard: start the nodes that \

@@ -90,7 +90,8 @@ impl Core {
         let way_out = "look for a tag with too many values and remove them with DROP SERIES, or raise \
                        max_series_per_database in [shard]";
         let limit = (size(self.cx.config.shard.max_series_per_database), way_out);
-        let (mut found, now) = (NearlyFull::default(), i128::from(self.cx.clocks.now()));
+        let mut found = NearlyFull::default();
+        let now = i128::from(self.cx.clocks.now());
         for database in &map.databases {
             let open = database.policies.iter().flat_map(|policy| {
                 policy.groups.iter().rev().take_while(move |group| i128::from(group.end) > now)

@@ -23,7 +23,8 @@ impl Core {
             return None;
         }
         let free = self.free_bytes().filter(|free| *free < self.cx.config.low_space_bytes)?;
-        let (mib, remedy) = (free >> 20, self.space_remedy());
+        let mib = free >> 20;
+        let remedy = self.space_remedy();
         if free < self.cx.config.journal.segment_bytes {
             let what = "the disk of the data directory is full, so that this node refuses writes";
             return Some(notice(

@@ -29,7 +29,8 @@ impl Core {
     pub(crate) fn disputed_notice(&self) -> Option<Notice> {
         let disputed = self.replicas.disputed_version()?;
         (disputed > self.cx.highest_credible_elsewhere()).then(|| {
-            let (until, name) = (date(disputed.0), self.cx.name_of(self.cx.node));
+            let until = date(disputed.0);
+            let name = self.cx.name_of(self.cx.node);
             let detail = format!(
                 "some values were written under a wrong clock that no majority confirms, so they cannot be overwritten, \
                  deleted or repaired before {until}; upgrade all nodes, and if this stays, run 'quorate node-ctl \

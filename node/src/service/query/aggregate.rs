@@ -70,7 +70,8 @@ impl Core {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,
         };
-        let (page_bytes, windows) = (at_a_time(limit, 0), Windows::new(every));
+        let page_bytes = at_a_time(limit, 0);
+        let windows = Windows::new(every);
         // The read cannot give its seat back, so it takes one that no quick read needs.
         let bytes = Encoded::of_tags(&tags).compiled_bytes + 4 * self.shards.cut(None);
         let seat = self.shards.seat(Class::Long, page_bytes, bytes);
@@ -80,6 +81,6 @@ impl Core {
             let scan = ScanFilter { tags: tag_filters(&tags)?, after, ..filter.clone() };
             Ok(Aggregation::begin(access.clone(), AggregateFilter { scan, windows }))
         };
-        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
+        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
     }
 }

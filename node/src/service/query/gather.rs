@@ -51,12 +51,15 @@ impl Asked {
     /// Compiles the question. This call blocks.
     fn new(
         request: Gather,
-        (encoded, lease): (Encoded, Lease),
-        (cut, minor): (usize, u16),
+        encoded: Encoded,
+        lease: Lease,
+        cut: usize,
+        minor: u16,
     ) -> Result<Self, SelectionError> {
         let page_bytes = at_a_time(request.limit, 0).min(Gather::MAX_LIMIT as usize);
         let pages = |wanted, answer_bytes| {
-            let (encoded_condition, time_slices) = (encoded.bytes, 0.into());
+            let encoded_condition = encoded.bytes;
+            let time_slices = 0.into();
             Form::Pages(Arc::new(FirstPages {
                 wanted,
                 encoded_condition,
@@ -67,13 +70,15 @@ impl Asked {
         };
         let (measurement, times, form) = match request.question {
             Question::Select { selection, digest } => {
-                let (name, times) = (selection.measurement.clone(), selection.from..selection.to);
+                let name = selection.measurement.clone();
+                let times = selection.from..selection.to;
                 let answer_bytes = Selecting::answer_bytes(&selection, cut);
                 let evaluator = Evaluator::new(selection)?.with_digest(digest).cut_after(cut);
                 (name, times, pages(Wanted::Answers(evaluator), answer_bytes))
             }
             Question::List { measurement, condition, listed } => {
-                let (name, condition) = (measurement.clone(), Matcher::new(&condition)?);
+                let name = measurement.clone();
+                let condition = Matcher::new(&condition)?;
                 (
                     name,
                     i64::MIN..i64::MAX,
@@ -109,7 +114,7 @@ impl Core {
         };
         // Outlines come from memory, so they are not worth dividing.
         let together = if let Form::Pages(_) = asked.form { TOGETHER } else { usize::MAX };
-        let frames = Vec::from_iter(shards.chunks(together).map(|it| self.sections(&asked, it)));
+        let frames: Vec<_> = shards.chunks(together).map(|it| self.sections(&asked, it)).collect();
         let mut left = frames.len();
         let mut frames = stream::iter(frames).buffered(THREADS);
         while let Some((mut payload, _lease)) = frames.next().await {
@@ -145,8 +150,8 @@ impl Core {
             Question::List { condition, .. } => Encoded::new(condition),
             Question::Outline { .. } => Encoded::new(&Condition::default()),
         };
-        let (mut lease, bytes) =
-            (self.shards.lease(), encoded.compiled_bytes.saturating_sub(FREE_BYTES));
+        let mut lease = self.shards.lease();
+        let bytes = encoded.compiled_bytes.saturating_sub(FREE_BYTES);
         if !lease.cover(bytes) {
             return Ok(None);
         }
@@ -154,7 +159,7 @@ impl Core {
             Question::Select { selection, .. } if !Selecting::heeds_cut(selection) => None,
             _ => cut,
         });
-        let compile = move || Asked::new(request, (encoded, lease), (cut, minor));
+        let compile = move || Asked::new(request, encoded, lease, cut, minor);
         let asked = if bytes == 0 {
             compile()
         } else {
@@ -174,13 +179,15 @@ impl Core {
         let firsts = self.first_keys(asked, shards).await;
         let with_rows = shards.iter().zip(&firsts).filter(|(_, it)| matches!(it, Some(Some(_))));
         let with_rows = Vec::from_iter(with_rows.map(|((shard, _), _)| *shard));
-        let (mut pages, mut digests) = (Vec::new().into_iter(), Vec::new().into_iter());
+        let mut pages = Vec::new().into_iter();
+        let mut digests = Vec::new().into_iter();
         let mut lease = None;
         match &asked.form {
             _ if with_rows.is_empty() => {}
             Form::Pages(request) => {
                 let found = self.shards.first_pages(&with_rows, request).await;
-                (pages, lease) = (found.0.into_iter(), Some(found.1));
+                pages = found.0.into_iter();
+                lease = Some(found.1);
             }
             Form::Outlines { digest: true } => {
                 digests =
@@ -189,7 +196,8 @@ impl Core {
             Form::Outlines { digest: false } => {}
         }
         // A shard may have moved away while its read waited for a thread, and would then look empty.
-        let (mut out, newest) = (BytesMut::new(), self.cx.routing.current());
+        let mut out = BytesMut::new();
+        let newest = self.cx.routing.current();
         for ((shard, _), first) in shards.iter().zip(firsts) {
             let is_owned = newest.shard(*shard).is_some_and(|it| it.owners.contains(&self.cx.node));
             let whole = |entries| FirstPage { entries, is_complete: true };
@@ -219,7 +227,7 @@ impl Core {
             let checks = self.readable_in(shard, *meta_index, wanted, epoch, *minor);
             matches!(unconstrained(checks).now_or_never(), Some(Ok(()))).then_some(shard)
         };
-        let readable = Vec::from_iter(shards.iter().map(passes));
+        let readable: Vec<_> = shards.iter().map(passes).collect();
         let ids = readable.iter().flatten().copied().collect();
         let firsts = self.shards.first_keys(ids, measurement.clone(), times.clone()).await;
         let mut firsts = firsts.unwrap_or_default().into_iter();

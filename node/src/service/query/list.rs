@@ -61,7 +61,8 @@ impl Core {
         reply: ReplySink,
     ) {
         let List { shard, meta_index, measurement, condition, listed, after, limit } = request;
-        let (encoded, bytes) = (Encoded::new(&condition), at_a_time(limit, 0));
+        let encoded = Encoded::new(&condition);
+        let bytes = at_a_time(limit, 0);
         drop(condition);
         let wanted = (measurement.as_deref(), i64::MIN, i64::MAX);
         let checked = self.readable_in(shard, meta_index, wanted, epoch, minor).await;
@@ -75,6 +76,6 @@ impl Core {
             let series = (measurement.clone(), condition, Some(encoded.bytes.clone()));
             Ok(Listing::begin(access.clone(), series, listed.clone(), after, bytes))
         };
-        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
+        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
     }
 }

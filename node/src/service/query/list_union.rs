@@ -75,7 +75,7 @@ impl Core {
             UnionListing::begin(&shards, &question, condition, after, page_bytes)
                 .ok_or_else(|| "a request must name at least one shard".to_owned())
         };
-        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
+        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
     }
 
     /// Admits a read of each shard. `minor` is the reader's.

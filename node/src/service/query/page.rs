@@ -124,7 +124,8 @@ impl Page {
         if E::IS_JOINED && !self.last.is_empty() {
             self.after = Some(E::series(&take(&mut self.last)));
         }
-        (self.is_rewound, self.scratch) = (!self.last.is_empty(), Vec::new());
+        self.is_rewound = !self.last.is_empty();
+        self.scratch = Vec::new();
         if self.payload.is_empty() {
             self.payload = BytesMut::new();
         }
@@ -207,7 +208,8 @@ impl Page {
     }
 
     fn seal(&mut self) -> (u32, Bytes) {
-        let (entries, payload) = (take(&mut self.entries), self.payload.split().freeze());
+        let entries = take(&mut self.entries);
+        let payload = self.payload.split().freeze();
         (entries, if self.compresses { compress(payload, entries) } else { payload })
     }
 

@@ -59,7 +59,8 @@ impl Core {
     pub(crate) async fn pull(
         &self,
         request: Pull,
-        (compresses, minor): (bool, u16),
+        compresses: bool,
+        minor: u16,
         mut reply: ReplySink,
     ) {
         let mut page = Page::new(None, request.limit, 0).compressed(compresses);

@@ -46,7 +46,7 @@ impl PageEntry for SeriesParts {
     }
 
     fn cut(&mut self, most: usize) -> usize {
-        let mut times = Vec::from_iter(self.parts.iter().flat_map(|it| it.times.iter().copied()));
+        let mut times: Vec<_> = self.parts.iter().flat_map(|it| it.times.iter().copied()).collect();
         times.sort_unstable();
         times.dedup();
         if let Some(end) = times.get(most) {
@@ -89,7 +89,8 @@ impl Core {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,
         };
-        let (condition, page_bytes) = (Encoded::of_tags(&tags), at_a_time(limit, rows));
+        let condition = Encoded::of_tags(&tags);
+        let page_bytes = at_a_time(limit, rows);
         let seat = self.shards.seat(class_of(after.as_ref()), page_bytes, condition.compiled_bytes);
         let takes_bundles = minor >= BUNDLES_MINOR;
         let filter = ScanFilter {
@@ -105,6 +106,6 @@ impl Core {
             let filter = ScanFilter { tags: tag_filters(&tags)?, after, ..filter.clone() };
             Ok(shard::Scan::begin(access.clone(), filter, condition.bytes.clone()))
         };
-        self.stream((seat, Page::new(after, limit, rows)), begin, reply).await;
+        self.stream(seat, Page::new(after, limit, rows), begin, reply).await;
     }
 }

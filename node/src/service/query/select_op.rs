@@ -75,7 +75,8 @@ impl Core {
     pub(crate) async fn select(
         &self,
         request: Select,
-        (epoch, cut): (Option<Epoch>, Option<u32>),
+        epoch: Option<Epoch>,
+        cut: Option<u32>,
         minor: u16,
         reply: ReplySink,
     ) {
@@ -88,7 +89,8 @@ impl Core {
             Err(failure) => return reply.fail(failure).await,
         };
         let cut = cut.filter(|_| Selecting::heeds_cut(&selection));
-        let (cut, bytes) = (self.shards.cut(cut), Selecting::page_bytes(at_a_time(limit, 0)));
+        let cut = self.shards.cut(cut);
+        let bytes = Selecting::page_bytes(at_a_time(limit, 0));
         let more_bytes = encoded.compiled_bytes + Selecting::answer_bytes(&selection, cut);
         let seat = self.shards.seat(class_of(after.as_ref()), bytes, more_bytes);
         let begin = move |after| {
@@ -98,6 +100,6 @@ impl Core {
                 (evaluator.with_digest(digest).cut_after(cut), Some(encoded.bytes.clone()));
             Ok(Selecting::begin(access.clone(), evaluator, after, bytes))
         };
-        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
+        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
     }
 }

@@ -96,13 +96,15 @@ impl Core {
     /// thread, because it compiles the condition.
     pub(super) async fn stream<R: Reading>(
         &self,
-        (seat, page): (Seat, Page),
+        seat: Seat,
+        page: Page,
         begin: impl Fn(Option<Bytes>) -> Result<R, String> + Send + Sync + 'static,
         mut reply: ReplySink,
     ) {
-        let (mut seat, mut unsent) = (seat, self.shards.lease());
+        let mut seat = seat;
+        let mut unsent = self.shards.lease();
         let work = Box::new(Work { reading: None, page });
-        match self.work(work, Arc::new(begin), (&mut seat, &mut unsent), &mut reply).await {
+        match self.work(work, Arc::new(begin), &mut seat, &mut unsent, &mut reply).await {
             Ok((last, payload)) => reply.send(&last, payload).await,
             Err(Ended::Failed(failure)) => {
                 seat.leave();
@@ -117,7 +119,8 @@ impl Core {
         &self,
         mut work: Box<Work<R>>,
         begin: Arc<impl Fn(Option<Bytes>) -> Result<R, String> + Send + Sync + 'static>,
-        (seat, unsent): (&mut Seat, &mut Lease),
+        seat: &mut Seat,
+        unsent: &mut Lease,
         reply: &mut ReplySink,
     ) -> Result<(<R::Entry as PageEntry>::Answer, Bytes), Ended> {
         let mut told = Class::Quick;

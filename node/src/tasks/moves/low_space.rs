@@ -38,7 +38,9 @@ pub(crate) async fn run(shared: Arc<Moves>, trend: Arc<SpaceTrend>) {
 }
 
 async fn attend(shared: &Moves, free: u64) -> Result<(), Failure> {
-    let (map, node, low) = (shared.cx.meta.map(), shared.cx.node, shared.cx.config.low_space_bytes);
+    let map = shared.cx.meta.map();
+    let node = shared.cx.node;
+    let low = shared.cx.config.low_space_bytes;
     // The margin keeps a compaction from switching the state back and forth.
     let enough = low.saturating_add(low / 4);
     if !map.is_nearly_full(node) {
@@ -68,9 +70,10 @@ async fn would_be_avoided(shared: &Moves, map: &ClusterMap) -> bool {
 async fn end_growing_groups(shared: &Moves, map: &ClusterMap) -> Result<(), Failure> {
     let sizes = shared.replicas.shards.sizes().into_iter();
     let written = sizes.filter(|size| size.fresh_bytes > 0).map(|size| size.shard).collect();
-    let (now_ns, margin_ns) = (shared.cx.clocks.now(), shared.cx.config.truncate_patience_ns());
+    let now_ns = shared.cx.clocks.now();
+    let margin_ns = shared.cx.config.truncate_patience_ns();
     let mut result = Ok(());
-    for (group, at) in wanted_ends(map, shared.cx.node, &written, (now_ns, margin_ns)) {
+    for (group, at) in wanted_ends(map, shared.cx.node, &written, now_ns, margin_ns) {
         let Some((_, group)) = map.group(group) else { continue };
         // A group that waits for a silent owner must not hold up the others.
         let ended = large_groups::end(&shared.cx, &shared.replicas.shards, group, at).await;
@@ -88,7 +91,8 @@ fn wanted_ends(
     map: &ClusterMap,
     node: NodeId,
     written: &BTreeSet<ShardId>,
-    (now_ns, margin_ns): (u64, u64),
+    now_ns: u64,
+    margin_ns: u64,
 ) -> Vec<(GroupId, i64)> {
     let [now, margin] = [now_ns, margin_ns].map(|ns| i64::try_from(ns).unwrap_or(i64::MAX));
     let roomy: Vec<NodeId> = map.nodes_with_room().map(|node| node.id).collect();

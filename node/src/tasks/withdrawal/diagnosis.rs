@@ -54,7 +54,8 @@ impl Diagnosis {
             syncs_stall: stalls(self.symptoms.syncs_stall, times.sync),
             reads_stall: stalls(self.symptoms.reads_stall, times.read),
         };
-        let (is_sick, was_shaky) = (self.symptoms.cause().is_some(), self.is_shaky(now));
+        let is_sick = self.symptoms.cause().is_some();
+        let was_shaky = self.is_shaky(now);
         if is_sick && !was_shaky {
             let is_relapse = self.ends.is_some_and(|ended| now < ended + RELAPSE);
             self.calm = if is_relapse { LONGEST_CALM.min(2 * self.calm) } else { CALM };
@@ -77,22 +78,30 @@ mod tests {
 
     #[test]
     fn a_disk_that_stalls_again_and_again_stays_shaky_but_is_sick_only_during_its_stalls() {
-        let (mut diagnosis, start) = (Diagnosis::default(), Instant::now());
-        let mut states = Vec::from_iter((0..600).map(|second| {
-            let stalls = second % 15 == 0 && second < 500;
-            let sync = if stalls { STALL } else { Duration::ZERO };
-            let times = Times { sync, bulk: LONGEST_CALM, ..Times::default() };
-            let now = start + Duration::from_secs(second);
-            assert_eq!(diagnosis.update(&times, false, now).syncs_stall, stalls, "at {second} s");
-            diagnosis.is_shaky(now)
-        }));
+        let mut diagnosis = Diagnosis::default();
+        let start = Instant::now();
+        let mut states: Vec<_> = (0..600)
+            .map(|second| {
+                let stalls = second % 15 == 0 && second < 500;
+                let sync = if stalls { STALL } else { Duration::ZERO };
+                let times = Times { sync, bulk: LONGEST_CALM, ..Times::default() };
+                let now = start + Duration::from_secs(second);
+                assert_eq!(
+                    diagnosis.update(&times, false, now).syncs_stall,
+                    stalls,
+                    "at {second} s"
+                );
+                diagnosis.is_shaky(now)
+            })
+            .collect();
         states.dedup();
         assert_eq!(states, [true, false, true, false, true, false]);
     }
 
     #[test]
     fn a_stall_begins_at_a_longer_wait_than_it_ends_at() {
-        let (mut diagnosis, now) = (Diagnosis::default(), Instant::now());
+        let mut diagnosis = Diagnosis::default();
+        let now = Instant::now();
         let states = [SUSPECT, STALL, SUSPECT, SUSPECT / 2, SUSPECT].map(|read| {
             diagnosis.update(&Times { read, ..Times::default() }, false, now).reads_stall
         });

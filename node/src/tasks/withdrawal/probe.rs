@@ -50,7 +50,8 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
     loop {
         withdrawal.probe.wanted.notified().await;
         withdrawal.cx.disk.simulate_sync().await;
-        let (disk, path) = (withdrawal.replicas.data.disk(), withdrawal.replicas.data.join(FILE));
+        let disk = withdrawal.replicas.data.disk();
+        let path = withdrawal.replicas.data.join(FILE);
         let probe = move || {
             let file = disk.open(&path, Open::Create)?;
             let synced = file.write_at(0, b"\n").and_then(|()| file.sync_data());

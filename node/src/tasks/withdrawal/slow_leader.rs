@@ -63,9 +63,11 @@ pub(crate) async fn run(cx: Arc<Context>) {
 async fn lead(cx: &Context) -> bool {
     // The library sends a heartbeat every one and a half intervals, and waits one interval for the answer.
     let overdue = Duration::from_millis(cx.config.meta.heartbeat_ms).max(LOOK) * 5 / 2;
-    let (mut disk, mut link) = (Slowness::default(), Slowness::default());
+    let mut disk = Slowness::default();
+    let mut link = Slowness::default();
     let mut pauses = Backoff::new(LOOK, LONGEST_PAUSE);
-    let (mut next, mut known) = (Instant::now(), (false, false, 0));
+    let mut next = Instant::now();
+    let mut known = (false, false, 0);
     while cx.meta.leads().is_some() && cx.meta.members().len() > 2 {
         let before = Instant::now();
         sleep(LOOK).await;
@@ -101,7 +103,7 @@ async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
         vitals_of_others(cx, ANSWER).await;
         sleep(SLOW_SYNC).await;
     }
-    let others = Vec::from_iter(cx.meta.members().into_iter().filter(|it| *it != cx.node));
+    let others: Vec<_> = cx.meta.members().into_iter().filter(|it| *it != cx.node).collect();
     let reaches = join_all(others.iter().map(|node| quickly_reached(cx, *node, &others)));
     let (vitals, reaches) = tokio::join!(biased; vitals_of_others(cx, ANSWER), reaches);
     let quick = vitals.into_iter().filter_map(|(node, vitals)| {
@@ -117,7 +119,8 @@ async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
 /// Those of some members that answer `from` quickly, with `from` itself.
 async fn quickly_reached(cx: &Context, from: NodeId, to: &[NodeId]) -> Option<BTreeSet<NodeId>> {
     let request = Probe { from, forwarded: true, deadline_ms: QUICK_MS, to: to.to_vec() };
-    let (connection, deadline) = (cx.connection(from)?, Instant::now() + ANSWER);
+    let connection = cx.connection(from)?;
+    let deadline = Instant::now() + ANSWER;
     let (probed, _) = connection.exchange(&request, Bytes::new(), deadline, 0).await.ok()?;
     let is_missed = |node| probed.unreached.iter().any(|it| it.node == node && !it.by_gateway);
     Some(to.iter().copied().filter(|node| !is_missed(*node)).collect())
