@@ -44,8 +44,10 @@ const DAY: i64 = 24 * 3600 * 1_000_000_000;
 /// Nodes that finish a shard soon after its time range has ended.
 fn plan(nodes: u64) -> Plan {
     loaded::plan(nodes).configured(|_, config| {
-        (config.housekeeping_s, config.shard.fold_age_ms) = (1, 1_000);
-        (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+        config.housekeeping_s = 1;
+        config.shard.fold_age_ms = 1_000;
+        config.shard.dense_after_ms = 0;
+        config.shard.dense_idle_ms = 1_000;
     })
 }
 
@@ -62,7 +64,7 @@ async fn put(client: &Client, start: i64, times: Range<i64>, seed: i64) {
         let point = Point::builder("m").tag("host", host).field("v", noise).field("w", time);
         point.at(start + time * 1_000_000).unwrap()
     };
-    let points = Vec::from_iter(times.flat_map(|time| [(time, "a"), (time, "b")]).map(point));
+    let points: Vec<_> = times.flat_map(|time| [(time, "a"), (time, "b")]).map(point).collect();
     write(client, DATABASE, &points, &WriteOptions::at(Level::All), &Ledger::new()).await.unwrap();
 }
 
@@ -91,7 +93,8 @@ async fn restore(client: &Client, dir: &Path, options: RestoreOptions) -> Result
 
 /// The options that restore the database under another name.
 fn named(name: &str) -> RestoreOptions {
-    let (database, rename) = (Some(DATABASE.to_owned()), Some(name.to_owned()));
+    let database = Some(DATABASE.to_owned());
+    let rename = Some(name.to_owned());
     RestoreOptions { database, rename, ..RestoreOptions::default() }
 }
 
@@ -193,7 +196,7 @@ fn later_snapshots_copy_only_changes_and_each_restores_its_own_state() {
         let tokens = client.admin().tokens(TIME_LIMIT).await.unwrap();
         let id = client.map().database_named(DATABASE).unwrap().id;
         assert_eq!(
-            Vec::from_iter(tokens.iter().map(|it| (&it.name[..], it.access(id)))),
+            tokens.iter().map(|it| (&it.name[..], it.access(id))).collect::<Vec<_>>(),
             [("kept", Access::READ), ("new", Access::WRITE)]
         );
         new.finish().await;
@@ -204,7 +207,8 @@ fn later_snapshots_copy_only_changes_and_each_restores_its_own_state() {
 fn a_snapshot_has_what_was_acknowledged_although_replicas_differ_and_nodes_fail() {
     simulated(async {
         let mut scene = Loaded::start(Cluster::simulated_with(plan(3), 3).await, 3).await;
-        let (client, dir) = (scene.client.clone(), TempDir::new().unwrap());
+        let client = scene.client.clone();
+        let dir = TempDir::new().unwrap();
         scene.fill(0..4, 0..20).await;
         back_up(&client, &dir).await;
         // Each of the two nodes that stay up lacks rows that only the other one has.

@@ -63,7 +63,8 @@ fn limits() -> (LimitsConfig, String) {
 
 /// Measures the rows per second, and the node's peak memory.
 async fn look(cluster: &Processes, load: &Load, length: Duration) -> (f64, usize) {
-    let (begun, before) = (Instant::now(), load.told().acked);
+    let begun = Instant::now();
+    let before = load.told().acked;
     let mut most = 0;
     while begun.elapsed() < length {
         sleep(Duration::from_millis(20)).await;

@@ -16,9 +16,10 @@ fn at(seconds: u64) -> UnixTime {
 
 /// The directory that `quorate init` of 0.1.4 has made at this time, with a revocation list and the clients `app` and `thief`.
 fn host(made: u64) -> TempDir {
-    let (dir, now) = (TempDir::new().unwrap(), at(made));
-    let (pki, config) =
-        (dir.path().join("pki"), Config { leaf_validity_days: 3650, ..Config::default() });
+    let dir = TempDir::new().unwrap();
+    let now = at(made);
+    let pki = dir.path().join("pki");
+    let config = Config { leaf_validity_days: 3650, ..Config::default() };
     let ca = Authority::create(&pki, "quorate", config, now, Existing::Refuse).unwrap();
     let admin = || Bearer::Client(Role::Admin.into());
     for (name, bearer) in
@@ -78,7 +79,8 @@ fn a_single_node_starts_whenever_its_certificates_were_made() {
 #[test]
 fn nothing_is_extended_in_a_cluster_or_for_another_name_or_ca() {
     real(async {
-        let (dir, other) = (host(100), host(100));
+        let dir = host(100);
+        let other = host(100);
         let file = dir.path().join("certs/tls.crt");
         let changes = async |source: &Path| {
             fs::copy(source, &file).unwrap();

@@ -70,7 +70,8 @@ impl Somebody {
         let map = &self.map;
         let place = map.database_named(database).unwrap();
         let policy = place.policy_named(None).unwrap();
-        let (shard, meta_index) = (shard(map, database), map.index);
+        let shard = shard(map, database);
+        let meta_index = map.index;
         let (write, batch) = raw::encode(map, database, &[sample(0, 1)], Version(1 << 60));
         let hint = Write { store: false, hint_for: vec![other(node)], ..write.clone() };
         let mark = Mark { shard, owner: node, from: 0, to: 1 };
@@ -416,7 +417,8 @@ fn the_commands_say_what_holds_afterwards() {
         let node = NodeId(1);
         let addr = cluster.addr(node).to_owned();
         let authority = Authority::open(&certs, Config::default()).unwrap();
-        let (roles, now) = (Roles::default(), UnixTime::now());
+        let roles = Roles::default();
+        let now = UnixTime::now();
         let app = authority.issue_client(&certs, "app", roles, now, Existing::Refuse).unwrap();
         // As the admin, which the harness is, and with the client's certificate.
         let admin = async |args: &[&str], code: i32| {

@@ -23,7 +23,8 @@ fn only_a_client_that_may_read_all_databases_sees_the_texts() {
             ("sender", None, Access::WRITE),
             ("dash", None, Access::READ),
         ] {
-            let (client, database) = (client.to_owned(), database.map(str::to_owned));
+            let client = client.to_owned();
+            let database = database.map(str::to_owned);
             admin
                 .admin()
                 .change_metadata(Change::Grant { client, database, access })

@@ -65,15 +65,15 @@ fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
             let mut cluster = Cluster::simulated(3, 6400 + u64::from(minor)).await;
             let (client, ids) = (cluster.client().await, cluster.ids());
             let away = roles(&cluster, &client).await.1;
-            let others = Vec::from_iter(ids.iter().copied().filter(|id| *id != away));
+            let others: Vec<_> = ids.iter().copied().filter(|id| *id != away).collect();
             for id in others.iter().filter(|_| minor < 5) {
                 cluster.set_minor(*id, minor);
                 cluster.stop(*id).await;
                 cluster.restart(*id).await;
                 cluster.wait_healthy(&client, &ids).await;
             }
-            let (admin, node) =
-                (cluster.client_credentials("former"), cluster.node_credentials("n9"));
+            let admin = cluster.client_credentials("former");
+            let node = cluster.node_credentials("n9");
             let raws = [&admin, &node].map(|it| Raw::new(cluster.client_env(), it.clone()));
             let asker = raws[0].connect(&client.map(), away).await;
             let joiner = raws[1].connect(&client.map(), away).await;
@@ -96,7 +96,8 @@ fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
                 if round == 10 {
                     cluster.net().heal_all();
                 }
-                let (name, hash) = (format!("back{round}"), [round; 32]);
+                let name = format!("back{round}");
+                let hash = [round; 32];
                 let user = new_admin(&name);
                 let token = Change::CreateToken {
                     name,
@@ -105,7 +106,8 @@ fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
                     all: Access::ALL,
                     databases: Vec::new(),
                 };
-                let (asker, joiner) = (Arc::clone(&asker), Arc::clone(&joiner));
+                let asker = Arc::clone(&asker);
+                let joiner = Arc::clone(&joiner);
                 requests.spawn(async move {
                     let addr = "10.9.9.9:7100".to_owned();
                     let join = Join {
@@ -161,7 +163,8 @@ fn a_change_that_reaches_the_leader_just_behind_the_revocation_is_refused() {
 fn the_serial_of_a_ca_is_refused_and_the_first_one_shown_locks_its_holder_out() {
     real(async {
         let cluster = Processes::start(BINARY, 1).await;
-        let (app, pki) = (cluster.issue_client("app"), cluster.pki());
+        let app = cluster.issue_client("app");
+        let pki = cluster.pki();
         let shown = cluster.run(&["certs".into(), "show".into(), app.clone().into()]).await.stdout;
         let serials = shown.lines().filter_map(|line| Some(line.strip_prefix("serial")?.trim()));
         let [own, ca] = Vec::from_iter(serials)[..] else { panic!("{shown}") };

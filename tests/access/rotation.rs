@@ -175,12 +175,14 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         for name in ["app", "ops"] {
             certs_done(&cluster, &["client", "--name", name, "--role", "admin"]).await;
         }
-        let (app, ops) = (cluster.pki().join("app"), cluster.pki().join("ops"));
+        let app = cluster.pki().join("app");
+        let ops = cluster.pki().join("ops");
         let thief = copy(&app, cluster.root().join("thief"));
         let (thief, ops) =
             (client_of(&cluster, &thief).await.unwrap(), client_of(&cluster, &ops).await.unwrap());
         create_database(&ops, "db", 3).await;
-        let (options, ledger) = (WriteOptions::default(), Ledger::new());
+        let options = WriteOptions::default();
+        let ledger = Ledger::new();
         write(&thief, "db", &[sample(0, 0)], &options, &ledger).await.unwrap();
 
         certs_done(&cluster, &["revoke", "--name", "app"]).await;

@@ -325,10 +325,12 @@ fn a_gateway_with_an_ordinary_certificate_goes_by_the_tokens_that_there_are() {
         soon("mine", Some(tel.reveal()), 401).await;
         assert_eq!(write(addr, "theirs", Some(other.reveal())).await, 204);
         // The gateway learns no more of tokens than it may do itself.
-        let (client, scope) = ("gate".to_owned(), GrantScope::Everything);
+        let client = "gate".to_owned();
+        let scope = GrantScope::Everything;
         admin.change(Change::Revoke { client, scope, access: Access::ALL }).await.unwrap();
         soon("theirs", Some(other.reveal()), 401).await;
-        let (client, database) = ("gate".to_owned(), None);
+        let client = "gate".to_owned();
+        let database = None;
         admin.change(Change::Grant { client, database, access: Access::ALL }).await.unwrap();
         soon("theirs", Some(other.reveal()), 204).await;
         // The secret of the last token is refused like any other, and so is a sender without one.

@@ -128,7 +128,8 @@ fn nodes_that_do_not_belong_here_are_told_why_and_change_nothing() {
 fn a_refused_join_leaves_nothing_that_must_be_deleted() {
     real(async {
         let mut cluster = Processes::start(BINARY, 1).await;
-        let (pki, data) = (cluster.root().join("other"), cluster.data(NodeId(2)));
+        let pki = cluster.root().join("other");
+        let data = cluster.data(NodeId(2));
         other_pki(&pki, "elsewhere");
         let join = ["--join", cluster.addr(ONE)];
         let ended = cluster.run(&node(&data, &pki.join("n9"), "127.0.0.1:0", &join)).await;

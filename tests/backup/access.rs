@@ -10,7 +10,8 @@ use super::*;
 
 /// The users, tokens and clients that may read a database.
 async fn readers(client: &Client, database: &str) -> String {
-    let (admin, id) = (client.admin(), client.map().database_named(database).unwrap().id);
+    let admin = client.admin();
+    let id = client.map().database_named(database).unwrap().id;
     let (definitions, tokens) =
         (admin.definitions().await.unwrap(), admin.tokens(TIME_LIMIT).await.unwrap());
     let holders = definitions.users().map(|it| &it.rights).chain(&tokens);
@@ -44,7 +45,8 @@ fn an_older_snapshot_gives_back_only_the_rights_that_went_with_a_dropped_databas
                 ql(&client, &format!("GRANT ALL ON {database} TO {user}")).await;
             }
             for client in ["app", "cut"] {
-                let (client, database) = (client.to_owned(), Some(database.to_owned()));
+                let client = client.to_owned();
+                let database = Some(database.to_owned());
                 change(Change::Grant { client, database, access: Access::ALL }).await;
             }
             rights = rights.database(database, Access::READ);

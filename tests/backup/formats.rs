@@ -104,7 +104,8 @@ fn format_2_waits_for_the_last_member_and_finished_shards_wait_for_their_convers
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
         for (minor, node, offered) in [(5, 0, None), (5, 1, Some(1)), (MINOR, 0, Some(2))] {
             raw.set_minor(minor);
-            let (map, node) = (client.map(), NODES[node]);
+            let map = client.map();
+            let node = NODES[node];
             let download = Download::begin(raw.connect(&map, node).await, finished, map.index);
             assert_eq!(download.await.unwrap().map(|it| it.format()), offered);
         }
@@ -131,7 +132,7 @@ fn once_an_earlier_node_has_joined_format_2_travels_as_rows_and_its_backup_waits
         back_up(&client, &dir).await;
         let mut records = files(dir.path());
         records.retain(|path, _| path.extension().is_some_and(|it| it != "image"));
-        assert_eq!(Vec::from_iter(records.values().map(|it| format_of(it))), [4, 4]);
+        assert_eq!(records.values().map(|it| format_of(it)).collect::<Vec<_>>(), [4, 4]);
 
         // The second node would know the format, but the cluster is mixed.
         cluster.set_minor(NODES[2], 5);
@@ -214,13 +215,16 @@ fn the_pulled_blocks_of_a_sparse_series_ascend_by_their_first_times() {
         create_database(&client, DATABASE, 1).await;
         // The order of the fields is the opposite of that of the times.
         let point = |n: i64| Point::builder("m").field(format!("f{n:03}"), n).at(EPOCH + 100 - n);
-        let points = Vec::from_iter((0..100).map(|n| point(n).unwrap()));
+        let points: Vec<_> = (0..100).map(|n| point(n).unwrap()).collect();
         client.write(DATABASE, &batch_of(&points), client.options()).await.unwrap();
         cluster.node(NODES[0]).fold().await;
 
         let raw = Raw::new(cluster.client_env(), cluster.node_credentials("other"));
-        let (map, shard) = (client.map(), newest_shard(&client));
-        let (from, to, slice) = (i64::MIN, i64::MAX, Slice::ALL);
+        let map = client.map();
+        let shard = newest_shard(&client);
+        let from = i64::MIN;
+        let to = i64::MAX;
+        let slice = Slice::ALL;
         let pull = Pull { shard, meta_index: map.index, from, to, slice, after: None, limit: 0 };
         let connection = raw.connect(&map, NODES[0]).await;
         let pulled = connection.exchange(&pull, Bytes::new(), Instant::now() + TIME_LIMIT, 1 << 20);

@@ -41,8 +41,10 @@ async fn put(client: &Client, database: &str, times: &[i64], value: i64) {
 impl Scene {
     async fn start(seed: u64) -> Self {
         let plan = Plan::of(3).configured(|_, config| {
-            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 1_000);
-            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.housekeeping_s = 1;
+            config.shard.fold_age_ms = 1_000;
+            config.shard.dense_after_ms = 0;
+            config.shard.dense_idle_ms = 1_000;
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
@@ -93,9 +95,10 @@ impl Scene {
     }
 
     async fn finish(&self, restore: Restore) {
-        let (admin, restores) = (self.client.admin(), [restore]);
+        let admin = self.client.admin();
+        let restores = [restore];
         admin
-            .mark_loaded(&Vec::from_iter(restores[0].shards.iter().map(|it| it.id)))
+            .mark_loaded(&restores[0].shards.iter().map(|it| it.id).collect::<Vec<_>>())
             .await
             .unwrap();
         wait_until("the copies", async || {
@@ -112,7 +115,8 @@ fn a_database_appears_only_when_it_is_whole_and_later_writes_win() {
         let gauges = Gauges::install();
         let mut scene = Scene::start(1).await;
         let restore = scene.begin().await;
-        let (finished, hot) = (restore.shards[0], restore.shards[1]);
+        let finished = restore.shards[0];
+        let hot = restore.shards[1];
         let client = scene.client.clone();
         let admin = client.admin();
 
@@ -158,7 +162,8 @@ fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
         scene.cluster.stop(first).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let restore = scene.begin().await;
-        let (finished, hot) = (restore.shards[0], restore.shards[1]);
+        let finished = restore.shards[0];
+        let hot = restore.shards[1];
         assert_ne!(finished.owner, first);
         let (admin, rows) = (scene.client.admin(), scene.rows(hot).await);
 
@@ -171,7 +176,8 @@ fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
         assert_ne!(scene.begin().await.shards[0].owner, finished.owner, "a full node stays owner");
         scene.cluster.disk(finished.owner).set_room(None);
         let restore = scene.begin().await;
-        let (finished, hot) = (restore.shards[0], restore.shards[1]);
+        let finished = restore.shards[0];
+        let hot = restore.shards[1];
         let refused = admin.ingest_rows(finished.id, finished.owner, &rows).await;
         assert_eq!(refused.unwrap_err().code(), Code::OutOfGroup);
         let cut = [(rows[0].0.clone(), rows[0].1.slice(1..))];
@@ -185,7 +191,8 @@ fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
         assert_eq!(scene.upload(finished, scene.file.clone()).await, Ok(true));
         admin.ingest_rows(hot.id, hot.owner, &rows).await.unwrap();
         scene.finish(restore).await;
-        let (client, nodes) = (scene.client.clone(), scene.cluster.ids());
+        let client = scene.client.clone();
+        let nodes = scene.cluster.ids();
         let original = export(&client, "db", None).await.unwrap();
         assert_eq!(export(&client, "copy", None).await.unwrap(), original);
         scene.cluster.restart(first).await;
@@ -203,8 +210,10 @@ fn a_file_travels_at_a_limited_rate_only_while_clients_write() {
     const RATE: u64 = 100_000;
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| {
-            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 1_000);
-            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.housekeeping_s = 1;
+            config.shard.fold_age_ms = 1_000;
+            config.shard.dense_after_ms = 0;
+            config.shard.dense_idle_ms = 1_000;
             config.transfer_bytes_per_s = RATE;
         });
         let mut cluster = Cluster::simulated_with(plan, 3).await;
@@ -215,7 +224,7 @@ fn a_file_travels_at_a_limited_rate_only_while_clients_write() {
             let noise: String = (0..2_000).map(|_| format!("{:x}", dice.below(u64::MAX))).collect();
             Point::builder("log").field("text", noise).at(PAST + n).unwrap()
         };
-        let points = Vec::from_iter((0..20).map(point));
+        let points: Vec<_> = (0..20).map(point).collect();
         write(&client, "db", &points, &WriteOptions::default(), &ledger).await.unwrap();
         let shard = client.map().shards().next().unwrap().shard.id;
         let download = async || {
@@ -224,7 +233,8 @@ fn a_file_travels_at_a_limited_rate_only_while_clients_write() {
                 found.unwrap().ok_or("no file".to_owned())
             })
             .await;
-            let (began, mut file) = (Instant::now(), Vec::new());
+            let began = Instant::now();
+            let mut file = Vec::new();
             while let Some(piece) = download.next().await.unwrap() {
                 file.extend(piece);
             }

@@ -64,8 +64,10 @@ async fn while_stopped(cluster: &mut Cluster, client: &Client, change: impl FnOn
 fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| {
-            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 100);
-            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.housekeeping_s = 1;
+            config.shard.fold_age_ms = 100;
+            config.shard.dense_after_ms = 0;
+            config.shard.dense_idle_ms = 1_000;
             config.journal.idle_trim_ms = 1_000;
         });
         let (mut cluster, dir) = (Cluster::simulated_with(plan, 21).await, TempDir::new().unwrap());
@@ -163,7 +165,8 @@ fn shards_that_cannot_be_read_cost_a_bounded_wait_and_the_others_are_saved() {
             put(&client, EPOCH - week * 7 * DAY, 0..2, 0).await;
         }
         let first = back_up(&client, &dir).await;
-        let (map, down) = (client.map(), NodeId(3));
+        let map = client.map();
+        let down = NodeId(3);
         let of_down = map.shards().map(|it| it.shard).filter(|it| it.owners == [down]);
         let mut unreadable = Vec::from_iter(of_down.map(|it| it.id));
         unreadable.sort_unstable();

@@ -10,7 +10,7 @@ fn a_restore_marks_its_shards_in_few_commands() {
         let client = cluster.client().await;
         create_database(&client, DATABASE, 1).await;
         let point = |week| Point::builder("m").field("v", week).at(EPOCH - week * 7 * DAY).unwrap();
-        let points = Vec::from_iter((0..160_i64).map(point));
+        let points: Vec<_> = (0..160_i64).map(point).collect();
         write(&client, DATABASE, &points, client.options(), &Ledger::new()).await.unwrap();
         assert_eq!(back_up(&client, &dir).await.shards, 160);
         let before = client.map().index.0;

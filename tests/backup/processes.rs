@@ -58,7 +58,8 @@ fn five_nodes_under_load_are_restored_into_three_although_commands_and_nodes_are
         put(&client, EPOCH - 30 * DAY, 0..50, 0).await;
         wait_finished(&client).await;
         put(&client, client.env().clock.wall_ns().cast_signed(), 0..50, 0).await;
-        let (ledger, pause) = (Arc::new(Ledger::new()), Duration::from_millis(100));
+        let ledger = Arc::new(Ledger::new());
+        let pause = Duration::from_millis(100);
         let writer = Writer::start(&client, "load", 1, 8, pause, WriteOptions::default(), &ledger);
         writer.acked(2).await;
 

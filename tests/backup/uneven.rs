@@ -66,7 +66,8 @@ fn long_strings_among_short_ones_are_exported_backed_up_restored_and_refilled() 
 fn a_point_that_exceeds_the_memory_of_all_reads_is_exported_and_backed_up() {
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| {
-            (config.limits.query_bytes, config.shard.merge_runs) = (4 << 20, 16);
+            config.limits.query_bytes = 4 << 20;
+            config.shard.merge_runs = 16;
         });
         let mut cluster = Cluster::simulated_with(plan, 7509).await;
         let (client, dir) = (cluster.client().await, TempDir::new().unwrap());

@@ -46,7 +46,8 @@ fn a_host_is_set_up_as_the_guide_says() {
         let cluster = Processes::start(BINARY, 1).await;
         let root = cluster.root();
         let path = |name: &str| root.join(name).to_str().unwrap().to_owned();
-        let (ca, host) = (path("offline"), path("host"));
+        let ca = path("offline");
+        let host = path("host");
         let run = async |args: &[&str]| {
             let ended = cluster.run(&words(args)).await;
             assert_eq!(ended.code, Some(0), "{args:?}: {}", ended.stderr);
@@ -238,7 +239,8 @@ fn the_backup_of_the_third_night_restores_the_data_of_the_third_night() {
         create_database(&client, "db", 3).await;
         create_database(&client, "load", 3).await;
         let options = WriteOptions::default();
-        let (ledger, other) = (Arc::new(Ledger::new()), Arc::new(Ledger::new()));
+        let ledger = Arc::new(Ledger::new());
+        let other = Arc::new(Ledger::new());
         write(&client, "load", &[sample(0, 0)], &options, &other).await.unwrap();
         // Every backup is taken in the middle of these writes.
         let pause = Duration::from_millis(1);

@@ -261,7 +261,8 @@ fn one_node_grows_into_three_hosts_with_its_data() {
         user.run("echo 'room temperature=21.5' | quorate write metrics", 0).await;
         dev.interrupt().await;
         user.run("mv ~/.local/share/quorate/dev ~/cluster", 0).await;
-        let (mut nodes, mut first) = (Vec::new(), None::<String>);
+        let mut nodes = Vec::new();
+        let mut first = None::<String>;
         for name in ["n1", "n2", "n3"] {
             let join = first.as_ref().map(|first| format!("--join {first}")).unwrap_or_default();
             if first.is_some() {

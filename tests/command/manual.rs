@@ -59,7 +59,8 @@ impl Page {
 
 fn pages() -> Vec<Page> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let (mut pages, mut directories) = (Vec::new(), vec![root.to_owned()]);
+    let mut pages = Vec::new();
+    let mut directories = vec![root.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
@@ -130,7 +131,8 @@ fn every_command_and_flag_in_the_manual_exists() {
     assert_eq!(help.unknown("db make metrics").as_deref(), Some("make"));
     assert_eq!(help.unknown("db create metrics --replica 3").as_deref(), Some("--replica"));
 
-    let (mut checked, mut wrong) = (0, Vec::new());
+    let mut checked = 0;
+    let mut wrong = Vec::new();
     for page in pages() {
         for arguments in page.commands() {
             checked += 1;

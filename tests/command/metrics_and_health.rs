@@ -254,7 +254,8 @@ fn no_line_stays_of_a_shard_a_node_or_a_database_that_is_gone() {
         let client = cluster.client().await;
         wait_healthy(&client, &[ONE, TWO, THREE]).await;
         create_database(&client, "db", 3).await;
-        let (options, ledger) = (WriteOptions::default(), Ledger::new());
+        let options = WriteOptions::default();
+        let ledger = Ledger::new();
         write(&client, "db", &[sample(1, 0)], &options, &ledger).await.unwrap();
         cluster.terminate(THREE).await;
         write(&client, "db", &[sample(1, 1)], &options, &ledger).await.unwrap();
@@ -267,9 +268,10 @@ fn no_line_stays_of_a_shard_a_node_or_a_database_that_is_gone() {
             wait_for("the labels", TIME_LIMIT, async || {
                 let mut lines = scrape(pages[0]).await;
                 lines.extend(scrape(pages[1]).await);
-                let found = Vec::from_iter(
-                    labels.into_iter().filter(|label| lines.keys().any(|it| it.contains(*label))),
-                );
+                let found: Vec<_> = labels
+                    .into_iter()
+                    .filter(|label| lines.keys().any(|it| it.contains(*label)))
+                    .collect();
                 if found[..] == labels[from..] {
                     Ok(())
                 } else {

@@ -136,7 +136,8 @@ fn a_host_died() {
 fn two_hosts_died() {
     real(async {
         let mut scene = Scene::new(5, 3, 1).await;
-        let (map, dead) = (scene.client.map(), [NodeId(4), NodeId(5)]);
+        let map = scene.client.map();
+        let dead = [NodeId(4), NodeId(5)];
         let hit = map.shards().filter(|it| dead.iter().all(|node| it.shard.owners.contains(node)));
         let hit: Vec<String> = hit.map(|place| place.shard.id.to_string()).collect();
         assert!(!hit.is_empty());

@@ -86,7 +86,8 @@ fn statements_run_from_arguments_from_standard_input_and_at_a_prompt() {
         assert!(limited.stderr.contains("query.max_series = 1"), "{limited:?}");
 
         // `script` runs a command on a pseudo-terminal.
-        let (addr, certs) = (cluster.addr(cluster.ids()[0]), cluster.pki().join("operator"));
+        let addr = cluster.addr(cluster.ids()[0]);
+        let certs = cluster.pki().join("operator");
         let line = format!(
             "stty cols 120; exec '{BINARY}' ql db --connect {addr} --certs '{}'",
             certs.display()

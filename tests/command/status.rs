@@ -52,7 +52,8 @@ fn any_node_tells_of_all_and_waiting_says_what_is_missing() {
         let mut cluster = Processes::start(BINARY, 3).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+        let ledger = Ledger::new();
+        let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(1, 0)], &all, &ledger).await.unwrap();
         let ended = cluster.quorate(&["status", "--wait", "healthy", "--timeout", "30s"]).await;
         assert_eq!(ended.code, Some(0), "{ended:?}");

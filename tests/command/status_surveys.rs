@@ -155,7 +155,8 @@ fn hints_and_marks_say_which_replicas_are_behind() {
         let mut cluster = Cluster::simulated(3, 772).await;
         let client = cluster.client().await;
         let ledger = Ledger::new();
-        let (all, quorum) = (WriteOptions::at(Level::All), WriteOptions::default());
+        let all = WriteOptions::at(Level::All);
+        let quorum = WriteOptions::default();
         for database in ["few", "many", "none"] {
             create_database(&client, database, 3).await;
             write(&client, database, &[sample(0, 0)], &all, &ledger).await.unwrap();

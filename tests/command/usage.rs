@@ -25,7 +25,7 @@ use crate::gateway::{
 const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
 
 /// Writes one value for each number into the shard group of a week.
-async fn write(client: &Client, (measurement, tag): (&str, &str), numbers: Range<u64>, week: i64) {
+async fn write(client: &Client, measurement: &str, tag: &str, numbers: Range<u64>, week: i64) {
     let mut batch = Batch::new();
     for number in numbers {
         let point = Point::builder(measurement).tag(tag, number.to_string()).tag("zone", "eu");
@@ -52,8 +52,8 @@ fn series_count_once_across_shards_and_copies_also_with_nodes_down_or_old() {
         create_database(&client, "m", 3).await;
         assert_eq!(client.admin().database_usage("m").await.unwrap().measurements, []);
         for week in 0..3 {
-            write(&client, ("cpu", "host"), week..week + 10, week as i64).await;
-            write(&client, ("http", "id"), 0..1500, week as i64).await;
+            write(&client, "cpu", "host", week..week + 10, week as i64).await;
+            write(&client, "http", "id", 0..1500, week as i64).await;
         }
         let expected = [
             (&b"http"[..], Figure { value: 1500, is_estimate: true }, 4500, &b"id"[..], 1500),
@@ -87,9 +87,10 @@ fn usage_needs_the_grant_to_read() {
         let mut cluster = Cluster::simulated(1, 3902).await;
         let admin = cluster.client().await;
         create_database(&admin, "m", 1).await;
-        write(&admin, ("cpu", "host"), 0..3, 0).await;
+        write(&admin, "cpu", "host", 0..3, 0).await;
         let grant = async |access| {
-            let (client, database) = ("app".to_owned(), Some("m".to_owned()));
+            let client = "app".to_owned();
+            let database = Some("m".to_owned());
             admin.admin().change_metadata(Change::Grant { client, database, access }).await.unwrap()
         };
         grant(Access::WRITE).await;
@@ -123,8 +124,8 @@ fn accidental_series_are_found_and_removed_and_sizes_agree_with_the_disk() {
         let cluster = Processes::start_with(BINARY, 1, "[shard]\nfold_bytes = 1\n").await;
         let client = cluster.client().await;
         client.create_database("m").await.unwrap();
-        write(&client, ("cpu", "host"), 0..5, 0).await;
-        write(&client, ("http", "request_id"), 0..10_000, 0).await;
+        write(&client, "cpu", "host", 0..5, 0).await;
+        write(&client, "http", "request_id", 0..10_000, 0).await;
         client.close().await;
         wait_until("sizes that agree with du", async || {
             let (listed, status) =

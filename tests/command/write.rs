@@ -100,7 +100,8 @@ fn a_load_that_is_killed_again_and_again_goes_on() {
             content.push_str(&format!("broken {n}\ncpu,host=h0 n=\"{n}\" 5\nnow,n=k{n} v={n}i\n"));
         }
         let input = scene.file("in.lp", content.as_bytes());
-        let (state, rejects) = (scene.path("state"), scene.path("bad.lp"));
+        let state = scene.path("state");
+        let rejects = scene.path("bad.lp");
         let piped = ["write", "killed", "--state", text(&state), "--rejects", text(&rejects)];
         let piped = [&piped[..], &["--batch", "100", "--json"]].concat();
         let args = [&piped[..], &[text(&input)]].concat();
@@ -273,7 +274,8 @@ fn a_bad_line_costs_its_own_line_only() {
         let args = ["write", "db", text(&input), "--json", "--rejects", text(&rejects)];
         let ended = scene.cluster.quorate(&args).await;
         assert_eq!(ended.code, Some(1));
-        let (report, told) = (json(&ended.stdout), std::fs::read_to_string(&rejects).unwrap());
+        let report = json(&ended.stdout);
+        let told = std::fs::read_to_string(&rejects).unwrap();
         assert_eq!(report["points"], 400, "{report}\n{told}");
         assert_eq!(report["rejected"], 3, "{report}\n{told}");
         let rejected: Vec<&str> = told.lines().filter(|line| !line.starts_with('#')).collect();
@@ -437,7 +439,8 @@ fn a_load_that_waits_too_long_stops_and_goes_on_there() {
     real(async {
         let mut scene = Scene::start(&["db"]).await;
         let input = scene.file("in.lp", lines(0, 20_000).as_bytes());
-        let (state, rejects) = (scene.path("state"), scene.path("bad.lp"));
+        let state = scene.path("state");
+        let rejects = scene.path("bad.lp");
         let args = ["write", "db", text(&input), "--state", text(&state), "--rate", "20k"];
         let args = [&args[..], &["--batch", "200", "--timeout", "300ms", "--json"]].concat();
         let args = [&args[..], &["--rejects", text(&rejects), "--retry", "200ms"]].concat();

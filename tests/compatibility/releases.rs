@@ -50,7 +50,8 @@ const CONFIG: &str = "[handoff]\nmax_age_seconds = 1000000000\n";
 fn unpack(archive: &Path) -> TempDir {
     let root = extract(archive);
     for id in 1..=3 {
-        let (from, to) = (format!("n{id}"), format!("data-n{id}"));
+        let from = format!("n{id}");
+        let to = format!("data-n{id}");
         std::fs::rename(root.path().join(from), root.path().join(to)).unwrap();
     }
     root
@@ -266,7 +267,8 @@ fn is_parameter(word: &&str) -> bool {
 #[ignore = "slow"]
 fn every_released_subcommand_and_flag_is_still_there() {
     real(async {
-        let (mut present, mut gone) = (BTreeSet::new(), Vec::new());
+        let mut present = BTreeSet::new();
+        let mut gone = Vec::new();
         for line in include_str!("../released/api/cli.txt").lines() {
             let words: Vec<&str> = line.split(' ').skip_while(|word| *word == "quorate").collect();
             match words.last().copied().filter(is_parameter) {

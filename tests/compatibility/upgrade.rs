@@ -57,7 +57,8 @@ async fn refuses_what_it_does_not_know(raw: &Raw, client: &Client, nodes: &[Node
 }
 
 fn writers(client: &Client, ledger: &Arc<Ledger>) -> Vec<Writer> {
-    let (rows, pause) = (WRITERS.1, Duration::from_millis(20));
+    let rows = WRITERS.1;
+    let pause = Duration::from_millis(20);
     let start =
         |number| Writer::start(client, "db", number, rows, pause, WriteOptions::default(), ledger);
     (1..=WRITERS.0).map(start).collect()
@@ -89,7 +90,8 @@ fn a_cluster_is_upgraded_and_taken_back_under_writes_and_none_of_them_fails() {
         let client = cluster.client().await;
         let ids = cluster.ids();
         create_database(&client, "db", 3).await;
-        let (options, ledger) = (WriteOptions::default(), Arc::new(Ledger::new()));
+        let options = WriteOptions::default();
+        let ledger = Arc::new(Ledger::new());
         write(&client, "db", &[sample(0, 0)], &options, &ledger).await.unwrap();
         let writers = writers(&client, &ledger);
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
@@ -137,7 +139,8 @@ fn a_node_before_protocol_1_5_is_told_that_it_is_too_old_to_join() {
             raw.set_minor(minor);
             let connection = raw.connect(&client.map(), NodeId(1)).await;
             // Only members may forward a join, so a node that is new enough is refused too, and the cluster stays as it is.
-            let (addr, forwarded_for) = ("10.9.9.9:7100".to_owned(), Some("n8".to_owned()));
+            let addr = "10.9.9.9:7100".to_owned();
+            let forwarded_for = Some("n8".to_owned());
             let join = Join { addr, zone: None, instance: 9, forwarded_for, deadline_ms: 5_000 };
             let answer = connection.request(&join, Bytes::new(), Instant::now() + TIME_LIMIT).await;
             let Err(RequestError::Failure(failure)) = answer else { panic!("minor {minor}") };
@@ -155,7 +158,8 @@ fn processes_that_are_restarted_one_after_the_other_lose_no_write() {
         let client = cluster.client().await;
         let ids = cluster.ids();
         create_database(&client, "db", 3).await;
-        let (options, ledger) = (WriteOptions::default(), Arc::new(Ledger::new()));
+        let options = WriteOptions::default();
+        let ledger = Arc::new(Ledger::new());
         write(&client, "db", &[sample(0, 0)], &options, &ledger).await.unwrap();
         let writers = writers(&client, &ledger);
         let last = leader(&client, &ids).await;

@@ -50,7 +50,8 @@ fn a_dropped_database_leaves_all_disks_and_no_hint_brings_it_back() {
             assert_eq!(names(&cluster, node).len(), 2);
         }
         // One node has data, fresh and folded, and hints wait for it, when the database goes.
-        let (options, old) = (WriteOptions::default(), client.map());
+        let options = WriteOptions::default();
+        let old = client.map();
         write(&client, "db", &[sample(1, 2)], &all, &ledger).await.unwrap();
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[NodeId(1), NodeId(2)]).await;

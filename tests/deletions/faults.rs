@@ -93,9 +93,11 @@ async fn scan(connection: &Arc<Connection>, map: &ClusterMap, at: MetaIndex) -> 
         limit: 0,
         rows: 0,
     };
-    let (deadline, code) = (Instant::now() + TIME_LIMIT, |error: RequestError| error.code());
+    let deadline = Instant::now() + TIME_LIMIT;
+    let code = |error: RequestError| error.code();
     let stream = connection.open_stream_with(&request, &shard.epoch, deadline).await;
-    let (mut stream, mut series) = (stream.map_err(code)?, 0);
+    let mut stream = stream.map_err(code)?;
+    let mut series = 0;
     while let Some((rows, _)) = stream.next().await.map_err(code)? {
         series += rows.entries;
     }
@@ -164,7 +166,8 @@ fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understan
             let (written, payload) = answer.unwrap();
             assert!(written.highest_version >= newest);
 
-            let (mut covered, part) = (CoveredRows::default(), EncodedBatch::parse(part).unwrap());
+            let mut covered = CoveredRows::default();
+            let part = EncodedBatch::parse(part).unwrap();
             covered.add(&payload);
             let part = part.decode().unwrap();
             let covered: Vec<_> = covered.rows(&part).map(|(it, time)| (&it.key, time)).collect();
@@ -218,7 +221,8 @@ fn an_owner_that_has_not_heard_of_a_deletion_completes_no_quorum() {
 fn a_repeated_request_spares_later_writes_and_its_version_outlives_a_restart() {
     simulated(async {
         let (mut cluster, client) = begin(3905).await;
-        let (map, raw) = (client.map(), raw(&mut cluster, 3));
+        let map = client.map();
+        let raw = raw(&mut cluster, 3);
         let database = map.database_named("db").unwrap().id;
         let predicate = Predicate { measurement: Some("m".into()), ..Predicate::default() };
         let request = DeletionRequest { nonce: 7, database, predicate, drops: true };

@@ -44,19 +44,24 @@ fn a_search_by_time_version_and_id_finds_exactly_the_records_within_reach() {
     for step in 1..1_500 {
         // Some records take the place of an older one.
         let id = if below(9) == 0 { 1 + below(step) } else { step };
-        let (tags, from) = (conditions[below(3) as usize].clone(), step.cast_signed());
+        let tags = conditions[below(3) as usize].clone();
+        let from = step.cast_signed();
         let to = if below(200) == 0 { i64::MAX } else { from + 3 };
         set.insert(record(id, Predicate { tags, from, to, ..Predicate::default() })).unwrap();
         set.remove(&[DeletionId(below(3 * step))]);
 
-        let (first, lowest, after) =
-            (below(step).cast_signed(), Version(below(step) / 2), DeletionId(below(step) / 2));
+        let first = below(step).cast_signed();
+        let lowest = Version(below(step) / 2);
+        let after = DeletionId(below(step) / 2);
         let reach = Reach::of(&(first..=first + 5), lowest).after(after);
-        let mut near = Vec::from_iter(set.iter().filter(|it| {
-            it.id > after
-                && it.version >= lowest
-                && it.predicate().overlaps(POLICY, first, first + 6)
-        }));
+        let mut near: Vec<_> = set
+            .iter()
+            .filter(|it| {
+                it.id > after
+                    && it.version >= lowest
+                    && it.predicate().overlaps(POLICY, first, first + 6)
+            })
+            .collect();
         assert_eq!(Vec::from_iter(set.within(reach).map(|it| it.0)), near);
         near.retain(|it| it.predicate().tags != conditions[0]);
         assert_eq!(set.cover_within(POLICY, b"cpu,host=a", reach).deletions(), near);
@@ -65,13 +70,15 @@ fn a_search_by_time_version_and_id_finds_exactly_the_records_within_reach() {
     let mut loaded = Deletions::new(DatabaseId(1));
     set.iter().for_each(|it| loaded.insert(it.clone()).unwrap());
     assert_eq!(loaded.shared_weight(), set.shared_weight());
-    set.remove(&Vec::from_iter(loaded.iter().map(|it| it.id)));
+    set.remove(&loaded.iter().map(|it| it.id).collect::<Vec<_>>());
     assert!(set.shared_weight() == 0 && !set.concern(b"cpu"));
 }
 
 #[test]
 fn a_bound_covers_every_version_of_the_lower_ids_of_its_own_names() {
-    let (policy, measurement, field) = (Some(POLICY), Some("a b".into()), Some("f".into()));
+    let policy = Some(POLICY);
+    let measurement = Some("a b".into());
+    let field = Some("f".into());
     let drop = record(5, Predicate { policy, measurement, field, ..Predicate::default() });
     let mut set = Deletions::new(DatabaseId(1));
     set.insert(Deletion { retired: Deletion::all_up_to(FieldId(7)), ..drop }).unwrap();
@@ -83,8 +90,11 @@ fn a_bound_covers_every_version_of_the_lower_ids_of_its_own_names() {
         (1, "other", "f", 1, false),
         (2, r"a\ b", "f", 1, false),
     ] {
-        let (policy, series, late) = (PolicyId(policy), series.as_bytes(), Version(99));
-        let (id, name) = (FieldId(id), field.as_bytes());
+        let policy = PolicyId(policy);
+        let series = series.as_bytes();
+        let late = Version(99);
+        let id = FieldId(id);
+        let name = field.as_bytes();
         let cover = set.cover_within(policy, series, Reach::of(&(0..=0), late));
         assert_eq!(cover.covers(id, name, 0, late), is_covered);
         assert_eq!(set.may_cover_in((policy, series), late, [(id, name)].into_iter()), is_covered);

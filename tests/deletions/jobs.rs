@@ -40,7 +40,8 @@ async fn after_runs(client: &Client, copies: u32, hours: i64) {
     metadata.deletions.extend((0..hours).map(|hour| {
         let mut run = first.clone();
         run.request.nonce = hour.unsigned_abs().into();
-        (run.request.predicate.from, run.request.predicate.to) = (hour * HOUR, (hour + 1) * HOUR);
+        run.request.predicate.from = hour * HOUR;
+        run.request.predicate.to = (hour + 1) * HOUR;
         run
     }));
     let restore = admin.begin_restore(&metadata, &metadata.databases[0], "metrics", 1).await;
@@ -51,7 +52,8 @@ async fn after_runs(client: &Client, copies: u32, hours: i64) {
 async fn check_restore(client: &Client) {
     let dir = tempfile::tempdir().unwrap();
     backup(client, dir.path(), &BackupOptions::default()).await.unwrap();
-    let (database, rename) = (Some("metrics".to_owned()), Some("copy".to_owned()));
+    let database = Some("metrics".to_owned());
+    let rename = Some("copy".to_owned());
     let options = RestoreOptions { database, rename, ..RestoreOptions::default() };
     Restore::prepare(client, dir.path(), options).await.unwrap().run().await.unwrap();
     let points = async |database| export(client, database, None).await.unwrap();
@@ -64,7 +66,8 @@ async fn print_costs(client: &Client, first_hour: i64) {
         let counts = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         counts.split(' ').next().and_then(|ns| ns.parse::<u64>().ok()).unwrap_or(0) / 1_000
     };
-    let (mut costs, rounds) = ([0; 3], soak_or(1, 40));
+    let mut costs = [0; 3];
+    let rounds = soak_or(1, 40);
     for hour in (first_hour..).take(rounds) {
         for (step, cost) in costs.iter_mut().enumerate() {
             let before = used_us();
@@ -94,7 +97,8 @@ fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
         let mut cluster = Cluster::simulated(1, 7331).await;
         let (client, hours) = (cluster.client().await, soak_or(8_766, 87_660));
         after_runs(&client, 1, hours).await;
-        let (admin, map) = (client.admin(), client.map());
+        let admin = client.admin();
+        let map = client.map();
         let database = map.database_named("metrics").unwrap();
         let known = admin.deletion_set(database, None).await.unwrap();
         let in_ten_years = known.shared_weight() * 87_660 / known.len();
@@ -135,9 +139,10 @@ fn a_job_with_a_pattern_of_measurements_does_not_list_them_in_each_run() {
         let mut cluster = Cluster::simulated(1, 7336).await;
         let client = cluster.client().await;
         create_database(&client, "metrics", 1).await;
-        let lines = String::from_iter((0..50).map(|n| format!("tmp{n} v=1 1\n")));
+        let lines: String = (0..50).map(|n| format!("tmp{n} v=1 1\n")).collect();
         put(&client, "default", &(lines + "kept v=1 1")).await.unwrap();
-        let (map, mut weights) = (client.map(), Vec::new());
+        let map = client.map();
+        let mut weights = Vec::new();
         for times in ["time >= 0h AND time < 1h", "time >= 1h AND time < 2h"] {
             ql(&client, &format!("DELETE FROM /^tmp/ WHERE {times}")).await;
             let set = client.admin().deletion_set(&map.databases[0], None).await.unwrap();
@@ -155,7 +160,7 @@ fn a_job_with_a_pattern_of_measurements_does_not_list_them_in_each_run() {
 async fn rewrite(client: &Client, round: u32) {
     wait_for("a deletion", TIME_LIMIT, async || try_ql(client, "DELETE FROM top").await).await;
     let kind = if round.is_multiple_of(2) { "i" } else { "" };
-    let fields = Vec::from_iter((0..20).map(|n| format!("f{n}={round}{kind}"))).join(",");
+    let fields = (0..20).map(|n| format!("f{n}={round}{kind}")).collect::<Vec<_>>().join(",");
     put(client, "default", &format!("top {fields} {round}")).await.unwrap();
 }
 

@@ -172,7 +172,8 @@ impl State {
     }
 
     fn deletion_steps(self, scope: &Scope, next: &mut Vec<Self>) {
-        let (members, log) = (self.owners(scope, self.log), self.log + 1);
+        let members = self.owners(scope, self.log);
+        let log = self.log + 1;
         if self.deleted_at == NEVER {
             // A write that only a lost disk had is lost. If another copy of it is still on its way, that is a later write.
             let holders =
@@ -234,7 +235,8 @@ impl State {
             next.push(Self { log: self.log + 1, replaced_at: self.log + 1, ..self });
         }
         if scope.fault == Fault::OldCopy && self.before_copy.is_none() {
-            let (mut maps, stores) = (self.maps, self.stores | self.stored & 1);
+            let mut maps = self.maps;
+            let stores = self.stores | self.stored & 1;
             let before_copy = Some(std::mem::take(&mut maps[0]));
             next.push(Self { maps, before_copy, stores, ..self });
         }
@@ -291,7 +293,8 @@ impl State {
 /// Visits every state, the nearest first. Returns their number, and the first violation with its state.
 fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
     let mut seen = HashSet::from([State::new()]);
-    let (mut waiting, mut next) = (VecDeque::from([State::new()]), Vec::new());
+    let mut waiting = VecDeque::from([State::new()]);
+    let mut next = Vec::new();
     while let Some(state) = waiting.pop_front() {
         if let Some(violation) = state.violation(scope) {
             return (seen.len(), Some((violation, state)));

@@ -118,7 +118,8 @@ fn deleted_points_after_the_end_of_a_truncated_group_do_not_return_with_an_old_d
         let (mut cluster, client) = begin(plan, 3913, &["kept"]).await;
         let (kept, nodes) = (export(&client, "db", None).await.unwrap(), cluster.ids());
         let end = || client.map().shards().next().unwrap().group.end;
-        let (late, mut batch) = (end() - 1, Batch::new());
+        let late = end() - 1;
+        let mut batch = Batch::new();
         batch.push(&Point::builder("cpu").tag("host", "late").field("n", 1_i64).at(late).unwrap());
         client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
         cluster.node(THREE).fold().await;
@@ -134,7 +135,8 @@ fn deleted_points_after_the_end_of_a_truncated_group_do_not_return_with_an_old_d
             cluster.restart(node).await;
             cluster.wait_healthy(&client, &nodes).await;
         }
-        let (database, name) = ("db".to_owned(), "default".to_owned());
+        let database = "db".to_owned();
+        let name = "default".to_owned();
         let truncate = Change::TruncateGroups { database, name, at: EPOCH + 1 };
         client.admin().change_metadata(truncate).await.unwrap();
         wait_until("the truncation", async || end() < late).await;

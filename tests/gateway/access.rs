@@ -72,7 +72,8 @@ fn a_gateway_that_outlives_a_restore_of_all_directories_takes_the_restored_token
     const NODE: NodeId = NodeId(1);
     real(async {
         let mut cluster = start_cluster(1).await;
-        let (data, copy) = (cluster.data(NODE), cluster.root().join("copy"));
+        let data = cluster.data(NODE);
+        let copy = cluster.root().join("copy");
         let kept = token(&cluster, "kept", "write").await;
         cluster.back_up(NODE, &copy);
         for name in ["a", "b", "c", "d"] {

@@ -38,7 +38,11 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         };
         let means = async || {
             let rows = ql("SELECT v FROM means").await;
-            Vec::from_iter(rows.lines().skip(1).filter_map(|row| row.rsplit(',').next())).join(" ")
+            rows.lines()
+                .skip(1)
+                .filter_map(|row| row.rsplit(',').next())
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         let backfill = async |range: &[&str], flags: &[&str]| {
             let ended = cluster

@@ -142,7 +142,9 @@ async fn beside(what: &str, gateway: SocketAddr, allowed: &[u16], work: impl Fut
     };
     let others = async {
         let mut connection = Connection::open(gateway).await.unwrap();
-        let (mut slowest, mut stored, mut asked) = (Duration::ZERO, 0, 0);
+        let mut slowest = Duration::ZERO;
+        let mut stored = 0;
+        let mut asked = 0;
         while !is_over.get() {
             let begun = Instant::now();
             let answer = connection.ask(&point()).await.unwrap();
@@ -165,7 +167,8 @@ async fn large_bodies(gateway: SocketAddr) {
     let step = Arc::new(Barrier::new(GREEDY + 1));
     let mut senders = JoinSet::new();
     for _ in 0..GREEDY {
-        let (request, step) = (Arc::clone(&request), Arc::clone(&step));
+        let request = Arc::clone(&request);
+        let step = Arc::clone(&step);
         senders.spawn(async move {
             let mut connection = Connection::open(gateway).await.unwrap();
             let (most, last) = request.split_at(request.len() - 1);
@@ -252,7 +255,9 @@ async fn hang(gateway: SocketAddr, bytes: &'static [u8]) -> Vec<Option<Answer>> 
 /// has one notices.
 async fn connections(gateway: SocketAddr) {
     let ping = Request::new("GET /ping");
-    let (bytes, mut idle, mut busy) = (ping.bytes(), Vec::new(), Vec::new());
+    let bytes = ping.bytes();
+    let mut idle = Vec::new();
+    let mut busy = Vec::new();
     for _ in 0..150 {
         idle.push(served(gateway).await);
     }

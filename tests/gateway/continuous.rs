@@ -36,7 +36,7 @@ fn minutes(start: u64, count: u64) -> String {
 
 async fn values(client: &Client, measurement: &str) -> String {
     let rows = ql(client, &format!("SELECT v FROM long.{measurement}")).await;
-    Vec::from_iter(rows.lines().filter_map(|row| row.split(' ').nth(1))).join(" ")
+    rows.lines().filter_map(|row| row.split(' ').nth(1)).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -123,7 +123,8 @@ fn a_backfill_writes_the_past_and_a_failure_is_shown_until_it_is_made_up_for() {
             (next_round(&client).await, gateway(&client, GatewayConfig::default()).await);
         put(&client, "default", &minutes(start - 3 * 86_400, 3)).await.unwrap();
         ql(&client, &format!("{LONG}; {MINUTELY}")).await;
-        let (database, name) = ("metrics".to_owned(), "minutely".to_owned());
+        let database = "metrics".to_owned();
+        let name = "minutely".to_owned();
         let to = start.cast_signed() * 1_000_000_000;
         client.admin().define(Edit::Backfill { database, name, from: 0, to }).await.unwrap();
         sleep(MINUTE / 2).await;

@@ -46,10 +46,12 @@ fn every_target_is_right_after_gateways_and_nodes_were_killed_and_paused() {
             GatewayProcess::start(&cluster, &[]).await,
         ];
         ql(&client, QUERIES).await;
-        let (start, stop) = (now(&client), CancellationToken::new());
+        let start = now(&client);
+        let stop = CancellationToken::new();
         let writing = async {
             for count in (1_u64..).take_while(|_| !stop.is_cancelled()) {
-                let (now, host) = (now(&client), count % 7);
+                let now = now(&client);
+                let host = count % 7;
                 let late = start + count * 7_919 % (now - start + 1);
                 let lines =
                     format!("m,h={host} v={count}i {now}\nm,h=late{host} v={count}i {late}");

@@ -147,7 +147,8 @@ fn each_run_replaces_the_forecasts_of_the_run_before_and_nothing_else_does() {
             scene.ql(&select("hand", &condition)).await;
             scene.values("SELECT v FROM long.hand").await.unwrap()
         };
-        let (query, results) = (select("run", ""), "SELECT v FROM long.run");
+        let query = select("run", "");
+        let results = "SELECT v FROM long.run";
         scene
             .ql(&format!("CREATE CONTINUOUS QUERY c ON metrics RESAMPLE FOR 5m BEGIN {query} END"))
             .await;

@@ -13,8 +13,9 @@ fn a_filled_window_depends_only_on_the_time_back_to_its_value() {
     simulated(async {
         // A short list of deleted groups must not hide a loss.
         let plan = Plan::of(1).configured(|_, config| {
-            (config.retention_grace_s, config.retention_check_s, config.tombstone_keep_s) =
-                (0, 1, 0);
+            config.retention_grace_s = 0;
+            config.retention_check_s = 1;
+            config.tombstone_keep_s = 0;
         });
         let scene = Scene::of(plan, 9911).await;
         scene.ql("CREATE RETENTION POLICY raw ON metrics DURATION 7d REPLICATION 1 SHARD DURATION 1h").await;
@@ -144,7 +145,7 @@ fn runs_that_cannot_be_joined_share_their_steps_and_keep_their_results() {
         let line = |at: u64| {
             format!("m,h={} v={}i,w={at}i {}\n", at % 2, at * 7 % 10, start + at * at * 1_500)
         };
-        scene.put("default", &String::from_iter((0..14).map(line))).await;
+        scene.put("default", &(0..14).map(line).collect::<String>()).await;
         for (name, hours, columns, condition) in [
             ("resets", 1, "non_negative_difference(last(*))", "h != ''"),
             ("sums", 3, "cumulative_sum(mean(v))", "w != 8"),
@@ -185,7 +186,7 @@ fn quiet_measurements_share_the_reads_of_their_look_back() {
             "SELECT mean(v) FROM /^m/ WHERE time >= {end}s AND time < {}s GROUP BY time(1m) fill(previous, 30d)",
             end + 60
         );
-        let expected = Vec::from_iter((0..200).map(|at| format!("{at}.0"))).join(" ");
+        let expected = (0..200).map(|at| format!("{at}.0")).collect::<Vec<_>>().join(" ");
         assert_eq!(scene.values(&select).await.unwrap(), expected);
         let plan = scene.ql(&format!("EXPLAIN ANALYZE {select}")).await;
         let requests =

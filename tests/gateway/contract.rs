@@ -136,7 +136,8 @@ async fn large_bodies(gateway: SocketAddr) {
     let answer = ask(gateway, &write.clone().body(body(25_000_000))).await.unwrap();
     assert_eq!((answer.status, answer.text().as_str()), (204, ""));
 
-    let (large, unpacked) = (body(33 * MIB), gzip(body(65 * MIB).as_bytes()));
+    let large = body(33 * MIB);
+    let unpacked = gzip(body(65 * MIB).as_bytes());
     for (what, request) in [
         ("with its length", write.clone().body(large.as_str())),
         ("in chunks", write.clone().body(large.as_str()).chunked(MIB)),

@@ -124,7 +124,8 @@ fn batches_that_wait_for_the_cluster_count_against_the_buffer() {
         cluster.isolate(NodeId(1));
         let mut senders = JoinSet::new();
         for _ in 0..10 {
-            let (addr, request) = (gateway.addr(), request.clone());
+            let addr = gateway.addr();
+            let request = request.clone();
             senders.spawn(async move { ask(addr, &request).await.unwrap() });
         }
         let answers = senders.join_all().await;

@@ -175,7 +175,7 @@ impl Scene {
     /// The last column of all rows, separated by spaces.
     pub async fn values(&self, select: &str) -> Result<String, String> {
         let rows = try_ql(&self.client, select).await?;
-        Ok(Vec::from_iter(rows.lines().filter_map(|row| row.rsplit(' ').next())).join(" "))
+        Ok(rows.lines().filter_map(|row| row.rsplit(' ').next()).collect::<Vec<_>>().join(" "))
     }
 
     /// Waits until a statement gives these values.
@@ -208,7 +208,8 @@ impl Scene {
         // The range of an earlier backfill would only continue that one.
         pass(1).await;
         let [from, to] = [from, self.now()].map(|time| (time * SECOND).cast_signed());
-        let (database, name) = ("metrics".to_owned(), query.to_owned());
+        let database = "metrics".to_owned();
+        let name = query.to_owned();
         self.client.admin().define(Edit::Backfill { database, name, from, to }).await.unwrap();
         wait_until("the end of the backfill", async || {
             self.state(query).await["backfill_percent"].is_null()

@@ -204,12 +204,13 @@ impl World {
 
     /// Writes a raw point through one of the writers, or through the user's own client.
     async fn put(&mut self, writer: Option<usize>, point: Key, level: Level) {
-        let (value, name) =
-            (self.value(), writer.map_or("user", |at| ["sender", "fast", "slow"][at]));
+        let value = self.value();
+        let name = writer.map_or("user", |at| ["sender", "fast", "slow"][at]);
         let client = writer.map_or(&self.scene.client, |at| &self.writers[at].client);
         let is_stored = write(client, "metrics", point, value, level).await;
         assert!(is_stored || writer.is_some(), "{point:?} is covered by the user's own deletion");
-        let (time, end) = (self.since(point.1), if is_stored { "" } else { ", which is refused" });
+        let time = self.since(point.1);
+        let end = if is_stored { "" } else { ", which is refused" };
         self.tell(&format!("{name} writes {value} to {:?} at {time}{end}", point.0));
         if name == "fast" {
             self.blur();
@@ -224,7 +225,7 @@ impl World {
     }
 
     fn some_point(&self) -> Key {
-        let all = Vec::from_iter(self.model.points.keys().copied());
+        let all: Vec<_> = self.model.points.keys().copied().collect();
         self.dice.one(&all).unwrap_or((SOURCES[0], self.old))
     }
 
@@ -237,7 +238,8 @@ impl World {
 
     /// Up to four late points, no two of which meet in a result. Only the user's own client may overwrite a point.
     fn late_points(&mut self, before: u64, may_overwrite: bool) -> Vec<Key> {
-        let (focus, mut points) = (self.focus.take(), Vec::<Key>::new());
+        let focus = self.focus.take();
+        let mut points = Vec::<Key>::new();
         for number in 0..2 + self.dice.below(3) {
             let any = self.dice.one(&SOURCES).unwrap();
             let ((measurement, host), time) = match (focus, self.dice.below(6)) {
@@ -275,8 +277,8 @@ impl World {
             (None, true) => format!("DROP MEASUREMENT {name}"),
             (Some(own), true) => format!("DROP SERIES FROM {name} WHERE {own}"),
             (own, false) => {
-                let (own, Range { start, end }) =
-                    (own.map(|it| it + " AND ").unwrap_or_default(), times);
+                let own = own.map(|it| it + " AND ").unwrap_or_default();
+                let Range { start, end } = times;
                 self.tell(&format!("the times are {}..{}", self.since(*start), self.since(*end)));
                 format!("DELETE FROM {name} WHERE {own}time >= {start}s AND time < {end}s")
             }
@@ -413,7 +415,8 @@ impl World {
 
     async fn put_without_a_node(&mut self, points: &[Key]) {
         let nodes = self.scene.cluster.ids();
-        let (node, crashes) = (self.dice.one(&nodes).unwrap(), self.dice.below(2) == 0);
+        let node = self.dice.one(&nodes).unwrap();
+        let crashes = self.dice.below(2) == 0;
         self.tell(&format!("node {node} {}", if crashes { "crashes" } else { "stops" }));
         if crashes {
             self.scene.cluster.crash(node, Keep::Synced);
@@ -468,7 +471,8 @@ impl World {
         if !is_unwatched {
             self.settle().await;
         }
-        let (now, fault) = (self.scene.now(), self.dice.below(if is_unwatched { 6 } else { 10 }));
+        let now = self.scene.now();
+        let fault = self.dice.below(if is_unwatched { 6 } else { 10 });
         for measurement in ["cpu", "mem"] {
             let host = self.dice.one(&["a", "b"]).unwrap();
             self.put(None, ((measurement, host), now), Level::Quorum).await;
@@ -519,7 +523,8 @@ async fn sequence(seed: u64) {
     for state in world.scene.states().await.unwrap() {
         assert!(state["error"].is_null(), "{state}");
     }
-    let ((all, open), took) = (world.model.counts(), world.since(world.scene.now()));
+    let (all, open) = world.model.counts();
+    let took = world.since(world.scene.now());
     println!(
         "seed {seed}: {took} s, and {all} results, of which {open} have several permitted values"
     );

@@ -148,7 +148,8 @@ fn lines_that_do_not_parse_count_as_refused_points() {
     real(async {
         let cluster = start_cluster(1).await;
         let mut gateway = GatewayProcess::start(&cluster, &[]).await;
-        let (mixed, many) = ("room t=21 1\nroom t=NaN 2\nroom t= 3", "room\n".repeat(100));
+        let mixed = "room t=21 1\nroom t=NaN 2\nroom t= 3";
+        let many = "room\n".repeat(100);
         let refused = async |reason: &str| {
             let name = format!(r#"quorate_gateway_refused_points_total{{reason="{reason}"}}"#);
             metric(gateway.addr(), &name).await
@@ -169,7 +170,7 @@ fn lines_that_do_not_parse_count_as_refused_points() {
         // The first refusal is logged at once, and the others together within a minute or at the stop.
         gateway.terminate().await;
         let log = gateway.log();
-        let lines = Vec::from_iter(log.lines().filter(|it| it.contains(r#"reason="malformed""#)));
+        let lines: Vec<_> = log.lines().filter(|it| it.contains(r#"reason="malformed""#)).collect();
         let count =
             |line: &&str| line.split_once("refused=")?.1.split(' ').next()?.parse::<u32>().ok();
         assert_eq!(lines.iter().filter_map(count).sum::<u32>(), 104, "{log}");

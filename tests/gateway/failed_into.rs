@@ -87,7 +87,8 @@ fn a_limit_a_deadline_and_a_kill_give_the_count_and_warn_of_a_second_run() {
             });
             let error = ended.unwrap_err();
             let Error::Unfinished { written, .. } = error else { panic!("{error}") };
-            let (said, stored) = (error.to_string(), written.rows + written.uncertain_rows);
+            let said = error.to_string();
+            let stored = written.rows + written.uncertain_rows;
             assert!(said.contains(cause) && written.rows.min(written.uncertain_rows) > 0, "{said}");
             let count = format!("SELECT count({field}) FROM m, long.m");
             assert_eq!(scene.values(&count).await.unwrap(), stored.to_string());
@@ -106,7 +107,8 @@ fn refused_and_expired_rows_do_not_count() {
     simulated(async {
         let scene = Scene::start(10_202).await;
         scene.ql("CREATE RETENTION POLICY day ON metrics DURATION 1d REPLICATION 1").await;
-        let (new, old) = (scene.now() - HOUR, scene.now() - 99 * HOUR);
+        let new = scene.now() - HOUR;
+        let old = scene.now() - 99 * HOUR;
         scene.put("default", &format!("m v=1 {old}\nm v=2 {new}\nn v=3 {new}")).await;
         scene.put("day", &format!("n v=true {new}")).await;
         for source in ["m", "m, n"] {

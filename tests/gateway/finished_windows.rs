@@ -85,7 +85,8 @@ fn only_results_that_have_changed_are_forwarded_again() {
             (Scene::start(6204).await, UdpSocket::bind("127.0.0.1:0").unwrap());
         socket.set_nonblocking(true).unwrap();
         let forwarded = || {
-            let (mut datagram, mut text) = ([0; 4_096], String::new());
+            let mut datagram = [0; 4_096];
+            let mut text = String::new();
             while let Ok(length) = socket.recv(&mut datagram) {
                 text += str::from_utf8(&datagram[..length]).unwrap();
             }

@@ -30,7 +30,8 @@ async fn first_result(scene: &Scene) -> u64 {
 /// Whether a run misses a point of one owner depends on the owners that it reads, so each node is cut off in turn.
 async fn one_owner_has_the_point_first(mut scene: Scene, spread: impl AsyncFn(&Scene, NodeId)) {
     first_result(&scene).await;
-    let (nodes, mut expected) = (scene.cluster.ids(), "1".to_owned());
+    let nodes = scene.cluster.ids();
+    let mut expected = "1".to_owned();
     for node in &nodes {
         let sender = scene.host(0).await;
         scene.cluster.wait_up(&sender.client, &nodes).await;
@@ -66,7 +67,8 @@ fn a_point_that_arrives_by_a_repair_is_counted() {
     simulated(async {
         let without_hints = plan(3).configured(|_, config| config.handoff.max_bytes = 1);
         one_owner_has_the_point_first(Scene::of(without_hints, 6222).await, async |scene, has| {
-            let (admin, map) = (scene.client.admin(), scene.client.map());
+            let admin = scene.client.admin();
+            let map = scene.client.map();
             for place in map.shards() {
                 for node in place.shard.owners.iter().filter(|node| **node != has) {
                     wait_until("a repair", async || {
@@ -135,7 +137,8 @@ fn late_points_are_found_after_disks_were_replaced_and_a_correction_stays() {
 fn a_result_outlives_the_only_copy_of_its_source() {
     simulated(async {
         let plan = plan(1).configured(|_, config| {
-            (config.journal.idle_trim_ms, config.shard.fold_age_ms) = (1_000, 100);
+            config.journal.idle_trim_ms = 1_000;
+            config.shard.fold_age_ms = 100;
         });
         let (mut scene, node) = (Scene::of(plan, 6226).await, NodeId(1));
         let start = first_result(&scene).await;
@@ -183,7 +186,7 @@ fn late_points_of_many_measurements_take_few_requests_and_a_correction_stays() {
         let lines = |from: u64, time: u64| {
             let line =
                 |n: u64| format!("m{}{},h=a{n} v=1i {time}\n", n / 2, ["", "!"][n as usize % 2]);
-            String::from_iter((from..200).map(line))
+            (from..200).map(line).collect::<String>()
         };
         let results = "SELECT v FROM long./m/";
         scene.put("default", &lines(0, start)).await;

@@ -115,7 +115,8 @@ struct Scene {
 impl Scene {
     async fn new(seed: u64, minors: &[u16], max_part_rows: usize) -> Self {
         let plan = Plan::of(minors.len() as u64).configured(|_, config| {
-            (config.shard.max_series_per_database, config.future_limit_s) = (SERIES, 14 * 86_400);
+            config.shard.max_series_per_database = SERIES;
+            config.future_limit_s = 14 * 86_400;
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         for (node, minor) in cluster.ids().into_iter().zip(minors).filter(|it| *it.1 < MINOR) {
@@ -148,22 +149,23 @@ impl Scene {
     }
 
     /// Returns a line that sets `w0`, and applies it to the model.
-    fn set(&mut self, (series, time): (u64, i64), value: u64) -> String {
+    fn set(&mut self, series: u64, time: i64, value: u64) -> String {
         self.model.entry((series, time)).or_default().insert("w0".to_owned(), value.to_string());
         format!("m,__name__=m,h={series} w0={value} {time}\n")
     }
 
     /// Draws the lines of a round, and applies the good ones to the model.
     fn draw(&mut self, dice: &Dice, way: Way, round: i64) -> Lines {
-        let (mut lines, start) = (Lines::default(), self.start);
+        let mut lines = Lines::default();
+        let start = self.start;
         for series in 0..SERIES {
             if way == Way::Raised {
-                lines.earlier += &self.set((series, start), 1_000);
+                lines.earlier += &self.set(series, start, 1_000);
             } else if way == Way::Again {
                 let line = format!("m,__name__=m,h={series} w0=1000,gone=true {start}\n");
                 lines.refused += &line;
                 lines.text += &line;
-                lines.text += &self.set((series, start), 0);
+                lines.text += &self.set(series, start, 0);
             }
         }
         let count = if way == Way::Large { 750 } else { 64 };
@@ -175,7 +177,7 @@ impl Scene {
             }
         }
         if way == Way::Raised {
-            lines.later = self.set((0, round * WEEK), 0);
+            lines.later = self.set(0, round * WEEK, 0);
         }
         lines
     }
@@ -183,7 +185,8 @@ impl Scene {
     /// Draws one of so many `choices` of times and of fields. Returns the line, and whether it is good.
     fn draw_line(&mut self, dice: &Dice, way: Way, round: i64, choices: u64) -> (String, bool) {
         let value = || dice.below(1_000).to_string();
-        let (mut series, mut extra) = (dice.below(SERIES), "");
+        let mut series = dice.below(SERIES);
+        let mut extra = "";
         let mut time = self.start + dice.below(choices) as i64;
         let mut fields = BTreeMap::from([(format!("w{}", dice.below(2)), value())]);
         if dice.below(3) == 0 {
@@ -198,7 +201,8 @@ impl Scene {
             // These lines get no group.
             2 => time = self.start + 9 * WEEK,
             3..6 => {
-                (series, time) = (0, self.start);
+                series = 0;
+                time = self.start;
                 extra = if is_mixed() { ",v=9007199254740993i,t=1" } else { ",v=true,t=1" };
             }
             // These lines need a new group.
@@ -245,7 +249,8 @@ impl Scene {
 
     /// Writes lines, and returns how many are refused, if the sender learns that.
     async fn send(&self, way: Way, lines: &Lines, ahead: &Client) -> Option<usize> {
-        let (client, rows) = (&self.client, batch(&lines.text));
+        let client = &self.client;
+        let rows = batch(&lines.text);
         match way {
             Way::Write | Way::Raised => {}
             Way::Resend => self.cluster.isolate(leader(client, &self.cluster.ids()).await),
@@ -297,7 +302,9 @@ impl Scene {
         rows: &Batch,
         ahead: &Client,
     ) -> Result<Receipt, WriteError> {
-        let (client, earlier, later) = (&self.client, batch(&lines.earlier), batch(&lines.later));
+        let client = &self.client;
+        let earlier = batch(&lines.earlier);
+        let later = batch(&lines.later);
         let all = WriteOptions::at(Level::All);
         let patient = WriteOptions { retry_for: TIME_LIMIT, ..all.clone() };
         let hasty = WriteOptions { timeout: Duration::from_millis(200), ..all };
@@ -339,7 +346,7 @@ impl Scene {
         let mut files = disk.paths();
         files.retain(|path| path.extension().is_some_and(|it| it == "lp"));
         files.sort();
-        let saved = Vec::from_iter(files.iter().flat_map(|path| disk.content(path).unwrap()));
+        let saved: Vec<_> = files.iter().flat_map(|path| disk.content(path).unwrap()).collect();
         let saved = String::from_utf8(saved).unwrap();
         assert_eq!(values_by_point(&saved), values_by_point(refused), "{saved}");
         writer.spool().refused as usize
@@ -392,7 +399,7 @@ fn values_by_point(lines: &str) -> BTreeMap<(&str, &str), Vec<&str>> {
 }
 
 fn field_set(fields: &BTreeMap<String, String>) -> String {
-    Vec::from_iter(fields.iter().map(|(name, value)| format!("{name}={value}"))).join(",")
+    fields.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
 }
 
 /// The number of points that an answer refuses for good.
@@ -462,7 +469,8 @@ fn named_rows_take_one_pass_and_rows_that_are_not_judged_are_not_refused() {
         simulated(async move {
             let scene = Scene::new(7450, &[minor], 10_000).await;
             let lines = |n| {
-                let (near, far) = (scene.start + n, scene.start + WEEK - n);
+                let near = scene.start + n;
+                let far = scene.start + WEEK - n;
                 format!(
                     "m,__name__=m,h=0 v=1 {near}\nm,new={n} v=1 {near}\nm,__name__=m,h=0 v=1 {far}\n"
                 )
@@ -503,7 +511,8 @@ fn a_row_that_only_a_minority_refuses_is_stored() {
         let now = cluster.client_env().clock.wall_ns() as i64;
         let client = cluster.client().await;
         create_database(&client, "metrics", 3).await;
-        let (past, future) = (now - DAY / 1_000, now + DAY / 24);
+        let past = now - DAY / 1_000;
+        let future = now + DAY / 24;
         let first = batch(&format!("known v=0 {past}"));
         client.write("metrics", &first, client.options()).await.unwrap();
         let all = WriteOptions::at(Level::All);
@@ -536,7 +545,7 @@ fn a_field_that_is_refused_or_dropped_lets_no_earlier_line_win() {
         client.resend("metrics", &rows, &error, options).await.unwrap_err();
 
         let stored = export(&client, "metrics", None).await.unwrap();
-        let stored = Vec::from_iter(stored.lines().filter(|line| line.ends_with(" 1")));
+        let stored: Vec<_> = stored.lines().filter(|line| line.ends_with(" 1")).collect();
         assert_eq!(stored, ["full t=21 1", "m t=21 1"]);
         cluster.finish().await;
     });

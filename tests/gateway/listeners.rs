@@ -92,7 +92,8 @@ fn graphite_and_collectd_are_stored_beside_what_is_refused() {
     real(async {
         let cluster = start_cluster(1).await;
         let client = cluster.client().await;
-        let (graphite, collectd) = (free("127.0.0.53"), free("127.0.0.54"));
+        let graphite = free("127.0.0.53");
+        let collectd = free("127.0.0.54");
         let types = cluster.root().join("types");
         std::fs::create_dir(&types).unwrap();
         std::fs::write(types.join("types.db"), TYPES).unwrap();
@@ -217,7 +218,7 @@ fn a_stop_during_an_outage_logs_every_point_that_is_left() {
         );
         let mut gateway = start(&cluster, &settings).await;
         cluster.kill(NodeId(1)).await;
-        let lines = String::from_iter((0..7_000).map(|at| format!("a.b 1 {at}\n")));
+        let lines: String = (0..7_000).map(|at| format!("a.b 1 {at}\n")).collect();
         let mut stream = TcpStream::connect(graphite).await.unwrap();
         stream.write_all((lines + "unfinished").as_bytes()).await.unwrap();
         drop(stream);

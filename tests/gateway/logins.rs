@@ -64,7 +64,8 @@ fn a_fleet_costs_one_hash_and_each_new_wrong_password_another() {
 
         // Over its limit, an address gets in only if it has shown the password before.
         for (host, afterwards) in [(600, 204), (601, 503)] {
-            let (before, mut wrong) = (hashes(), 0);
+            let before = hashes();
+            let mut wrong = 0;
             while write(&scene, host, "boss", &format!("{host}-{wrong}")).await == 401 {
                 wrong += 1;
                 assert!(wrong < 10, "there is no limit");
@@ -82,9 +83,9 @@ fn a_fleet_costs_one_hash_and_each_new_wrong_password_another() {
 #[ignore = "slow"]
 fn right_passwords_that_cannot_be_checked_in_time_are_not_counted_as_wrong() {
     simulated(async {
-        let users = Vec::from_iter((0..8).map(|at| format!("u{at}")));
+        let users: Vec<_> = (0..8).map(|at| format!("u{at}")).collect();
         let create = |it| format!("CREATE USER {it} WITH PASSWORD 'pw' WITH ALL PRIVILEGES;");
-        let scene = closed(6502, &String::from_iter(users.iter().map(create))).await;
+        let scene = closed(6502, &users.iter().map(create).collect::<String>()).await;
         let all = async || join_all(users.iter().map(|user| write(&scene, 0, user, "pw"))).await;
         scene.cluster.net().partition(scene.gateways[0].1.addr, host(scene.cluster.ids()[0]));
         for _ in 0..10 {

@@ -85,7 +85,8 @@ impl Scene {
 
     /// Lets something happen, and ends it once the senders have met it.
     async fn suffer(&mut self, event: Event, nodes: &[NodeId]) {
-        let (first, majority) = (nodes[0], &nodes[..2]);
+        let first = nodes[0];
+        let majority = &nodes[..2];
         match event {
             Event::NodeKilled => {
                 self.cluster.kill(first).await;

@@ -83,7 +83,8 @@ fn remote_write_counts_exactly_what_is_stored_in_every_answer() {
             let written = answer.header("x-prometheus-remote-write-samples-written");
             (answer.status, written.map(|count| count.parse::<u32>().unwrap()))
         };
-        let (one, exemplar) = (sample(1_f64.to_bits(), 1), fixed(2, 0));
+        let one = sample(1_f64.to_bits(), 1);
+        let exemplar = fixed(2, 0);
         let two = [one.clone(), sample(STALE, 2)].concat();
         assert_eq!(send(second_version("metrics", &two)).await, (204, Some(2)));
         let series = "up,__escaped__=p,__name__=up,p=a%0Ab";

@@ -20,7 +20,8 @@ fn a_running_total_goes_on_while_yesterday_expires() {
     simulated(async {
         let scene = Scene::start(7401).await;
         scene.ql("CREATE RETENTION POLICY raw ON metrics DURATION 1d REPLICATION 1").await;
-        let (now, totals) = (scene.now(), "SELECT x FROM long./.*/");
+        let now = scene.now();
+        let totals = "SELECT x FROM long./.*/";
         scene.put("raw", &format!("m w=1 {}\nm w=3 {}", now - 30, now - 20)).await;
         for (name, column, source) in [
             ("area", "integral(w, 1s)", "raw.m"),

@@ -92,7 +92,8 @@ impl GatewayProcess {
     /// One more node, with a gateway in its process.
     pub async fn in_a_node(cluster: &Processes, name: &str) -> Self {
         cluster.issue_node(name);
-        let (data, first) = (cluster.root().join(name), cluster.addr(cluster.ids()[0]));
+        let data = cluster.root().join(name);
+        let first = cluster.addr(cluster.ids()[0]);
         let mut before = cluster.node_args(name, "127.0.0.1:0", &data, &["--join", first]);
         before.push("--gateway".into());
         Self::launch(cluster, name, BINARY, before, Vec::new()).await
@@ -105,7 +106,8 @@ impl GatewayProcess {
         before: Vec<OsString>,
         after: Vec<OsString>,
     ) -> Self {
-        let (addr, log) = (ANYWHERE.parse().unwrap(), cluster.root().join(format!("{name}.log")));
+        let addr = ANYWHERE.parse().unwrap();
+        let log = cluster.root().join(format!("{name}.log"));
         let mut gateway = Self { program, before, after, addr, log, child: None };
         gateway.restart().await;
         gateway

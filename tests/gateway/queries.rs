@@ -162,7 +162,8 @@ fn a_query_has_its_own_time_limit_and_ends_when_its_client_leaves_or_stops_readi
         let one_at_once = limited(Limits { max_running: 1, max_waiting: 0, ..Limits::default() });
         let config = GatewayConfig { body_timeout_ms: 2_000, ..one_at_once };
         let narrow = gateway(&client, config.clone()).await;
-        let (addr, small) = (narrow.addr(), "SELECT v FROM m");
+        let addr = narrow.addr();
+        let small = "SELECT v FROM m";
         load(addr).await;
 
         let mut stalled = Connection::open(addr).await.unwrap();

@@ -45,7 +45,8 @@ async fn write(gateway: SocketAddr, lines: &[String]) -> Answer {
 
 /// Fails unless an answer says that so many points were refused, and why.
 fn check_refusal(answer: &Answer, reason: &str, points: usize) {
-    let (status, error) = (answer.status, answer.error());
+    let status = answer.status;
+    let error = answer.error();
     assert_eq!(status, 400, "{error}");
     assert!(error.starts_with(&format!("partial write: {reason}")), "{error}");
     assert!(error.ends_with(&format!(" dropped={points}")), "{error}");
@@ -165,7 +166,8 @@ fn a_new_group_that_reaches_into_the_future_is_made_for_the_points_before_that()
         let (cluster, last) = start_with_last_time().await;
         let settings = [PATIENT, "shared_points = 0\n"].concat();
         let gateway = GatewayProcess::narrow(&cluster, &settings).await;
-        let (beyond, near) = (at(last + DAY), at(last - DAY));
+        let beyond = at(last + DAY);
+        let near = at(last - DAY);
         let answer = write(gateway.addr(), &[beyond, near.clone()]).await;
         check_refusal(&answer, FUTURE, 1);
         check_stored(&cluster, &BTreeSet::from([near])).await;
@@ -176,7 +178,8 @@ fn a_new_group_that_reaches_into_the_future_is_made_for_the_points_before_that()
 fn a_time_too_far_in_the_future_costs_no_other_point_its_place() {
     real(async {
         let (cluster, last) = start_with_last_time().await;
-        let (near, beyond) = (last - DAY, last + DAY);
+        let near = last - DAY;
+        let beyond = last + DAY;
         // The year 2200, for which there is no group.
         let far = 7_258_118_400 * SECOND;
         let mut stored = BTreeSet::new();

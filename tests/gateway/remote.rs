@@ -22,10 +22,13 @@ const FUTURE: u64 = 7_258_118_400_000;
 
 /// A request with one sample of each of these series, and the lines that they become.
 fn scrape(series: Range<u64>, round: u64) -> (Vec<u8>, Vec<String>) {
-    let (mut body, mut lines) = (Vec::new(), Vec::new());
+    let mut body = Vec::new();
+    let mut lines = Vec::new();
     for at in series {
-        let (name, host) = (format!("m{}", at % 5), format!("host-{at:040}"));
-        let (value, time) = (100_000 * round + at, EPOCH + round);
+        let name = format!("m{}", at % 5);
+        let host = format!("host-{at:040}");
+        let value = 100_000 * round + at;
+        let time = EPOCH + round;
         body.extend(sample(
             &[("__name__", &name), ("host", &host)],
             (value as f64).to_bits(),
@@ -67,7 +70,8 @@ async fn scrape_together(gateway: SocketAddr) -> BTreeSet<String> {
     let mut senders = JoinSet::new();
     for sender in 0..6 {
         senders.spawn(async move {
-            let (first, mut sent) = (400 * sender, Vec::new());
+            let first = 400 * sender;
+            let mut sent = Vec::new();
             for round in 3 * sender..3 * sender + 3 {
                 let count = if sender == 5 { 5_500 } else { 900 };
                 let (mut body, lines) = scrape(first..first + count, round);

@@ -96,7 +96,7 @@ fn a_stream_may_stay_unread_while_prometheus_waits_for_its_other_selectors() {
         let id = "x".repeat(8_000);
         let line = |at| format!("up,job=a,id={at}{id} value=1 {START}\n");
         let write = Request::new("POST /write?db=metrics&precision=ms")
-            .body(String::from_iter((0..800).map(line)));
+            .body((0..800).map(line).collect::<String>());
         assert_eq!(ask(server.addr(), &write).await.unwrap().status, 204);
 
         let mut late = Connection::open(server.addr()).await.unwrap();

@@ -64,7 +64,8 @@ pub struct Sender {
 
 impl Sender {
     pub fn start(gateway: SocketAddr, number: usize, habit: Habit) -> Self {
-        let (stop, (tell, met)) = (CancellationToken::new(), watch::channel(Met::default()));
+        let stop = CancellationToken::new();
+        let (tell, met) = watch::channel(Met::default());
         let work = Work { gateway, number, habit, connection: None, tell };
         let task = tokio::spawn(work.run(stop.clone()));
         Self { stop, met, task }
@@ -158,6 +159,8 @@ fn check_refusal(answer: &Answer) {
 
 /// A point of a sender, as it is sent and as it is exported.
 fn line(sender: usize, point: usize) -> String {
-    let (series, level, time) = (point % 5, point as f64 / 4.0, EPOCH + point as i64 * 1_000);
+    let series = point % 5;
+    let level = point as f64 / 4.0;
+    let time = EPOCH + point as i64 * 1_000;
     format!("tank,sender=s{sender},series=t{series} level={level},number={point}i {time}")
 }

@@ -29,7 +29,8 @@ use super::{distance::gateway, http::ask, queries::query};
 async fn server(statuses: &'static [&'static str]) -> (String, Arc<Mutex<Vec<String>>>) {
     let (listener, requests) =
         (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<Mutex<Vec<String>>>::default());
-    let (url, seen) = (format!("http://{}", listener.local_addr().unwrap()), Arc::clone(&requests));
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let seen = Arc::clone(&requests);
     tokio::spawn(async move {
         for status in statuses.iter().chain(statuses.last().into_iter().cycle()) {
             let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());

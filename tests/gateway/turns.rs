@@ -15,7 +15,8 @@ use super::downsampling::{MINUTE, RESULTS, SECOND, SUMS, Scene, pass, plan};
 
 /// Asks for the turn as a gateway of 0.1.3 does.
 async fn ask_as_earlier(scene: &Scene) -> Result<(), Code> {
-    let (name, progress) = ("earlier".to_owned(), Vec::new());
+    let name = "earlier".to_owned();
+    let progress = Vec::new();
     let change = Change::Run { runner: 13, name, for_ns: 18 * SECOND, progress };
     scene.client.admin().change_metadata(change).await.map(drop).map_err(|error| error.code())
 }
@@ -85,7 +86,8 @@ fn a_gateway_keeps_the_turn_with_a_majority_and_the_gap_after_it_is_counted() {
             .await;
         assert_eq!(scene.runner().await, 0);
         scene.add_gateway(0).await;
-        let (first, nodes) = (scene.gateways[0].1.addr, scene.cluster.ids());
+        let first = scene.gateways[0].1.addr;
+        let nodes = scene.cluster.ids();
         let turn = async || {
             let known = scene.client.admin().definitions().await.unwrap();
             known.runs.turn.map(|turn| turn.runner)

@@ -104,7 +104,8 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
         wait_until("the first fold", async || length() >= 16 << 10).await;
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
-        let (any, quorum) = (WriteOptions::at(Level::Any), WriteOptions::default());
+        let any = WriteOptions::at(Level::Any);
+        let quorum = WriteOptions::default();
         for n in 1..=800 {
             let options = if n <= 3 { &any } else { &quorum };
             write(&client, "broken", &[sample(1, n)], options, &ledger).await.unwrap();

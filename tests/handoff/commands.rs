@@ -85,7 +85,8 @@ fn refused(client: &Client, n: u64) -> (Write, Bytes) {
     let bytes = encode_part(&batch, &header, Selection::All, &|measurement, field, _| {
         database.field(measurement, field).map(|field| field.id)
     });
-    (request.store, request.hint_for) = (false, vec![THREE]);
+    request.store = false;
+    request.hint_for = vec![THREE];
     (request, bytes.unwrap())
 }
 

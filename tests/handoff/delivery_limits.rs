@@ -55,7 +55,8 @@ fn hints_of_a_shard_that_cannot_take_them_do_not_hold_up_others() {
         let config = "[shard]\nfold_age_ms = 100\n";
         let mut cluster = Processes::start_with(binary, 3, config).await;
         let client = cluster.client().await;
-        let (broken, sound) = (Ledger::new(), Ledger::new());
+        let broken = Ledger::new();
+        let sound = Ledger::new();
         let all = WriteOptions::at(Level::All);
         for (database, ledger) in [("broken", &broken), ("sound", &sound)] {
             create_database(&client, database, 3).await;
@@ -286,7 +287,8 @@ fn a_holder_that_leaves_hands_its_hints_on_first() {
         let handed = client.hand_on(holder, Duration::from_secs(60)).await.unwrap();
         assert_eq!((handed.moved, handed.pending), (pending(holder), 0));
         let after = queues(&client, &[ONE, TWO]).await.unwrap();
-        let (from, to) = (after[&(holder, THREE)], after[&(other, THREE)]);
+        let from = after[&(holder, THREE)];
+        let to = after[&(other, THREE)];
         assert_eq!((from.pending, from.discarded), (0, pending(holder)), "{from:?}");
         assert_eq!(to.pending, 200, "{to:?}");
         // The holder never comes back, and nothing is missing.

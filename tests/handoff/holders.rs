@@ -136,13 +136,16 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
         create_database(&client, "new", 3).await;
         let options = WriteOptions::default();
         write(&client, "new", &[sample(0, 0)], &options, &ledger).await.unwrap();
-        let (map, (name, now)) = (client.map(), (format!("n{holder}"), UnixTime::now()));
+        let map = client.map();
+        let name = format!("n{holder}");
+        let now = UnixTime::now();
         let member = cluster.authority().issue_node_in_memory(&name, &[], now).unwrap();
         let raw = Raw::new(cluster.client_env(), member);
         for node in live {
             let connection = raw.connect(&map, node).await;
             for n in 1..=20 {
-                let (points, version) = ([sample(1, n)], Version(VERSION.0 + n));
+                let points = [sample(1, n)];
+                let version = Version(VERSION.0 + n);
                 let (request, bytes) = encode(&map, "new", &points, version);
                 let hint_for = if node == holder { vec![target] } else { Vec::new() };
                 let written = send(&connection, &Write { hint_for, ..request }, &bytes).await;

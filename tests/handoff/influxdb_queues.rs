@@ -12,7 +12,8 @@ use serde_json::Value;
 
 /// A file of blocks `(shard, lines)`, of which so many were sent.
 fn segment(blocks: &[(u64, &str)], sent: usize) -> Vec<u8> {
-    let (mut bytes, mut head) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut head = 0;
     for (at, (shard, text)) in blocks.iter().enumerate() {
         bytes.extend((text.len() as u64 + 8).to_be_bytes());
         bytes.extend(shard.to_be_bytes());
@@ -76,7 +77,9 @@ fn hints_of_a_legacy_directory_are_imported_in_order_past_all_damage() {
 
         // A torn last block, a length out of bounds, a footer of noise, lines that are none.
         let good = |n: u64| format!("m{n} v=1 1\n");
-        let (one, two, three) = (good(1), good(2), good(3));
+        let one = good(1);
+        let two = good(2);
+        let three = good(3);
         let torn = segment(&[(1, &one), (1, "lost v=1 1\nlost v=2 2\n")], 0);
         put(&hh, "4/1", &torn[..torn.len() - 20]);
         let mut absurd = segment(&[(1, &two), (1, "lost v=1 1\n"), (1, "lost v=2 2\n")], 0);

@@ -47,7 +47,8 @@ fn holders_killed_again_and_again_while_they_append_and_drain_lose_no_hint() {
                 Writer::start(&client, "db", number, 4, pause, one.clone(), &ledger)
             })
             .collect();
-        let (mut kills, mut amid_drain) = (0_u64, 0_u64);
+        let mut kills = 0_u64;
+        let mut amid_drain = 0_u64;
         for _ in 0..soak_or(4, 200) {
             cluster.kill(THREE).await;
             for writer in &writers {

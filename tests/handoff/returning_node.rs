@@ -129,7 +129,8 @@ impl Outage {
 
     /// The missed rows that the node has.
     async fn rows(&self) -> u64 {
-        let (client, range) = (&self.world.client, DigestRange::default());
+        let client = &self.world.client;
+        let range = DigestRange::default();
         let digests = client.shard_digest(self.world.shard(), BACK, range, TIME_LIMIT).await;
         digests.unwrap().iter().map(|it| it.values).sum::<u64>() - SERIES
     }
@@ -198,7 +199,8 @@ fn the_limit_holds_with_two_holders_live_writes_a_deletion_and_a_restart() {
 fn the_limit_holds_after_a_partition_and_for_a_repair_mark() {
     simulated(async {
         let outage = Outage::prepare(3, |_, _| ()).await;
-        let (cluster, client) = (&outage.world.cluster, &outage.world.client);
+        let cluster = &outage.world.cluster;
+        let client = &outage.world.client;
         cluster.isolate(BACK);
         sleep(seconds(15)).await;
         outage.miss(DATABASE, 1..BATCHES + 1, &[HOLDER]).await;
@@ -251,7 +253,8 @@ fn the_limit_of_a_holder_of_the_released_protocol_is_assumed_to_be_the_targets()
 fn rows_of_dropped_hints_and_of_other_shards_do_not_wait() {
     simulated(async {
         let mut outage = Outage::prepare(6, |_, _| ()).await;
-        let (client, all) = (outage.world.client.clone(), WriteOptions::at(Level::All));
+        let client = outage.world.client.clone();
+        let all = WriteOptions::at(Level::All);
         create_database(&client, "other", 3).await;
         write(&client, "other", &batch(0), &all, &outage.world.ledger).await.unwrap();
         outage.world.cluster.stop(BACK).await;
@@ -273,7 +276,8 @@ fn rows_of_dropped_hints_and_of_other_shards_do_not_wait() {
 fn rows_of_hints_that_expire_during_the_delivery_are_repaired() {
     simulated(async {
         let slow = |_, config: &mut NodeConfig| {
-            (config.drain.rate_limit, config.handoff.max_age_seconds) = (LIMIT / 10, 20);
+            config.drain.rate_limit = LIMIT / 10;
+            config.handoff.max_age_seconds = 20;
         };
         Outage::returned(7, slow).await.assert_whole_after(seconds(100)).await;
     });
@@ -326,8 +330,11 @@ fn a_lost_disk_and_a_repair_by_hand_keep_their_own_limits() {
         let mut outage = Outage::returned(10, |_, config| config.drain.rate_limit = 100).await;
         sleep(seconds(10)).await;
         assert!(outage.rows().await < ROWS / 4);
-        let (map, shard) = (outage.world.client.map(), outage.world.shard());
-        let (up_to, with, mode) = (Version(u64::MAX), NodeId(0), RepairMode::Later);
+        let map = outage.world.client.map();
+        let shard = outage.world.shard();
+        let up_to = Version(u64::MAX);
+        let with = NodeId(0);
+        let mode = RepairMode::Later;
         let repair =
             Repair { shard, meta_index: map.index, from: 0, to: i64::MAX, up_to, with, mode };
         let (back, deadline) = (outage.raw.connect(&map, BACK).await, Instant::now() + TIME_LIMIT);

@@ -300,7 +300,9 @@ impl Cluster {
             config.handoff.segment_bytes = 1 << 20;
         } else {
             // Other tests would starve threads of a low priority.
-            (config.shard.fold_nice, config.shard.merge_nice, config.shard.repair_nice) = (0, 0, 0);
+            config.shard.fold_nice = 0;
+            config.shard.merge_nice = 0;
+            config.shard.repair_nice = 0;
         }
         (self.plan.configure)(id, &mut config);
         let writers: Option<Arc<dyn Writers>> = Some(Arc::new(Clients));

@@ -57,12 +57,14 @@ impl Harm {
         let Some(path) = dice.one(&paths) else { return "no file has content".to_owned() };
         let mut bytes = read(&path);
         let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-        let (at, length) = (dice.one(&used).unwrap(), bytes.len());
+        let at = dice.one(&used).unwrap();
+        let length = bytes.len();
         let what = if matches!(self, Self::Cut(_)) {
             bytes.truncate([0, at & !4095, at, at][dice.below(4) as usize]);
             format!("cut from {length} to {} bytes", bytes.len())
         } else {
-            let (at, bit) = ((at + dice.below(4) as usize).min(length - 1), dice.below(8));
+            let at = (at + dice.below(4) as usize).min(length - 1);
+            let bit = dice.below(8);
             bytes[at] ^= 1 << bit;
             format!("bit {bit} of byte {at} flipped")
         };

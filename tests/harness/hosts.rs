@@ -155,7 +155,8 @@ impl Hosts {
         let mut all = format!("netns add {router}\n");
         let hosts = (1..=nodes).chain([CLIENT]);
         for host in hosts.clone() {
-            let (name, link) = (self.host(host), format!("h{host}"));
+            let name = self.host(host);
+            let link = format!("h{host}");
             all += &format!("netns add {name}\n");
             all +=
                 &format!("link add {link} netns {router} type veth peer name eth0 netns {name}\n");

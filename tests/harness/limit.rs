@@ -73,7 +73,8 @@ pub fn simulated_within<T>(limit: Duration, test: impl Future<Output = T>) -> T 
 
 /// Hands `test` to `run` as a trait object, so that tokio's machinery is compiled once and not for each test.
 fn erased<T>(test: impl Future<Output = T>, run: impl FnOnce(Test<'_>)) -> T {
-    let (test, mut output) = (Box::pin(test), None);
+    let test = Box::pin(test);
+    let mut output = None;
     run(Box::pin(async { output = Some(test.await) }));
     output.unwrap()
 }

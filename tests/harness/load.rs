@@ -104,7 +104,9 @@ impl Writer {
         options: WriteOptions,
         ledger: &Arc<Ledger>,
     ) -> Self {
-        let (client, database, ledger) = (client.clone(), database.to_owned(), Arc::clone(ledger));
+        let client = client.clone();
+        let database = database.to_owned();
+        let ledger = Arc::clone(ledger);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let (count, acked) = watch::channel(0);

@@ -89,7 +89,8 @@ impl Loaded {
 
     /// Has these writers write, two points at a time, until [`Self::quiet`].
     pub fn write_on(&mut self, writers: Range<u64>, pause: Duration) {
-        let (client, ledger) = (&self.client, &self.ledger);
+        let client = &self.client;
+        let ledger = &self.ledger;
         let options = WriteOptions::default();
         let start =
             |number| Writer::start(client, DATABASE, number, 2, pause, options.clone(), ledger);
@@ -98,7 +99,8 @@ impl Loaded {
 
     /// Has everything read at quorum, again and again, until [`Self::quiet`].
     pub fn read_on(&mut self, pause: Duration) {
-        let (client, ledger) = (self.client.clone(), Arc::clone(&self.ledger));
+        let client = self.client.clone();
+        let ledger = Arc::clone(&self.ledger);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let task = tokio::spawn(async move {

@@ -238,7 +238,8 @@ impl SimNet {
 
     /// Ends a partition of two hosts, in both directions.
     pub fn heal(&self, a: Ipv4Addr, b: Ipv4Addr) {
-        let (a, b) = (IpAddr::from(a), IpAddr::from(b));
+        let a = IpAddr::from(a);
+        let b = IpAddr::from(b);
         self.with(|state| {
             state.blocked.remove(&(a, b));
             state.blocked.remove(&(b, a));

@@ -135,7 +135,8 @@ pub async fn compared(client: &Client) -> Result<(), String> {
 /// The first shard whose replicas differ, or cannot be read.
 pub async fn equal(client: &Client) -> Result<(), String> {
     for place in client.map().shards() {
-        let (shard, owners) = (place.shard.id, &place.shard.owners);
+        let shard = place.shard.id;
+        let owners = &place.shard.owners;
         let mut digests = Vec::new();
         for owner in owners {
             let digest =

@@ -174,7 +174,8 @@ impl Processes {
         let binary = PathBuf::from(binary);
         let mut cluster = Self { members: Vec::new(), authority, binary, root, config };
         for id in 1..=nodes {
-            let (name, addr) = (format!("n{id}"), "127.0.0.1:0".to_owned());
+            let name = format!("n{id}");
+            let addr = "127.0.0.1:0".to_owned();
             cluster.members.push(Member { name, addr, http: None, gateway: None, process: None });
         }
         for id in 1..=nodes {
@@ -192,7 +193,8 @@ impl Processes {
 
     /// Makes a client's certificate.
     pub fn issue_client(&self, name: &str) -> PathBuf {
-        let (roles, now) = (Roles::default(), UnixTime::now());
+        let roles = Roles::default();
+        let now = UnixTime::now();
         self.authority.issue_client(&self.pki(), name, roles, now, Existing::Refuse).unwrap()
     }
 

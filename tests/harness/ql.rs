@@ -28,8 +28,8 @@ pub async fn try_ql_in(client: &Client, database: &str, text: &str) -> Result<St
         let mut chunks = engine.execute(&command, &context);
         while let Some(chunk) = chunks.try_next().await.map_err(|error| error.to_string())? {
             for row in 0..chunk.len() {
-                let mut cells =
-                    Vec::from_iter(chunk.series.tags.iter().map(|(_, value)| value.clone()));
+                let mut cells: Vec<_> =
+                    chunk.series.tags.iter().map(|(_, value)| value.clone()).collect();
                 cells.extend(
                     chunk.times.as_ref().map(|times| (times[row] / 1_000_000_000).to_string()),
                 );
@@ -64,7 +64,7 @@ fn cell(value: Option<ValueRef<'_>>) -> String {
 pub async fn put(client: &Client, policy: &str, lines: &str) -> Result<(), String> {
     let mut options = quorate_client::LineOptions::default();
     options.write.retention_policy = Some(policy.to_owned());
-    let lines = String::from_iter(lines.lines().map(|line| format!("{line}000000000\n")));
+    let lines: String = lines.lines().map(|line| format!("{line}000000000\n")).collect();
     client
         .write_lines("metrics", lines, &options)
         .await

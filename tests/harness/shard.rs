@@ -145,13 +145,15 @@ pub async fn take_away(
 ) -> usize {
     let directory = shards.join(shard.to_string());
     let apart = tempfile::tempdir_in(shards.parent().unwrap()).unwrap();
-    let (old, new) = (apart.path().join("old"), apart.path().join("new"));
+    let old = apart.path().join("old");
+    let new = apart.path().join("new");
     fs::create_dir(&old).unwrap();
     fs::rename(&directory, old.join(shard.to_string())).unwrap();
     let store = open(Config::default(), &old).unwrap();
     // It has no other shard.
     let folded = store.found_applied();
-    let (mut kept, mut taken) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut taken = 0;
     for one in store.scan(shard, ScanFilter::default()).unwrap() {
         let SeriesRows { key, rows } = one.unwrap();
         let gone: Vec<bool> = rows.times.iter().map(|time| is_gone(&key, *time)).collect();

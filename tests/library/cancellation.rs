@@ -422,7 +422,8 @@ fn many_that_are_given_up_at_once_while_nodes_fail_leave_nothing_held() {
                 let mut all = JoinSet::new();
                 for _ in 0..150 {
                     let op = OPS[draw(OPS.len() as u64) as usize];
-                    let (polls, late) = (1 + draw(6) as usize, draw(2) == 0);
+                    let polls = 1 + draw(6) as usize;
+                    let late = draw(2) == 0;
                     let pause = Duration::from_millis(draw(1500));
                     let scene = Arc::clone(&scene);
                     all.spawn(async move {

@@ -37,8 +37,8 @@ fn closing_a_client_stores_the_points_of_all_its_writers() {
     simulated(async {
         let (mut cluster, client) = one_node(3501).await;
         let slow = WriterConfig { max_rows: 10, in_flight: 1, ..WriterConfig::default() };
-        let (dropped, kept) =
-            (client.writer("db", slow.clone()), client.writer("db", slow.clone()));
+        let dropped = client.writer("db", slow.clone());
+        let kept = client.writer("db", slow.clone());
         let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
         let spooled = client.spooled_writer("db", spool.writer(slow)).unwrap();
         for (series, writer) in (0..).zip([&dropped, &kept, &spooled]) {

@@ -47,7 +47,8 @@ fn a_spool_that_starts_in_an_outage_waits_once_and_creates_its_database_later() 
         let builder = Client::builder().seeds(cluster.seeds()).env(cluster.client_env());
         cluster.stop(NodeId(1)).await;
         let client = builder.credentials(cluster.client_credentials("app")).connect_lazy().unwrap();
-        let (early, late) = (spooled(&client), spooled(&client));
+        let early = spooled(&client);
+        let late = spooled(&client);
         assert!(spool_points(&early, 1).await < 2 * TIME_LIMIT);
         sleep(Duration::from_secs(5)).await;
         assert!(spool_points(&late, 2).await < TIME_LIMIT, "the seed is known to be down by now");

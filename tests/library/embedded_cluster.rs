@@ -54,7 +54,8 @@ fn a_cluster_is_whole_at_once_and_spares_any_node() {
 fn clusters_of_one_process_are_strangers_and_leave_nothing_behind() {
     real(async {
         let (one, other) = tokio::join!(testing::start(1), testing::start(1));
-        let (one, other) = (one.unwrap(), other.unwrap());
+        let one = one.unwrap();
+        let other = other.unwrap();
         let stranger = Client::builder().seeds(one.seeds()).credentials(other.credentials());
         let refused = stranger.connect().await;
         assert!(matches!(refused, Err(Error::Unreachable { .. })), "{refused:?}");

@@ -29,7 +29,8 @@ async fn read(client: &Client) -> Result<(), Error> {
 
 /// Makes each kind of call, all of which must fail.
 async fn failures(client: &Client) -> Vec<Error> {
-    let (point, once) = (sample(0, 1), WriterConfig::default().attempts(1));
+    let point = sample(0, 1);
+    let once = WriterConfig::default().attempts(1);
     let batch = batch_of(std::slice::from_ref(&point));
     let lines = client.write_lines("db", "m v=1 1", &LineOptions::default()).await;
     vec![
@@ -124,7 +125,8 @@ fn a_foreign_ca_is_not_retryable_but_an_outage_is() {
         assert_blocked(&[error], Blocked::LockedOut, "another CA");
 
         // This client takes the node's certificate for one of the future, until its clock is set.
-        let (env, host) = (cluster.client_env(), client_host(2));
+        let env = cluster.client_env();
+        let host = client_host(2);
         cluster.set_client_clock(host, -1_000 * 86_400 * 400);
         let credentials = cluster.client_credentials("early").with_time(env.certificate_time());
         let early = Client::builder().seeds(cluster.seeds()).env(env).credentials(credentials);
@@ -143,7 +145,8 @@ fn a_foreign_ca_is_not_retryable_but_an_outage_is() {
 #[test]
 fn an_invalid_value_is_named() {
     let point = || Point::builder("room").field("open", true);
-    let (nan, empty) = (point().field("celsius", f64::NAN), point().tag("floor", ""));
+    let nan = point().field("celsius", f64::NAN);
+    let empty = point().tag("floor", "");
     assert!(
         matches!(nan.clone().at(0), Err(PointError::NotFinite)),
         "released programs match this"
@@ -228,7 +231,8 @@ fn one_error_type_serves_all_calls_and_writers_can_take_the_options_of_their_cli
         let options = WriteOptions::at(Level::All).retention_policy("other");
         let client = cluster.client_with(ClientConfig::default().write(options)).await;
         assert_eq!(write_and_read(&client).await.unwrap(), 4);
-        let (taken, usual) = (client.writer_config().options, WriterConfig::default().options);
+        let taken = client.writer_config().options;
+        let usual = WriterConfig::default().options;
         assert_eq!((taken.consistency, taken.retry_for), (Level::All, usual.retry_for));
         cluster.finish().await;
     });

@@ -82,7 +82,8 @@ async fn while_all_restart(
     let mut application = Application::start(binary, "127.0.0.1:0", cluster, directory).await;
     let address = application.address.clone();
     // Odd while no process of the application runs.
-    let (processes, is_back) = (Cell::new(0), Cell::new(false));
+    let processes = Cell::new(0);
+    let is_back = Cell::new(false);
     let restarts = async {
         for node in [1, 2] {
             cluster.stop(node).await.unwrap();
@@ -100,9 +101,11 @@ async fn while_all_restart(
         application
     };
     let asks = async {
-        let (mut answered, mut asked) = (0, 0);
+        let mut answered = 0;
+        let mut asked = 0;
         loop {
-            let (is_last, process) = (is_back.get(), processes.get());
+            let is_last = is_back.get();
+            let process = processes.get();
             asked += 1;
             match ask(&address, text).await {
                 Ok(answer) if answer.ends_with(expected) => answered += 1,

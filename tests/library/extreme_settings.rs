@@ -42,7 +42,8 @@ fn config(time: Duration, size: usize) -> ClientConfig {
 
 /// Makes each kind of call with these values, and returns whether each has succeeded.
 async fn calls(client: &Client, time: Duration, size: usize) -> Vec<bool> {
-    let (admin, node) = (client.admin(), NodeId(1));
+    let admin = client.admin();
+    let node = NodeId(1);
     let mut done = vec![client.connected(time).await.is_ok()];
     let options = SubscribeOptions::default().buffer_bytes(size).remembered(size).pending(size);
     let options = options.patience(time).start_timeout(time).silence(time);

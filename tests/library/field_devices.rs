@@ -40,7 +40,8 @@ fn points_wait_for_their_database_their_policy_and_the_right_to_write() {
         let admin = cluster.client().await;
         create_database(&admin, "other", 1).await;
         let grant = async |database: &str, access| {
-            let (client, database) = ("device".to_owned(), Some(database.to_owned()));
+            let client = "device".to_owned();
+            let database = Some(database.to_owned());
             admin.change(Change::Grant { client, database, access }).await.unwrap();
         };
         grant("other", Access::ALL).await;
@@ -124,8 +125,10 @@ fn a_device_that_starts_before_its_certificate_spools_and_connects_when_its_cloc
         let mut cluster = Cluster::real(1).await;
         let admin = cluster.client().await;
         create_database(&admin, "db", 1).await;
-        let (root, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
-        let (authority, roles) = (cluster.authority(), Roles::from(Role::Write));
+        let root = tempfile::tempdir().unwrap();
+        let now = UnixTime::now();
+        let authority = cluster.authority();
+        let roles = Roles::from(Role::Write);
         let directory = authority.issue_client(root.path(), "one", roles, now, Existing::Replace);
         let invitation = authority.invite(root.path(), "two", (Bearer::Client(roles), &[]), now);
         let builders = [

@@ -142,7 +142,8 @@ fn a_subscriber_hears_of_the_measurements_it_wants() {
         assert_eq!(batch.lines().unwrap(), format!("cpu,host=a usage=1.5 {EPOCH}\n").as_bytes());
         assert!(followed.try_next().is_none());
 
-        let (from, hour) = (system_time(EPOCH), Duration::from_secs(3_600));
+        let from = system_time(EPOCH);
+        let hour = Duration::from_secs(3_600);
         let query = Query::builder("app").measurement("cpu").between(from..from + hour);
         let mut windows = client.aggregate_every(query.build().unwrap(), hour).await.unwrap();
         let series = windows.next().await.unwrap().unwrap();

@@ -28,7 +28,8 @@ fn a_first_write_waits_for_no_timer() {
         let ledger = Ledger::new();
         for (n, node) in cluster.ids().into_iter().enumerate() {
             let seeds = vec![cluster.seeds()[n].clone()];
-            let (env, credentials) = (cluster.client_env(), cluster.client_credentials("cold"));
+            let env = cluster.client_env();
+            let credentials = cluster.client_credentials("cold");
             let begun = Instant::now();
             let config = quorate_client::ClientConfig::default();
             let client = Client::builder().seeds(&seeds).credentials(credentials);

@@ -29,7 +29,8 @@ fn an_application_interrupts_a_load_of_csv_and_resumes_it() {
 
         // The first progress of the first run interrupts it. The loader is never more than 16 batches ahead of its progress.
         let interrupter = Arc::new(Mutex::new(None::<Interrupter>));
-        let (resumed, rejected) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let resumed = Arc::new(OnceLock::new());
+        let rejected = Arc::new(OnceLock::new());
         let seen = (Arc::clone(&interrupter), Arc::clone(&resumed), Arc::clone(&rejected));
         let options = LoadOptions::new("rooms")
             .csv(CsvOptions::new().measurement("room").tags(["floor"]))
@@ -60,7 +61,8 @@ fn an_application_interrupts_a_load_of_csv_and_resumes_it() {
         assert_eq!(first.report.tally.points, line - 2, "every row before that line is written");
 
         // The future is `Send`, so an application can spawn it.
-        let (loader, clone) = (open().unwrap(), client.clone());
+        let loader = open().unwrap();
+        let clone = client.clone();
         let report = tokio::spawn(async move { loader.load(&clone).await }).await.unwrap().unwrap();
         assert_eq!(resumed.get(), Some(&(line, line - 2)));
         assert_eq!((report.tally.points, report.tally.rejected), (199, 1));

@@ -82,8 +82,10 @@ fn columns_series_windows_and_events_have_their_documented_form() {
         let mut events = client.subscribe("db", None).await.unwrap();
         let text = "cpu,host=a n=8i,state=\"idle\" 1600000020000000000\ncpu,host=a n=9223372036854775807i 1600000021000000000\n";
         client.write_lines("db", text, &LineOptions::default()).await.unwrap();
-        let (all, tags) = (|| Query::all("db"), json!({"host": "a"}));
-        let (start, next) = ("2020-09-13T12:27:00Z", "2020-09-13T12:27:01Z");
+        let all = || Query::all("db");
+        let tags = json!({"host": "a"});
+        let start = "2020-09-13T12:27:00Z";
+        let next = "2020-09-13T12:27:01Z";
 
         let expected = json!([
             {"measurement": "cpu", "time": start, "tags": tags, "fields": {"n": 8, "state": "idle"}},
@@ -186,7 +188,8 @@ fn series_of_influxql_that_differ_only_in_bytes_that_are_not_utf8_stay_apart() {
 
         let engine = Engine::new(client, Limits::default());
         let context = Context { database: Some("db".into()), ..Context::default() };
-        let (one, other) = ("m\u{fffd}fe", "m\u{fffd}ff");
+        let one = "m\u{fffd}fe";
+        let other = "m\u{fffd}ff";
         let groups = json!([
             [one, {"host": "\u{fffd}fc"}], [one, {"host": "\u{fffd}fd"}], [other, {"host": "a"}],
         ]);

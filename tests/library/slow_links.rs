@@ -50,8 +50,8 @@ fn a_client_connects_writes_and_reads_over_slow_and_long_links() {
         let links = [(64_000, 200), (64_000, 20), (1_000_000, 1_200), (64_000, 1_200)];
         for ((bits_per_s, rtt_ms), seeds) in links.into_iter().flat_map(|it| [(it, 3), (it, 1)]) {
             let what = format!("{bits_per_s} bit/s, {rtt_ms} ms, {seeds} seeds");
-            let (host, begun) =
-                (next_host(&cluster, Uplink::new(bits_per_s, rtt_ms)), Instant::now());
+            let host = next_host(&cluster, Uplink::new(bits_per_s, rtt_ms));
+            let begun = Instant::now();
             let client = Client::builder()
                 .seeds(cluster.seeds().into_iter().take(seeds))
                 .credentials(cluster.client_credentials("device"))
@@ -65,7 +65,7 @@ fn a_client_connects_writes_and_reads_over_slow_and_long_links() {
             );
             cluster.wait_up(&client, &cluster.ids()).await;
             let connections =
-                || Vec::from_iter(client.admin().traffic().iter().map(|it| it.connection));
+                || client.admin().traffic().iter().map(|it| it.connection).collect::<Vec<_>>();
             let before = connections();
             // A burst fills the link's queue, and that must not make a node look dead.
             let burst = write(&client, 2, 8_000).await;
@@ -105,7 +105,8 @@ fn an_idle_client_takes_less_than_ten_megabytes_a_day_and_stays_informed() {
         assert!(begun.elapsed() < SECOND, "{:?}", begun.elapsed());
 
         // A call notices a dead node within `mute_after`, and an idle client within about `idle_timeout`.
-        let (begun, batch) = (Instant::now(), batch_of(&[sample(0, 1)]));
+        let begun = Instant::now();
+        let batch = batch_of(&[sample(0, 1)]);
         cluster.net().partition(host, quorate_tests::harness::cluster::host(NodeId(3)));
         client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap_err();
         assert!(begun.elapsed() < SECOND * 3 / 2, "{:?}", begun.elapsed());
@@ -182,10 +183,12 @@ async fn beside_bulk(plan: Plan, config: ClientConfig, batches: u64, small: usiz
         clients
             .push(cluster.client_as(cluster.client_credentials("device"), config).await.unwrap());
     }
-    let points = Vec::from_iter((0..10).map(|n| large(1_000 + n, 40_000)));
-    let (batch, mut load) = (Arc::new(batch_of(&points)), JoinSet::new());
+    let points: Vec<_> = (0..10).map(|n| large(1_000 + n, 40_000)).collect();
+    let batch = Arc::new(batch_of(&points));
+    let mut load = JoinSet::new();
     for _ in 0..batches {
-        let (client, batch) = (clients[0].clone(), Arc::clone(&batch));
+        let client = clients[0].clone();
+        let batch = Arc::clone(&batch);
         let options = WriteOptions::default().timeout(SECOND * 600);
         load.spawn(async move { while client.write("db", &batch, &options).await.is_ok() {} });
     }

@@ -126,7 +126,8 @@ fn spooled_points_keep_their_place_among_others() {
         // Its clock is ahead, and that of the application is right after the restart.
         let first = cluster.client_ahead(25_000).await;
         create_database(&first, "db", 3).await;
-        let (ledger, quorum) = (Ledger::new(), WriteOptions::default());
+        let ledger = Ledger::new();
+        let quorum = WriteOptions::default();
         let value = |place: &'static str, n: i64| {
             Point::builder("m").tag("place", place).field("v", n).at(EPOCH).unwrap()
         };
@@ -331,7 +332,8 @@ impl Service {
         let mut child = command.kill_on_drop(true).spawn().unwrap();
         let mut out = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut err = BufReader::new(child.stderr.take().unwrap()).lines();
-        let (safe, failed) = (Arc::clone(&heard.safe), Arc::clone(&heard.failed));
+        let safe = Arc::clone(&heard.safe);
+        let failed = Arc::clone(&heard.failed);
         let lines = tokio::spawn(async move {
             while let Ok(Some(line)) = out.next_line().await {
                 // The last line may be cut.

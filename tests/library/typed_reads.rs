@@ -138,7 +138,8 @@ fn an_operator_sees_a_missing_node_by_its_name_and_streams_its_hints() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3_603).await;
         let client = cluster.client().await;
-        let (admin, down) = (client.admin(), NodeId(3));
+        let admin = client.admin();
+        let down = NodeId(3);
         create_database(&client, "db", 3).await;
         admin
             .create_token("agent", &TokenRights::default().database("db", Access::WRITE))

@@ -146,7 +146,8 @@ fn an_error_says_what_was_tried() {
         let short = WriteOptions { timeout, ..quorum.with_history() };
         let error = write(&client, "db", &[sample(1, 1)], &short, &ledger).await.unwrap_err();
         let history = error.history().unwrap();
-        let (code, certainty) = (Code::Unavailable, Certainty::Indefinite);
+        let code = Code::Unavailable;
+        let certainty = Certainty::Indefinite;
         let lost = one(history, |step| *step == Step::Missed { code, certainty });
         assert_eq!(lost.at, timeout, "{history}");
         let answered = one(history, |step| matches!(step, Step::Stored { .. }));
@@ -179,7 +180,9 @@ fn busy_answers_marks_and_room_are_steps_too() {
         create_database(&client, "db", 3).await;
         let timeout = Duration::from_millis(500);
         let quick = WriteOptions { timeout, ..WriteOptions::default().with_history() };
-        let (mut busy, mut marked, mut waited) = (false, false, false);
+        let mut busy = false;
+        let mut marked = false;
+        let mut waited = false;
         for n in 0..200 {
             let result = write(&client, "db", &[large(n, 2 << 10)], &quick, &ledger).await;
             let history = match &result {
@@ -254,7 +257,8 @@ fn a_write_is_a_span_with_its_parts_and_copies_below_it() {
     let _guard = tracing::subscriber::set_default(subscriber);
     simulated(async {
         let (cluster, client) = one_down(Plan::of(3), 804).await;
-        let (options, ledger) = (WriteOptions::default(), Ledger::new());
+        let options = WriteOptions::default();
+        let ledger = Ledger::new();
         let points = [sample(1, 0), sample(1, 1)];
         let begun = Instant::now();
         write(&client, "db", &points, &options, &ledger).await.unwrap();

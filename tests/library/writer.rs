@@ -64,7 +64,8 @@ fn pushes_of_many_tasks_travel_together_and_each_hears_of_its_own() {
         write(&client, "db", &first, &WriteOptions::default(), &ledger).await.unwrap();
         let writer = client.writer("db", WriterConfig::default());
         let tasks = (0..200).map(|task| {
-            let (writer, ledger) = (writer.clone(), Arc::clone(&ledger));
+            let writer = writer.clone();
+            let ledger = Arc::clone(&ledger);
             tokio::spawn(async move {
                 for n in 0..20 {
                     let point = sample(task, n);
@@ -152,7 +153,8 @@ fn what_may_still_succeed_is_tried_again_within_its_time_and_nothing_else_is() {
             |attempts| WriterConfig { options: all.clone(), attempts, ..WriterConfig::default() };
         let patient = client.writer("db", config(100));
         let hasty = client.writer("db", config(2));
-        let (one, two) = (sample(1, 1), sample(1, 2));
+        let one = sample(1, 1);
+        let two = sample(1, 2);
         let pending = patient.push(&one).await.unwrap();
         let begun = Instant::now();
         let error = hasty.write(&two).await.unwrap_err();
@@ -286,7 +288,8 @@ fn ten_thousand_tasks_hear_everything_with_one_node_killed_and_one_silent() {
         };
         let heard = Arc::new(AtomicU64::new(0));
         let tasks = (0..10_000_u64).map(|task| {
-            let (writer, ledger) = (writer.clone(), Arc::clone(&ledger));
+            let writer = writer.clone();
+            let ledger = Arc::clone(&ledger);
             let heard = Arc::clone(&heard);
             tokio::spawn(async move {
                 for n in 0.. {
@@ -392,7 +395,9 @@ fn nothing_is_lost_while_two_of_three_nodes_restart() {
         let stop = CancellationToken::new();
         let tasks: Vec<_> = (1..20)
             .map(|task| {
-                let (writer, ledger, stop) = (writer.clone(), Arc::clone(&ledger), stop.clone());
+                let writer = writer.clone();
+                let ledger = Arc::clone(&ledger);
+                let stop = stop.clone();
                 tokio::spawn(async move {
                     for n in 0.. {
                         let point = sample(task, n);
@@ -448,7 +453,9 @@ fn a_write_is_tried_for_as_long_as_it_is_given_and_stays_the_earlier_one() {
         write(&client, "db", &[wrong], &patient, &ledger).await.unwrap_err();
         assert!(begun.elapsed() < Duration::from_millis(20), "{:?}", begun.elapsed());
         let earlier = tokio::spawn({
-            let (client, ledger, patient) = (client.clone(), Arc::clone(&ledger), patient.clone());
+            let client = client.clone();
+            let ledger = Arc::clone(&ledger);
+            let patient = patient.clone();
             let point = value(1);
             async move { write(&client, "db", &[point], &patient, &ledger).await }
         });
@@ -484,7 +491,8 @@ fn what_a_stopped_runtime_gives_up_is_counted() {
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let (seeds, credentials) = (cluster.seeds(), cluster.client_credentials("other"));
+        let seeds = cluster.seeds();
+        let credentials = cluster.client_credentials("other");
         let connect = Client::builder().seeds(seeds).credentials(credentials).connect();
         let other = runtime.spawn(connect).await.unwrap().unwrap();
         cluster.stop(NodeId(1)).await;

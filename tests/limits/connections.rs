@@ -30,10 +30,11 @@ async fn dial(scene: &Scene, dialer: &Dialer) -> Result<(), ConnectError> {
 }
 
 /// Opens `most` connections, from so many hosts and with so many certificates.
-async fn connections(scene: Scene, most: usize, (hosts, certificates): (usize, usize), told: &str) {
+async fn connections(scene: Scene, most: usize, hosts: usize, certificates: usize, told: &str) {
     let dialer = |n| scene.dialer(n % hosts, scene.certificate(n % certificates));
-    let dialers = Vec::from_iter((0..hosts.max(certificates)).map(dialer));
-    let (node, mut open) = (&scene.cluster.seeds()[0], Vec::new());
+    let dialers: Vec<_> = (0..hosts.max(certificates)).map(dialer).collect();
+    let node = &scene.cluster.seeds()[0];
+    let mut open = Vec::new();
     let mut turns = dialers.iter().cycle();
     while open.len() < most {
         let dials = turns.by_ref().take(hosts.min(most - open.len()));
@@ -44,7 +45,8 @@ async fn connections(scene: Scene, most: usize, (hosts, certificates): (usize, u
     }
     check_refusal(&dial(&scene, &dialers[0]).await.unwrap_err(), told);
     works(&scene.client).await;
-    let (ping, deadline) = (Ping {}, Instant::now() + TIME_LIMIT);
+    let ping = Ping {};
+    let deadline = Instant::now() + TIME_LIMIT;
     let pings = open.iter().map(|connection| connection.request(&ping, Bytes::new(), deadline));
     assert!(join_all(pings).await.iter().all(Result::is_ok));
     open.pop().unwrap().close(Close::Done, "");
@@ -58,7 +60,7 @@ async fn connections(scene: Scene, most: usize, (hosts, certificates): (usize, u
 fn a_certificate_has_256_connections() {
     simulated(async {
         let scene = Scene::start(WITH_GATEWAY, |_| {}).await;
-        connections(scene, 256, (8, 1), "peer_connections").await;
+        connections(scene, 256, 8, 1, "peer_connections").await;
     });
 }
 
@@ -66,7 +68,7 @@ fn a_certificate_has_256_connections() {
 #[ignore = "slow"]
 fn an_address_has_512_connections() {
     simulated(async {
-        connections(Scene::start(WITH_GATEWAY, |_| {}).await, 512, (1, 4), AT_ITS_LIMIT).await;
+        connections(Scene::start(WITH_GATEWAY, |_| {}).await, 512, 1, 4, AT_ITS_LIMIT).await;
     });
 }
 
@@ -77,7 +79,7 @@ fn a_node_has_4096_connections() {
         let lower = move |config: &mut NodeConfig| config.transport.max_connections /= part;
         let scene = Scene::start(WITH_GATEWAY, lower).await;
         let most = 4_096 / part as usize - scene.used("connections");
-        connections(scene, most, (32, 32), AT_ITS_LIMIT).await;
+        connections(scene, most, 32, 32, AT_ITS_LIMIT).await;
     });
 }
 
@@ -113,7 +115,8 @@ fn an_address_begins_50_handshakes_a_second() {
         // The first handshake proves the address, and those before that proof count separately.
         dial(&scene, &dialer).await.unwrap();
         sleep(Duration::from_secs(1)).await;
-        let (begun, mut came) = (Instant::now(), 0.0);
+        let begun = Instant::now();
+        let mut came = 0.0;
         for seconds in [4.0, 5.0] {
             let refusal = loop {
                 match dial(&scene, &dialer).await {

@@ -59,8 +59,9 @@ fn holders() -> (usize, usize) {
 }
 
 fn token(n: usize, all: Access, databases: usize) -> Step {
-    let databases = Vec::from_iter((0..databases).map(|n| (long(n), Access::READ)));
-    let (name, hash) = (short(n), token_hash(&short(n)));
+    let databases: Vec<_> = (0..databases).map(|n| (long(n), Access::READ)).collect();
+    let name = short(n);
+    let hash = token_hash(&short(n));
     Step::Change(Change::CreateToken { name, hash, admin: false, all, databases })
 }
 
@@ -72,8 +73,10 @@ fn password(n: usize) -> Option<PasswordHash> {
 fn most_rights() -> Metadata {
     let (size, named) = holders();
     let database = |n: usize| {
-        let (id, name) = (u32::try_from(n + 1).unwrap(), long(n));
-        let (groups, deleted) = (Vec::new(), Vec::new());
+        let id = u32::try_from(n + 1).unwrap();
+        let name = long(n);
+        let groups = Vec::new();
+        let deleted = Vec::new();
         let policy = Policy {
             id: id.into(),
             name: long(0),
@@ -83,7 +86,8 @@ fn most_rights() -> Metadata {
             groups,
             deleted,
         };
-        let (policies, measurements) = (vec![policy.into()], Vec::new());
+        let policies = vec![policy.into()];
+        let measurements = Vec::new();
         Arc::new(Database {
             id: id.into(),
             name,
@@ -92,7 +96,7 @@ fn most_rights() -> Metadata {
             measurements,
         })
     };
-    let databases = Vec::from_iter((0..=named).map(database));
+    let databases: Vec<_> = (0..=named).map(database).collect();
     let rights = databases[..named - 1]
         .iter()
         .map(|it| DatabaseGrant { database: it.id, access: Access::READ });
@@ -104,7 +108,8 @@ fn most_rights() -> Metadata {
     let client = |n| {
         Arc::new(ClientGrants { client: short(n), all: Access::NONE, databases: rights.clone() })
     };
-    let (definitions, grants) = ((0..size).map(user).collect(), (0..size).map(client).collect());
+    let definitions = (0..size).map(user).collect();
+    let grants = (0..size).map(client).collect();
     Metadata { databases, definitions, grants, ..Metadata::default() }
 }
 
@@ -121,7 +126,8 @@ fn rights() -> [Count; 3] {
             size: size * named,
             limit: Some((100_000, "10000 users with 100000 grants")),
             add: |n| {
-                let (name, database) = (long(n % holders().0), long(n / holders().0));
+                let name = long(n % holders().0);
+                let database = long(n / holders().0);
                 define(Edit::SetAccess {
                     name,
                     database,
@@ -220,7 +226,8 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
 
 /// A continuous query for an even number, and a subscription for an odd one. No gateway runs them.
 fn job(n: usize, bytes: usize) -> Step {
-    let (database, name) = ("metrics".to_owned(), long(n));
+    let database = "metrics".to_owned();
+    let name = long(n);
     let padded =
         |text: String, with: &str| text.clone() + &with.repeat(bytes.saturating_sub(text.len()));
     define(if n.is_multiple_of(2) {
@@ -272,7 +279,8 @@ fn policies_measurements_fields_and_jobs_reach_their_limits_beside_many_database
             size: 100,
             limit: Some((100, "a database may have 100 policies")),
             add: |n| {
-                let (database, policy) = ("metrics".to_owned(), policy(long(n)));
+                let database = "metrics".to_owned();
+                let policy = policy(long(n));
                 Step::Change(Change::CreatePolicy { database, policy, default: false })
             },
             remove: Some(|| {

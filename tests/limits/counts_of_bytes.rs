@@ -54,7 +54,8 @@ fn query(name: String, text: String) -> Change {
 /// No gateway runs in these tests, so nothing is sent to the destinations.
 fn subscription(name: String, destinations: usize) -> Change {
     let destinations = (0..destinations).map(|n| format!("http://127.0.0.1/{n}")).collect();
-    let (database, policy) = ("metrics".to_owned(), "default".to_owned());
+    let database = "metrics".to_owned();
+    let policy = "default".to_owned();
     let edit = Edit::CreateSubscription { database, policy, name, to_all: true, destinations };
     Change::Define { edit }
 }
@@ -93,7 +94,7 @@ const LINES: [Size<String>; 5] = [
     (65_535, "longer than 65535 bytes", |n| format!("name {}=1 1", text(n - "name".len() - 4))),
     (1 << 20, "longer than 1 MiB", |n| format!("string v=\"{}\" 1", text(n))),
     (16_384, "more than 16384 fields", |n| {
-        format!("wide {} 1", Vec::from_iter((0..n).map(|n| format!("f{n:05}=1"))).join(","))
+        format!("wide {} 1", (0..n).map(|n| format!("f{n:05}=1")).collect::<Vec<_>>().join(","))
     }),
 ];
 
@@ -112,10 +113,10 @@ fn names_definitions_and_lines_have_their_stated_sizes() {
         }
         let mut lines = BTreeSet::new();
         for (limit, words, line) in LINES {
-            let (both, options) =
-                ([line(limit + 1), line(limit)].join("\n"), LineOptions::default());
+            let both = [line(limit + 1), line(limit)].join("\n");
+            let options = LineOptions::default();
             let written = client.write_lines("metrics", both, &options).await.unwrap();
-            let refusals = Vec::from_iter(written.rejected.iter().map(ToString::to_string));
+            let refusals: Vec<_> = written.rejected.iter().map(ToString::to_string).collect();
             assert!(matches!(&refusals[..], [one] if one.contains(words)), "{refusals:?}");
             lines.insert(line(limit));
         }
@@ -131,7 +132,7 @@ fn names_definitions_and_lines_have_their_stated_sizes() {
         assert_eq!((after.definitions.len(), after.grants.len(), after.tokens.len()), (7, 1, 1));
         assert_eq!(client.map().node(ONE).unwrap().zone, Some(text(64)));
         let stored = export(&client, "metrics", None).await.unwrap();
-        assert!(BTreeSet::from_iter(stored.lines().map(str::to_owned)) == lines);
+        assert!(stored.lines().map(str::to_owned).collect::<BTreeSet<_>>() == lines);
         cluster.finish().await;
     });
 }
@@ -156,14 +157,14 @@ fn groups_tombstones_conditions_and_times_have_their_stated_bounds() {
             groups(first..first + 32).await.unwrap();
         }
         // The oldest tombstone makes room for the next.
-        let gone = Vec::from_iter(policy().groups.iter().take(201).map(|it| it.id));
+        let gone: Vec<_> = policy().groups.iter().take(201).map(|it| it.id).collect();
         for group in gone.iter().copied() {
             admin.change_metadata(Change::DeleteGroup { group }).await.unwrap();
         }
         assert!(policy().deleted.iter().map(|it| &it.group).eq(&gone[1..]));
 
         let deletion = |weight: usize| {
-            let mut values = Vec::from_iter((0..1_023).map(|n| format!("{n:x<1016}").into()));
+            let mut values: Vec<_> = (0..1_023).map(|n| format!("{n:x<1016}").into()).collect();
             let of = |values| {
                 DeleteQuery::all("metrics").condition(Condition::TagIn { key: "t".into(), values })
             };
@@ -191,7 +192,7 @@ fn the_list_of_hints_names_eight_measurements_of_each() {
         create_database(&client, "metrics", 3).await;
         cluster.stop(target).await;
         cluster.wait_up(&client, &[ONE, NodeId(2)]).await;
-        let lines = String::from_iter((0..9).map(|n| format!("m{n} v=1 1\n")));
+        let lines: String = (0..9).map(|n| format!("m{n} v=1 1\n")).collect();
         wait_for("a write", TIME_LIMIT, async || put(&client, "default", &lines).await).await;
         assert!(client.settle(TIME_LIMIT).await);
         let mut listed = Vec::new();
@@ -210,7 +211,8 @@ fn the_list_of_hints_names_eight_measurements_of_each() {
 #[test]
 fn a_cluster_a_node_and_a_client_may_have_names_of_64_bytes() {
     real(async {
-        let (now, sans) = (UnixTime::now(), ["127.0.0.1".to_owned()]);
+        let now = UnixTime::now();
+        let sans = ["127.0.0.1".to_owned()];
         let authority = |n| Authority::ephemeral(&text(n), CertsConfig::default(), now);
         let ours = authority(64).unwrap();
         let node = |n| ours.issue_node_in_memory(&text(n), &sans, now);
@@ -225,7 +227,8 @@ fn a_cluster_a_node_and_a_client_may_have_names_of_64_bytes() {
         let data = tempfile::TempDir::new().unwrap();
         let listen = ([127, 0, 0, 1], 0).into();
         let config = NodeConfig { data: data.path().to_owned(), listen, ..NodeConfig::default() };
-        let (env, disk) = (Env::system(), Arc::new(SystemDisk));
+        let env = Env::system();
+        let disk = Arc::new(SystemDisk);
         let world = NodeEnv { env, disk, inline: false, minor: MINOR, writers: None };
         let node = Node::start(config, node(64).unwrap(), world, StartMode::Bootstrap);
         let node = node.await.unwrap();
@@ -247,7 +250,7 @@ type Row = fn(&str, usize) -> String;
 const PARTS: [(usize, Row); 3] = [
     (1_048_576, |name, n| format!("{name} f0=t {n}\n")),
     (8_388_608 / 32, |name, n| {
-        let fields = Vec::from_iter((0..32).map(|n| format!("f{n}=t")));
+        let fields: Vec<_> = (0..32).map(|n| format!("f{n}=t")).collect();
         format!("{name} {} {n}\n", fields.join(","))
     }),
     (67_108_864 / 32_768, |name, n| {
@@ -272,7 +275,7 @@ fn a_part_may_have_its_stated_rows_cells_and_keys() {
             let size = soak_or(limit / 256, limit);
             for rows in [size, size + 1] {
                 let name = format!("m{}", written.len());
-                let lines = String::from_iter((0..rows).map(|n| line(&name, n)));
+                let lines: String = (0..rows).map(|n| line(&name, n)).collect();
                 let done = client.write_lines("metrics", lines, &options).await.unwrap().receipt;
                 assert_eq!((done.rows(), done.parts.len() > 1), (rows, rows > limit), "{name}");
                 written.push((name, rows));

@@ -97,9 +97,11 @@ pub async fn beside<T>(gateway: SocketAddr, load: impl Future<Output = T>) -> T 
 
 /// Lines of a thousand series with exactly so many bytes, and their number.
 fn lines(measurement: &str, bytes: usize) -> (String, usize) {
-    let (mut text, mut count) = (String::with_capacity(bytes), 0);
+    let mut text = String::with_capacity(bytes);
+    let mut count = 0;
     while text.len() + 100 < bytes {
-        let (host, time) = (count % 1_000, count / 1_000);
+        let host = count % 1_000;
+        let time = count / 1_000;
         writeln!(text, "{measurement},host=h{host},region=north v={count},idle=0.5 {time}")
             .unwrap();
         count += 1;
@@ -140,7 +142,8 @@ fn head(bytes: usize) -> Request {
 
 /// A list of hosts, as a dashboard sends it.
 fn text(bytes: usize) -> Request {
-    let (mut text, end) = ("SELECT v FROM small WHERE ".to_owned(), "host = 'a'");
+    let mut text = "SELECT v FROM small WHERE ".to_owned();
+    let end = "host = 'a'";
     while text.len() + 100 < bytes {
         let host = text.len();
         write!(text, "host = 'server-{host}.example.org' OR ").unwrap();
@@ -163,20 +166,21 @@ fn arithmetic(levels: usize) -> Request {
 }
 
 fn columns(count: usize) -> Request {
-    let columns = Vec::from_iter((0..count).map(|n| format!("v AS c{n}")));
+    let columns: Vec<_> = (0..count).map(|n| format!("v AS c{n}")).collect();
     query(&format!("SELECT {} FROM small", columns.join(",")))
 }
 
 /// Uses a bound parameter of nearly half a MiB so many times.
 fn parameters(uses: usize) -> Request {
-    let (uses, value) = ("host = $h OR ".repeat(uses), "x".repeat(MIB / 2 - 100));
+    let uses = "host = $h OR ".repeat(uses);
+    let value = "x".repeat(MIB / 2 - 100);
     form(&format!("q=SELECT v FROM small WHERE {uses}host = 'a'&params={{\"h\":\"{value}\"}}"))
 }
 
 /// A remote read whose matchers each exclude one host.
 fn read(hosts: impl Iterator<Item = String>) -> Vec<u8> {
     let matcher = |host| field(3, [vec![1 << 3, 1], field(2, "host"), field(3, host)].concat());
-    field(1, Vec::from_iter(hosts.flat_map(matcher)))
+    field(1, hosts.flat_map(matcher).collect::<Vec<_>>())
 }
 
 fn remote(body: &[u8]) -> Request {
@@ -223,7 +227,8 @@ fn a_gateway_has_4096_connections_and_requests_on_2700_of_them() {
     real(async {
         allow_files();
         let (_cluster, gateway) = start("").await;
-        let (ping, mut open) = (Request::new("GET /ping"), Vec::new());
+        let ping = Request::new("GET /ping");
+        let mut open = Vec::new();
         for _ in 0..4_096 {
             let mut connection = Connection::open(gateway).await.unwrap();
             assert_eq!(exchange(&mut connection, &ping).await.status, 204);

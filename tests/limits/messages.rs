@@ -59,7 +59,9 @@ fn a_deliver_has_1024_items() {
     simulated(async {
         let scene = Scene::start(WITH_GATEWAY, |_| {}).await;
         let mut holder = scene.peer(0, &scene.cluster.node_credentials("n2")).await;
-        let (map, mut items, mut payload) = (scene.map(), Vec::new(), Vec::new());
+        let map = scene.map();
+        let mut items = Vec::new();
+        let mut payload = Vec::new();
         let mut deliver = async |count: u64| {
             for n in items.len() as u64..count {
                 let version = Version(VERSION.0 + n);
@@ -85,12 +87,13 @@ fn a_follow_has_2048_shards() {
     const WEEK: i64 = 7 * 86_400_000_000_000;
     simulated(async {
         let scene = Scene::start(WITH_GATEWAY, |_| {}).await;
-        let (map, credentials) = (scene.map(), scene.certificate(0));
+        let map = scene.map();
+        let credentials = scene.certificate(0);
         let mut peer = scene.peer(0, &credentials).await;
         let policy = map.database_named("metrics").unwrap().policy_named(None).unwrap().id;
         let raw = Raw::new(scene.client.env().clone(), credentials);
         let connection = raw.connect(&map, NODE).await;
-        for times in Vec::from_iter((1..=2_048).map(|weeks| EPOCH - weeks * WEEK)).chunks(32) {
+        for times in (1..=2_048).map(|weeks| EPOCH - weeks * WEEK).collect::<Vec<_>>().chunks(32) {
             create_groups(&connection, policy, times.to_vec()).await;
         }
         let map = scene.map();

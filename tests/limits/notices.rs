@@ -85,7 +85,7 @@ fn series_fields_and_policies_are_reported_until_one_is_dropped() {
     simulated(async {
         let (cluster, client) = start(7342).await;
         let soon = client.env().clock.wall_ns() / 1_000_000_000 + 3_600;
-        let lines = String::from_iter((0..8).map(|n| format!("cpu,host=h{n} v=1 {soon}\n")));
+        let lines: String = (0..8).map(|n| format!("cpu,host=h{n} v=1 {soon}\n")).collect();
         put(&client, "default", &lines).await.unwrap();
         cluster.node(NodeId(1)).fold().await;
         expect_notice(&client, "limit_series", &["8 of 10", "DROP SERIES"]).await;
@@ -105,7 +105,7 @@ fn series_fields_and_policies_are_reported_until_one_is_dropped() {
         ql(&client, "DROP RETENTION POLICY p1 ON metrics").await;
         expect_notice(&client, "limit_policies", &[]).await;
 
-        let fields = Vec::from_iter((0..13_108).map(|n| format!("f{n:05}=1"))).join(",");
+        let fields = (0..13_108).map(|n| format!("f{n:05}=1")).collect::<Vec<_>>().join(",");
         put(&client, "default", &format!("wide {fields} 1")).await.unwrap();
         expect_notice(&client, "limit_fields", &["13108 of 16384", "wide", "drop-field"]).await;
         client.admin().drop_field("metrics", "wide", "f00000").await.unwrap();

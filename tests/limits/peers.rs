@@ -55,8 +55,10 @@ impl Scene {
         let gauges = Gauges::install();
         let plan = Plan::of(1).configured(move |_, config| {
             let NodeConfig { limits, transport, feed, shard, .. } = NodeConfig::for_memory(bytes);
-            (config.limits, config.transport) = (limits, transport);
-            (config.feed, config.shard) = (feed, shard);
+            config.limits = limits;
+            config.transport = transport;
+            config.feed = feed;
+            config.shard = shard;
             lower(config);
         });
         let mut cluster = Cluster::simulated_with(plan, 6_700).await;
@@ -91,7 +93,8 @@ impl Scene {
     }
 
     pub fn dialer(&self, host: usize, credentials: Credentials) -> Dialer {
-        let (env, config) = (self.cluster.net().env(address(host)), TransportConfig::default());
+        let env = self.cluster.net().env(address(host));
+        let config = TransportConfig::default();
         let endpoint = env.client_endpoint(&config).unwrap();
         Dialer::new(env, endpoint, credentials, config).unwrap()
     }
@@ -109,7 +112,8 @@ impl Scene {
 
     pub async fn peer(&self, host: usize, credentials: &Credentials) -> Peer {
         let mut peer = Peer::on(self.knock(host, credentials).await).await;
-        let (cluster, nobody) = (ClusterId(0), NodeId(0));
+        let cluster = ClusterId(0);
+        let nobody = NodeId(0);
         let hello = Hello { minor: MINOR, features: 0, cluster, node: nobody, expect: nobody };
         peer.send(&hello, &Bytes::new(), 1).await;
         peer.answer::<Welcome>().await.unwrap();
@@ -165,10 +169,12 @@ impl Peer {
 
     /// Sends a request so many times.
     pub async fn send(&mut self, request: &impl Message, payload: &Bytes, times: usize) {
-        let frames = Vec::from_iter((0..times).map(|_| {
-            self.last_id += 1;
-            Frame::new(self.last_id, request, payload.clone()).unwrap()
-        }));
+        let frames: Vec<_> = (0..times)
+            .map(|_| {
+                self.last_id += 1;
+                Frame::new(self.last_id, request, payload.clone()).unwrap()
+            })
+            .collect();
         self.writer.write(&frames).await.unwrap();
     }
 

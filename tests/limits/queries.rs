@@ -29,7 +29,9 @@ async fn drain(gateway: SocketAddr, text: &str) -> (usize, String) {
     let read = async {
         let mut stream = TcpStream::connect(gateway).await.unwrap();
         stream.write_all(&query(text).header("Connection", "close").bytes()).await.unwrap();
-        let (mut buffer, mut end, mut bytes) = (vec![0; 1 << 20], Vec::new(), 0);
+        let mut buffer = vec![0; 1 << 20];
+        let mut end = Vec::new();
+        let mut bytes = 0;
         while let length @ 1.. = stream.read(&mut buffer).await.unwrap() {
             end.extend_from_slice(&buffer[length.saturating_sub(500)..length]);
             end.drain(..end.len().saturating_sub(500));
@@ -120,18 +122,20 @@ async fn gateway(scene: &mut Scene) -> Gateway {
 fn a_query_has_two_minutes() {
     simulated(async {
         let mut scene = Scene::start(WITH_GATEWAY, |_| {}).await;
-        let points = Vec::from_iter((1..=130).map(|n| large(n, 30_000)));
+        let points: Vec<_> = (1..=130).map(|n| large(n, 30_000)).collect();
         store(&scene.client, &points).await;
         let gateway = gateway(&mut scene).await;
         scene.cluster.net().set_link(Link { bits_per_s: 250_000, ..Link::default() });
         for (rows, seconds, is_late) in [(110, 105..120, false), (130, 120..122, true)] {
             let text = format!("SELECT text FROM large WHERE time <= {}", EPOCH + rows);
-            let (request, begun) = (query(&text), Instant::now());
+            let request = query(&text);
+            let begun = Instant::now();
             let (answer, ()) = tokio::join!(ask(gateway.addr(), &request), async {
                 sleep(Duration::from_secs(100)).await;
                 works(&scene.client).await;
             });
-            let (took, result) = (begun.elapsed(), &answer.json()["results"][0]);
+            let took = begun.elapsed();
+            let result = &answer.json()["results"][0];
             let error = result["error"].as_str().map_or_else(|| answer.error(), str::to_owned);
             assert!(seconds.contains(&took.as_secs()), "{took:?} {error}");
             assert_eq!(error.contains("query.timeout_ms"), is_late, "{error}");
@@ -149,7 +153,8 @@ fn a_gateway_has_32_running_and_1024_waiting_queries() {
         allow_files();
         let (mut scene, most) = (Scene::start(WITH_GATEWAY, |_| {}).await, 32 + 1_024);
         let gateway = gateway(&mut scene).await;
-        let (small, mut open) = (query("SELECT v FROM small"), Vec::new());
+        let small = query("SELECT v FROM small");
+        let mut open = Vec::new();
         let mut other = Connection::open(gateway.addr()).await.unwrap();
         for _ in 0..most {
             open.push(Connection::open(gateway.addr()).await.unwrap());

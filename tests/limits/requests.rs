@@ -39,8 +39,12 @@ fn waiting_write(scene: &Scene, bytes: usize) -> (Write, Bytes) {
 fn scan(scene: &Scene, ahead: u64) -> Scan {
     let map = scene.map();
     let shard = map.shards().next().unwrap().shard.id;
-    let (meta_index, tags, fields) = (MetaIndex(map.index.0 + ahead), Vec::new(), Vec::new());
-    let (measurement, after, to) = (None, None, i64::MAX);
+    let meta_index = MetaIndex(map.index.0 + ahead);
+    let tags = Vec::new();
+    let fields = Vec::new();
+    let measurement = None;
+    let after = None;
+    let to = i64::MAX;
     Scan { shard, meta_index, measurement, tags, fields, from: 0, to, after, limit: 0, rows: 0 }
 }
 

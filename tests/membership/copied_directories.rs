@@ -462,8 +462,8 @@ fn an_old_directory_that_has_just_started_vouches_for_nothing() {
         let map = client.map();
         let fence = async {
             let connection = raw.connect(&map, THREE).await;
-            let (request, deadline) =
-                (Fence { meta_index: MetaIndex(0) }, Instant::now() + TIME_LIMIT);
+            let request = Fence { meta_index: MetaIndex(0) };
+            let deadline = Instant::now() + TIME_LIMIT;
             let answer = connection.request(&request, Bytes::new(), deadline).await;
             answer.map(drop).map_err(|error| error.code())
         };
@@ -481,7 +481,8 @@ fn an_old_directory_that_has_just_started_vouches_for_nothing() {
 fn who_has_just_started_answers_no_read_before_others_have_spoken() {
     simulated(async {
         let (mut cluster, client) = begins_old(970).await;
-        let (map, hears) = (client.map(), hears(cluster.net().clone()));
+        let map = client.map();
+        let hears = hears(cluster.net().clone());
         let (answer, ()) = tokio::join!(scan(&mut cluster, &map, THREE), hears);
         assert_eq!(answer, Err(Code::Io), "an old directory passes for whole");
 
@@ -512,7 +513,8 @@ fn the_directory_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off(
         write_some(&client, 1, &Ledger::new()).await;
         assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(THREE).await;
-        let (old, home) = (cluster.image(THREE), cluster.data(THREE).to_owned());
+        let old = cluster.image(THREE);
+        let home = cluster.data(THREE).to_owned();
         assert_eq!(cluster.replace(THREE).await, FOUR);
         wait_for("its new id beside its certificates", TIME_LIMIT, async || {
             let text = std::fs::read_to_string(&file).map_err(|error| error.to_string())?;
@@ -524,7 +526,8 @@ fn the_directory_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off(
         cluster.stop(FOUR).await;
         cluster.put_back(FOUR, &old).await;
         // The image has the paths of the third node's directory.
-        let (disk, directory) = (cluster.memory(FOUR), cluster.data(FOUR));
+        let disk = cluster.memory(FOUR);
+        let directory = cluster.data(FOUR);
         for path in disk.paths() {
             let to = directory.join(path.strip_prefix(&home).unwrap());
             disk.create_directory(to.parent().unwrap()).unwrap();

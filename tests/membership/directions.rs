@@ -156,7 +156,8 @@ fn a_follower_that_has_no_link_to_the_leader_gets_the_map_through_the_other() {
         let mut site = Site::start(3, 6_403).await;
         for is_dialled in [false, true] {
             let (lead, others) = site.roles().await;
-            let (cut, term) = (others[0], site.cluster.node(lead).leads());
+            let cut = others[0];
+            let term = site.cluster.node(lead).leads();
             if is_dialled {
                 site.cluster.net().block_dials(host(cut), host(lead));
                 site.restart(cut).await;
@@ -210,7 +211,8 @@ fn a_host_that_is_about_to_join_is_dialled_as_a_client_would() {
         let mut cluster = Cluster::simulated(1, 6_405).await;
         let credentials = cluster.node_credentials("n2");
         let client = cluster.client_as(credentials.clone(), ClientConfig::default()).await.unwrap();
-        let (env, addr) = (cluster.net().env(host(TWO)), SocketAddr::from((host(TWO), 7100)));
+        let env = cluster.net().env(host(TWO));
+        let addr = SocketAddr::from((host(TWO), 7100));
         let dial = async || client.admin().dial_back(ONE, &addr.to_string(), SOON).await.unwrap();
         assert_eq!(dial().await.unwrap().reason, None, "nothing listens");
 

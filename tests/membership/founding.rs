@@ -67,7 +67,8 @@ impl World {
     }
 
     fn machine(&self, number: u64) -> Machine {
-        let (name, disk) = (format!("n{number}"), MemoryDisk::new());
+        let name = format!("n{number}");
+        let disk = MemoryDisk::new();
         Machine { name, number, disk, members: None }
     }
 
@@ -156,7 +157,8 @@ fn join(number: u64) -> StartMode {
 
 /// Polls a future, and drops it unfinished if it needs more than the given number of wake-ups.
 async fn killed_after<T>(polls: usize, work: impl Future<Output = T>) -> Option<T> {
-    let (mut work, mut left) = (pin!(work), polls);
+    let mut work = pin!(work);
+    let mut left = polls;
     std::future::poll_fn(|context| {
         if left == 0 {
             return Poll::Ready(None);
@@ -239,7 +241,8 @@ async fn three_at_once(seed: u64, victim: usize, kill: Kill) -> bool {
     let world = World::new(seed);
     let machines = [1, 2, 3].map(|number| world.machine(number));
     let start = async |number: usize| {
-        let (machine, mode) = (&machines[number], [StartMode::Bootstrap, join(1), join(1)]);
+        let machine = &machines[number];
+        let mode = [StartMode::Bootstrap, join(1), join(1)];
         let mode = mode[number].clone();
         if number == victim {
             return world.start_twice(machine, mode, kill).await;
@@ -444,7 +447,8 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
         let second = scene.world.start(&scene.machines[0], StartMode::Bootstrap).await.unwrap();
         let other = scene.world.client(&[1]).await;
         create_database(&other, "db", 3).await;
-        let (options, late) = (WriteOptions::default(), Ledger::new());
+        let options = WriteOptions::default();
+        let late = Ledger::new();
         write(&other, "db", &[sample(2, 0)], &options, &late).await.unwrap();
 
         for machine in &scene.machines[1..] {
@@ -532,7 +536,8 @@ fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         create_database(&client, "two", 2).await;
-        let (options, ledger) = (WriteOptions::default(), Ledger::new());
+        let options = WriteOptions::default();
+        let ledger = Ledger::new();
         write(&client, "db", &[sample(1, 0), sample(1, 1)], &options, &ledger).await.unwrap();
         write(&client, "two", &[sample(2, 0)], &options, &Ledger::new()).await.unwrap();
         client.close().await;
@@ -551,7 +556,8 @@ fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
         })
         .await;
         // Runs the commands in a shell, as an operator would.
-        let (bin, root) = (cluster.root().join("bin"), cluster.root());
+        let bin = cluster.root().join("bin");
+        let root = cluster.root();
         fs::create_dir(&bin).unwrap();
         std::os::unix::fs::symlink(BINARY, bin.join("quorate")).unwrap();
         assert_eq!(cluster.quorate(&["db", "ls", "--json"]).await.code, Some(0));

@@ -287,7 +287,8 @@ fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
                 Change::SetVoting { node: THREE, votes: false }
             };
             let asked = tokio::spawn({
-                let (client, change) = (client.clone(), change.clone());
+                let client = client.clone();
+                let change = change.clone();
                 async move { client.change(change).await }
             });
             sleep(Duration::from_millis(round * 13 % 90)).await;
@@ -386,7 +387,8 @@ fn a_node_that_leaves_takes_no_last_copy_with_it() {
         let mut cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 3).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+        let ledger = Ledger::new();
+        let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         for node in [ONE, TWO] {
             cluster.terminate(node).await;
@@ -458,7 +460,8 @@ fn a_library_user_cannot_make_a_node_leave_with_the_last_copy() {
         let mut cluster = Cluster::simulated_with(plan, 523).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+        let ledger = Ledger::new();
+        let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         for node in [ONE, TWO] {
             cluster.stop(node).await;

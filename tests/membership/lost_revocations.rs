@@ -60,7 +60,8 @@ async fn recovered(mut cluster: Cluster) -> (Cluster, Client, Credentials) {
 
 /// Every client, token and user, with its rights in the database.
 async fn access(client: &Client) -> String {
-    let (admin, id) = (client.admin(), client.map().database_named("metrics").unwrap().id);
+    let admin = client.admin();
+    let id = client.map().database_named("metrics").unwrap().id;
     let word = |access: Access| {
         ["-", "w", "r", "rw"][2 * usize::from(access.read) + usize::from(access.write)]
     };

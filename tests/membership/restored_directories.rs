@@ -96,7 +96,8 @@ impl World {
 
     /// Changes a file of a node that is down, whether it lies on the simulated disk or on the real one.
     fn change(&self, node: NodeId, file: impl AsRef<Path>, change: impl FnOnce(&mut Vec<u8>)) {
-        let (path, memory) = (self.cluster.data(node).join(file), self.cluster.memory(node));
+        let path = self.cluster.data(node).join(file);
+        let memory = self.cluster.memory(node);
         let simulated = memory.content(&path);
         let mut bytes = simulated.clone().unwrap_or_else(|| fs::read(&path).unwrap());
         change(&mut bytes);
@@ -109,7 +110,8 @@ impl World {
     /// Starts a node again with an empty disk in the same machine.
     async fn replace_disk(&mut self, node: NodeId) {
         self.stop(node).await;
-        let (data, memory) = (self.cluster.data(node), self.cluster.memory(node));
+        let data = self.cluster.data(node);
+        let memory = self.cluster.memory(node);
         memory.paths().iter().for_each(|path| memory.remove(path).unwrap());
         fs::remove_dir_all(data).unwrap();
         fs::create_dir(data).unwrap();

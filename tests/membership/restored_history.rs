@@ -32,7 +32,7 @@ async fn restore(nodes: u32, ahead: i64) {
     put(&old, "kept").await;
     assert!(old.settle(SOON).await);
     let mut subscription = old.subscribe("db", None).await.unwrap();
-    let images = Vec::from_iter(ids.iter().map(|id| cluster.image(*id)));
+    let images: Vec<_> = ids.iter().map(|id| cluster.image(*id)).collect();
     for number in 0..LOST {
         put(&old, &format!("lost{number}")).await;
     }

@@ -54,7 +54,8 @@ fn a_rolling_restart_has_metadata_away_for_half_a_second_at_most() {
         let mut cluster = Cluster::simulated(3, 571).await;
         let (client, writes) = (cluster.client().await, cluster.client().await);
         create_database(&client, "db", 3).await;
-        let (ledger, stop) = (Arc::new(Ledger::new()), Arc::new(AtomicBool::new(false)));
+        let ledger = Arc::new(Ledger::new());
+        let stop = Arc::new(AtomicBool::new(false));
         let writer = tokio::spawn(write_new_groups(writes, Arc::clone(&ledger), Arc::clone(&stop)));
         let ids = cluster.ids();
         for round in 0..2 * soak(3) {

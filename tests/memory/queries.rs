@@ -41,7 +41,8 @@ struct Generated {
 impl Generated {
     /// `numbers` has 40,000 rows in 200 series, `texts` 4,000 long strings, and `many` so many series of one row.
     fn new(many: usize) -> Arc<Self> {
-        let (memory, mut batch) = (Memory::new("db", &["autogen"]), Batch::new());
+        let memory = Memory::new("db", &["autogen"]);
+        let mut batch = Batch::new();
         for name in ["numbers", "many"] {
             batch.push(&Point::builder(name).field("v", 0.5).at(0).unwrap());
         }
@@ -50,8 +51,8 @@ impl Generated {
         let map = memory.map();
         let one = |name: &str, tags: String, values: Values| {
             let field = &map.databases[0].measurement(name.as_bytes()).unwrap().fields[0];
-            let (len, empty) =
-                (values.len(), Column::new(field.id, field.name.clone(), field.kind));
+            let len = values.len();
+            let empty = Column::new(field.id, field.name.clone(), field.kind);
             let columns = vec![Column { values, present: Presence::all(len), ..empty }];
             let times = (0..len as i64).map(|row| row * SECOND).collect();
             (
@@ -83,7 +84,8 @@ impl Generated {
     fn read(&self, query: &Query, output: Output) -> Items<(Bytes, Content)> {
         self.reads.fetch_add(1, Relaxed);
         let evaluator = Evaluator::new(query.selection(output)).unwrap();
-        let (all, served) = (Arc::clone(&self.series), Arc::clone(&self.served));
+        let all = Arc::clone(&self.series);
+        let served = Arc::clone(&self.served);
         let answers = (0..all.len()).filter_map(move |at| {
             let mut series = evaluator.begin(all[at].0.clone())?;
             series.push(all[at].1.clone());
@@ -121,7 +123,8 @@ impl Source for Generated {
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
-        let (all, prefix) = (Arc::clone(&self.series), query.measurement.unwrap());
+        let all = Arc::clone(&self.series);
+        let prefix = query.measurement.unwrap();
         let keys = (0..all.len()).map(move |at| all[at].0.clone());
         let keys = keys.filter(move |key| key.starts_with(&prefix));
         if listed == Listed::Series {
@@ -174,7 +177,8 @@ fn run(
 
 #[test]
 fn a_query_allocates_no_more_than_its_limit() {
-    let (source, refused) = (Generated::new(3_000), Err(Limit::Memory));
+    let source = Generated::new(3_000);
+    let refused = Err(Limit::Memory);
     for (text, expected) in [
         ("SELECT * FROM numbers", Ok(40_000)),
         ("SELECT v FROM numbers ORDER BY time DESC LIMIT 3000", Ok(3_000)),
@@ -220,7 +224,8 @@ fn slices_are_as_large_as_memory_allows_and_select_only_their_own_series() {
     for order in ["", " ORDER BY time DESC"] {
         let text = format!("SELECT mean(v) FROM many GROUP BY *{order}");
         assert_eq!(run(&source, 3 << 20, &text, 1).1, [Ok(10_000)]);
-        let (reads, served) = (source.reads.swap(0, Relaxed), source.served.swap(0, Relaxed));
+        let reads = source.reads.swap(0, Relaxed);
+        let served = source.served.swap(0, Relaxed);
         let most = if order.is_empty() { 10_500 } else { 16_000 };
         assert!(
             (2..10).contains(&reads) && served < most,

@@ -48,14 +48,14 @@ struct Scene {
 
 impl Scene {
     /// A database with a present point of `live`, and an old point of each of these measurements.
-    async fn start((nodes, copies): (u64, u32), check_s: u64, old: &[&str], seed: u64) -> Self {
+    async fn start(nodes: u64, copies: u32, check_s: u64, old: &[&str], seed: u64) -> Self {
         let plan = Plan::of(nodes).configured(move |_, config| config.retention_check_s = check_s);
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         let create =
             format!("CREATE DATABASE metrics WITH DURATION 90d REPLICATION {copies} NAME p");
         ql(&client, &create).await;
-        let lines = String::from_iter(old.iter().map(|name| format!("{name} v=1i {OLD}\n")));
+        let lines: String = old.iter().map(|name| format!("{name} v=1i {OLD}\n")).collect();
         put(&client, "p", &format!("{lines}live v=1i {NOW}")).await.unwrap();
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
         raw.set_minor(5);
@@ -70,7 +70,9 @@ impl Scene {
     fn names(&self) -> String {
         let map = self.client.map();
         let all = &map.database_named("metrics").unwrap().measurements;
-        Vec::from_iter(all.iter().map(|it| String::from_utf8_lossy(&it.name).into_owned()))
+        all.iter()
+            .map(|it| String::from_utf8_lossy(&it.name).into_owned())
+            .collect::<Vec<_>>()
             .join(" ")
     }
 
@@ -99,7 +101,8 @@ impl Scene {
     async fn ingest(&self, node: NodeId, measurement: &str) {
         let (request, bytes) = self.part(measurement);
         let decoded = EncodedBatch::parse(bytes).unwrap().decode().unwrap();
-        let ((key, _, rows), mut block) = (decoded.into_rows().next().unwrap(), Vec::new());
+        let (key, _, rows) = decoded.into_rows().next().unwrap();
+        let mut block = Vec::new();
         rows.encode(&mut block);
         self.client.admin().ingest_rows(request.shard, node, &[(key, block.into())]).await.unwrap();
     }
@@ -143,9 +146,10 @@ async fn take_step(node: &Arc<Connection>, step: ForgetStep) -> MetaIndex {
 #[test]
 fn expired_names_make_room_for_new_ones() {
     simulated(async {
-        let scene = Scene::start((1, 1), 1, &["gone"], 7301).await;
+        let scene = Scene::start(1, 1, 1, &["gone"], 7301).await;
         let client = &scene.client;
-        for some in Vec::from_iter((1..MAX_FIELDS).map(|n| format!("f{n:05}=1"))).chunks(4_096) {
+        for some in (1..MAX_FIELDS).map(|n| format!("f{n:05}=1")).collect::<Vec<_>>().chunks(4_096)
+        {
             put(client, "p", &format!("live {} {OLD}", some.join(","))).await.unwrap();
         }
         let new = format!("live,a=b new=1 {NOW}\ngone v=true {NOW}");
@@ -167,7 +171,7 @@ fn expired_names_make_room_for_new_ones() {
 #[test]
 fn each_policy_forgets_its_own_names() {
     simulated(async {
-        let scene = Scene::start((1, 1), 1, &["both", "gone"], 7302).await;
+        let scene = Scene::start(1, 1, 1, &["both", "gone"], 7302).await;
         let client = &scene.client;
         for (policy, name) in [("long", "both"), ("other", "orphan")] {
             let create =
@@ -192,8 +196,9 @@ fn each_policy_forgets_its_own_names() {
 #[ignore = "slow"]
 fn names_stay_while_a_member_is_down_or_of_an_earlier_version() {
     simulated(async {
-        let mut scene = Scene::start((3, 1), 1, &["gone"], 7303).await;
-        let (client, ids) = (scene.client.clone(), scene.cluster.ids());
+        let mut scene = Scene::start(3, 1, 1, &["gone"], 7303).await;
+        let client = scene.client.clone();
+        let ids = scene.cluster.ids();
         // Each node is the only one to have some of these.
         let spread = ["a", "b", "c", "d", "e", "f", "g0", "g1", "g2", "g3", "g4", "g5"];
         put(&client, "p", &spread.map(|name| format!("{name} v=2i {NOW}")).join("\n"))
@@ -222,10 +227,11 @@ fn names_stay_while_a_member_is_down_or_of_an_earlier_version() {
 #[test]
 fn a_name_stays_if_only_a_hint_has_it() {
     simulated(async {
-        let scene = Scene::start((3, 3), 1, &["gone", "hinted"], 7304).await;
-        let (client, ids) = (&scene.client, scene.cluster.ids());
+        let scene = Scene::start(3, 3, 1, &["gone", "hinted"], 7304).await;
+        let client = &scene.client;
+        let ids = scene.cluster.ids();
         let leader = leader(client, &ids).await;
-        let others = Vec::from_iter(ids.iter().copied().filter(|id| *id != leader));
+        let others: Vec<_> = ids.iter().copied().filter(|id| *id != leader).collect();
         scene.cluster.net().partition(host(others[0]), host(others[1]));
         let (request, bytes) = scene.part("hinted");
         let request = Write { store: false, hint_for: vec![others[1]], ..request };
@@ -249,8 +255,10 @@ fn a_name_stays_if_only_a_hint_has_it() {
 fn late_values_with_forgotten_ids_are_stored_or_routed_again() {
     simulated(async {
         let old = ["again", "dropped", "hint", "part", "retyped", "rows"];
-        let mut scene = Scene::start((3, 3), 1, &old, 7305).await;
-        let (client, ids, member) = (scene.client.clone(), scene.cluster.ids(), scene.member());
+        let mut scene = Scene::start(3, 3, 1, &old, 7305).await;
+        let client = scene.client.clone();
+        let ids = scene.cluster.ids();
+        let member = scene.member();
         let (request, dropped) = scene.part("dropped");
         scene.expire().await;
         scene.wait_names("live").await;
@@ -279,10 +287,11 @@ fn late_values_with_forgotten_ids_are_stored_or_routed_again() {
 #[test]
 fn a_client_with_an_old_map_loses_only_the_row_whose_type_has_changed() {
     simulated(async {
-        let mut scene = Scene::start((1, 1), 1, &["part", "retyped"], 7306).await;
+        let mut scene = Scene::start(1, 1, 1, &["part", "retyped"], 7306).await;
         let late = scene.cluster.client().await;
         put(&late, "p", &format!("live v=1i {NOW}")).await.unwrap();
-        let (address, member) = (scene.cluster.last_client_host(), scene.member());
+        let address = scene.cluster.last_client_host();
+        let member = scene.member();
         let node = member.connect(&scene.before, NodeId(1)).await;
         scene.expire().await;
         sleep(Duration::from_secs(2)).await;
@@ -307,7 +316,7 @@ fn a_client_with_an_old_map_loses_only_the_row_whose_type_has_changed() {
 #[test]
 fn a_spooled_point_brings_its_forgotten_name_back() {
     simulated(async {
-        let mut scene = Scene::start((1, 1), 1, &["spooled"], 7309).await;
+        let mut scene = Scene::start(1, 1, 1, &["spooled"], 7309).await;
         let device = scene.cluster.client().await;
         let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
         let writer = device.spooled_writer("metrics", spool).unwrap();
@@ -329,8 +338,10 @@ fn a_spooled_point_brings_its_forgotten_name_back() {
 fn a_round_keeps_the_values_that_arrive_during_it() {
     simulated(async {
         let old = ["gone", "hint", "part", "rows", "slow"];
-        let mut scene = Scene::start((3, 3), 3_600, &old, 7307).await;
-        let (client, ids, member) = (scene.client.clone(), scene.cluster.ids(), scene.member());
+        let mut scene = Scene::start(3, 3, 3_600, &old, 7307).await;
+        let client = scene.client.clone();
+        let ids = scene.cluster.ids();
+        let member = scene.member();
         let policy = Arc::clone(&scene.before.databases[0].policies[0]);
         let (policy, group) = (policy.id, policy.groups[0].id);
         client.admin().change_metadata(Change::DeleteGroup { group }).await.unwrap();
@@ -338,8 +349,8 @@ fn a_round_keeps_the_values_that_arrive_during_it() {
         let searched = member.connect(&scene.before, slow).await;
         let all = Vec::from(old.map(|name| id(&scene.before, name)));
         let search = async |meta_index: MetaIndex| {
-            let (request, asked) =
-                (SearchFields { meta_index, policy }, postcard::to_allocvec(&all).unwrap());
+            let request = SearchFields { meta_index, policy };
+            let asked = postcard::to_allocvec(&all).unwrap();
             let answer = searched
                 .exchange(&request, asked.into(), Instant::now() + TIME_LIMIT, 1 << 20)
                 .await;
@@ -378,12 +389,13 @@ fn a_round_keeps_the_values_that_arrive_during_it() {
 #[ignore = "slow"]
 fn names_come_back_around_a_round_while_a_node_is_replaced_and_backups_run() {
     simulated(async {
-        let names = Vec::from_iter((0..30).map(|n| format!("m{n:02}")));
-        let mut names = Vec::from_iter(names.iter().map(String::as_str));
+        let names: Vec<_> = (0..30).map(|n| format!("m{n:02}")).collect();
+        let mut names: Vec<_> = names.iter().map(String::as_str).collect();
         names.push("gone");
-        let mut scene = Scene::start((3, 3), 1, &names, 7308).await;
+        let mut scene = Scene::start(3, 3, 1, &names, 7308).await;
         names.pop();
-        let (client, dir) = (scene.client.clone(), tempfile::tempdir().unwrap());
+        let client = scene.client.clone();
+        let dir = tempfile::tempdir().unwrap();
         let options = BackupOptions::default();
         backup(&client, dir.path(), &options).await.unwrap();
         scene.cluster.stop(NodeId(3)).await;
@@ -408,7 +420,8 @@ fn names_come_back_around_a_round_while_a_node_is_replaced_and_backups_run() {
         scene.assert_stored(&names).await;
 
         backup(&client, dir.path(), &options).await.unwrap();
-        let (database, rename) = (Some("metrics".to_owned()), Some("copy".to_owned()));
+        let database = Some("metrics".to_owned());
+        let rename = Some("copy".to_owned());
         let options = RestoreOptions { database, rename, ..RestoreOptions::default() };
         Restore::prepare(&client, dir.path(), options).await.unwrap().run().await.unwrap();
         sleep(LOOKS).await;

@@ -204,7 +204,8 @@ fn without_any_voter_only_points_of_new_groups_and_fields_fail() {
         create_database(&client, "db", 5).await;
         let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(1, 0)], &all, &ledger).await.unwrap();
-        let (voters, rest) = ([NodeId(1), NodeId(2)], [NodeId(3), NodeId(4), NodeId(5)]);
+        let voters = [NodeId(1), NodeId(2)];
+        let rest = [NodeId(3), NodeId(4), NodeId(5)];
         for node in rest {
             client.change(Change::SetVoting { node, votes: false }).await.unwrap();
         }
@@ -281,7 +282,9 @@ fn a_leader_killed_under_load_is_waited_for_by_new_groups_alone() {
         let old = leader(&client, &cluster.ids()).await;
         cluster.kill(old).await;
         let new_group = tokio::spawn({
-            let (client, options, ledger) = (client.clone(), options.clone(), Arc::clone(&ledger));
+            let client = client.clone();
+            let options = options.clone();
+            let ledger = Arc::clone(&ledger);
             async move { write(&client, "db", &[of_new_group(1)], &options, &ledger).await }
         });
         for writer in &writers {

@@ -118,7 +118,8 @@ const AHEAD: i64 = MONDAY + 12 * DAY;
 
 /// Waits until a notice names the point at [`AHEAD`] and its deletion.
 async fn wait_held(client: &Client) {
-    let (from, to) = (Moment(AHEAD), Moment(AHEAD + 1));
+    let from = Moment(AHEAD);
+    let to = Moment(AHEAD + 1);
     wait_until("the notice", async || {
         held(client).await.contains(&format!("m,id=wrong at {from}"))
     })
@@ -232,7 +233,7 @@ fn a_group_that_nears_the_limit_of_series_ends_after_its_first_week() {
         write_on(&client, &[-7, 0]).await;
         assert_eq!(days(&client), [(-7, 0), (0, 14)]);
         for time in MONDAY + 1..MONDAY + 5 {
-            let lines = String::from_iter((0..10).map(|id| format!("m,id={id} v=1 {time}\n")));
+            let lines: String = (0..10).map(|id| format!("m,id={id} v=1 {time}\n")).collect();
             put(&client, "autogen", &lines).await.unwrap();
             cluster.node(NodeId(1)).fold().await;
             sleep(Duration::from_secs(6)).await;
@@ -264,7 +265,8 @@ fn groups_grow_only_once_all_members_know_how_and_earlier_clients_are_not_told()
         assert_eq!(days(&client)[2], (-35, -21));
 
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
-        let (map, mut exported) = (client.map(), Vec::new());
+        let map = client.map();
+        let mut exported = Vec::new();
         for minor in [MINOR - 1, MINOR] {
             raw.set_minor(minor);
             let (node, deadline) = (raw.connect(&map, ids[0]).await, Instant::now() + TIME_LIMIT);

@@ -32,9 +32,11 @@ struct Scene {
 impl Scene {
     async fn start(seed: u64) -> Self {
         let plan = Plan::of(3).configured(|_: NodeId, config: &mut NodeConfig| {
-            (config.large_shard_bytes, config.housekeeping_s) = (4_000, 1);
+            config.large_shard_bytes = 4_000;
+            config.housekeeping_s = 1;
             config.shard.fold_age_ms = 100;
-            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 3_000);
+            config.shard.dense_after_ms = 0;
+            config.shard.dense_idle_ms = 3_000;
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
@@ -57,7 +59,8 @@ impl Scene {
             // Compressed, this takes about 1,000 bytes.
             let text = Dice::new(time.cast_unsigned()).letters(1_650);
             let point = Point::builder("m").field("text", text).at(time).unwrap();
-            let (options, began) = (WriteOptions::at(Level::Quorum), Instant::now());
+            let options = WriteOptions::at(Level::Quorum);
+            let began = Instant::now();
             write(&self.client, "db", &[point], &options, &self.ledger).await.unwrap();
             assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
             sleep(Duration::from_secs(1)).await;
@@ -117,7 +120,8 @@ fn a_group_that_cannot_end_keeps_taking_writes() {
     simulated(async {
         let mut scene = Scene::start(563).await;
         let now = scene.now();
-        let (backfill, overwrites) = (now - 70 * DAY, now - 140 * DAY);
+        let backfill = now - 70 * DAY;
+        let overwrites = now - 140 * DAY;
         scene.report([overwrites + 7 * SECOND, backfill, now]).await;
         let before = scene.groups();
         scene.report([before[2].end - 1]).await;

@@ -97,7 +97,8 @@ fn a_measurement_at_the_limit_is_written_read_and_restored() {
         restore.await.unwrap().run().await.unwrap();
         let (stored, restored) =
             (export(&client, "metrics", None).await, export(&other, "metrics", None).await);
-        let (stored, restored) = (stored.unwrap(), restored.unwrap());
+        let stored = stored.unwrap();
+        let restored = restored.unwrap();
         assert!(stored == restored && stored.lines().count() == 2_001);
         new.finish().await;
         cluster.finish().await;
@@ -112,7 +113,7 @@ fn a_series_whose_rows_have_different_fields_is_read_in_steps() {
         let client = cluster.client().await;
         create_database(&client, "metrics", 1).await;
         // One series, whose times each have another field, and a point with all of them in their midst.
-        let lines = String::from_iter((0..3_000).map(|n| format!("m,id=wide f{n:05}=-1i {n}\n")));
+        let lines: String = (0..3_000).map(|n| format!("m,id=wide f{n:05}=-1i {n}\n")).collect();
         put(&client, "default", &lines).await.unwrap();
         let shard = client.map().shards().next().unwrap().shard.id;
         let mut stored = client.stored_rows(shard, i64::MIN..i64::MAX).unwrap();

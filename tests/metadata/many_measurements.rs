@@ -19,7 +19,7 @@ use quorate_tests::harness::{
 
 async fn fill(client: &Client, names: Range<usize>) -> Result<(), String> {
     for some in Vec::from_iter(names).chunks(5_000) {
-        let lines = String::from_iter(some.iter().map(|n| format!("m{n} v={n}i 1\n")));
+        let lines: String = some.iter().map(|n| format!("m{n} v={n}i 1\n")).collect();
         put(client, "default", &lines).await?;
     }
     Ok(())

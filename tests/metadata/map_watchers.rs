@@ -198,7 +198,8 @@ fn a_client_that_follows_a_node_without_a_majority_turns_to_another() {
 
         // Clients still reach it.
         others.iter().for_each(|other| cluster.net().partition(host(lost), host(*other)));
-        let (cut, before) = (Instant::now(), followers[0].map().index);
+        let cut = Instant::now();
+        let before = followers[0].map().index;
         let stranded = miss_a_change(2).await;
         assert!((2..followers.len()).contains(&stranded.len()), "{} follow it", stranded.len());
         let (busy, idle) = stranded.split_at(1);
@@ -274,7 +275,9 @@ async fn follow(
     map: &Arc<ClusterMap>,
     goal: MetaIndex,
 ) -> (Arc<ClusterMap>, usize, usize) {
-    let (mut map, mut bytes, mut updates) = (Arc::clone(map), 0, 0);
+    let mut map = Arc::clone(map);
+    let mut bytes = 0;
+    let mut updates = 0;
     let mut update = Vec::new();
     while map.index < goal {
         let (MetaChanged { index, left }, piece) = news.next().await.unwrap().unwrap();

@@ -173,7 +173,8 @@ fn crossing_a_boundary_makes_no_step_for_fifty_databases() {
         }
         let time = now(&mut cluster);
         let after = write_each(&client, &databases, time).await;
-        let (usual, worst) = (before.iter().max().unwrap(), after.iter().max().unwrap());
+        let usual = before.iter().max().unwrap();
+        let worst = after.iter().max().unwrap();
         assert!(*worst <= *usual + Duration::from_millis(2), "{usual:?}, then {worst:?}");
         let map = client.map();
         for name in &databases {
@@ -219,7 +220,8 @@ fn a_boundary_is_crossed_without_a_majority_for_metadata() {
             sleep(Duration::from_millis(100)).await;
         }
         for n in 0..20 {
-            let (begun, time) = (Instant::now(), now(&mut cluster) as i64 + n);
+            let begun = Instant::now();
+            let time = now(&mut cluster) as i64 + n;
             write(&client, "db", &[point(1, time)], &one, &ledger).await.unwrap();
             assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
         }

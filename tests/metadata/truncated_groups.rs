@@ -50,7 +50,8 @@ fn truncate(at: i64) -> Change {
 }
 
 fn length(nanos: i64) -> Change {
-    let (database, name) = ("db".to_owned(), "default".to_owned());
+    let database = "db".to_owned();
+    let name = "default".to_owned();
     let change = PolicyChange { group_duration: Some(nanos as u64), ..PolicyChange::default() };
     Change::AlterPolicy { database, name, change }
 }
@@ -84,11 +85,14 @@ fn writer(
     stop: &CancellationToken,
     far: &Arc<AtomicBool>,
 ) -> JoinHandle<(usize, Duration)> {
-    let (clock, ledger, stop) = (cluster.client_env().clock, Arc::clone(ledger), stop.clone());
+    let clock = cluster.client_env().clock;
+    let ledger = Arc::clone(ledger);
+    let stop = stop.clone();
     let far = Arc::clone(far);
     tokio::spawn(async move {
         let options = WriteOptions { timeout: Duration::from_secs(30), ..WriteOptions::at(level) };
-        let (mut writes, mut slowest) = (0, Duration::ZERO);
+        let mut writes = 0;
+        let mut slowest = Duration::ZERO;
         while !stop.is_cancelled() {
             let now = clock.wall_ns() as i64 / 10 * 10 + number;
             // A part across the end that a group is about to get, and behind all that it has.
@@ -128,8 +132,10 @@ fn groups_are_truncated_while_clients_write_around_their_ends() {
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         client.change(length(24 * HOUR)).await.unwrap();
-        let (ledger, stop) = (Arc::new(Ledger::new()), CancellationToken::new());
-        let (mut writers, far) = (Vec::new(), Arc::new(AtomicBool::new(false)));
+        let ledger = Arc::new(Ledger::new());
+        let stop = CancellationToken::new();
+        let mut writers = Vec::new();
+        let far = Arc::new(AtomicBool::new(false));
         for (number, level) in [(1, Level::All), (2, Level::Quorum), (3, Level::One)] {
             let theirs = cluster.client().await;
             writers.push(writer(&mut cluster, theirs, number, level, &ledger, &stop, &far));
@@ -196,8 +202,10 @@ fn a_node_that_is_down_keeps_groups_as_they_are_and_writes_go_on() {
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         client.change(length(24 * HOUR)).await.unwrap();
-        let (ledger, stop) = (Arc::new(Ledger::new()), CancellationToken::new());
-        let (mut writers, far) = (Vec::new(), Arc::new(AtomicBool::new(true)));
+        let ledger = Arc::new(Ledger::new());
+        let stop = CancellationToken::new();
+        let mut writers = Vec::new();
+        let far = Arc::new(AtomicBool::new(true));
         for (number, level) in [(1, Level::Quorum), (2, Level::One)] {
             let theirs = cluster.client().await;
             writers.push(writer(&mut cluster, theirs, number, level, &ledger, &stop, &far));

@@ -91,7 +91,9 @@ async fn together(
     let before = client.map().index.0;
     let mut writes = JoinSet::new();
     for n in 0..64 {
-        let (client, ledger, point) = (client.clone(), Arc::clone(ledger), point(n));
+        let client = client.clone();
+        let ledger = Arc::clone(ledger);
+        let point = point(n);
         writes.spawn(async move {
             let options = WriteOptions::at(Level::All);
             write(&client, "db", &[point], &options, &ledger).await.unwrap();
@@ -135,7 +137,8 @@ fn writes_that_lack_the_same_ask_once_and_others_ask_for_what_is_theirs() {
         let options = WriteOptions::default();
         let mut batch = Batch::new();
         batch.push(&new(99));
-        let (before, gone) = (client.map().index, Duration::from_micros(1));
+        let before = client.map().index;
+        let gone = Duration::from_micros(1);
         let given_up = timeout(gone, client.write("db", &batch, &options)).await;
         assert!(given_up.is_err() && client.map().index == before);
         let begun = Instant::now();
@@ -153,7 +156,8 @@ fn a_time_too_far_in_the_future_is_told_and_costs_no_other_row_its_group() {
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         // The year 2200 and the last one.
-        let (far, early) = (7_258_118_400_000_000_000, EPOCH - 365 * 24 * 3600 * 1_000_000_000);
+        let far = 7_258_118_400_000_000_000;
+        let early = EPOCH - 365 * 24 * 3600 * 1_000_000_000;
         let mut batch = Batch::new();
         for time in [far, EPOCH, early] {
             batch.push(&Point::builder("cpu").field("n", 1).at(time).unwrap());

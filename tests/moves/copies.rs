@@ -47,8 +47,10 @@ fn a_finished_shard_moves_as_its_file_and_can_come_back() {
     simulated(async {
         let gauges = Gauges::install();
         let plan = Plan::of(1).configured(|_, config| {
-            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 1_000);
-            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.housekeeping_s = 1;
+            config.shard.fold_age_ms = 1_000;
+            config.shard.dense_after_ms = 0;
+            config.shard.dense_idle_ms = 1_000;
         });
         let mut cluster = Cluster::simulated_with(plan, 1).await;
         let client = cluster.client().await;
@@ -77,7 +79,9 @@ fn a_first_group_that_is_committed_during_a_join_gets_its_copies() {
     simulated(async {
         let mut cluster = Cluster::simulated(2, 3).await;
         let (client, net) = (cluster.client().await, cluster.net().clone());
-        let (admin, one, two) = (client.admin(), host(NodeId(1)), host(NodeId(2)));
+        let admin = client.admin();
+        let one = host(NodeId(1));
+        let two = host(NodeId(2));
         admin.create_database("db").await.unwrap();
         let policy = client.map().policies().next().unwrap().id;
         // The group is in the log, but not in the map, when the third node asks to join.

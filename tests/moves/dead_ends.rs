@@ -164,15 +164,19 @@ fn a_node_stays_drained_when_an_old_directory_gives_it_a_new_id() {
 
 /// Writes and deletes as a released client does, which does not check for a restore itself.
 async fn refusals_of_nodes(operator: &mut Operator, database: &Database) -> Vec<String> {
-    let (map, env) = (operator.client.map(), operator.cluster.client_env());
-    let (version, deadline) = (Version(env.clock.wall_ns()), Instant::now() + TIME_LIMIT);
+    let map = operator.client.map();
+    let env = operator.cluster.client_env();
+    let version = Version(env.clock.wall_ns());
+    let deadline = Instant::now() + TIME_LIMIT;
     let raw = Raw::new(env, operator.cluster.client_credentials("released"));
     let point = Point::builder("m").field("v", 1_i64).at(EPOCH).unwrap();
     let (write, batch) = encode(&map, &database.name, &[point], version);
     let owner = raw.connect(&map, map.shard(write.shard).unwrap().shard.owners[0]).await;
     let mut refusals = vec![owner.request(&write, batch, deadline).await.unwrap_err().to_string()];
 
-    let (tags, from, to) = (Condition::default(), i64::MIN, i64::MAX);
+    let tags = Condition::default();
+    let from = i64::MIN;
+    let to = i64::MAX;
     let predicate = Predicate { policy: None, measurement: None, field: None, tags, from, to };
     let all = DeletionRequest { nonce: 1, database: database.id, predicate, drops: false };
     let delete = Delete { meta_index: map.index, deadline_ms: 10_000 };
@@ -196,7 +200,8 @@ fn an_unfinished_restore_takes_no_changes_and_tells_a_drain_what_to_do() {
         let mut operator = Operator::start(4, 5).await;
         operator.back_up().await;
         let working = operator.interrupt_restore().await.unwrap();
-        let (client, ways) = (operator.client.clone(), ["restore", &format!("db drop {working}")]);
+        let client = operator.client.clone();
+        let ways = ["restore", &format!("db drop {working}")];
         let before = client.map().database_named(&working).unwrap().clone();
         let group = before.policies[0].groups[0].id;
 

@@ -95,7 +95,9 @@ fn a_group_leaves_a_full_node_while_a_member_is_down_and_loses_no_point_of_it() 
     for keeps_hints in [true, false] {
         simulated(async {
             let (mut cluster, client) = start(4, 3, 4055).await;
-            let (first, down, others) = (now(&mut cluster), NodeId(4), [1, 2, 3].map(NodeId));
+            let first = now(&mut cluster);
+            let down = NodeId(4);
+            let others = [1, 2, 3].map(NodeId);
             let (group, late) = (write_at(&client, first, Level::All).await, first + WEEK / 168);
             assert!(late < group.end);
             for node in others {
@@ -193,7 +195,8 @@ fn three_full_nodes_take_writes_again_once_two_empty_ones_have_joined() {
 fn new_groups_avoid_a_drained_node_until_the_drain_is_stopped() {
     simulated(async {
         let (mut cluster, client) = start(3, 2, 4053).await;
-        let (node, first) = (NodeId(2), now(&mut cluster));
+        let node = NodeId(2);
+        let first = now(&mut cluster);
         client.admin().wish(Wish::Drain { node, leave: false }).await.unwrap();
         assert_eq!(owned(&*write(&client, first).await, 2..3), 0);
         client.admin().wish(Wish::StopDrain { node }).await.unwrap();

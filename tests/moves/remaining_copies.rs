@@ -36,8 +36,10 @@ struct Scene {
 impl Scene {
     async fn begin(copies: u32, time: i64, seed: u64) -> Self {
         let plan = Plan::of(copies.into()).configured(|_, config| {
-            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 500);
-            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.housekeeping_s = 1;
+            config.shard.fold_age_ms = 500;
+            config.shard.dense_after_ms = 0;
+            config.shard.dense_idle_ms = 1_000;
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
@@ -73,14 +75,17 @@ impl Scene {
     async fn release_unread(&mut self, from: NodeId, ends: bool) {
         let credentials = self.cluster.node_credentials("n1");
         let node = self.cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
-        let (shard, epoch) = (self.shard, || node.map().shard(self.shard).unwrap().shard.epoch);
-        let (from, reason) = (Some(from), MoveReason::Surplus);
+        let shard = self.shard;
+        let epoch = || node.map().shard(self.shard).unwrap().shard.epoch;
+        let from = Some(from);
+        let reason = MoveReason::Surplus;
         let moves =
             vec![NewMove { shard, epoch: epoch(), from, to: None, reason, counts_at_once: false }];
         self.client.admin().wish(self.one_copy()).await.unwrap();
         node.admin().change_metadata(Change::BeginMoves { moves }).await.unwrap();
         if ends {
-            let (shards, agreed) = (vec![(shard, epoch())], self.cluster.ids());
+            let shards = vec![(shard, epoch())];
+            let agreed = self.cluster.ids();
             node.admin()
                 .change_metadata(Change::Whole { shards, agreed, confirmed: false })
                 .await
@@ -125,7 +130,8 @@ fn fewer_copies_keep_no_damaged_one() {
     for (copies, time) in [(3, PAST), (2, PAST), (2, EPOCH)] {
         simulated(async {
             let scene = Scene::begin(copies, time, 4801).await;
-            let (admin, wish) = (scene.client.admin(), scene.one_copy());
+            let admin = scene.client.admin();
+            let wish = scene.one_copy();
             let plan = admin.preview_wish(wish).await.unwrap();
             let stays = |node: &NodeId| plan.moves.iter().all(|it| it.from != Some(*node));
             scene.rot(scene.cluster.ids().into_iter().find(stays).unwrap());
@@ -159,7 +165,8 @@ fn a_node_leaves_only_after_the_other_copy_is_repaired() {
     simulated(async {
         let mut scene = Scene::begin(2, PAST, 4803).await;
         scene.rot(NodeId(1));
-        let (node, admin) = (NodeId(2), scene.client.admin());
+        let node = NodeId(2);
+        let admin = scene.client.admin();
         while let Err(error) = admin.change_metadata(Change::LeaveNode { node }).await {
             assert!(
                 error.code() == Code::NotReady && error.to_string().contains("n1 is damaged"),

@@ -31,7 +31,10 @@ async fn scan(
     meta_index: MetaIndex,
     epoch: Option<Epoch>,
 ) -> Result<(), Code> {
-    let (from, to, tags, fields) = (i64::MIN, i64::MAX, Vec::new(), Vec::new());
+    let from = i64::MIN;
+    let to = i64::MAX;
+    let tags = Vec::new();
+    let fields = Vec::new();
     let request = Scan {
         shard,
         meta_index,
@@ -44,7 +47,8 @@ async fn scan(
         limit: 0,
         rows: 0,
     };
-    let (deadline, code) = (Instant::now() + TIME_LIMIT, |error: RequestError| error.code());
+    let deadline = Instant::now() + TIME_LIMIT;
+    let code = |error: RequestError| error.code();
     let stream = match epoch {
         Some(epoch) => connection.open_stream_with(&request, &epoch, deadline).await,
         None => connection.open_stream(&request, Bytes::new(), deadline).await,
@@ -58,12 +62,14 @@ fn a_client_with_the_map_from_before_a_move_is_sent_to_the_new_owner() {
         let mut cluster = Cluster::simulated(2, 4001).await;
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
-        let (ledger, options) = (Ledger::new(), WriteOptions::default());
+        let ledger = Ledger::new();
+        let options = WriteOptions::default();
         let point = [sample(1, 0)];
         write(&client, "db", &point, &options, &ledger).await.unwrap();
         let old = client.map();
         let (request, part) = encode(&old, "db", &point, Version(1));
-        let (shard, epoch) = (request.shard, request.epoch);
+        let shard = request.shard;
+        let epoch = request.epoch;
         let from = old.shard(shard).unwrap().shard.owners[0];
         let to = NodeId(3 - from.0);
 
@@ -79,7 +85,8 @@ fn a_client_with_the_map_from_before_a_move_is_sent_to_the_new_owner() {
         for mut read in reads {
             assert_eq!(read.next().await.unwrap().unwrap().0, point[0].key());
         }
-        let (env, credentials) = (cluster.client_env(), cluster.client_credentials("released"));
+        let env = cluster.client_env();
+        let credentials = cluster.client_credentials("released");
         let released = Raw::new(env, credentials);
         let now = released.same_map(&old, &[from, to], client.map().index).await.index;
         released.set_minor(2);

@@ -222,7 +222,8 @@ fn hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() 
     simulated(async {
         let mut cluster = Cluster::simulated(3, 105).await;
         let client = cluster.client().await;
-        let (kept, dropped) = (Ledger::new(), Ledger::new());
+        let kept = Ledger::new();
+        let dropped = Ledger::new();
         let options = WriteOptions::default();
         create_database(&client, "kept", 3).await;
         create_database(&client, "dropped", 3).await;

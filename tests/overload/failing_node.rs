@@ -62,8 +62,10 @@ fn a_node_that_goes_silent_again_and_again_costs_one_write_each_time() {
         let stop = CancellationToken::new();
         let tasks: Vec<_> = (0..16_u64)
             .map(|task| {
-                let (client, ledger) = (client.clone(), Arc::clone(&ledger));
-                let (done, stop) = (Arc::clone(&done), stop.clone());
+                let client = client.clone();
+                let ledger = Arc::clone(&ledger);
+                let done = Arc::clone(&done);
+                let stop = stop.clone();
                 tokio::spawn(async move {
                     let any = WriteOptions::at(Level::Any);
                     for turn in 1.. {
@@ -80,7 +82,8 @@ fn a_node_that_goes_silent_again_and_again_costs_one_write_each_time() {
                 })
             })
             .collect();
-        let (mut late, mut stored) = (Vec::new(), Vec::new());
+        let mut late = Vec::new();
+        let mut stored = Vec::new();
         for _ in 0..6 {
             cluster.wait_up(&client, &cluster.ids()).await;
             let up = Instant::now();
@@ -130,7 +133,8 @@ fn a_node_that_cannot_store_is_left_alone_and_tried_again_and_asked_where_it_is_
         let client = cluster.client().await;
         let ledger = Ledger::new();
         create_database(&client, "db", 3).await;
-        let (quorum, all) = (WriteOptions::default(), WriteOptions::at(Level::All));
+        let quorum = WriteOptions::default();
+        let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         cluster.disk(THREE).only(JOURNAL);
         cluster.disk(THREE).set_room(Some(0));

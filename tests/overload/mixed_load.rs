@@ -95,14 +95,17 @@ async fn run(mib: u64) {
     let binary = std::env::var("QUORATE").ok();
     let settings = format!("memory = \"{mib}MiB\"\n{SETTINGS}");
     // The nodes keep their default priorities, with which more work piles up in memory.
-    let (root, binary) = (tempfile::tempdir().unwrap(), binary.as_deref().unwrap_or(BINARY));
+    let root = tempfile::tempdir().unwrap();
+    let binary = binary.as_deref().unwrap_or(BINARY);
     let mut cluster = Processes::start_in(root, binary, NODES as u64, &settings).await;
-    let (first, peaks) = (NodeId(1), Peaks::watch());
+    let first = NodeId(1);
+    let peaks = Peaks::watch();
     peaks.follow(&cluster);
     operator::create_databases(&cluster).await;
     check_start(&cluster, mib).await;
 
-    let (gateway, rows) = (cluster.gateway(first), soak_or(200_000, 2_000_000));
+    let gateway = cluster.gateway(first);
+    let rows = soak_or(200_000, 2_000_000);
     loads::prepare(gateway, rows).await;
     let end = Instant::now() + Duration::from_secs(soak_or(10, 120));
     let scene = Scene { gateway, end, rows, tally: Tally::default() };

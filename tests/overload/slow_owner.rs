@@ -69,9 +69,11 @@ async fn load(client: &Client, ledger: &Arc<Ledger>) -> Vec<(u64, Written)> {
     let end = Instant::now() + Duration::from_secs(20);
     let writers: Vec<_> = (1..4)
         .map(|writer| {
-            let (client, ledger) = (client.clone(), Arc::clone(ledger));
+            let client = client.clone();
+            let ledger = Arc::clone(ledger);
             tokio::spawn(async move {
-                let (mut done, mut n) = (Vec::new(), 0);
+                let mut done = Vec::new();
+                let mut n = 0;
                 while Instant::now() < end {
                     let options = WriteOptions::default().with_history();
                     let points = [sample(writer, n)];
@@ -181,7 +183,8 @@ fn a_copy_that_its_level_needs_is_never_let_go() {
         let ledger = Arc::new(Ledger::new());
         let (cluster, client) = start(Some(0), None, 822, &ledger).await;
         let all = tokio::spawn({
-            let (client, ledger) = (client.clone(), Arc::clone(&ledger));
+            let client = client.clone();
+            let ledger = Arc::clone(&ledger);
             async move {
                 let timeout = Duration::from_secs(15);
                 let all = WriteOptions { timeout, ..WriteOptions::at(Level::All) };

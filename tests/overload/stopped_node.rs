@@ -37,11 +37,17 @@ fn plan() -> (Duration, usize, usize) {
 pub fn narrow() -> (NodeConfig, String) {
     let mut config = NodeConfig::default();
     config.transport.credit = 4 << 20;
-    (config.journal.queue_bytes, config.journal.group_bytes) = (16 * MIB, 4 * MIB);
-    (config.handoff.queue_bytes, config.handoff.group_bytes) = (16 * MIB, 4 * MIB);
+    config.journal.queue_bytes = 16 * MIB;
+    config.journal.group_bytes = 4 * MIB;
+    config.handoff.queue_bytes = 16 * MIB;
+    config.handoff.group_bytes = 4 * MIB;
     let shard = &mut config.shard;
-    (shard.fresh_bytes, shard.fold_bytes, shard.fold_limit_bytes) = (32 << 20, 4 << 20, 8 << 20);
-    (shard.fold_cells, shard.series_cache_bytes, shard.compaction_threads) = (1 << 20, MIB, 1);
+    shard.fresh_bytes = 32 << 20;
+    shard.fold_bytes = 4 << 20;
+    shard.fold_limit_bytes = 8 << 20;
+    shard.fold_cells = 1 << 20;
+    shard.series_cache_bytes = MIB;
+    shard.compaction_threads = 1;
     let text = format!(
         "[transport]\ncredit = {}\n[journal]\nqueue_bytes = {}\ngroup_bytes = {}\n\
          [handoff]\nqueue_bytes = {}\ngroup_bytes = {}\n\
@@ -167,7 +173,8 @@ struct Stretch {
 }
 
 async fn look(cluster: &Processes, load: &Load, nodes: &[NodeId], length: Duration) -> Stretch {
-    let (begun, before) = (Instant::now(), load.told().acked);
+    let begun = Instant::now();
+    let before = load.told().acked;
     let mut seen = Stretch::default();
     while begun.elapsed() < length {
         sleep(Duration::from_millis(20)).await;
@@ -208,7 +215,8 @@ fn a_stopped_node_costs_bounded_memory_and_none_of_the_others_rate() {
         cluster.thaw(stopped);
         let back = look(&cluster, &load, &live, stop / 2).await;
         let last = load.stop().await;
-        let (client_bound, node_bound) = (client_bound(budget, row), node_bound(&config));
+        let client_bound = client_bound(budget, row);
+        let node_bound = node_bound(&config);
         for (name, stretch) in [("healthy", &healthy), ("stopped", &alone), ("back", &back)] {
             println!(
                 "{name}: {:.0} rows/s, {:.2} of healthy; RssAnon at most: client {} of {} MiB, nodes {} of {} \

@@ -129,7 +129,8 @@ async fn start_load(
         }
     });
     let nodes: Vec<String> = cluster.ids().iter().map(|id| cluster.addr(*id).into()).collect();
-    let (credentials, dice) = (cluster.client_credentials(), Dice::new(!seed));
+    let credentials = cluster.client_credentials();
+    let dice = Dice::new(!seed);
     load.keep_reading(move |checker| {
         let node = dice.one(&nodes).unwrap();
         let client = Client::builder().seed(&node).credentials(credentials.clone());
@@ -159,7 +160,9 @@ impl Scene {
         let gateway = GatewayProcess::start(&cluster, &[]).await;
         let client = cluster.client_with(limits.client(ClientConfig::default())).await;
         let load = start_load(&cluster, &client, &gateway, seed).await;
-        let (dice, down, frozen) = (Dice::new(seed), BTreeSet::new(), BTreeSet::new());
+        let dice = Dice::new(seed);
+        let down = BTreeSet::new();
+        let frozen = BTreeSet::new();
         let wishes = Dice::new(seed.rotate_left(16));
         Self {
             load,
@@ -242,7 +245,8 @@ impl Scene {
     /// Gives every shard three whole copies again, so that a disk may be lost.
     async fn regain_copies(&mut self) {
         self.load.operator.wait(&self.client).await;
-        let (admin, map) = (self.client.admin(), self.client.map());
+        let admin = self.client.admin();
+        let map = self.client.map();
         let policy = map.database_named(DATABASE).unwrap().default_policy;
         // Drains may have left fewer than three nodes for the copies.
         for wish in [Wish::StopAll, Wish::Copies { policy, copies: 3 }] {
@@ -379,7 +383,8 @@ impl Scene {
 /// The time as the logs of the nodes have it.
 fn time_of_day() -> String {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
-    let (s, ms) = (now.as_secs(), now.subsec_millis());
+    let s = now.as_secs();
+    let ms = now.subsec_millis();
     format!("{:02}:{:02}:{:02}.{ms:03}", s / 3_600 % 24, s / 60 % 60, s % 60)
 }
 
@@ -413,7 +418,8 @@ fn run_seeds(short: (u64, u64), priorities: Priorities) {
     let Some((first, last)) = numbers("QUORATE_SEED") else {
         return run(short.0, short.1, priorities);
     };
-    let (rounds, seeds) = (number("QUORATE_ROUNDS", ROUNDS), Mutex::new(first..=last));
+    let rounds = number("QUORATE_ROUNDS", ROUNDS);
+    let seeds = Mutex::new(first..=last);
     let work = || -> Vec<u64> {
         let next = std::iter::from_fn(|| seeds.lock().unwrap().next());
         next.filter(|seed| catch_unwind(|| run(*seed, rounds, priorities)).is_err()).collect()

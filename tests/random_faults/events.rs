@@ -356,7 +356,8 @@ async fn start_load(cluster: &mut Cluster, client: &Client, seed: u64) -> Worklo
 
 impl World {
     async fn new(seed: u64) -> Self {
-        let (dice, part) = (Dice::new(seed), seed / 1_000_000);
+        let dice = Dice::new(seed);
+        let part = seed / 1_000_000;
         let nodes = 3 + dice.below(if part >= DAMAGE { 3 } else { 2 });
         // Small segments make a crash fast, because it copies the node's files.
         let plan = Plan::of(nodes).configured(move |_, config| {
@@ -372,7 +373,8 @@ impl World {
         let client = cluster.client().await;
         create_database(&client, DATABASE, 3).await;
         let load = start_load(&mut cluster, &client, seed).await;
-        let (first, ledger) = ([sample(0, 0)], &load.checker.ledger);
+        let first = [sample(0, 0)];
+        let ledger = &load.checker.ledger;
         write(&client, DATABASE, &first, &WriteOptions::default(), ledger).await.unwrap();
         let mut copy = None;
         if part == COPIES
@@ -471,7 +473,8 @@ impl World {
 /// Runs one sequence. A failure prints its events.
 async fn sequence(seed: u64) {
     let mut world = World::new(seed).await;
-    let (pause, options) = (Duration::from_millis(300), WriteOptions::default());
+    let pause = Duration::from_millis(300);
+    let options = WriteOptions::default();
     let ledger = &world.load.checker.ledger;
     let writer = load::Writer::start(&world.client, DATABASE, 1, 2, pause, options, ledger);
     world.limit_disks(seed);

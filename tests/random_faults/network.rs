@@ -70,10 +70,12 @@ fn in_majorities(nodes: &[NodeId], broken: &BTreeSet<(NodeId, NodeId)>) -> Vec<N
 }
 
 async fn sequence(seed: u64) {
-    let (dice, mut story) = (Dice::new(seed), Story::new(seed));
+    let dice = Dice::new(seed);
+    let mut story = Story::new(seed);
     let plan = Plan::of(if seed % 2 == 1 { 3 } else { 5 });
     let mut site = Site::start_with(SmallLimits::of_hints(seed).apply(plan), seed).await;
-    let (nodes, net) = (site.cluster.ids(), site.cluster.net().clone());
+    let nodes = site.cluster.ids();
+    let net = site.cluster.net().clone();
     // The pairs of nodes that may not reach each other. A node that nobody reaches is paired with itself.
     let mut broken = BTreeSet::new();
     for number in 1..=EVENTS {

@@ -93,7 +93,8 @@ impl Scene {
         ];
         let mut calls = Vec::new();
         for (route, times) in rounds {
-            let (length, count) = (times.end - times.start, Kind::ALL.len() as u64);
+            let length = times.end - times.start;
+            let count = Kind::ALL.len() as u64;
             for (slot, kind) in (dice.below(count)..).zip(Kind::ALL) {
                 let after = match (route, scene.fault) {
                     // This link is not to be full, and three handshakes at once would fill it for a second.
@@ -112,7 +113,8 @@ impl Scene {
 
     /// Moves the lead as the scene needs it, and returns the node that falls sick.
     async fn cast(self, cluster: &mut Cluster, client: &Client) -> NodeId {
-        let (ids, first) = (cluster.ids(), NodeId(1));
+        let ids = cluster.ids();
+        let first = NodeId(1);
         if self.leads != self.is_first {
             cluster.stop(first).await;
             leader(client, &ids[1..]).await;
@@ -136,7 +138,8 @@ impl Scene {
         let sick = self.cast(&mut cluster, &client).await;
         let callers = Callers::prepare(&mut cluster, &client, sick, calls).await;
         tracing::warn!("{fault:?} begins on node {sick}");
-        let (begun, over) = (Instant::now(), CancellationToken::new());
+        let begun = Instant::now();
+        let over = CancellationToken::new();
         let all = async {
             let _over = over.drop_guard_ref();
             join_all(calls.iter().map(async |call| {
@@ -146,8 +149,8 @@ impl Scene {
             .await
         };
         let bytes = if matches!(self.fault, Fault::FullLink) { 30_000 } else { 10 };
-        let (suffering, load) =
-            (suffer(&mut cluster, sick, fault, &over), callers.load(bytes, &over));
+        let suffering = suffer(&mut cluster, sick, fault, &over);
+        let load = callers.load(bytes, &over);
         let ((), (), outcomes) = tokio::join!(biased; suffering, load, all);
         if !matches!(fault, Fault::Killed) {
             cluster.wait_healthy(&client, &cluster.ids()).await;
@@ -218,7 +221,7 @@ fn seeds(of_disks: bool) {
     let (first, last) = numbers("QUORATE_SEED").unwrap_or((1, soak_or(FAULTS.len() as u64, 200)));
     let is_wanted = |seed: &u64| matches!(Scene::draw(*seed).0.fault, Fault::Disk(_)) == of_disks;
     let fails = |seed: &u64| catch_unwind(|| compare(*seed)).is_err();
-    let failed = Vec::from_iter((first..=last).filter(is_wanted).filter(fails));
+    let failed: Vec<_> = (first..=last).filter(is_wanted).filter(fails).collect();
     assert!(failed.is_empty(), "seeds {failed:?}; QUORATE_SEED=N runs one alone");
 }
 

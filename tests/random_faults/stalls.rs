@@ -48,14 +48,16 @@ struct Stall {
 
 fn draw_stalls(pattern: Pattern, nodes: &[NodeId], dice: &Dice) -> Vec<Stall> {
     let ms = |least: u64, most: u64| Duration::from_millis(least + dice.below(most - least));
-    let (mut stalls, mut from) = (Vec::new(), Duration::ZERO);
+    let mut stalls = Vec::new();
+    let mut from = Duration::ZERO;
     match pattern {
         Pattern::InTurn => {
             let crawling = DiskFault::SlowSyncs(Duration::from_secs(5));
             let faults =
                 [DiskFault::HungSyncs, DiskFault::HungSyncs, DiskFault::HungReads, crawling];
             // The first stall is certain to cause a withdrawal.
-            let (mut turn, mut fault) = (dice.below(5) as usize, DiskFault::HungSyncs);
+            let mut turn = dice.below(5) as usize;
+            let mut fault = DiskFault::HungSyncs;
             while from < LENGTH {
                 let to = from + ms(6_000, 9_000);
                 stalls.push(Stall { node: nodes[turn % nodes.len()], fault, from, to });
@@ -64,7 +66,8 @@ fn draw_stalls(pattern: Pattern, nodes: &[NodeId], dice: &Dice) -> Vec<Stall> {
         }
         Pattern::Shared => {
             while from < LENGTH {
-                let (fault, to) = (DiskFault::HungSyncs, from + ms(4_500, 7_000));
+                let fault = DiskFault::HungSyncs;
+                let to = from + ms(4_500, 7_000);
                 stalls.extend(nodes.iter().map(|&node| Stall { node, fault, from, to }));
                 from = to + ms(2_000, 10_000);
             }
@@ -73,8 +76,8 @@ fn draw_stalls(pattern: Pattern, nodes: &[NodeId], dice: &Dice) -> Vec<Stall> {
             for &node in nodes {
                 from = ms(0, 10_000);
                 while from < LENGTH {
-                    let (fault, to) =
-                        (DiskFault::SlowSyncs(ms(300, 7_000)), from + ms(3_000, 12_000));
+                    let fault = DiskFault::SlowSyncs(ms(300, 7_000));
+                    let to = from + ms(3_000, 12_000);
                     stalls.push(Stall { node, fault, from, to });
                     from = to + ms(100, 15_000);
                 }
@@ -118,12 +121,14 @@ async fn play(seed: u64) {
         let (tick, level) = *call;
         sleep_until(begun + TICK * tick).await;
         let failure = if tick % 2 == 1 {
-            let (points, options) = ([sample(0, tick.into())], WriteOptions::at(level));
+            let points = [sample(0, tick.into())];
+            let options = WriteOptions::at(level);
             let written = write(&client, "db", &points, &options, &ledger).await;
             written.err().map(|error| (error.code(), format!("a write: {error}")))
         } else {
             let read = export_query(&client, Query { level, ..Query::all("db") }).await;
-            let (from, to) = (TICK * tick, begun.elapsed());
+            let from = TICK * tick;
+            let to = begun.elapsed();
             let may_wait = pattern != Pattern::InTurn || level == Level::All;
             assert!(may_wait || to - from <= LONGEST_READ, "a read at {level}, {from:?} to {to:?}");
             read.err().map(|error| (error.code(), format!("a read: {error}")))
@@ -131,7 +136,8 @@ async fn play(seed: u64) {
         // No node is ever down here, so `Unavailable` means that the client has taken a refusal for that.
         if let Some((Code::Io | Code::Unavailable, why)) = failure {
             let well = nodes.iter().filter(|node| was_well(**node)).count();
-            let (from, to) = (TICK * tick, begun.elapsed());
+            let from = TICK * tick;
+            let to = begun.elapsed();
             assert!(well < level.required(nodes.len()), "{from:?} to {to:?}, at {level}, {why}");
         }
     }));
@@ -166,6 +172,6 @@ async fn play(seed: u64) {
 fn no_call_fails_by_a_refusal_if_enough_owners_were_well() {
     let (first, last) = numbers("QUORATE_SEED").unwrap_or((1, soak_or(3, 200)));
     let fails = |seed: &u64| catch_unwind(|| simulated(play(*seed))).is_err();
-    let failed = Vec::from_iter((first..=last).filter(fails));
+    let failed: Vec<_> = (first..=last).filter(fails).collect();
     assert!(failed.is_empty(), "seeds {failed:?}; QUORATE_SEED=N runs one alone");
 }

@@ -66,7 +66,9 @@ impl Life {
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         ql(&client, "CREATE DATABASE metrics WITH DURATION 30d; CREATE DATABASE home").await;
-        let (dice, story, backups) = (Dice::new(seed), Story::new(seed), TempDir::new().unwrap());
+        let dice = Dice::new(seed);
+        let story = Story::new(seed);
+        let backups = TempDir::new().unwrap();
         Self { cluster, client, dice, story, backups, model: BTreeMap::new(), age: 0, value: 0 }
     }
 
@@ -80,7 +82,8 @@ impl Life {
         let value = self.value;
         let line =
             |(name, field): &(&str, &str)| format!("{name} {field}={value}i {}\n", time * NS);
-        let (lines, options) = (String::from_iter(fields.iter().map(line)), LineOptions::default());
+        let lines: String = fields.iter().map(line).collect();
+        let options = LineOptions::default();
         wait_for("a write", TIME_LIMIT, async || {
             let written = self.client.write_lines(database, lines.clone(), &options).await;
             written.map_err(|error| error.to_string())
@@ -123,7 +126,8 @@ impl Life {
 
     /// Sets all clocks so far from the right time, while the nodes run or during a power cut.
     async fn set_clocks(&mut self, error: i64) {
-        let (nodes, is_cut) = (self.cluster.ids(), self.dice.below(3) == 0);
+        let nodes = self.cluster.ids();
+        let is_cut = self.dice.below(3) == 0;
         let day = self.age / DAY;
         self.story.tell(format!("day {day}: the clocks are off by {error} s; power cut: {is_cut}"));
         for node in nodes.iter().filter(|_| is_cut) {
@@ -142,7 +146,8 @@ impl Life {
         self.set_clocks(0).await;
         self.cluster.confirm_time().await;
         self.model.retain(|key, _| key.database != "metrics");
-        let (today, name) = (self.today(), format!("job{:04}", age / DAY));
+        let today = self.today();
+        let name = format!("job{:04}", age / DAY);
         // These writes meet the forgetting of the old names at any of its stages.
         sleep(Duration::from_millis(self.dice.below(15_000))).await;
         self.put("metrics", today - DAY, &[("cpu", &name), ("debug", "v")]).await;
@@ -193,8 +198,8 @@ impl Life {
         self.age = time - EPOCH / NS;
         self.set_clocks(0).await;
         self.cluster.confirm_time().await;
-        let names = Vec::from_iter((0..sensors).map(|id| format!("meter,id={id}")));
-        let fields = Vec::from_iter(names.iter().map(|name| (name.as_str(), "v")));
+        let names: Vec<_> = (0..sensors).map(|id| format!("meter,id={id}")).collect();
+        let fields: Vec<_> = names.iter().map(|name| (name.as_str(), "v")).collect();
         self.put("home", time, &fields).await;
         // An owner ends a group only after it has seen the latest time advance.
         for second in (1..=3).filter(|_| sensors > 1) {
@@ -210,7 +215,8 @@ impl Life {
 
     /// Reports into each of the next groups, until one ends after a time. Returns the whole weeks of each.
     async fn report_until(&mut self, until: i64, sensors: usize) -> Vec<i64> {
-        let (mut end, mut weeks) = (self.present_group().1, Vec::new());
+        let mut end = self.present_group().1;
+        let mut weeks = Vec::new();
         while end <= until {
             let start;
             (start, end) = self.report(end + HOUR, sensors).await;
@@ -261,7 +267,8 @@ impl Life {
 async fn age(nodes: u64, seed: u64) {
     let metrics = Gauges::install();
     let mut life = Life::begin(nodes, seed).await;
-    let (steps, mut costs) = (soak_or(1, 7), Vec::new());
+    let steps = soak_or(1, 7);
+    let mut costs = Vec::new();
     let mut errors = ERRORS.into_iter().cycle();
     for year in 1..=10 {
         for step in 1..=steps {

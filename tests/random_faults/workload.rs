@@ -84,7 +84,8 @@ pub(crate) struct Checker {
 impl Checker {
     /// Runs a read or a backup, and records what the load did meanwhile.
     async fn during<T>(&self, work: impl Future<Output = T>) -> (T, Window) {
-        let (began, acknowledged) = (Instant::now(), self.ledger.now());
+        let began = Instant::now();
+        let acknowledged = self.ledger.now();
         let first = self.models.locked().deletions.ended();
         let result = work.await;
         (
@@ -121,7 +122,8 @@ impl Checker {
     /// Keeps the first violation for [`Workload::check`], because the panic of a task would not end the test.
     fn report(&self, who: &str, faults: &[String]) {
         if !faults.is_empty() {
-            let (count, some) = (faults.len(), faults[..faults.len().min(5)].join("\n  "));
+            let count = faults.len();
+            let some = faults[..faults.len().min(5)].join("\n  ");
             tracing::warn!("{who}: {some}");
             self.models
                 .locked()
@@ -159,9 +161,11 @@ impl Workload {
         disks: Disks,
         seed: u64,
     ) -> Self {
-        let (models, ledger) = (Arc::default(), Arc::new(Ledger::new()));
+        let models = Arc::default();
+        let ledger = Arc::new(Ledger::new());
         let checker = Checker { models, ledger, start: Instant::now() };
-        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
         let seeds = Dice::new(seed.rotate_left(32));
         let dice = || Dice::new(seeds.below(u64::MAX));
         for (number, writer) in writers.into_iter().enumerate() {
@@ -185,7 +189,8 @@ impl Workload {
     where
         F: Future<Output = ()> + Send,
     {
-        let (checker, stop) = (self.checker.clone(), self.stop.clone());
+        let checker = self.checker.clone();
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
             while !stop.is_cancelled() {
                 read(checker.clone()).await;

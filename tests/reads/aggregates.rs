@@ -62,7 +62,8 @@ async fn windows(client: &Client, query: Query, every: u64) -> Result<Windows, E
 
 /// All windows, as the op `Aggregate` gives them to clients of earlier releases.
 async fn released_windows(raw: &Raw, client: &Client, query: &Query, every: u64) -> Windows {
-    let (map, mut found) = (client.map(), Windows::new());
+    let map = client.map();
+    let mut found = Windows::new();
     for place in map.shards() {
         let request = Aggregate {
             shard: place.shard.id,
@@ -282,7 +283,8 @@ fn who_wants_few_windows_has_few_series_read() {
         let mut cluster = Cluster::simulated(3, 404).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (all, ledger) = (WriteOptions::at(Level::All), Ledger::new());
+        let all = WriteOptions::at(Level::All);
+        let ledger = Ledger::new();
         for series in 0..SERIES {
             let point = |row| {
                 let point = Point::builder("cpu").tag("host", format!("h{series:03}"));

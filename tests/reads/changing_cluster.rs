@@ -95,8 +95,10 @@ fn answers_stay_right_during_a_deletion_a_move_a_new_disk_and_a_restore() {
     simulated(async {
         let gauges = Gauges::install();
         let plan = Plan::of(3).configured(|_, config| {
-            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 1_000);
-            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.housekeeping_s = 1;
+            config.shard.fold_age_ms = 1_000;
+            config.shard.dense_after_ms = 0;
+            config.shard.dense_idle_ms = 1_000;
         });
         let mut cluster = Cluster::simulated_with(plan, 5_300).await;
         let (client, mut model) = (cluster.client().await, Model::new());
@@ -131,7 +133,8 @@ fn answers_stay_right_during_a_deletion_a_move_a_new_disk_and_a_restore() {
 
         let dir = tempfile::tempdir().unwrap();
         backup(&client, dir.path(), &BackupOptions::default()).await.unwrap();
-        let (database, rename) = (Some("db".to_owned()), Some("copy".to_owned()));
+        let database = Some("db".to_owned());
+        let rename = Some("copy".to_owned());
         let options = RestoreOptions { database, rename, ..RestoreOptions::default() };
         let restore = Restore::prepare(&client, dir.path(), options).await.unwrap();
         tokio::join!(restore.run(), model.check(&client, "db")).0.unwrap();

@@ -30,7 +30,8 @@ async fn put(client: &Client, database: &str, field: &str, time: i64) {
 
 /// The number of rows of a query, which its aggregate must confirm.
 async fn count(client: &Client, query: Query) -> Result<usize, Error> {
-    let (mut rows, mut windows) = (0, 0);
+    let mut rows = 0;
+    let mut windows = 0;
     let mut stream = client.aggregate(query.clone(), 1).await?;
     while let Some(series) = stream.next().await {
         windows += series?.fields.iter().map(|field| field.windows.len()).sum::<usize>();

@@ -62,7 +62,8 @@ async fn fill_long(client: &Client, weeks: i64, rows: i64) {
 
 /// The keys and times of all rows, and the memory of the largest piece.
 async fn times(mut stream: RowStream) -> (Vec<(Bytes, i64)>, usize) {
-    let (mut found, mut largest) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut largest = 0;
     while let Some((key, rows)) = stream.next().await.transpose().unwrap() {
         largest = rows.approximate_bytes().max(largest);
         found.extend(rows.times.into_iter().map(|time| (key.clone(), time)));
@@ -83,7 +84,8 @@ fn a_read_with_a_size_keeps_to_it() {
         for level in [Level::One, Level::Quorum] {
             let query = Query { level, ..Query::all("db") };
             let size = *client.read_bytes(&query).start();
-            let (small, before) = (client.with_read_bytes(size), cluster.net().counters());
+            let small = client.with_read_bytes(size);
+            let before = cluster.net().counters();
             let stream = small.query(query.clone()).await.unwrap();
             sleep(Duration::from_secs(1)).await;
             let moved = cluster.net().counters().delivered_bytes - before.delivered_bytes;
@@ -111,7 +113,8 @@ fn reads_take_turns_on_a_node_with_little_memory() {
     simulated(async {
         // The node has three seats, and a slow network makes each read keep its seat for long.
         let plan = Plan::of(1).configured(|_, config| {
-            (config.limits.query_bytes, config.limits.peer_answer_bytes) = (4 << 20, 0);
+            config.limits.query_bytes = 4 << 20;
+            config.limits.peer_answer_bytes = 0;
             config.shard.scan_bytes = 500;
         });
         let mut cluster = Cluster::simulated_with(plan, 85).await;
@@ -120,7 +123,7 @@ fn reads_take_turns_on_a_node_with_little_memory() {
         let text = |n| large(n, 600).fields()[0].1.clone();
         let point =
             |n: u64| Point::builder("m").tag("t", format!("t{:03}", n / 2)).field("text", text(n));
-        let points = Vec::from_iter((0..600).map(|n| point(n).at(EPOCH + n as i64).unwrap()));
+        let points: Vec<_> = (0..600).map(|n| point(n).at(EPOCH + n as i64).unwrap()).collect();
         write(&client, "db", &points, &WriteOptions::default(), &Ledger::new()).await.unwrap();
         let (whole, _) = times(client.query(Query::all("db")).await.unwrap()).await;
         assert_eq!(whole.len(), 600);
@@ -195,8 +198,10 @@ fn a_query_spans_more_shards_than_a_connection_has_streams() {
         cluster.stop(NodeId(3)).await;
 
         let mut stream = client.query(Query::all("db")).await.unwrap();
-        let (mut keys, mut rows) = (Vec::new(), 0);
-        let (mut last, begun) = (None, Instant::now());
+        let mut keys = Vec::new();
+        let mut rows = 0;
+        let mut last = None;
+        let begun = Instant::now();
         while let Some(series) = stream.next().await {
             // An answer takes 10 ms here: 60 shards that are read one after the other would take 600.
             assert!(begun.elapsed() < Duration::from_millis(300), "{:?}", begun.elapsed());
@@ -220,7 +225,8 @@ fn a_query_that_fails_says_why_the_last_owner_did_not_answer() {
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         let point = Point::builder("cpu").tag("host", "a").field("n", 1_i64).at(EPOCH).unwrap();
-        let (options, ledger) = (WriteOptions::default(), Ledger::new());
+        let options = WriteOptions::default();
+        let ledger = Ledger::new();
         write(&client, "db", &[point], &options, &ledger).await.unwrap();
         let fails = async |query: &Query| {
             let rows = client.query(query.clone()).await.unwrap().next().await.unwrap();
@@ -323,7 +329,8 @@ fn a_node_that_was_restarted_is_asked_again_over_a_new_connection() {
         let mut cluster = Cluster::simulated(3, 762).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (options, ledger) = (WriteOptions::at(Level::All), Ledger::new());
+        let options = WriteOptions::at(Level::All);
+        let ledger = Ledger::new();
         write(&client, "db", &[sample(0, 1)], &options, &ledger).await.unwrap();
         // The client finds out by asking, and nobody else may answer.
         let node = NodeId(2);

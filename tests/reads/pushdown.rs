@@ -72,10 +72,13 @@ fn in_world_with(seed: u64, nodes: u64, group_ns: i64, test: impl AsyncFnOnce(&m
         let plan = plan(nodes).configured(|_, config| config.compare_s = 0);
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
-        let (name, group_duration) = ("default".to_owned(), group_ns.cast_unsigned());
+        let name = "default".to_owned();
+        let group_duration = group_ns.cast_unsigned();
         let policy = PolicySpec { name, duration: 0, group_duration, replication: 3 };
         client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
-        let (model, dice, metrics) = (Model::default(), Dice::new(seed), recorder.handle());
+        let model = Model::default();
+        let dice = Dice::new(seed);
+        let metrics = recorder.handle();
         let mut world = World { cluster, client, model, dice, metrics, version: Version(0) };
         test(&mut world).await;
         world.cluster.finish().await;
@@ -84,7 +87,8 @@ fn in_world_with(seed: u64, nodes: u64, group_ns: i64, test: impl AsyncFnOnce(&m
 
 impl World {
     async fn write_all(&mut self, points: &[Point]) {
-        let (all, ledger) = (WriteOptions::at(Level::All), Ledger::new());
+        let all = WriteOptions::at(Level::All);
+        let ledger = Ledger::new();
         self.version = write(&self.client, "db", points, &all, &ledger).await.unwrap().version;
         self.model.add(points);
     }
@@ -92,7 +96,8 @@ impl World {
     /// Stores each point on all owners but one, as a client does that dies after its quorum.
     async fn write_without(&mut self, points: impl IntoIterator<Item = (NodeId, Point)>) {
         let raw = Raw::new(self.cluster.client_env(), self.cluster.client_credentials("dying"));
-        let (map, nodes) = (self.client.map(), self.cluster.ids());
+        let map = self.client.map();
+        let nodes = self.cluster.ids();
         let connections = join_all(nodes.iter().map(|node| raw.connect(&map, *node))).await;
         for (lacking, point) in points {
             self.version.0 += 1;
@@ -194,7 +199,8 @@ fn answers_are_those_of_raw_rows_while_replicas_differ_die_and_are_refilled() {
             world.check(80, &[Level::Quorum, Level::All]).await;
             assert!(world.metric(COMPARED, "differed") > 100.0);
 
-            let (lost, questions) = (world.owners()[0], world.questions(50, &[Level::Quorum]));
+            let lost = world.owners()[0];
+            let questions = world.questions(50, &[Level::Quorum]);
             world.check_with_crash(&questions, lost, 120).await;
             assert!(world.metric("quorate_client_query_owners_given_up_total", "") > 0.0);
             world.cluster.replace(lost).await;
@@ -310,7 +316,7 @@ fn series_that_outgrow_a_piece_together_share_the_request_for_their_second_piece
             point.field("n", host + row % 3).at(time).unwrap()
         };
         let points = |rows: std::ops::Range<i64>| {
-            Vec::from_iter(rows.flat_map(|row| (0..12).map(move |host| point(host, row))))
+            rows.flat_map(|row| (0..12).map(move |host| point(host, row))).collect::<Vec<_>>()
         };
         let client = world.client.with_read_bytes(0);
         let pages = async |world: &World| {

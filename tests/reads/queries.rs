@@ -233,7 +233,8 @@ fn an_owner_that_fails_in_the_middle_ends_in_an_error_where_the_level_needs_it()
         assert!(broken.next().await.unwrap().is_ok());
         assert!(windows.next().await.unwrap().is_ok());
         cluster.stop(THREE).await;
-        let (mut count, mut error) = (1, None);
+        let mut count = 1;
+        let mut error = None;
         while let Some(next) = broken.next().await {
             match next {
                 Ok(_) => count += 1,

@@ -61,7 +61,8 @@ impl World {
 
     /// Takes rows from one owner, which nobody is told. Reads must notice that, and a repair must mend it.
     async fn lose(&mut self, times: Range<i64>, panels: &[Panel]) {
-        let (nodes, node) = (self.cluster.ids(), NodeId(1 + self.dice.below(3)));
+        let nodes = self.cluster.ids();
+        let node = NodeId(1 + self.dice.below(3));
         let map = self.client.map();
         let shard = map.shards().min_by_key(|it| it.group.start).unwrap().shard.id;
         wait_for("equal copies", TIME_LIMIT, async || equal(&self.client).await).await;
@@ -82,7 +83,8 @@ impl World {
 
     /// Goes back to a backup, after the panels have shown later values.
     async fn restore(&mut self, panels: &[Panel]) {
-        let (dir, saved) = (TempDir::new().unwrap(), self.model.clone());
+        let dir = TempDir::new().unwrap();
+        let saved = self.model.clone();
         backup(&self.client, dir.path(), &BackupOptions::default()).await.unwrap();
         self.write(0, self.start..self.start + 600).await;
         self.refresh(panels).await;
@@ -93,7 +95,8 @@ impl World {
     }
 
     async fn change(&mut self, kind: u64, panels: &[Panel]) {
-        let (host, from) = (self.dice.below(HOSTS), self.start + self.below(self.end - self.start));
+        let host = self.dice.below(HOSTS);
+        let from = self.start + self.below(self.end - self.start);
         let times = from..from + self.dice.one(&[1, 100, 600]).unwrap();
         match kind {
             0 => self.append(times.end - from).await,
@@ -110,7 +113,8 @@ impl World {
     }
 
     async fn refresh(&self, panels: &[Panel]) {
-        let (from, to) = (self.start + self.below(200), self.end - self.below(200));
+        let from = self.start + self.below(200);
+        let to = self.end - self.below(200);
         for &(every, offset, by_host) in panels {
             let mut windows = BTreeMap::<_, Vec<(i64, i64)>>::new();
             for (&(time, host), value) in self.model.range((from, 0)..(to, 0)) {
@@ -121,14 +125,14 @@ impl World {
                     .push((time, *value));
             }
             let expected = windows.iter().map(|((tag, start), rows)| {
-                let (count, values) = (rows.len(), rows.iter().map(|it| it.1));
-                let (sum, min, max) = (
-                    values.clone().sum::<i64>(),
-                    values.clone().min().unwrap(),
-                    values.max().unwrap(),
-                );
+                let count = rows.len();
+                let values = rows.iter().map(|it| it.1);
+                let sum = values.clone().sum::<i64>();
+                let min = values.clone().min().unwrap();
+                let max = values.max().unwrap();
                 let first = rows.iter().max_by_key(|(time, value)| (-time, *value)).unwrap().1;
-                let (last, mean) = (rows.iter().max().unwrap().1, sum as f64 / count as f64);
+                let last = rows.iter().max().unwrap().1;
+                let mean = sum as f64 / count as f64;
                 format!("{tag}{start} {count} {sum}.0 {mean:?} {min}.0 {max}.0 {first}.0 {last}.0")
             });
             let text = format!(
@@ -149,10 +153,15 @@ async fn run(nodes: u64, query_bytes: u64, seed: u64) {
     let start = if (seed + seed / 4).is_multiple_of(2) { PRESENT } else { PAST };
     let metrics = Gauges::install();
     let plan = Plan::of(nodes).configured(move |_, config| {
-        (config.housekeeping_s, config.limits.query_bytes) = (1, query_bytes);
+        config.housekeeping_s = 1;
+        config.limits.query_bytes = query_bytes;
         let shard = &mut config.shard;
-        (shard.block_rows, shard.dense_block_rows, shard.merge_runs) = (48, 64, 2);
-        (shard.fold_age_ms, shard.dense_after_ms, shard.dense_idle_ms) = (50, 0, 10_000);
+        shard.block_rows = 48;
+        shard.dense_block_rows = 64;
+        shard.merge_runs = 2;
+        shard.fold_age_ms = 50;
+        shard.dense_after_ms = 0;
+        shard.dense_idle_ms = 10_000;
     });
     let mut cluster = Cluster::simulated_with(plan, seed).await;
     let client = cluster.client().await;

@@ -30,7 +30,7 @@ async fn start(replication: u32, seed: u64) -> (Cluster, Client, [NodeId; 2]) {
         let owners = client.map().shard(request.shard).unwrap().shard.owners.clone();
         owners.into_iter().find(|owner| *owner != lead)
     };
-    let points = Vec::from_iter((0..8).map(|n| sample(0, n)));
+    let points: Vec<_> = (0..8).map(|n| sample(0, n)).collect();
     write(&client, "db", &points, &WriteOptions::at(Level::All), &Ledger::new()).await.unwrap();
     let owner = (0..8).find_map(owner_of).unwrap();
     (cluster, client, [lead, owner])
@@ -92,7 +92,8 @@ fn co_owners_hurry_only_while_a_read_needs_the_comparison() {
         cluster.net().set_link(Link { latency: Duration::from_millis(200), ..Link::default() });
         for (round, is_read) in [(0, false), (1, true)] {
             cluster.stop(owner).await;
-            let (map, version) = (client.map(), Version(env.clock.wall_ns()));
+            let map = client.map();
+            let version = Version(env.clock.wall_ns());
             let (request, bytes) = raw::encode(&map, "db", &[sample(0, 8 + 8 * round)], version);
             raw::send(&raw.connect(&map, lead).await, &request, &bytes).await;
             cluster.restart(owner).await;

@@ -70,7 +70,8 @@ impl Heard {
                 }
                 let now = Instant::now();
                 self.silence = self.silence.max(self.at.map_or(Duration::ZERO, |at| now - at));
-                (self.source, self.at) = (Some(batch.node()), Some(now));
+                self.source = Some(batch.node());
+                self.at = Some(now);
             }
             Event::Gap(gap) => self.gaps.push(gap),
             other => panic!("{other:?}"),
@@ -146,7 +147,8 @@ impl Listener {
         assert!(!there.is_empty());
         wait_for("all that is there", TIME_LIMIT, async || {
             let heard = self.look(Heard::lines);
-            let (here, all) = (heard.lines().count(), there.lines().count());
+            let here = heard.lines().count();
+            let all = there.lines().count();
             let gaps = self.look(|heard| heard.gaps.clone());
             if heard == there { Ok(()) } else { Err(format!("{here} lines of {all}, {gaps:?}")) }
         })
@@ -300,8 +302,10 @@ fn nothing_is_missed_whatever_becomes_of_one_owner_after_the_other() {
             }
             let dice = Dice::new(seed);
             for _ in 0..4 {
-                let (node, fault) = (NodeId(1 + dice.below(3)), dice.below(5));
-                let (to_writer, to_reader) = (client_host(2), client_host(3));
+                let node = NodeId(1 + dice.below(3));
+                let fault = dice.below(5);
+                let to_writer = client_host(2);
+                let to_reader = client_host(3);
                 match fault {
                     0 => cluster.crash(node, Keep::Synced),
                     1 => cluster.stop(node).await,
@@ -514,7 +518,8 @@ fn new_groups_are_followed_from_their_beginning_and_policies_are_kept_apart() {
         hours.look(|heard| assert_eq!((heard.twice, &heard.gaps[..]), (0, &[][..])));
         assert_eq!(standard.look(|heard| heard.batches.len()), 3);
         // The policy goes: its subscription ends, the other one does not.
-        let (database, name) = ("db".to_owned(), "hours".to_owned());
+        let database = "db".to_owned();
+        let name = "hours".to_owned();
         client.change(Change::DropPolicy { database, name }).await.unwrap();
         timeout(TIME_LIMIT, hours.task).await.unwrap().unwrap();
         assert_eq!(hours.heard.lock().unwrap().end, Some(Some(Code::PolicyNotFound)));
@@ -532,7 +537,8 @@ async fn time_of(client: &Client, from: u64, count: u64) -> Duration {
 }
 
 async fn time_of_large(client: &Client, from: u64, count: u64, bytes: usize) -> Duration {
-    let (begun, ledger) = (Instant::now(), Ledger::new());
+    let begun = Instant::now();
+    let ledger = Ledger::new();
     for n in from..from + count {
         let points = [large(n, bytes)];
         write(client, "db", &points, &WriteOptions::default(), &ledger).await.unwrap();
@@ -553,7 +559,9 @@ fn a_slow_consumer_is_told_what_it_missed_and_costs_a_writer_nothing() {
         let followed = time_of(&client, 2_000, 200).await;
         assert!(followed < alone * 21 / 20, "{followed:?} with a subscriber, {alone:?} without");
         sleep(Duration::from_secs(1)).await;
-        let (mut told, mut bytes, mut missed) = (0, 0, 0);
+        let mut told = 0;
+        let mut bytes = 0;
+        let mut missed = 0;
         while let Some(event) = stopped.try_next() {
             match event.unwrap() {
                 Event::Batch(batch) => (told, bytes) = (told + 1, bytes + batch.bytes().len()),
@@ -565,7 +573,8 @@ fn a_slow_consumer_is_told_what_it_missed_and_costs_a_writer_nothing() {
         }
         assert!(told > 2 && bytes <= 20_000, "{told} batches of {bytes} bytes");
         assert_eq!(told + missed, 200);
-        let (first, last) = (large(2_000 + told, 8).time(), large(2_199, 8).time());
+        let first = large(2_000 + told, 8).time();
+        let last = large(2_199, 8).time();
         let missing = stopped.take_missing_times();
         assert_eq!((missing.len(), missing.first()), (1, Some(&(first..last + 1))));
         assert!(stopped.take_missing_times().is_empty());

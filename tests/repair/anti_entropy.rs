@@ -118,7 +118,8 @@ fn an_owner_that_comes_back_gets_what_nobody_kept_a_hint_for() {
             sleep(seconds(120)).await;
             for node in [ONE, TWO] {
                 world.cluster.stop(node).await;
-                let (disk, path) = (world.cluster.memory(node), world.cluster.data(node));
+                let disk = world.cluster.memory(node);
+                let path = world.cluster.data(node);
                 let mut bytes = disk.content(&path.join("compared")).unwrap();
                 match damage {
                     "cut" => bytes.truncate(bytes.len() / 2),
@@ -170,12 +171,14 @@ fn a_read_at_quorum_waits_for_a_comparison_that_is_slow() {
         world.cluster.stop(THREE).await;
         // Hints trickle, so the third node gives them all of their head start.
         let mut config = quorate_node::NodeConfig::default();
-        (config.drain.rate_limit, config.drain.message_records) = (1, 1);
+        config.drain.rate_limit = 1;
+        config.drain.message_records = 1;
         for node in [ONE, TWO] {
             world.cluster.node(node).reload(&config);
         }
         for n in 0..MORE as u64 {
-            let (point, options) = ([sample(0, 50 + n)], WriteOptions::default());
+            let point = [sample(0, 50 + n)];
+            let options = WriteOptions::default();
             write(&world.client, DATABASE, &point, &options, &world.ledger).await.unwrap();
         }
         sleep(seconds(1)).await;
@@ -241,7 +244,8 @@ fn a_restarted_owner_answers_without_an_owner_that_is_down() {
 #[ignore = "slow"]
 fn steady_writing_reads_no_values_and_a_restart_reads_only_recent_ones() {
     let recorder = PrometheusBuilder::new().build_recorder();
-    let (metrics, _guard) = (recorder.handle(), metrics::set_default_local_recorder(&recorder));
+    let metrics = recorder.handle();
+    let _guard = metrics::set_default_local_recorder(&recorder);
     simulated(async {
         let mut world = begin(7).await;
         let all = WriteOptions::at(Level::All);
@@ -251,7 +255,8 @@ fn steady_writing_reads_no_values_and_a_restart_reads_only_recent_ones() {
             sleep(seconds(2)).await;
         }
         assert_eq!(digested(&metrics), 0);
-        let (shard, range) = (world.shard(), quorate_client::DigestRange::default());
+        let shard = world.shard();
+        let range = quorate_client::DigestRange::default();
         world.client.shard_digest(shard, ONE, range, seconds(5)).await.unwrap();
         let stored = digested(&metrics);
 

@@ -108,12 +108,14 @@ fn a_shard_at_its_size_limit_is_a_notice_and_a_typed_error() {
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| {
             config.shard.fresh_bytes = 64 << 10;
-            (config.shard.map_bytes, config.shard.max_map_bytes) = (128 << 10, 128 << 10);
+            config.shard.map_bytes = 128 << 10;
+            config.shard.max_map_bytes = 128 << 10;
         });
         let mut cluster = Cluster::simulated_with(plan, 3403).await;
         let (client, ledger) = (cluster.client().await, Ledger::new());
         create_database(&client, "db", 1).await;
-        let (options, mut n) = (WriteOptions::default(), 0);
+        let options = WriteOptions::default();
+        let mut n = 0;
         let error = loop {
             n += 1;
             assert!(n < 500, "the shard is never full");

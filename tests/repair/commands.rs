@@ -40,7 +40,8 @@ fn repair_shows_who_lacks_something_brings_it_and_names_who_was_not_compared() {
         let mut cluster = Processes::start_with(BINARY, 3, "compare_s = 0\n").await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+        let ledger = Ledger::new();
+        let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         cluster.terminate(THREE).await;
         wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
@@ -50,7 +51,8 @@ fn repair_shows_who_lacks_something_brings_it_and_names_who_was_not_compared() {
         }
         assert!(client.settle(TIME_LIMIT).await);
         for holder in [ONE, TWO] {
-            let (target, action) = (THREE, HintAction::Drop);
+            let target = THREE;
+            let action = HintAction::Drop;
             let drop = HintsDo { target, action, shard: None, force_any: false };
             client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
         }
@@ -134,7 +136,8 @@ fn a_loss_is_accepted_and_a_dead_node_replaced() {
         let mut cluster = Processes::start(BINARY, 3).await;
         let client = cluster.client().await;
         create_database(&client, "single", 1).await;
-        let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+        let ledger = Ledger::new();
+        let all = WriteOptions::at(Level::All);
         let points: Vec<_> = (0..25).map(|writer| sample(writer, 0)).collect();
         write(&client, "single", &points, &all, &Ledger::new()).await.unwrap();
         cluster.kill(THREE).await;

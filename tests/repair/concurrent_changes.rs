@@ -47,7 +47,9 @@ fn writes_that_an_owner_stores_late_are_seen_while_another_is_replaced() {
         write(&writer, DATABASE, &[sample(0, 10)], &all, &world.ledger).await.unwrap();
         let net = world.cluster.net().clone();
         world.read_on(Duration::from_millis(100));
-        let (mut lost, mut late, mut number) = (THREE, 0, 100);
+        let mut lost = THREE;
+        let mut late = 0;
+        let mut number = 100;
         for delay in soak_or(vec![150, 600], vec![50, 150, 300, 600]) {
             for (from, to) in [(from, host(TWO)), (host(TWO), from)] {
                 world.cluster.crash(lost, Keep::Synced);
@@ -55,7 +57,8 @@ fn writes_that_an_owner_stores_late_are_seen_while_another_is_replaced() {
                 net.block(from, to);
                 let mut writes = JoinSet::new();
                 for n in 0..4 {
-                    let (writer, ledger) = (writer.clone(), Arc::clone(&world.ledger));
+                    let writer = writer.clone();
+                    let ledger = Arc::clone(&world.ledger);
                     let points = [sample(number, n)];
                     writes.spawn(async move {
                         let options = WriteOptions::default();
@@ -94,7 +97,8 @@ async fn database(client: &Client, name: &str, groups: i64, ago: i64) -> Ledger 
         replication: 3,
     };
     client.change(Change::CreateDatabase { name: name.to_owned(), policy }).await.unwrap();
-    let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+    let ledger = Ledger::new();
+    let all = WriteOptions::at(Level::All);
     for group in 0..groups {
         let at = |n: i64| EPOCH - ago + group * HOUR + n * 1_000_000;
         let point = |n: i64| Point::builder("m").tag("w", n.to_string()).field("v", n).at(at(n));
@@ -132,7 +136,8 @@ fn databases_are_dropped_groups_expire_and_get_other_ends_amid_a_refill() {
     for seed in 0..soak(1) as u64 {
         simulated(async {
             let quick = |_: NodeId, config: &mut NodeConfig| {
-                (config.retention_check_s, config.retention_grace_s) = (1, 1);
+                config.retention_check_s = 1;
+                config.retention_grace_s = 1;
             };
             let plan = plan(3).configured(quick);
             let cluster = Cluster::simulated_with(plan, 2_660 + seed).await;
@@ -170,7 +175,8 @@ fn databases_are_dropped_groups_expire_and_get_other_ends_amid_a_refill() {
                 },
             ];
             changes.extend(dropped.map(|name| Change::DropDatabase { name: name.to_owned() }));
-            let (dice, mut asked) = (Seeded::new(seed), JoinSet::new());
+            let dice = Seeded::new(seed);
+            let mut asked = JoinSet::new();
             while !changes.is_empty() {
                 sleep(Duration::from_millis(dice.next_u64() % 1_000)).await;
                 // An operator starts a repair at the same moment.

@@ -202,7 +202,8 @@ fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
         let written = export(&client, "db", None).await.unwrap();
         let directory = directory(&cluster, &client, THREE);
         let shard = client.map().shards().next().unwrap().shard.id;
-        let (block, key) = (&b"in a block"[..], &b"alpha"[..]);
+        let block = &b"in a block"[..];
+        let key = &b"alpha"[..];
         for (text, is_stopped) in [(block, false), (key, false), (block, true), (key, true)] {
             sleep(TRIMMED).await;
             if is_stopped {
@@ -245,7 +246,8 @@ fn two_lost_directories_of_three_need_somebody_who_says_so() {
         write_some(&client, 2, &Ledger::new()).await;
         assert!(client.settle(TIME_LIMIT).await);
         for holder in [ONE, TWO] {
-            let (target, action) = (THREE, HintAction::Drop);
+            let target = THREE;
+            let action = HintAction::Drop;
             let drop = HintsDo { target, action, shard: None, force_any: false };
             client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
         }

@@ -75,7 +75,8 @@ fn replicas_agree_whatever_their_layout_and_the_one_that_differs_is_found() {
         let mut cluster = Cluster::simulated(3, 501).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (all, ledger) = (WriteOptions::at(Level::All), Ledger::new());
+        let all = WriteOptions::at(Level::All);
+        let ledger = Ledger::new();
         let mut receipt = None;
         for round in 0..6 {
             let points: Vec<Point> = (round * 60..round * 60 + 100).map(|n| sample(1, n)).collect();
@@ -126,10 +127,12 @@ fn who_is_asked_answers_for_itself_or_says_why_not() {
         let mut cluster = Cluster::simulated(3, 502).await;
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
-        let (options, ledger) = (WriteOptions::default(), Ledger::new());
+        let options = WriteOptions::default();
+        let ledger = Ledger::new();
         let receipt = write(&client, "db", &[sample(1, 1)], &options, &ledger).await.unwrap();
         // There are three shards, and one has the point.
-        let (shard, owner) = (receipt.parts[0].shard, receipt.parts[0].copies[0].owner);
+        let shard = receipt.parts[0].shard;
+        let owner = receipt.parts[0].copies[0].owner;
         let other = cluster.ids().into_iter().find(|node| *node != owner).unwrap();
         let range = DigestRange::default();
         let ask = async |shard, node| client.shard_digest(shard, node, range, TIMEOUT).await;

@@ -24,7 +24,8 @@ fn a_deleted_data_directory_comes_back_however_often_its_node_is_killed() {
         let mut cluster = Processes::start(BINARY, 3).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, options) = (Arc::new(Ledger::new()), WriteOptions::default());
+        let ledger = Arc::new(Ledger::new());
+        let options = WriteOptions::default();
         for n in 0..200 {
             let points: Vec<_> = (0..50).map(|series| sample(10 + series, n)).collect();
             write(&client, "db", &points, &options, &ledger).await.unwrap();

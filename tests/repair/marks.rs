@@ -71,7 +71,8 @@ fn what_a_node_has_lost_of_its_own_is_marked() {
         let shard = |database: &str| {
             map.shards().find(|place| place.database.name == database).unwrap().shard.id
         };
-        let (stored, fresh) = (shard("stored"), shard("fresh"));
+        let stored = shard("stored");
+        let fresh = shard("fresh");
         cluster.stop(ONE).await;
         let image = cluster.image(ONE);
         type Harm = (&'static str, fn(PathBuf));
@@ -158,7 +159,8 @@ fn hints_that_are_lost_are_marked_for_their_target() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         for n in 1..20 {
-            let (options, ledger) = (WriteOptions::default(), Ledger::new());
+            let options = WriteOptions::default();
+            let ledger = Ledger::new();
             write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
         }
         assert!(client.settle(TIME_LIMIT).await);

@@ -38,7 +38,8 @@ async fn repair(client: &Client, node: NodeId, mode: RepairMode) -> RepairReport
 /// An operator drops what is kept for the last node.
 async fn drop_hints(client: &Client) {
     for holder in [ONE, TWO] {
-        let (target, action) = (THREE, HintAction::Drop);
+        let target = THREE;
+        let action = HintAction::Drop;
         let drop = HintsDo { target, action, shard: None, force_any: false };
         client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
     }
@@ -137,7 +138,8 @@ fn what_hints_were_too_old_for_comes_by_repair() {
         let mut cluster = Cluster::simulated_with(plan, 2404).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, options) = (Ledger::new(), WriteOptions::at(Level::Quorum));
+        let ledger = Ledger::new();
+        let options = WriteOptions::at(Level::Quorum);
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         for n in 0..20 {
@@ -172,7 +174,8 @@ fn a_lost_batch_costs_little_more_than_itself() {
         let mut cluster = Cluster::simulated_with(plan(), 2_405).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, options) = (Ledger::new(), WriteOptions::default());
+        let ledger = Ledger::new();
+        let options = WriteOptions::default();
         let batch = |n: u64| -> Vec<_> { (0..500).map(|series| sample(series, n * 100)).collect() };
         for n in 0..100 {
             if n == 70 {

@@ -145,7 +145,8 @@ fn a_restored_directory_is_compared_with_an_owner_that_is_still_being_refilled()
         let mut others = world.cluster.ids();
         let restored = leader(&world.client, &others).await;
         others.retain(|node| *node != restored);
-        let (third, lost) = (others[0], others[1]);
+        let third = others[0];
+        let lost = others[1];
         world.cluster.crash(lost, Keep::Synced);
         // The refill needs both of the other owners, so it cannot finish.
         world.cluster.net().partition(host(FOUR), host(third));
@@ -170,7 +171,8 @@ fn the_points_of_a_hint_segment_that_was_cut_come_without_a_command() {
         let mut cut = 0;
         for holder in [ONE, TWO] {
             world.cluster.stop(holder).await;
-            let (disk, data) = (world.cluster.memory(holder), world.cluster.data(holder));
+            let disk = world.cluster.memory(holder);
+            let data = world.cluster.data(holder);
             for path in disk.paths().iter().filter(|path| path.starts_with(data.join("handoff"))) {
                 let mut bytes = disk.content(path).unwrap_or_default();
                 // The segment ends inside its first record, as if that write had been torn.

@@ -277,7 +277,8 @@ fn a_new_member_takes_the_place_of_a_dead_one() {
             instance: node.instance,
         };
         let map = world.client.map();
-        let (one, newcomer) = (map.node(ONE).unwrap(), map.node(new).unwrap());
+        let one = map.node(ONE).unwrap();
+        let newcomer = map.node(new).unwrap();
         let refused = world.client.change(take(THREE, one)).await.unwrap_err().to_string();
         assert!(refused.contains("both own shard"), "{refused}");
         let outcome = world.client.change(take(THREE, newcomer)).await.unwrap();
@@ -331,7 +332,8 @@ async fn empty_directory(cluster: &mut Cluster) -> u128 {
 }
 
 fn replace(instance: u128) -> Change {
-    let (name, addr) = ("n4".to_owned(), "10.0.0.4:7070".to_owned());
+    let name = "n4".to_owned();
+    let addr = "10.0.0.4:7070".to_owned();
     Change::Replace { old: THREE, name, addr, zone: None, instance }
 }
 

@@ -27,7 +27,8 @@ type Place = (Bytes, i64);
 
 /// Points that are gone, each from one copy only.
 fn drawn(seed: u64, nodes: &[NodeId]) -> BTreeMap<Place, NodeId> {
-    let (dice, mut gone) = (Seeded::new(seed), BTreeMap::new());
+    let dice = Seeded::new(seed);
+    let mut gone = BTreeMap::new();
     while gone.len() < usize::try_from(WRITERS * POINTS / SHARE).unwrap() {
         let point = sample(dice.next_u64() % WRITERS, dice.next_u64() % POINTS);
         let node = nodes[usize::try_from(dice.next_u64() % nodes.len() as u64).unwrap()];
@@ -38,7 +39,8 @@ fn drawn(seed: u64, nodes: &[NodeId]) -> BTreeMap<Place, NodeId> {
 
 /// Whether an export has the row of a series at a time.
 fn has(export: &str, (key, time): &Place) -> bool {
-    let (key, time) = (format!("{} ", key.escape_ascii()), format!(" {time}"));
+    let key = format!("{} ", key.escape_ascii());
+    let time = format!(" {time}");
     export.lines().any(|line| line.starts_with(&key) && line.ends_with(&time))
 }
 
@@ -65,7 +67,8 @@ fn points_taken_away_from_random_copies_under_load_all_come_back() {
             }
 
             // As `quorate repair` asks for it.
-            let (mut repairs, shard) = (JoinSet::new(), world.shard());
+            let mut repairs = JoinSet::new();
+            let shard = world.shard();
             for node in nodes {
                 let client = world.client.clone();
                 repairs.spawn(async move {

@@ -118,7 +118,8 @@ fn a_read_leaves_a_narrow_link_whose_queue_is_short() {
 fn the_status_names_a_bad_link_until_it_is_mended_although_the_gateway_is_idle_by_then() {
     simulated(async {
         let (mut cluster, operator) = start(2, 6, 40_000).await;
-        let (gateway, name) = (cluster.gateway(NodeId(2)), operator.map().name_of(FIRST));
+        let gateway = cluster.gateway(NodeId(2));
+        let name = operator.map().name_of(FIRST);
         cluster.wait_up(&gateway, &cluster.ids()).await;
         let finding = format!("finds {name} much slower");
         let is_named = async || {
@@ -149,7 +150,8 @@ fn a_backup_and_the_usage_do_not_wait_for_a_node_whose_reads_hang() {
     simulated(async {
         let (mut cluster, client) = start(3, 6, 100).await;
         cluster.spoil_disk(FIRST, DiskFault::HungReads);
-        let (dir, options) = (tempfile::tempdir().unwrap(), BackupOptions::default());
+        let dir = tempfile::tempdir().unwrap();
+        let options = BackupOptions::default();
         within(SECOND * 2, "the backup", backup(&client, dir.path(), &options)).await.unwrap();
         let fresh = cluster.client().await;
         let usage = within(SECOND * 3, "the usage", fresh.admin().database_usage("db")).await;

@@ -32,7 +32,9 @@ const SETTINGS: &str = "http = '127.0.0.1:0'\ngateway = '127.0.0.1:0'\nhousekeep
 
 /// The disk calls below `root` that the network's thread has made, each as its name and its file without numbers.
 fn misplaced(trace: &str, root: &str) -> BTreeSet<String> {
-    let (mut found, mut since, mut serving) = (BTreeSet::new(), BTreeSet::new(), "");
+    let mut found = BTreeSet::new();
+    let mut since = BTreeSet::new();
+    let mut serving = "";
     for (thread, call) in trace.lines().filter_map(|line| line.split_once(' ')) {
         let Some((name, arguments)) = call.trim_start().split_once('(') else { continue };
         if ["epoll_wait", "epoll_pwait", "recvmmsg", "sendmsg"].contains(&name) {
@@ -58,10 +60,11 @@ fn misplaced(trace: &str, root: &str) -> BTreeSet<String> {
 async fn traced() -> BTreeSet<String> {
     let mut cluster = Processes::start_with(BINARY, 3, SETTINGS).await;
     cluster.terminate(ONE).await;
-    let (trace, members) = (cluster.root().join("trace"), cluster.data(ONE).join("members.json"));
+    let trace = cluster.root().join("trace");
+    let members = cluster.data(ONE).join("members.json");
     let before = fs::read(&members).ok();
     let words = "strace -f -y --seccomp-bpf -E TOKIO_WORKER_THREADS=1 -e trace=%file,%desc,recvmmsg,sendmsg -o";
-    let mut wrapper = Vec::from_iter(words.split(' ').map(OsString::from));
+    let mut wrapper: Vec<_> = words.split(' ').map(OsString::from).collect();
     wrapper.push(trace.clone().into());
     cluster.restart_under(ONE, &wrapper).await;
     let (client, ledger) = (cluster.client().await, Ledger::new());

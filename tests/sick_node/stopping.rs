@@ -45,7 +45,8 @@ impl Patient {
     /// Starts the command. The calls in `hung` hang from the beginning.
     async fn start(args: &[impl AsRef<OsStr>], hung: &[&str]) -> Self {
         let dir = TempDir::with_prefix("quorate-test-").unwrap();
-        let (source, library) = (dir.path().join("hang.c"), dir.path().join("hang.so"));
+        let source = dir.path().join("hang.c");
+        let library = dir.path().join("hang.so");
         fs::write(&source, include_str!("hung_calls.c")).unwrap();
         let mut cc = isolated("cc");
         cc.args(["-shared", "-fPIC", "-o"]).args([&library, &source]);

@@ -89,7 +89,8 @@ fn only_the_listed_files_write_without_the_shared_functions() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let all =
         ["certs", "client", "node", "protocol"].into_iter().flat_map(|it| sources(&root.join(it)));
-    let (mut unlisted, mut unused) = (Vec::new(), BTreeSet::from_iter(EXEMPT));
+    let mut unlisted = Vec::new();
+    let mut unused = BTreeSet::from_iter(EXEMPT);
     for source in all.filter(|source| writes_files(source)) {
         let path = source.strip_prefix(root).unwrap().display().to_string();
         match EXEMPT.iter().find(|(start, _)| path.starts_with(start)) {

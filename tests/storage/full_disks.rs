@@ -72,7 +72,8 @@ fn a_cluster_with_full_disks_goes_on_when_there_is_room() {
         let pids: Vec<i32> = ids.iter().map(|id| cluster.pid(*id)).collect();
         let client = cluster.client().await;
         wait_healthy(&client, &ids).await;
-        let (ledger, options) = (Ledger::new(), WriteOptions::at(Level::Quorum));
+        let ledger = Ledger::new();
+        let options = WriteOptions::at(Level::Quorum);
         create_database(&client, "db", 3).await;
         write(&client, "db", &[sample(0, 0)], &options, &ledger).await.unwrap();
 

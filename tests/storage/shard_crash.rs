@@ -78,9 +78,12 @@ fn newcomers(
     ledger: &Arc<Ledger>,
     stop: &CancellationToken,
 ) -> JoinHandle<usize> {
-    let (client, ledger, stop) = (client.clone(), Arc::clone(ledger), stop.clone());
+    let client = client.clone();
+    let ledger = Arc::clone(ledger);
+    let stop = stop.clone();
     tokio::spawn(async move {
-        let (mut writer, mut acked) = (1000 * number, 0);
+        let mut writer = 1000 * number;
+        let mut acked = 0;
         while !stop.is_cancelled() {
             writer += 1;
             let points: Vec<Point> = (0..8).map(|n| sample(writer, n)).collect();
@@ -99,7 +102,8 @@ fn newcomers(
 fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
     real(async {
         let mut cluster = Processes::start_with(BINARY, 1, BUSY).await;
-        let (data, mut seen) = (cluster.data(ONE), Seen::default());
+        let data = cluster.data(ONE);
+        let mut seen = Seen::default();
         let ledgers: Vec<_> = (0..3).map(|_| Arc::new(Ledger::new())).collect();
         let name = |number: usize| format!("db{number}");
         let client = cluster.client().await;
@@ -113,7 +117,8 @@ fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
         // Writes that are in flight at a kill wait for the restart.
         let options =
             WriteOptions { timeout: Duration::from_millis(300), ..WriteOptions::default() };
-        let (rounds, mut kills) = (soak(14), 0);
+        let rounds = soak(14);
+        let mut kills = 0;
         let dice = Dice::new(1);
         let mut ends = Vec::new();
         for round in 0..4 * rounds {
@@ -123,10 +128,12 @@ fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
             }
             // A client of its own, which need not find out first that the last node was killed.
             let client = cluster.client().await;
-            let (mut writers, mut others, stop) =
-                (Vec::new(), Vec::new(), CancellationToken::new());
+            let mut writers = Vec::new();
+            let mut others = Vec::new();
+            let stop = CancellationToken::new();
             for (at, ledger) in ledgers.iter().enumerate() {
-                let (pause, options) = (Duration::from_millis(2), options.clone());
+                let pause = Duration::from_millis(2);
+                let options = options.clone();
                 let number = round as u64 + 1;
                 others.push(newcomers(&client, name(at), number, options.clone(), ledger, &stop));
                 writers.push(Writer::start(&client, &name(at), number, 6, pause, options, ledger));

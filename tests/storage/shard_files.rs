@@ -195,7 +195,8 @@ fn a_node_with_unreadable_pages_in_a_shard_starts_without_that_shard() {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");
         let mut cluster = Processes::start_with(binary, 3, "[shard]\nfold_age_ms = 10\n").await;
         let client = cluster.client().await;
-        let (ledger, options) = (Ledger::new(), WriteOptions::at(Level::All));
+        let ledger = Ledger::new();
+        let options = WriteOptions::at(Level::All);
         create_database(&client, "db", 3).await;
         for n in 0..20 {
             write(&client, "db", &[large(n, 8 << 10)], &options, &ledger).await.unwrap();

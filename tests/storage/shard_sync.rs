@@ -45,7 +45,8 @@ fn a_failed_sync_of_a_shard_poisons_that_shard_only_and_a_restart_recovers_it() 
     real(async {
         let mut cluster = Processes::start_with(BINARY, 1, QUICK).await;
         let client = cluster.client().await;
-        let (bad, good) = (Ledger::new(), Ledger::new());
+        let bad = Ledger::new();
+        let good = Ledger::new();
         let data = cluster.data(ONE);
         let options = WriteOptions { timeout: Duration::from_secs(5), ..WriteOptions::default() };
         create_database(&client, "bad", 1).await;

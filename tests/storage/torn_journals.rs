@@ -73,7 +73,8 @@ fn a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
         let (path, intact, found) = records(&image.memory);
         assert_eq!(found.len(), 5, "the segment has other records than expected: {found:?}");
         let (start, end) = found[4];
-        let (mut torn, mut kept) = (0, 0);
+        let mut torn = 0;
+        let mut kept = 0;
         for cut in start..=end {
             // The bytes behind the cut were never written: they are zeros, or the file ends.
             let mut bytes = intact.clone();

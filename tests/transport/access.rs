@@ -48,7 +48,8 @@ pub struct Counting {
 impl Counting {
     /// On host `n`, and by its own word this node, whatever its certificate says.
     pub fn start(net: &SimNet, n: u8, node: NodeId, credentials: Credentials) -> Self {
-        let (config, calls) = (TransportConfig::default(), Arc::default());
+        let config = TransportConfig::default();
+        let calls = Arc::default();
         let (endpoint, _) =
             endpoint::bind(&net.env(host(n)), on(n), &credentials, &config).unwrap();
         let tally = Tally { node, calls: Arc::clone(&calls) };
@@ -63,7 +64,8 @@ impl Counting {
 
 impl Service for Tally {
     fn greeting(&self) -> Greeting {
-        let (meta_index, highest_version) = (MetaIndex(5), Version(0));
+        let meta_index = MetaIndex(5);
+        let highest_version = Version(0);
         Greeting {
             cluster: CLUSTER,
             node: self.node,

@@ -137,7 +137,8 @@ fn a_client_looks_at_its_seeds_again_when_no_node_is_up() {
 #[test]
 fn a_node_is_followed_to_where_the_map_says_without_a_gap() {
     simulate(85, async |net| {
-        let (old, new) = (node_at(&net, 1, 1), node_at(&net, 1, 11));
+        let old = node_at(&net, 1, 1);
+        let new = node_at(&net, 1, 11);
         let pool = Pool::new(sim_dialer(&net));
         pool.update([member(1, on(1))]);
         up(&pool, 1).await;

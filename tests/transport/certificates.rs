@@ -54,11 +54,13 @@ fn certificates_of_another_ca_are_refused_in_both_directions() {
 fn stranger_that_trusts_us() -> Credentials {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = authorities();
-    let (now, none) = (UnixTime::now(), Existing::Refuse);
+    let now = UnixTime::now();
+    let none = Existing::Refuse;
     let issue = |ca: &Authority, name| {
         ca.issue_client(&dir.path().join(name), "app", Roles::default(), now, none).unwrap()
     };
-    let (our, their) = (issue(ours, "ours"), issue(theirs, "theirs"));
+    let our = issue(ours, "ours");
+    let their = issue(theirs, "theirs");
     let both = [&their, &our].map(|dir| std::fs::read_to_string(dir.join("ca.crt")).unwrap());
     std::fs::write(their.join("ca.crt"), both.concat()).unwrap();
     Credentials::load(&their, now).unwrap()

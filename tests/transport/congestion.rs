@@ -141,7 +141,8 @@ fn a_small_write_passes_the_bulk_of_its_own_connection() {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let write = async |connection: &Connection, bytes| {
-            let (request, start) = (write_to(shard::ECHO, 0), Instant::now());
+            let request = write_to(shard::ECHO, 0);
+            let start = Instant::now();
             connection
                 .request(&request, vec![0; bytes].into(), later())
                 .await

@@ -26,10 +26,12 @@ use super::{
 fn only_requests_to_a_node_of_the_same_process_need_no_packets() {
     simulate(90, async |net| {
         net.share_process(&[host(1), host(200)]);
-        let (dialer, payload) = (sim_dialer(&net), Bytes::from(vec![7; 1_500_000]));
+        let dialer = sim_dialer(&net);
+        let payload = Bytes::from(vec![7; 1_500_000]);
         for (node, is_direct) in [(sim_node(&net, 1), true), (sim_node(&net, 2), false)] {
             let connection = connect(&dialer, &node).await;
-            let (before, write) = (net.counters().delivered_bytes, write_to(shard::ECHO, 0));
+            let before = net.counters().delivered_bytes;
+            let write = write_to(shard::ECHO, 0);
             let (_, echoed) = connection.request(&write, payload.clone(), later()).await.unwrap();
             assert!(echoed == payload);
             assert_eq!(net.counters().delivered_bytes - before < 100_000, is_direct);
@@ -43,8 +45,9 @@ fn only_requests_to_a_node_of_the_same_process_need_no_packets() {
 fn an_idle_gateway_keeps_its_own_node_with_few_packets() {
     simulate(92, async |net| {
         net.share_process(&[host(1), host(200)]);
-        let (node, env, config) =
-            (sim_node(&net, 1), net.env(host(200)), TransportConfig::default());
+        let node = sim_node(&net, 1);
+        let env = net.env(host(200));
+        let config = TransportConfig::default();
         let endpoint = env.client_endpoint(&config).unwrap();
         let dialer = Dialer::new(env, endpoint, node_credentials("n1"), config).unwrap();
         let dialer = dialer.with_local_node(Some(LocalNode::in_process(node.addr)));
@@ -61,7 +64,8 @@ fn an_idle_gateway_keeps_its_own_node_with_few_packets() {
 fn a_neighbour_that_takes_no_answers_is_closed_and_told_why() {
     simulate(91, async |net| {
         net.share_process(&[host(1), host(200)]);
-        let (node, dialer) = (sim_node(&net, 1), sim_dialer(&net));
+        let node = sim_node(&net, 1);
+        let dialer = sim_dialer(&net);
         let (connection, long) = (connect(&dialer, &node).await, scan(10_000, 100_000));
         let _unread = connection.open_stream(&long, Bytes::new(), later()).await.unwrap();
         sleep(Duration::from_secs(1)).await;
@@ -75,12 +79,14 @@ fn a_neighbour_that_takes_no_answers_is_closed_and_told_why() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lanes_and_streams_in_memory_work_across_threads() {
     let env = Env::system().with_local_delivery();
-    let (node, dialer) = (Node::start(&env, ([127, 0, 0, 1], 0).into(), 1), dialer(&env));
+    let node = Node::start(&env, ([127, 0, 0, 1], 0).into(), 1);
+    let dialer = dialer(&env);
     let (connection, mut calls) = (connect(&dialer, &node).await, JoinSet::new());
     for number in 0..8_u8 {
         let connection = Arc::clone(&connection);
         calls.spawn(async move {
-            let (write, scan) = (write_to(shard::ECHO, 0), scan(3, 600_000));
+            let write = write_to(shard::ECHO, 0);
+            let scan = scan(3, 600_000);
             for length in (0..200_000).step_by(9_973) {
                 let payload = Bytes::from(vec![number; length]);
                 let answer = connection.request(&write, payload.clone(), later()).await;

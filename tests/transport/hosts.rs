@@ -198,7 +198,8 @@ fn hosts_that_vanish_addresses_that_change_and_links_of_other_sizes_cost_no_writ
         let wide = sizes(&scene.client);
         assert!(wide.len() == 3 && wide.iter().all(|mtu| *mtu > 5_000), "{wide:?}");
         let slowest = Cell::new(Duration::ZERO);
-        let (client, ledger) = (scene.client.clone(), Arc::clone(&scene.ledger));
+        let client = scene.client.clone();
+        let ledger = Arc::clone(&scene.ledger);
         let narrow = async |hosts: &mut Hosts| {
             hosts.mtu(1280);
             for n in 21..=40 {

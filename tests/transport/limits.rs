@@ -218,7 +218,8 @@ fn requests_beyond_the_room_of_a_certificate_hear_busy_or_wait() {
         let slow = write_to(shard::SLOW, 3_000);
         let large = Bytes::from(vec![1; 4_000_000]);
         let first = tokio::spawn({
-            let (one, large) = (one.clone(), large.clone());
+            let one = one.clone();
+            let large = large.clone();
             async move { one.request(&slow, large, later()).await.map(drop) }
         });
         sleep(Duration::from_millis(500)).await;

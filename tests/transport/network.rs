@@ -21,7 +21,8 @@ use super::world::{
 #[test]
 fn a_mute_node_is_given_up_in_time_and_others_are_not() {
     simulate(50, async |net| {
-        let (mute, fine) = (sim_node(&net, 1), sim_node(&net, 2));
+        let mute = sim_node(&net, 1);
+        let fine = sim_node(&net, 2);
         let dialer = sim_dialer(&net);
         let to_mute = connect(&dialer, &mute).await;
         let to_fine = connect(&dialer, &fine).await;
@@ -155,7 +156,8 @@ fn the_same_seed_gives_the_same_trace() {
 #[test]
 fn address_tokens_age_with_the_simulation_and_not_with_the_machine() {
     simulate(62, async |net| {
-        let (credentials, config) = (node_credentials("n1"), TransportConfig::default());
+        let credentials = node_credentials("n1");
+        let config = TransportConfig::default();
         let (node, _) = endpoint::bind(&net.env(host(1)), on(1), &credentials, &config).unwrap();
         // A client keeps its tokens in its configuration.
         let clients = [200, 201].map(|n| {

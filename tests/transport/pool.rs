@@ -19,10 +19,12 @@ fn at(n: u8) -> (NodeId, String) {
 #[test]
 fn a_lost_peer_is_dialled_with_growing_waits_and_comes_back() {
     simulate(70, async |net| {
-        let (_one, _two) = (sim_node(&net, 1), sim_node(&net, 2));
+        let _one = sim_node(&net, 1);
+        let _two = sim_node(&net, 2);
         let pool = Pool::new(sim_dialer(&net));
         pool.update([at(1), at(2)]);
-        let (one, two) = (pool.peer(NodeId(1)).unwrap(), pool.peer(NodeId(2)).unwrap());
+        let one = pool.peer(NodeId(1)).unwrap();
+        let two = pool.peer(NodeId(2)).unwrap();
         assert!(matches!(one.state(), PeerState::Connecting));
         assert!(one.connection().is_none(), "told at once, without waiting");
         let connection = one.wait_up().await.unwrap();
@@ -137,7 +139,8 @@ fn a_peer_that_moved_is_followed_and_an_impostor_is_not_used() {
 #[test]
 fn no_connection_gets_the_id_of_a_closed_one() {
     simulate(79, async |net| {
-        let (node, dialer) = (sim_node(&net, 1), sim_dialer(&net));
+        let node = sim_node(&net, 1);
+        let dialer = sim_dialer(&net);
         let mut ids = BTreeSet::new();
         for _ in 0..20 {
             let connection = connect(&dialer, &node).await;
@@ -183,7 +186,8 @@ fn a_peer_that_does_not_answer_holds_up_no_shutdown() {
         pool.shutdown_endpoint().await;
         let took = begun.elapsed();
         // Long enough for an answer that is late.
-        let (least, most) = (Duration::from_millis(100), Duration::from_millis(200));
+        let least = Duration::from_millis(100);
+        let most = Duration::from_millis(200);
         assert!(took >= least && took < most, "{took:?}");
     });
 }

@@ -54,7 +54,8 @@ fn a_client_that_sends_no_keep_alives_gets_those_of_the_node() {
 #[test]
 fn a_node_that_knows_no_quiet_connections_keeps_them_open() {
     simulate(3, async |net| {
-        let (credentials, config) = (node_credentials("n1"), TransportConfig::default());
+        let credentials = node_credentials("n1");
+        let config = TransportConfig::default();
         let (node, _) = endpoint::bind(&net.env(host(1)), on(1), &credentials, &config).unwrap();
         let quiet = quorate_client::connection::client_config(&client_credentials(), &config);
         let client = sim_dialer(&net);
@@ -62,7 +63,8 @@ fn a_node_that_knows_no_quiet_connections_keeps_them_open() {
             client.endpoint().connect_with(quiet.unwrap(), on(1), quorate_certs::SERVER_NAME);
         let (dialled, accepted) =
             tokio::join!(dial.unwrap(), async { node.accept().await.unwrap().await });
-        let (dialled, _accepted) = (dialled.unwrap(), accepted.unwrap());
+        let dialled = dialled.unwrap();
+        let _accepted = accepted.unwrap();
         sleep(MINUTE).await;
         assert_eq!(dialled.close_reason(), None);
     });

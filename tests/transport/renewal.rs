@@ -38,7 +38,8 @@ fn without(credentials: Credentials, other: &Credentials) -> Credentials {
 fn who_is_revoked_is_closed_and_told_why_and_nobody_else_is() {
     simulate_both(40, async |net| {
         let node = sim_node(&net, 1);
-        let (good, bad) = (fresh_client(), fresh_client());
+        let good = fresh_client();
+        let bad = fresh_client();
         let stays = sim_dialer(&net);
         stays.set_credentials(good).unwrap();
         let goes = dialer_with(&net.env(host(201)), bad.clone(), TransportConfig::default());
@@ -98,7 +99,8 @@ fn a_renewed_certificate_takes_the_place_of_the_old_one_without_losing_an_answer
         pool.update([(NodeId(1), node.addr.to_string())]);
         let peer = pool.peer(NodeId(1)).unwrap();
         let before = peer.wait_up().await.unwrap();
-        let (id, mut states) = (before.stable_id(), peer.watch());
+        let id = before.stable_id();
+        let mut states = peer.watch();
         // Longer than everything else here takes.
         let wait = config.renew_spread + config.connect_timeout * 2;
         let slow = write_to(shard::SLOW, u64::try_from(wait.as_millis()).unwrap());
@@ -177,7 +179,8 @@ fn a_node_may_take_its_certificate_a_moment_after_the_old_ca_was_given_up() {
         let node = sim_node(&net, 1);
         let config = TransportConfig::default();
         let dialer = dialer_with(&net.env(host(200)), fresh_client(), config.clone());
-        let (directory, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+        let directory = tempfile::tempdir().unwrap();
+        let now = UnixTime::now();
         let dir = directory.path();
         let load = |name| Credentials::load(&dir.join(name), UnixTime::now()).unwrap();
         let ca = Authority::create(dir, "prod", Config::default(), now, Existing::Refuse).unwrap();
@@ -210,7 +213,8 @@ fn the_end_of_the_old_ca_cuts_off_only_nodes_that_have_no_other_certificate() {
         let node = sim_node(&net, 1);
         let config = TransportConfig::default();
         let dialer = dialer_with(&net.env(host(200)), fresh_client(), config.clone());
-        let (directory, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+        let directory = tempfile::tempdir().unwrap();
+        let now = UnixTime::now();
         let dir = directory.path();
         let load = |name| Credentials::load(&dir.join(name), UnixTime::now()).unwrap();
         let ca = Authority::create(dir, "prod", Config::default(), now, Existing::Refuse).unwrap();

@@ -328,9 +328,11 @@ fn changes_that_are_not_answered_yet_hold_a_bounded_number_of_bytes() {
         let change = Change::RegisterFields { database: DatabaseId(1), fields: vec![field] };
         let change = change.encode().unwrap();
         let granted = TransportConfig::default().granted_credit() as usize;
-        let (fit, over) = (granted / change.len(), 3);
+        let fit = granted / change.len();
+        let over = 3;
         let asked = (0..fit + over).map(|_| {
-            let (connection, change) = (Arc::clone(&connection), change.clone());
+            let connection = Arc::clone(&connection);
+            let change = change.clone();
             tokio::spawn(async move {
                 let request = Propose { deadline_ms: 0, forwarded: false, after: MetaIndex(0) };
                 let answer = connection.exchange(&request, change, later(), 1).await;

@@ -38,7 +38,8 @@ async fn a_scan_streams_over_real_sockets() {
     let connection = connect(&dialer(&env), &node).await;
     let mut stream =
         connection.open_stream(&scan(100, 300_000), Bytes::new(), later()).await.unwrap();
-    let (mut frames, mut bytes) = (0, 0);
+    let mut frames = 0;
+    let mut bytes = 0;
     while let Some((_, payload)) = stream.next().await.unwrap() {
         frames += 1;
         bytes += payload.len();

@@ -75,7 +75,8 @@ fn of_two_minor_versions_the_lower_one_is_spoken_whoever_dials() {
     simulate(48, async |net| {
         let minors = [(0, 1), (1, 0), (3, 2), (2, 3), (2, 2)];
         for (n, (dials, listens)) in (1..).zip(minors) {
-            let (dials, listens) = (MINOR + dials, MINOR + listens);
+            let dials = MINOR + dials;
+            let listens = MINOR + listens;
             let node = Node::speaking(&net.env(host(n)), on(n), listens);
             let dialer = sim_dialer(&net);
             dialer.set_local(Local { minor: dials, ..dialer.local() });

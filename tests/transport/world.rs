@@ -233,23 +233,29 @@ impl Node {
         config: TransportConfig,
         limits: LimitsConfig,
     ) -> Self {
-        let (cluster, node, meta_index) = (CLUSTER, NodeId(id), MetaIndex(5));
+        let cluster = CLUSTER;
+        let node = NodeId(id);
+        let meta_index = MetaIndex(5);
         let greeting = Greeting { cluster, node, meta_index, ..Greeting::default() };
         Self::greeting(env, addr, greeting, credentials, config, limits)
     }
 
     /// One that says that it speaks this minor version.
     pub fn speaking(env: &Env, addr: SocketAddr, minor: u16) -> Self {
-        let (cluster, node, meta_index) = (CLUSTER, NodeId(1), MetaIndex(5));
+        let cluster = CLUSTER;
+        let node = NodeId(1);
+        let meta_index = MetaIndex(5);
         let greeting = Greeting { minor, cluster, node, meta_index, ..Greeting::default() };
-        let (config, limits) = (TransportConfig::default(), LimitsConfig::default());
+        let config = TransportConfig::default();
+        let limits = LimitsConfig::default();
         Self::greeting(env, addr, greeting, node_credentials("n1"), config, limits)
     }
 
     /// A node of another cluster than [`CLUSTER`].
     pub fn of_cluster(env: &Env, addr: SocketAddr, cluster: ClusterId) -> Self {
         let greeting = Greeting { cluster, node: NodeId(1), ..Greeting::default() };
-        let (config, limits) = (TransportConfig::default(), LimitsConfig::default());
+        let config = TransportConfig::default();
+        let limits = LimitsConfig::default();
         Self::greeting(env, addr, greeting, node_credentials("n1"), config, limits)
     }
 
@@ -267,7 +273,8 @@ impl Node {
 
     /// One that can be killed: its endpoint and port, and the key by which its successor is known.
     pub fn keyed(env: &Env, addr: SocketAddr, key: &ResetKey) -> (Self, quinn::Endpoint, Port) {
-        let (credentials, config) = (node_credentials("n1"), TransportConfig::default());
+        let credentials = node_credentials("n1");
+        let config = TransportConfig::default();
         let bound = endpoint::bind_with(env, addr, &credentials, &config, Some(key));
         let (endpoint, port) = bound.unwrap();
         let greeting = Greeting { cluster: CLUSTER, node: NodeId(1), ..Greeting::default() };

@@ -63,7 +63,8 @@ impl Scene {
     }
 
     async fn put(&self, database: &str, point: Point, level: Level) -> Result<Version, WriteError> {
-        let (batch, options) = (batch_of(&[point]), WriteOptions::at(level));
+        let batch = batch_of(&[point]);
+        let options = WriteOptions::at(level);
         self.client.write(database, &batch, &options).await.map(|receipt| receipt.version)
     }
 

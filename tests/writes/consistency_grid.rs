@@ -83,7 +83,8 @@ fn expected(level: Level, outcomes: &[Outcome]) -> Expected {
     let count = |wanted: Outcome| outcomes.iter().filter(|outcome| **outcome == wanted).count();
     let required = level.required(outcomes.len());
     let full = count(RetryFull) > 0;
-    let (ok, hang) = (count(Stored), count(Hang));
+    let ok = count(Stored);
+    let hang = count(Hang);
     let by_hints = level == Level::Any && !full && count(Retry) + hang > 0;
     let reached = ok >= required || by_hints;
     let up = outcomes.len() - count(Retry) - count(RetryFull);
@@ -225,7 +226,8 @@ impl World {
     async fn row(&mut self, level: Level, grid: &BTreeMap<(String, Vec<String>), Value>) {
         let down = self.owners(&[Retry, RetryFull]);
         let silent = self.owners(&[Hang]);
-        let (before_silence, live) = (self.but(&down), self.but(&[&down[..], &silent].concat()));
+        let before_silence = self.but(&down);
+        let live = self.but(&[&down[..], &silent].concat());
         down.iter().for_each(|node| self.cluster.isolate(*node));
         self.cluster.wait_up(&self.client, &before_silence).await;
         let before = self.hints(&live).await;

@@ -288,12 +288,15 @@ fn racing_numbers_of_many_clients_become_one_type_and_every_point_has_one_fate()
         }
         let ledger = Arc::new(Ledger::new());
         let at = sample(0, 0).time();
-        let (rounds, mut whole, mut stored) = (8, 0, 0);
+        let rounds = 8;
+        let mut whole = 0;
+        let mut stored = 0;
         for round in 0..rounds {
             let field = format!("f{round}");
             let mut writes = Vec::new();
             for (n, client) in clients.iter().cloned().enumerate() {
-                let (ledger, field) = (Arc::clone(&ledger), field.clone());
+                let ledger = Arc::clone(&ledger);
+                let field = field.clone();
                 writes.push(tokio::spawn(async move {
                     // The clients whose turn it is come a little earlier.
                     sleep(Duration::from_micros((n as u64 * 7 + round * 3) % 8 * 150)).await;

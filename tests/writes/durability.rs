@@ -35,7 +35,8 @@ fn a_power_cut_takes_only_what_was_answered_within_the_interval() {
         let mut cluster = Cluster::simulated_with(plan(1, 1), 401).await;
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
-        let (synced, young) = (Ledger::new(), Ledger::new());
+        let synced = Ledger::new();
+        let young = Ledger::new();
         let options = WriteOptions::default();
         for n in 0..5 {
             let receipt = write(&client, "db", &[sample(0, n)], &options, &synced).await.unwrap();

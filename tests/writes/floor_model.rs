@@ -97,7 +97,8 @@ impl State {
     fn accept(mut self, scope: Scope, node: usize, version: u8, time: u8) -> Self {
         let Node { stored, known, .. } = &mut self.nodes[node];
         let reached = if scope.has(Rule::UpToTheMedian) { version.min(time) } else { version };
-        (*stored, known.reached) = (version.max(*stored), reached.max(known.reached));
+        *stored = version.max(*stored);
+        known.reached = reached.max(known.reached);
         let is_sure = time == self.median || !scope.has(Rule::MedianIsKnown);
         if is_sure && scope.has(Rule::AcceptedRaises) {
             known.floor = known.floor.max(reached);
@@ -114,7 +115,8 @@ impl State {
     /// A crash before the first save leaves the same files as a release without a floor.
     fn restart(mut self, scope: Scope, node: usize) -> Self {
         self.nodes[node].known = Record { lags: false, ..self.nodes[node].saved };
-        let (limit, Node { stored, known, saved }) = (self.limit(node), &mut self.nodes[node]);
+        let limit = self.limit(node);
+        let Node { stored, known, saved } = &mut self.nodes[node];
         let is_new = *stored > known.disputed || !scope.has(Rule::DisputeIsSaved);
         let shown = *stored - SKEW;
         let is_recent =
@@ -124,7 +126,8 @@ impl State {
             known.floor = known.floor.max(shown);
         }
         if *stored <= limit {
-            let (version, time) = (*stored, self.median);
+            let version = *stored;
+            let time = self.median;
             return self.accept(scope, node, version, time);
         } else if is_new && scope.has(Rule::StartReports) {
             known.reached = known.reached.max(*stored);
@@ -133,7 +136,8 @@ impl State {
     }
 
     fn hear(mut self, scope: Scope, node: usize, other: usize) -> Self {
-        let (said, own) = (self.nodes[other].known, &mut self.nodes[node].known);
+        let said = self.nodes[other].known;
+        let own = &mut self.nodes[node].known;
         let agreed = if scope.has(Rule::MajorityDecides) { own.reached } else { u8::MAX };
         own.floor = own.floor.max(said.reached.min(agreed));
         own.floor = own.floor.max(if scope.has(Rule::FloorsSpread) { said.floor } else { 0 });
@@ -169,7 +173,8 @@ impl State {
                 state = state.save(0);
             }
             next.push(state);
-            (state.nodes[1].stored, state.nodes[1].known.disputed) = (FAST, FAST);
+            state.nodes[1].stored = FAST;
+            state.nodes[1].known.disputed = FAST;
             next.push(state.save(1));
         }
     }
@@ -193,7 +198,9 @@ fn search(scope: Scope) -> Option<Violation> {
     let record = Record { floor: RIGHT, reached: RIGHT, ..Record::default() };
     let nodes = [Node { stored: RIGHT, known: record, saved: record }; 3];
     let first = State { median: scope.median, nodes, ..State::default() };
-    let (mut seen, mut waiting, mut next) = (HashSet::from([first]), vec![first], Vec::new());
+    let mut seen = HashSet::from([first]);
+    let mut waiting = vec![first];
+    let mut next = Vec::new();
     while let Some(state) = waiting.pop() {
         if let Some(violation) = state.violation(scope) {
             println!("{scope:?}: {violation:?} in {state:?}");

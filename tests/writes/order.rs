@@ -144,7 +144,8 @@ fn an_idle_client_wins_after_a_third_clock_in_every_way_of_writing_and_beside_ea
                         receipt.version
                     }
                     2 => {
-                        let (batch, options) = (batch_of(&[later]), scene.idle.options());
+                        let batch = batch_of(&[later]);
+                        let options = scene.idle.options();
                         let sent = scene.idle.send("db", &batch, options).await;
                         sent.outcome().await.unwrap().version
                     }

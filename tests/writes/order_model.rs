@@ -214,7 +214,9 @@ impl State {
         for write in self.writes[1..].iter_mut().filter(|write| write.raised > limit) {
             if scope.has(Rule::WaitingWritesFollow) {
                 last += 1;
-                (write.version, write.raised, write.answered) = (last, last, 0);
+                write.version = last;
+                write.raised = last;
+                write.answered = 0;
                 write.is_declared = last > clock + CLOSE;
             }
         }
@@ -223,7 +225,8 @@ impl State {
     }
 
     fn begin(mut self, scope: &Scope, at: usize) -> Self {
-        let (clock, client) = (self.clock(scope, at), CLIENT[at]);
+        let clock = self.clock(scope, at);
+        let client = CLIENT[at];
         if client == 1 {
             self = self.take_back(scope);
         }
@@ -257,7 +260,8 @@ impl State {
         if scope.has_jump() && at == 1 {
             self.writes[at].stored = self.writes[at].stored.max(self.writes[at].version);
         }
-        let (write, node) = (self.writes[at], &mut self.nodes[node]);
+        let write = self.writes[at];
+        let node = &mut self.nodes[node];
         node.highest = node.highest.max(write.version);
         if self.fast > 0 {
             node.on_time = node.on_time.max(write.version);
@@ -292,7 +296,8 @@ impl State {
 
     /// Raises the open writes of the client above the reported version, and makes the version of this write final.
     fn settle(mut self, scope: &Scope, at: usize) -> Self {
-        let (client, mut next) = (CLIENT[at], self.writes[at].reported + 1);
+        let client = CLIENT[at];
+        let mut next = self.writes[at].reported + 1;
         let limit = self.version_time() + SKEW;
         for open in (0..3).filter(|open| CLIENT[*open] == client && scope.has(Rule::NewVersion)) {
             let is_pinned = open == 1 && self.writes[2].stage >= Stage::Settled;
@@ -311,9 +316,12 @@ impl State {
         }
         let clock = self.clock(scope, at);
         let write = &mut self.writes[at];
-        (write.stage, write.answered, write.reported) = (Stage::Settled, 0, 0);
+        write.stage = Stage::Settled;
+        write.answered = 0;
+        write.reported = 0;
         if write.raised > write.version {
-            (write.version, write.was_sent_twice) = (write.raised, true);
+            write.version = write.raised;
+            write.was_sent_twice = true;
             write.is_declared = write.version > clock + CLOSE;
         }
         self
@@ -370,8 +378,8 @@ impl State {
         }
         let heard = self.nodes[1].highest.max(self.nodes[2].highest);
         let heard = if scope.has(Rule::SuccessorAsks) { heard } else { 0 };
-        (self.nodes[0], self.has_lost_disk) =
-            (Node { highest: heard, ahead: [heard; 2], on_time: 0 }, true);
+        self.nodes[0] = Node { highest: heard, ahead: [heard; 2], on_time: 0 };
+        self.has_lost_disk = true;
         Some(self)
     }
 
@@ -387,7 +395,8 @@ impl State {
         }
         if self.fast == 0 && scope.has(Rule::SetBackIsAhead) {
             for node in &mut self.nodes {
-                (node.ahead, node.on_time) = (node.ahead.map(|it| it.max(node.on_time)), 0);
+                node.ahead = node.ahead.map(|it| it.max(node.on_time));
+                node.on_time = 0;
             }
         }
         if !scope.loses_disk && self.writes.iter().all(|write| write.answered == 0) {
@@ -423,7 +432,9 @@ fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
     // With a second tick, the correction would give too many states.
     let now = if scope.fast > 0 { END - TICK } else { TICK };
     let first = State { now, fast: scope.fast, ..State::default() };
-    let (mut seen, mut waiting, mut next) = (HashSet::from([first]), vec![first], Vec::new());
+    let mut seen = HashSet::from([first]);
+    let mut waiting = vec![first];
+    let mut next = Vec::new();
     while let Some(state) = waiting.pop() {
         if let Some(violation) = state.violation(scope) {
             return (seen.len(), Some((violation, state)));

@@ -91,7 +91,8 @@ fn three_of_eight_shards_fail_and_only_their_rows_are_sent_again() {
         // Each place once, with its new value; and the shard that was left out as it was.
         let after = export(&client, "db", None).await.unwrap();
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
-        let (before, after) = (lines(&before), lines(&after));
+        let before = lines(&before);
+        let after = lines(&after);
         assert_eq!(before.len(), after.len());
         let new = after.iter().filter(|line| line.contains("v=-1i")).count();
         assert_eq!(new, points.len());
@@ -214,8 +215,9 @@ fn a_batch_that_was_sent_is_filled_again_before_the_cluster_has_answered() {
             let point = |host: i64| Point::builder("m").tag("host", format!("h{host}"));
             (0..30).map(|host| point(host).field("v", time).at(EPOCH + time).unwrap()).collect()
         };
-        let (options, mut used, mut sent) =
-            (WriteOptions::at(Level::All), Batch::new(), Vec::new());
+        let options = WriteOptions::at(Level::All);
+        let mut used = Batch::new();
+        let mut sent = Vec::new();
         // The first one waits for its group and its field.
         client.send("db", &batch_of(&points(0)), &options).await.outcome().await.unwrap();
         let begun = Instant::now();

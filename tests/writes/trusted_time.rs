@@ -76,12 +76,14 @@ impl Scene {
 
     /// Runs a command. It checks certificates by its own clock, which is therefore the system's.
     async fn type_in(&mut self, command: &str) -> Result<(), String> {
-        let (dir, roles) = (tempfile::tempdir().unwrap(), [Role::Admin].into_iter().collect());
-        let (authority, now) = (self.cluster.authority(), UnixTime::now());
+        let dir = tempfile::tempdir().unwrap();
+        let roles = [Role::Admin].into_iter().collect();
+        let authority = self.cluster.authority();
+        let now = UnixTime::now();
         let certs = authority.issue_client(dir.path(), "operator", roles, now, Existing::Refuse);
         let line =
             format!("quorate {command} --connect {} --certs", self.cluster.seeds().join(","));
-        let mut words = Vec::from_iter(line.split(' ').map(str::to_owned));
+        let mut words: Vec<_> = line.split(' ').map(str::to_owned).collect();
         words.push(certs.unwrap().display().to_string());
         let env = self.cluster.client_env();
         let ahead = Env::system().clock.wall_ns().cast_signed() - env.clock.wall_ns().cast_signed();

@@ -49,7 +49,8 @@ fn nodes_with_wrong_clocks_take_every_write() {
         let mut cluster = Cluster::simulated(3, 3601).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+        let ledger = Ledger::new();
+        let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         // One clock is behind; one is far ahead; two are wrong in different directions. All are set while the nodes
         // run.
@@ -123,7 +124,8 @@ fn a_write_that_was_refused_but_hinted_may_appear() {
         let mut cluster = Cluster::simulated_with(plan, 4901).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (ledger, quorum) = (Ledger::new(), WriteOptions::default());
+        let ledger = Ledger::new();
+        let quorum = WriteOptions::default();
         let now = cluster.client_env().clock.wall_ns() as i64;
         let point = |n: i64| Point::builder("cpu").field("n", n).at(now + n).unwrap();
         write(&client, "db", &[point(0)], &quorum, &ledger).await.unwrap();
@@ -159,13 +161,15 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
         });
         let mut cluster = Cluster::simulated_with(plan, 3603).await;
         let client = cluster.client().await;
-        let (name, duration) = ("default".to_owned(), 2 * HOUR);
+        let name = "default".to_owned();
+        let duration = 2 * HOUR;
         let policy = PolicySpec { name, duration, group_duration: HOUR, replication: 3 };
         let create = Change::CreateDatabase { name: "db".to_owned(), policy };
         client.change(create).await.unwrap();
         let now = cluster.client_env().clock.wall_ns() as i64;
         let point = Point::builder("cpu").field("n", 1_i64).at(now).unwrap();
-        let (all, ledger) = (WriteOptions::at(Level::All), Ledger::new());
+        let all = WriteOptions::at(Level::All);
+        let ledger = Ledger::new();
         write(&client, "db", &[point], &all, &ledger).await.unwrap();
         let groups =
             |client: &Client| client.map().database_named("db").unwrap().policies[0].groups.len();
@@ -238,7 +242,8 @@ fn a_new_client_hears_a_quorum_before_it_stamps() {
         [TWO, THREE].iter().for_each(|node| cluster.net().partition(host(ONE), host(*node)));
         cluster.restart(ONE).await;
         let seed = cluster.seeds()[0].clone();
-        let (env, credentials) = (cluster.client_env(), cluster.client_credentials("late"));
+        let env = cluster.client_env();
+        let credentials = cluster.client_credentials("late");
         let late = Client::builder().seed(seed).credentials(credentials).env(env);
         let late = late.connect().await.unwrap();
         put(&late, 2, Level::Quorum).await;

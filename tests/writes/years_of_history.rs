@@ -48,7 +48,8 @@ fn a_batch_may_need_any_number_of_groups_and_others_do_not_wait_for_all_of_them(
         database_of_days(&client, "db").await;
         let before = client.map().index.0;
         let load = {
-            let (client, ledger) = (client.clone(), Arc::clone(&ledger));
+            let client = client.clone();
+            let ledger = Arc::clone(&ledger);
             tokio::spawn(async move {
                 let begun = Instant::now();
                 let receipt =
@@ -66,7 +67,8 @@ fn a_batch_may_need_any_number_of_groups_and_others_do_not_wait_for_all_of_them(
         let took = load.await.unwrap();
         assert!(waited * 3 < took, "{waited:?} of {took:?}");
         let commands = (DAYS as usize).div_ceil(MAX_NEW_GROUPS) as u64;
-        let (fields, others) = (1, 2);
+        let fields = 1;
+        let others = 2;
         let asked = client.map().index.0 - before;
         assert!((commands..=commands + fields + others).contains(&asked), "{asked} commands");
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();

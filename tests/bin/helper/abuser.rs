@@ -139,7 +139,9 @@ impl Abuser {
             let config = TransportConfig::default();
             endpoints.push(self.env.endpoint_on(socket, None, &config).unwrap());
         }
-        let (client, begun, mut done) = (self.client(), Instant::now(), 0);
+        let client = self.client();
+        let begun = Instant::now();
+        let mut done = 0;
         let mut open = std::collections::VecDeque::new();
         while Instant::now() < self.until || done < least {
             let due = (begun.elapsed().as_secs_f64() * f64::from(per_s)) as u64;

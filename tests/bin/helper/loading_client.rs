@@ -77,7 +77,8 @@ async fn work(client: Client, database: String, task: u64, bytes: usize, counts:
             char::from(b' ' + (state >> 58) as u8)
         })
         .collect();
-    let (options, mut batch) = (WriteOptions::default(), Batch::new());
+    let options = WriteOptions::default();
+    let mut batch = Batch::new();
     loop {
         let time = EPOCH + counts.next.fetch_add(1, Ordering::Relaxed) as i64;
         let point =

@@ -18,7 +18,8 @@ pub fn run(args: &[String]) {
             ["scan", dir, shard] => read(Path::new(dir), ShardId(shard.parse().unwrap())),
             ["fold", dir, shard] => fold(Path::new(dir), ShardId(shard.parse().unwrap())).await,
             [mode @ ("many" | "reopen"), dir, count, open] => {
-                let (count, open) = (count.parse().unwrap(), open.parse().unwrap());
+                let count = count.parse().unwrap();
+                let open = open.parse().unwrap();
                 many(mode == "many", Path::new(dir), count, open).await
             }
             _ => panic!("unknown command {words:?}"),

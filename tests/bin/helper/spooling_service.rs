@@ -50,8 +50,11 @@ pub fn run(args: &[String]) {
         let tasks = TaskTracker::new();
         let is_web = kind == "web";
         for _ in 0..if is_web { REQUESTS } else { 1 } {
-            let (writer, next, stop) = (writer.clone(), Arc::clone(&next), stop.clone());
-            let (kind, waiting) = (kind.clone(), tasks.clone());
+            let writer = writer.clone();
+            let next = Arc::clone(&next);
+            let stop = stop.clone();
+            let kind = kind.clone();
+            let waiting = tasks.clone();
             tasks.spawn(async move {
                 while !stop.is_cancelled() {
                     let n = next.fetch_add(1, Ordering::Relaxed);

@@ -59,7 +59,8 @@ fn a_command_that_is_killed_at_each_step_continues_and_its_printed_undo_works() 
         let lines = |series: &str, one: &str, two: &str| {
             format!("{series} t={TEXT}{one} -1\n{series} {two} 2\n")
         };
-        let (before, moved) = (lines(SERIES, ",v=7000i", "v=1000i"), format!("{SERIES},z=a\\,b"));
+        let before = lines(SERIES, ",v=7000i", "v=1000i");
+        let moved = format!("{SERIES},z=a\\,b");
         let shell = Shell::start(&before).await;
         for (command, steps, after) in [
             (
@@ -100,8 +101,8 @@ fn a_command_that_is_killed_at_each_step_continues_and_its_printed_undo_works() 
                 assert_eq!(shell.lines().await, after, "{command} at {step}: {}", ended.stderr);
                 // The signal may have come after the end.
                 if let Some((_, rest)) = ended.stderr.split_once("once more, and '") {
-                    let (cluster, undo) =
-                        (&shell.cluster, rest.split_once("' undoes it").unwrap().0);
+                    let cluster = &shell.cluster;
+                    let undo = rest.split_once("' undoes it").unwrap().0;
                     shell
                         .paste(&format!(
                             "{undo} --connect {} --certs {}/operator",
@@ -126,7 +127,8 @@ fn a_command_shows_first_and_then_prints_its_backfill_and_its_undo() {
         let hour = 1_704_067_200_000_000_000_i64;
         let before = format!("{SERIES} t={TEXT},v=7000 {hour}\n{SERIES} v=1 {}\n", hour + 1);
         let shell = Shell::start(&before).await;
-        let (cluster, client) = (&shell.cluster, &shell.client);
+        let cluster = &shell.cluster;
+        let client = &shell.client;
         ql(client, "CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 1").await;
         ql(client, r#"CREATE CONTINUOUS QUERY "it's" ON metrics BEGIN SELECT max(v) INTO long.top FROM "k W,h" GROUP BY time(1h) END"#).await;
 
@@ -156,7 +158,7 @@ fn a_command_shows_first_and_then_prints_its_backfill_and_its_undo() {
 
         let done = cluster.quorate(&words).await.stdout;
         let [backfill, undo] =
-            Vec::from_iter(done.lines().filter(|it| it.starts_with("  quorate ")))[..]
+            done.lines().filter(|it| it.starts_with("  quorate ")).collect::<Vec<_>>()[..]
         else {
             panic!("{done}")
         };

@@ -41,9 +41,11 @@ fn number(value: &str) -> i64 {
 fn cases() -> [(Job, Effect); 5] {
     let retag = rewrite(None, |it| it.tags = [("id".into(), Some("y".into()))].into());
     let relocate = rewrite(Some("v"), |it| {
-        (it.policy, it.measurement, it.field) =
-            (Some("b".into()), Some("n".into()), Some("u".into()));
-        (it.scale, it.kind) = ("0.5".parse().ok(), Some(FieldType::Float));
+        it.policy = Some("b".into());
+        it.measurement = Some("n".into());
+        it.field = Some("u".into());
+        it.scale = "0.5".parse().ok();
+        it.kind = Some(FieldType::Float);
     });
     [
         (delete_where(Some("v"), "v > 70"), |at, value| at.field != "v" || number(value) <= 70),
@@ -101,7 +103,8 @@ async fn cut_at_every_step(
     call: impl AsyncFn(Progress<'_>) -> Result<Outcome, Error>,
     mut after_cut: impl FnMut(&BTreeSet<(&str, u64)>),
 ) {
-    let (steps, mut failures) = (Mutex::new(BTreeSet::new()), 0);
+    let steps = Mutex::new(BTreeSet::new());
+    let mut failures = 0;
     loop {
         let reached = Notify::new();
         let progress = |step, done, _| {
@@ -127,12 +130,14 @@ async fn cut_at_every_step(
 
 async fn run(seed: u64, job: Job, effect: Effect) {
     let ((mut cluster, scene), dice) = (Scene::start(Plan::of(3), seed).await, Dice::new(seed));
-    let (now, ids) = (scene.now(), cluster.ids());
+    let now = scene.now();
+    let ids = cluster.ids();
     for policy in ["a", "b"] {
         let mut lines = format!("m,id=x v=98i {}\nm,id=x v=99i {now}\n", now - 600);
         for _ in 0..40 {
             let series = dice.one(&["m", "m,id=x", "m,id=x,k=1", "m,id=y"]).unwrap();
-            let (field, value) = (dice.one(&["v", "w"]).unwrap(), dice.below(100));
+            let field = dice.one(&["v", "w"]).unwrap();
+            let value = dice.below(100);
             // The points of the two ids alternate, and so can be merged.
             let time = now - 7_200 + 2 * dice.below(8) as i64 + i64::from(series == "m,id=y");
             lines += &format!("{series} {field}={value}i {time}\n");
@@ -149,7 +154,9 @@ async fn run(seed: u64, job: Job, effect: Effect) {
     assert_ne!(before, after);
 
     let (sender, victim) = (cluster.client().await, dice.one(&ids).unwrap());
-    let (mut live, is_over, mut is_dead) = (Model::new(), Cell::new(false), false);
+    let mut live = Model::new();
+    let is_over = Cell::new(false);
+    let mut is_dead = false;
     let send = async {
         for time in (now - 500..now).take_while(|_| !is_over.get()) {
             let line = format!("m,id=x v=80i {time}");
@@ -182,7 +189,8 @@ async fn run(seed: u64, job: Job, effect: Effect) {
     let found = stored(&scene).await;
     let seen = live.iter().take_while(|(at, value)| found.get(at) != Some(value)).count();
     assert!(seen < live.len(), "seed {seed}: the sender was not live");
-    let (early, late) = (live.clone().into_iter().take(seen), live.clone().into_iter().skip(seen));
+    let early = live.clone().into_iter().take(seen);
+    let late = live.clone().into_iter().skip(seen);
     assert_eq!(
         found,
         after.into_iter().chain(early.filter_map(changed)).chain(late).collect(),

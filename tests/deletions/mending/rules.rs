@@ -222,8 +222,8 @@ fn a_value_stays_while_a_sender_with_rounded_times_may_replace_it() {
 #[test]
 fn a_rare_sender_stops_a_change_of_type() {
     on_one_node(async |scene, none| {
-        let (job, last) =
-            (rewrite(Some("v"), |it| it.kind = Some(FieldType::Float)), scene.now() - 1_800);
+        let job = rewrite(Some("v"), |it| it.kind = Some(FieldType::Float));
+        let last = scene.now() - 1_800;
         let sure = Choices { senders_stopped: true, skip_invalid: true, ..none };
         scene.put(&format!("m v=\"off\" {}\nm v=\"2\" {last}", last - 3_600)).await;
         stops(scene.mend(&job, sure).await, "is being written");
@@ -237,7 +237,8 @@ fn a_rare_sender_stops_a_change_of_type() {
 #[test]
 fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sender() {
     on_one_node(async |scene, none| {
-        let (job, now) = (rewrite(Some("v"), |it| it.kind = Some(FieldType::Float)), scene.now());
+        let job = rewrite(Some("v"), |it| it.kind = Some(FieldType::Float));
+        let now = scene.now();
         scene.put(&format!("m v=1i 1\nm v=9i {now}")).await;
         stops(scene.mend(&Job { times: 0..5, ..job.clone() }, none).await, "whole field");
         stops(scene.mend(&job, none).await, "is being written");
@@ -265,7 +266,8 @@ fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sende
 #[test]
 fn retention_drops_no_moved_value_and_limits_the_backfill() {
     on_one_node(async |scene, none| {
-        let (now, client) = (scene.now(), &scene.client);
+        let now = scene.now();
+        let client = &scene.client;
         ql(client, "CREATE RETENTION POLICY short ON metrics DURATION 3d REPLICATION 1").await;
         for (name, field) in [("daily", "v"), ("other", "w")] {
             ql(client, &format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN SELECT max({field}) INTO b.{name} FROM short.m GROUP BY time(1d, {}s) END", (now - 600) % 86_400)).await;
@@ -344,9 +346,11 @@ fn many_series_share_records_and_their_recent_values_stay() {
     on_one_node(async |scene, none| {
         let now = scene.now();
         scene
-            .put(&String::from_iter(
-                (1..=1_001).map(|id| format!("m,id={id} v=1 {id}\nm,id={id} v=2 {now}\n")),
-            ))
+            .put(
+                &(1..=1_001)
+                    .map(|id| format!("m,id={id} v=1 {id}\nm,id={id} v=2 {now}\n"))
+                    .collect::<String>(),
+            )
             .await;
         assert_eq!(scene.mend(&to_n(), none).await.unwrap().left, 1_001);
         let lines = scene.lines("a").await;
@@ -363,9 +367,11 @@ fn a_mend_needs_room_for_its_records() {
     on_one_node(async |scene, none| {
         let tag = "x".repeat(20_000);
         scene
-            .put(&String::from_iter(
-                (1..1_800).map(|time| format!("m,k={tag} v={} {time}\n", time % 2)),
-            ))
+            .put(
+                &(1..1_800)
+                    .map(|time| format!("m,k={tag} v={} {time}\n", time % 2))
+                    .collect::<String>(),
+            )
             .await;
         stops(scene.mend(&delete_where(None, "v = 1"), none).await, "KiB are free");
         assert_eq!(

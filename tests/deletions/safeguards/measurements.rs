@@ -47,7 +47,7 @@ fn a_statement_is_one_record_however_many_measurements_it_selects() {
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
         write(&client, &lines(500, &["a", "b", "c", "d"])).await;
-        let hosts = Vec::from_iter((0..500).map(|n| format!("host = 'h{n}'"))).join(" OR ");
+        let hosts = (0..500).map(|n| format!("host = 'h{n}'")).collect::<Vec<_>>().join(" OR ");
         for statement in [
             "DROP SERIES FROM /.*/ WHERE host = 'a'",
             "DROP SERIES FROM /^m/ WHERE host =~ /b/",
@@ -66,7 +66,8 @@ fn a_statement_is_one_record_however_many_measurements_it_selects() {
 
         let dir = tempfile::tempdir().unwrap();
         backup(&client, dir.path(), &BackupOptions::default()).await.unwrap();
-        let (database, rename) = (Some("db".to_owned()), Some("copy".to_owned()));
+        let database = Some("db".to_owned());
+        let rename = Some("copy".to_owned());
         let options = RestoreOptions { database, rename, ..RestoreOptions::default() };
         Restore::prepare(&client, dir.path(), options).await.unwrap().run().await.unwrap();
         assert_eq!(export(&client, "copy", None).await.unwrap(), left);

@@ -154,7 +154,8 @@ fn a_restored_database_knows_which_policy_has_retired_an_id() {
         backup(&admin, dir.path(), &BackupOptions::default()).await.unwrap();
         drop_n(&admin, "year").await;
         backup(&admin, dir.path(), &BackupOptions::default()).await.unwrap();
-        let (database, rename) = (Some("db".to_owned()), Some("copy".to_owned()));
+        let database = Some("db".to_owned());
+        let rename = Some("copy".to_owned());
         let options = RestoreOptions { database, rename, ..RestoreOptions::default() };
         Restore::prepare(&admin, dir.path(), options).await.unwrap().run().await.unwrap();
         put(&admin, "copy", "year", "m n=3i 3").await;

@@ -20,7 +20,9 @@ impl World {
         let admin = self.scene.client.admin();
         for query in admin.definitions().await.unwrap().queries() {
             let database = self.scene.client.map().database(query.database).unwrap().name.clone();
-            let (name, text, from) = (query.name.clone(), query.text.clone(), query.from);
+            let name = query.name.clone();
+            let text = query.text.clone();
+            let from = query.from;
             admin
                 .define(Edit::DropQuery { database: database.clone(), name: name.clone() })
                 .await
@@ -50,7 +52,8 @@ impl World {
         self.tell(&format!("a slow backup from {} is restored", self.since(begun)));
         let (points, results) = (self.read("metrics").await, self.read("archive").await);
         self.model.restore_both(points.unwrap(), &results.unwrap(), begun);
-        (self.backup, self.focus) = (None, Some(last[0].0));
+        self.backup = None;
+        self.focus = Some(last[0].0);
         self.start_gateways().await;
         self.come_to_rest().await;
         self.settle().await;

@@ -113,7 +113,8 @@ impl Model {
     /// The source of a result has got a value, or perhaps has.
     fn compute(&mut self, key: Key, got: Is) {
         let first = if key.0.0 == "steps" { self.first.1 } else { self.first.0 };
-        let (new, is_early) = (self.computed(key), key.1 < first);
+        let new = self.computed(key);
+        let is_early = key.1 < first;
         let cell = self.cell(key).clone();
         if is_early || cell.deleted == Is::Yes {
             return;
@@ -166,7 +167,7 @@ impl Model {
         begun: u64,
     ) {
         (self.points, self.restored_total) = (points, running_total(found));
-        let mut keys = Vec::from_iter(self.results.keys().copied().filter(|key| key.1 >= begun));
+        let mut keys: Vec<_> = self.results.keys().copied().filter(|key| key.1 >= begun).collect();
         keys.sort_by_key(|key| key.0.0 == "chained");
         for key in keys {
             let (values, frozen) = match found.get(&key) {
@@ -216,7 +217,7 @@ impl Model {
             }
         }
         let is_lost = |(own, time): &Key| series.contains(own) && times.contains(time);
-        for point in Vec::from_iter(self.points.keys().copied().filter(is_lost)) {
+        for point in self.points.keys().copied().filter(is_lost).collect::<Vec<_>>() {
             self.points.remove(&point);
             for key in of_point(point).into_iter().filter(|key| key.1 + WINDOW <= ended) {
                 self.freeze(key, Is::Yes);
@@ -243,7 +244,8 @@ impl Model {
         for key in BTreeSet::from_iter(keys.filter(has_ended)) {
             let cell = self.cell(key);
             let existed = if cell.values.contains(&None) { Is::Perhaps } else { Is::Yes };
-            (cell.deleted, cell.values) = (cell.deleted.max(existed), [None].into());
+            cell.deleted = cell.deleted.max(existed);
+            cell.values = [None].into();
             if let Some(next) = of_result(key).filter(has_ended) {
                 self.freeze(next, existed);
             }
@@ -264,15 +266,18 @@ impl Model {
     pub fn differences(&self, found: &BTreeMap<Key, i64>, origin: u64) -> Vec<String> {
         let keys = BTreeSet::from_iter(found.keys().chain(self.results.keys()));
         let lines = keys.into_iter().filter(|key| key.0.0 != "running").filter_map(|key| {
-            let (cell, found) = (self.results.get(key).cloned().unwrap_or_default(), found.get(key));
+            let cell = self.results.get(key).cloned().unwrap_or_default();
+            let found = found.get(key);
             (!cell.values.contains(&found.copied())).then(|| {
-                let (time, source) = (key.1.cast_signed() - origin.cast_signed(), self.computed(*key));
+                let time = key.1.cast_signed() - origin.cast_signed();
+                let source = self.computed(*key);
                 format!("{:?} at {time} is {found:?}; the model has {cell:?}, and the source gives {source:?}", key.0)
             })
         });
         // The open window follows its source, whatever that has lost. An empty one keeps its result.
         let points = self.points.iter().filter(|(point, _)| point.0.0 == "mem");
-        let (sum, total) = (points.map(|it| Some(*it.1)).fold(None, add), running_total(found));
+        let sum = points.map(|it| Some(*it.1)).fold(None, add);
+        let total = running_total(found);
         let is_right =
             sum.is_none() || total == sum || total.is_some() && total == self.restored_total;
         let open = (!is_right).then(|| format!("the running total is {total:?}, and not {sum:?}"));

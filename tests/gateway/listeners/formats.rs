@@ -18,7 +18,7 @@ pub fn names(kind: &str) -> Vec<u8> {
 }
 
 pub fn gauges(values: &[f64]) -> Vec<u8> {
-    let numbers = Vec::from_iter(values.iter().flat_map(|value| value.to_le_bytes()));
+    let numbers: Vec<_> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
     part(6, &[vec![0, values.len() as u8], vec![1; values.len()], numbers].concat())
 }
 
@@ -96,7 +96,8 @@ fn the_values_of_collectd_are_split_or_joined() {
         b"\0\x06\xff\xff".to_vec(),
     ]
     .concat();
-    let (tags, time) = ("host=h,instance=i,type=mixed,type_instance=t\\ i", 1_000_000_001);
+    let tags = "host=h,instance=i,type=mixed,type_instance=t\\ i";
+    let time = 1_000_000_001;
     let split = format!(
         "p_long,host=h,type=load value=2 {time}\np_c,{tags} value=7 {time}\n\
          p_d,{tags} value=-8 {time}\np_a,{tags} value=9 {time}"

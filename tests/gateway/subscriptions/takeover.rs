@@ -97,8 +97,11 @@ impl Scene {
         bytes: usize,
         faults: impl AsyncFnOnce(&mut Self),
     ) -> Vec<u64> {
-        let (client, pad) = (self.client.clone(), "x".repeat(bytes));
-        let (last, is_over, stored) = (Cell::new(0), Cell::new(false), RefCell::new(Vec::new()));
+        let client = self.client.clone();
+        let pad = "x".repeat(bytes);
+        let last = Cell::new(0);
+        let is_over = Cell::new(false);
+        let stored = RefCell::new(Vec::new());
         let write = async |_| {
             while !is_over.get() {
                 let n = last.replace(last.get() + 1) + 1;

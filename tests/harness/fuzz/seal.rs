@@ -52,13 +52,16 @@ fn seal_record(seed: u32, bytes: &mut [u8]) -> usize {
 
 /// Entries of a key and a row block, each behind its length, whose blocks are intact.
 pub(super) fn entries(input: &[u8]) -> Vec<u8> {
-    let (mut bytes, mut rest, mut is_block) = (Vec::new(), input, false);
+    let mut bytes = Vec::new();
+    let mut rest = input;
+    let mut is_block = false;
     while let Some((length, behind)) = rest.split_first_chunk()
         && let Some((piece, behind)) = behind.split_at_checked(u32::from_le_bytes(*length) as usize)
     {
         bytes.extend(length);
         bytes.extend(if is_block { sealed(piece, 0) } else { piece.to_vec() });
-        (rest, is_block) = (behind, !is_block);
+        rest = behind;
+        is_block = !is_block;
     }
     bytes.extend(rest);
     bytes

@@ -46,7 +46,8 @@ pub fn frame() -> Target {
         seeds: || vectors(&["frame", "frame-invalid", "frame-later-minor"]),
         read: |input| {
             for chunk in [1, 7, input.len().max(1)] {
-                let (mut codec, mut buffer) = (FrameCodec::default(), BytesMut::new());
+                let mut codec = FrameCodec::default();
+                let mut buffer = BytesMut::new();
                 'stream: for piece in input.chunks(chunk) {
                     buffer.extend_from_slice(piece);
                     loop {

@@ -13,9 +13,11 @@ impl Hosts {
     /// these ports, in the order of the nodes. [`Self::rules`] ends it.
     #[must_use]
     pub fn publish_ports(&self) -> Vec<String> {
-        let (mut forwards, mut published) = (String::new(), Vec::new());
+        let mut forwards = String::new();
+        let mut published = Vec::new();
         for id in self.ids() {
-            let (router, port) = (format!("10.77.{CLIENT}.1"), u64::from(PORT) + id.0);
+            let router = format!("10.77.{CLIENT}.1");
+            let port = u64::from(PORT) + id.0;
             forwards += &format!("ip daddr {router} udp dport {port} dnat to {}\n", self.addr(id));
             published.push(format!("{router}:{port}"));
         }

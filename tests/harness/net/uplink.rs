@@ -33,7 +33,8 @@ impl Uplink {
     /// A link with a queue of one second that marks nothing.
     #[must_use]
     pub const fn new(bits_per_s: u64, rtt_ms: u64) -> Self {
-        let (latency, queue) = (Duration::from_millis(rtt_ms / 2), Duration::from_secs(1));
+        let latency = Duration::from_millis(rtt_ms / 2);
+        let queue = Duration::from_secs(1);
         Self { bits_per_s, latency, queue, marks_after: Duration::MAX }
     }
 }
@@ -83,7 +84,8 @@ impl Uplinks {
             return Some((Duration::ZERO, None));
         };
         let (link, busy, meter) = self.0.get_mut(&ends[direction])?;
-        let (now, bytes) = (Instant::now(), bytes as u64 + HEADER_BYTES);
+        let now = Instant::now();
+        let bytes = bytes as u64 + HEADER_BYTES;
         let waits = busy[direction].saturating_duration_since(now);
         if waits > link.queue {
             return None;

@@ -143,7 +143,8 @@ fn an_administrative_call_that_is_cancelled_leaves_nothing_held_and_can_be_made_
         create_database(&client, "db", 3).await;
         let engine = Engine::new(client.clone(), Limits::default());
         let write = async |n: u64| {
-            let (batch, options) = (batch_of(&[sample(1, n)]), WriteOptions::at(Level::All));
+            let batch = batch_of(&[sample(1, n)]);
+            let options = WriteOptions::at(Level::All);
             client.write("db", &batch, &options).await.unwrap().parts[0].shard
         };
 
@@ -159,7 +160,8 @@ fn an_administrative_call_that_is_cancelled_leaves_nothing_held_and_can_be_made_
         }
         assert!(refused.len() <= 3, "calls that are refused prove little: {refused:?}");
 
-        let (dice, mut cancelled) = (Dice::new(9_120), 0);
+        let dice = Dice::new(9_120);
+        let mut cancelled = 0;
         for round in 1..=soak_or(2, 20) {
             let (shard, name) = (write(round).await, format!("round{round}"));
             let pairs = calls(&client, &engine, shard, &name)
@@ -167,7 +169,8 @@ fn an_administrative_call_that_is_cancelled_leaves_nothing_held_and_can_be_made_
                 .zip(calls(&client, &engine, shard, &name));
             for (((what, first), (_, second)), usual) in pairs.zip(&usual) {
                 // The first round drops every call at its first wait, and later rounds reach further.
-                let (polls, late) = (1 + dice.below(round * round) as usize, dice.below(2) == 0);
+                let polls = 1 + dice.below(round * round) as usize;
+                let late = dice.below(2) == 0;
                 cancelled += usize::from(GivenUp::after(polls, late, first).await.is_none());
                 // The nodes finish what they have begun.
                 sleep(Duration::from_millis(50)).await;
@@ -212,8 +215,8 @@ fn cancelled_calls_about_users_and_addresses_change_nothing_and_a_cancelled_repo
         persist(&client, &dice, "an update", update).await.unwrap();
         assert_eq!(known.users().count(), 1);
 
-        let (recorder, writer) =
-            (Recorder::builder().build(), client.writer("db", client.writer_config()));
+        let recorder = Recorder::builder().build();
+        let writer = client.writer("db", client.writer_config());
         with_local_recorder(&recorder, || counter!("visits").increment(1));
         assert!(GivenUp::after(1, dice.below(2) == 0, recorder.report(&writer)).await.is_none());
         writer.close().await;
@@ -235,7 +238,8 @@ fn closing_that_is_cancelled_loses_no_point_and_can_be_finished() {
         let mut cluster = Cluster::simulated(3, 9_121).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        let (dice, mut points) = (Dice::new(9_121), 0_u64..);
+        let dice = Dice::new(9_121);
+        let mut points = 0_u64..;
         for polls in [1, 2, 3 + dice.below(6) as usize] {
             for finishes in [false, true] {
                 let writer = client.writer("db", client.writer_config());
@@ -274,14 +278,16 @@ fn connecting_that_is_cancelled_leaves_no_connection() {
     simulated(async {
         let gauges = Gauges::install();
         let mut cluster = Cluster::simulated(1, 9_122).await;
-        let (env, credentials) = (cluster.client_env(), cluster.client_credentials("tester"));
+        let env = cluster.client_env();
+        let credentials = cluster.client_credentials("tester");
         let builder = || {
             Client::builder()
                 .seeds(cluster.seeds())
                 .credentials(credentials.clone())
                 .env(env.clone())
         };
-        let (dice, before) = (Dice::new(9_122), gauges.sum("quorate_client_peers"));
+        let dice = Dice::new(9_122);
+        let before = gauges.sum("quorate_client_peers");
         for polls in 1.. {
             let connected = GivenUp::after(polls, dice.below(2) == 0, builder().connect()).await;
             let is_done = connected.transpose().unwrap().is_some();

@@ -140,7 +140,8 @@ impl Impatience {
 
     /// Drops `work` after at most so many polls, and then pauses. Returns `None` if it was not done by then.
     async fn attempt<F: Future>(&self, polls: u64, work: F) -> Option<F::Output> {
-        let (polls, late) = (1 + self.dice.below(polls) as usize, self.dice.below(2) == 0);
+        let polls = 1 + self.dice.below(polls) as usize;
+        let late = self.dice.below(2) == 0;
         let done = GivenUp::after(polls, late, work).await;
         if done.is_none() {
             self.cancelled.set(self.cancelled.get() + 1);
@@ -169,7 +170,10 @@ async fn filled(nodes: u32, seed: u64) -> (Cluster, Client, Engine) {
     create_database(&client, "db", nodes).await;
     let line = |n: i64| format!("cpu,host=h{} n={n}i {}\n", n % SERIES, EPOCH - n / SERIES * WEEK);
     let options = LineOptions::from(&WriteOptions::at(Level::All));
-    client.write_lines("db", String::from_iter((0..5 * SERIES).map(line)), &options).await.unwrap();
+    client
+        .write_lines("db", (0..5 * SERIES).map(line).collect::<String>(), &options)
+        .await
+        .unwrap();
     let engine = Engine::new(client.clone(), Limits::default());
     (cluster, client, engine)
 }
@@ -236,7 +240,7 @@ fn a_subscription_loses_no_batch_to_a_cancelled_next_and_leaves_no_follower() {
             impatience.attempt(polls, events.catch_up(5 * SECOND)).await;
         }
         events.catch_up(5 * SECOND).await.unwrap();
-        let points = Vec::from_iter((0..20).map(|n| sample(1, n)));
+        let points: Vec<_> = (0..20).map(|n| sample(1, n)).collect();
         let writing = async {
             for point in points.chunks(1) {
                 client.write("db", &batch_of(point), client.options()).await.unwrap();
@@ -253,7 +257,7 @@ fn a_subscription_loses_no_batch_to_a_cancelled_next_and_leaves_no_follower() {
             times
         };
         let ((), times) = tokio::join!(writing, reading);
-        assert_eq!(times, Vec::from_iter(points.iter().map(|point| point.time())));
+        assert_eq!(times, points.iter().map(|point| point.time()).collect::<Vec<_>>());
         assert!(impatience.cancelled.get() > 10 && gauges.sum("quorate_feed_followers") > 0.0);
         drop(events);
         wait_until("no follower", async || gauges.sum("quorate_feed_followers") == 0.0).await;
@@ -268,7 +272,8 @@ fn a_cancelled_wait_for_memory_or_for_a_turn_keeps_neither() {
     simulated(async {
         let limits = Limits { total_memory_bytes: 1 << 20, ..Limits::default() };
         let engine = Engine::over(Arc::new(Memory::new("db", &["autogen"])), limits);
-        let (governor, impatience) = (engine.governor(), Impatience::new(3));
+        let governor = engine.governor();
+        let impatience = Impatience::new(3);
         let text = format!("SHOW DATABASES{}", " ".repeat(150 << 10));
         let all = governor.budget().reserve(LARGE).await.unwrap();
         let budget = governor.budget();
@@ -284,7 +289,8 @@ fn a_cancelled_wait_for_memory_or_for_a_turn_keeps_neither() {
         assert_eq!(engine.parse(&text, "{}").await.unwrap().0.len(), 1);
         wait_until("all memory", async || held.set(LARGE).is_ok()).await;
 
-        let (budget, scheduler) = (&budget, governor.scheduler());
+        let budget = &budget;
+        let scheduler = governor.scheduler();
         let step = move |n: u32| async move {
             sleep(Duration::from_millis(5)).await;
             budget.pause().await;
@@ -294,7 +300,8 @@ fn a_cancelled_wait_for_memory_or_for_a_turn_keeps_neither() {
             impatience.attempt(polls, scheduler.run(step(0))).await;
         }
         let steps = futures_util::stream::iter(0..20).then(step).boxed_local();
-        let (mut steps, mut seen) = (pin!(scheduler.clone().stream(steps)), Vec::new());
+        let mut steps = pin!(scheduler.clone().stream(steps));
+        let mut seen = Vec::new();
         while seen.len() < 20 {
             seen.extend(impatience.attempt(1, steps.next()).await.map(Option::unwrap));
         }
@@ -324,7 +331,8 @@ fn a_read_that_is_late_says_what_it_was_waiting_for() {
         assert!(rows.next().await.is_none() && answer.next().await.is_none());
 
         // A read that has finished in time does not fail afterwards.
-        let (limited, mut query) = (client.with_read_timeout(SECOND), Query::all("db"));
+        let limited = client.with_read_timeout(SECOND);
+        let mut query = Query::all("db");
         query.limit = Some(1);
         let mut rows = limited.query(query).await.unwrap();
         let mut answer = limited.influxql("db", "SELECT n FROM cpu LIMIT 1").fetch::<Row>();

@@ -28,8 +28,10 @@ fn a_restore_whose_steps_are_cancelled_and_made_again_ends_with_one_whole_copy()
     for seed in 0..soak_or(1, 20) {
         simulated(async {
             let plan = Plan::of(3).configured(|_, config| {
-                (config.housekeeping_s, config.shard.fold_age_ms) = (1, 1_000);
-                (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+                config.housekeeping_s = 1;
+                config.shard.fold_age_ms = 1_000;
+                config.shard.dense_after_ms = 0;
+                config.shard.dense_idle_ms = 1_000;
             });
             let mut cluster = Cluster::simulated_with(plan, 9_130 + seed).await;
             let (client, dice) = (cluster.client().await, Dice::new(9_130 + seed));
@@ -67,7 +69,8 @@ fn a_restore_whose_steps_are_cancelled_and_made_again_ends_with_one_whole_copy()
 
             let begin = async || admin.begin_restore(&metadata, source, "copy", 7).await;
             let restores = [persist(&client, &dice, "the beginning", begin).await.unwrap()];
-            let (finished, hot) = (restores[0].shards[0], restores[0].shards[1]);
+            let finished = restores[0].shards[0];
+            let hot = restores[0].shards[1];
 
             let upload = async || {
                 let begun = admin.upload_image(finished.id, finished.owner, file.len() as u64);
@@ -126,7 +129,8 @@ fn a_cancelled_recovery_has_taken_effect_or_can_be_made_again() {
         simulated(async {
             let mut cluster = Cluster::simulated(3, 9_150 + seed).await;
             let (client, dice) = (cluster.client().await, Dice::new(9_150 + seed));
-            let (admin, ids) = (client.admin(), cluster.ids());
+            let admin = client.admin();
+            let ids = cluster.ids();
             create_database(&client, "db", 3).await;
             let batch = batch_of(&[sample(1, 0)]);
             client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
@@ -142,7 +146,8 @@ fn a_cancelled_recovery_has_taken_effect_or_can_be_made_again() {
             })
             .await;
             // An early drop tends to come before the node has the request, and a late one after its work.
-            let (polls, late) = (1 + dice.below(1 + seed / 2) as usize, seed % 2 == 1);
+            let polls = 1 + dice.below(1 + seed / 2) as usize;
+            let late = seed % 2 == 1;
             GivenUp::after(polls, late, admin.recover(THREE, WAIT)).await;
             sleep(WAIT + SECOND).await;
             wait_for("a recovery", TIME_LIMIT, async || {

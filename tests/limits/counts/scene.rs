@@ -128,7 +128,8 @@ fn check_sizes<'c>(metadata: &Metadata, table: impl Iterator<Item = &'c Count>) 
 
 async fn fill(cluster: &Processes, client: &Client, count: &Count) {
     let first = (count.taken)(&metadata(cluster, client, FIRST).await);
-    let (begun, mut tenths) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut tenths = Vec::new();
     let steps = stream::iter(first..count.size).map(|n| take(client, (count.add)(n)));
     let mut steps = steps.buffered(32).enumerate();
     while let Some((n, taken)) = steps.next().await {
@@ -141,7 +142,7 @@ async fn fill(cluster: &Processes, client: &Client, count: &Count) {
 /// Gives a new cluster databases without points, and their users and grants.
 async fn begin_with(client: &Client, start: &Metadata) {
     let admin = client.admin();
-    let sources = Vec::from_iter(start.databases.iter().map(|it| (&**it, &it.name[..], 1)));
+    let sources: Vec<_> = start.databases.iter().map(|it| (&**it, &it.name[..], 1)).collect();
     let restores = admin.begin_restores(start, &sources).await.unwrap();
     admin.restore_definitions(&restores, start, true).await.unwrap();
     admin.finish_restores(&restores, Some(start)).await.unwrap();

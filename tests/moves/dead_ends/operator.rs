@@ -45,7 +45,8 @@ impl Operator {
     pub async fn start(nodes: u64, seed: u64) -> Self {
         let mut cluster = Cluster::simulated(nodes, seed).await;
         let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
-        let (roles, now) = ([Role::Admin].into_iter().collect(), UnixTime::now());
+        let roles = [Role::Admin].into_iter().collect();
+        let now = UnixTime::now();
         let authority = cluster.authority();
         let certs = authority.issue_client(dir.path(), "operator", roles, now, Existing::Refuse);
         let operator = Self { cluster, client, certs: certs.unwrap(), dir };
@@ -61,7 +62,7 @@ impl Operator {
     /// Writes a field of sixteen series.
     pub async fn put(&self, database: &str, field: &str, time: i64) -> Result<(), WriteError> {
         let point = |n: i64| Point::builder("m").tag("host", n.to_string()).field(field, n);
-        let points = Vec::from_iter((0..16).map(|n| point(n).at(time).unwrap()));
+        let points: Vec<_> = (0..16).map(|n| point(n).at(time).unwrap()).collect();
         let options = WriteOptions::at(Level::All);
         write(&self.client, database, &points, &options, &Ledger::new()).await.map(drop)
     }

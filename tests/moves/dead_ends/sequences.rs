@@ -42,7 +42,8 @@ impl Sequence {
         let operator = Operator::start(4, seed).await;
         operator.back_up().await;
         operator.create("scratch", 1 + u32::from(seed.is_multiple_of(3))).await;
-        let (dice, story) = (Dice::new(seed), Story::new(seed));
+        let dice = Dice::new(seed);
+        let story = Story::new(seed);
         Self { operator, dice, story, drains: BTreeMap::new(), followed: 0 }
     }
 
@@ -153,16 +154,19 @@ impl Sequence {
 
     /// Follows the obstacles until all wishes have ended.
     async fn settle(&mut self) {
-        let (mut done, mut last, mut since) = (BTreeSet::new(), None, Instant::now());
+        let mut done = BTreeSet::new();
+        let mut last = None;
+        let mut since = Instant::now();
         loop {
             let plan = self.operator.plan().await;
             if plan.is_settled() {
                 return;
             }
-            let steps = Vec::from_iter(plan.moves.iter().map(|it| (it.shard, it.to, it.step)));
+            let steps: Vec<_> = plan.moves.iter().map(|it| (it.shard, it.to, it.step)).collect();
             let state = Some((steps, plan.obstacles.clone()));
             if state != last {
-                (last, since) = (state, Instant::now());
+                last = state;
+                since = Instant::now();
             }
             assert!(since.elapsed() < DEAD_END, "a dead end: {plan:#?}");
             // No disk is damaged here, so a move that is tried again must succeed by itself.

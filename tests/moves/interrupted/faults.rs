@@ -84,7 +84,8 @@ impl Scene {
         }
         self.drain();
         let moving = self.reach(self.case.step).await;
-        let (old, new) = (moving.from.unwrap(), moving.to.unwrap());
+        let old = moving.from.unwrap();
+        let new = moving.to.unwrap();
         let other = self.owners(&moving).into_iter().find(|it| ![old, new].contains(it)).unwrap();
         let node = |role| match role {
             Role::New => new,
@@ -150,8 +151,8 @@ impl Scene {
             [stale.map(), self.map()].map(|map| map.shard(moving.shard).unwrap().shard.epoch);
         assert_eq!(epochs[0].0 + 2, epochs[1].0);
         self.cluster.net().heal_all();
-        let (points, options) =
-            (Vec::from_iter((0..8).map(|n| sample(3, n))), WriteOptions::default());
+        let points: Vec<_> = (0..8).map(|n| sample(3, n)).collect();
+        let options = WriteOptions::default();
         let acknowledged = self.ledger.now();
         let (written, read) = tokio::join!(
             write(&stale, DATABASE, &points, &options, &self.ledger),
@@ -249,7 +250,8 @@ impl Scene {
         // These are a majority both of the first three nodes and of all five.
         let lost = [1, 2, 3 + self.case.seed / 3 % 3].map(NodeId);
         lost.iter().for_each(|node| self.cluster.crash(*node, Keep::Synced));
-        let (cluster, client) = (&mut self.cluster, &self.client);
+        let cluster = &mut self.cluster;
+        let client = &self.client;
         let first =
             wait_for("a recovery", CONVERGENCE, async || cluster.recover(client).await).await;
         self.story.tell(format!("node {first} goes on without {lost:?}"));
@@ -260,7 +262,8 @@ impl Scene {
     }
 
     async fn truncate(&self) {
-        let (database, name) = (DATABASE.to_owned(), "default".to_owned());
+        let database = DATABASE.to_owned();
+        let name = "default".to_owned();
         let truncate = Change::TruncateGroups { database, name, at: EPOCH + 20_000_000 };
         self.client.admin().change_metadata(truncate).await.unwrap();
         let has_next = |it: &Self| (it.map().policies().next()?.groups.len() > 2).then_some(());
@@ -272,7 +275,10 @@ impl Scene {
         self.client.admin().drop_field(DATABASE, "present", "v").await.unwrap();
         self.fixed.retain(|line| line.starts_with("past") && !line.contains("t=3"));
         let read = export(&self.client, DATABASE, None).await.unwrap();
-        assert_eq!(Vec::from_iter(read.lines().filter(|it| !it.starts_with("cpu"))), self.fixed);
+        assert_eq!(
+            read.lines().filter(|it| !it.starts_with("cpu")).collect::<Vec<_>>(),
+            self.fixed
+        );
     }
 
     /// Expiry takes some seconds, so the new owner is cut off to hold the move at its step.

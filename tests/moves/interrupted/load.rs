@@ -77,7 +77,8 @@ impl Load {
 async fn write_thin(client: Client, ledger: Arc<Ledger>, wires: Wires, dice: Dice) {
     let end = Instant::now() + DENSE;
     for n in (0..).take_while(|_| Instant::now() < end) {
-        let (map, points) = (client.map(), [sample(2, n)]);
+        let map = client.map();
+        let points = [sample(2, n)];
         // The database may have been dropped, or the group may have ended.
         if map.policies().next().and_then(|policy| policy.group_at(points[0].time())).is_none() {
             return;
@@ -89,7 +90,8 @@ async fn write_thin(client: Client, ledger: Arc<Ledger>, wires: Wires, dice: Dic
         for _ in 0..Level::Quorum.required(owners.len()) {
             let owner = owners.swap_remove(dice.below(owners.len() as u64) as usize);
             let connection = wires.connections.get(&owner).cloned();
-            let (request, bytes) = (request.clone(), bytes.clone());
+            let request = request.clone();
+            let bytes = bytes.clone();
             copies.spawn(async move {
                 let deadline = Instant::now() + 5 * SHORT_PAUSE;
                 let (written, _) = connection?.request(&request, bytes, deadline).await.ok()?;
@@ -106,9 +108,11 @@ async fn write_thin(client: Client, ledger: Arc<Ledger>, wires: Wires, dice: Dic
 }
 
 async fn read(client: Client, ledger: Arc<Ledger>, stop: CancellationToken) -> Vec<String> {
-    let (begun, mut errors) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut errors = Vec::new();
     while !stop.is_cancelled() {
-        let (acknowledged, at) = (ledger.now(), begun.elapsed());
+        let acknowledged = ledger.now();
+        let at = begun.elapsed();
         match export(&client, DATABASE, None).await {
             Ok(read) => {
                 let verdict = acknowledged.check(&[(NodeId(0), read)]);

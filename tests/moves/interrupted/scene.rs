@@ -48,8 +48,10 @@ pub(super) struct Scene {
 impl Scene {
     pub(super) async fn start(case: Case) -> Self {
         let plan = plan(3).configured(|_, config| {
-            (config.retention_check_s, config.retention_grace_s) = (1, 1);
-            (config.shard.fold_age_ms, config.shard.dense_idle_ms) = (2_000, 1_000);
+            config.retention_check_s = 1;
+            config.retention_grace_s = 1;
+            config.shard.fold_age_ms = 2_000;
+            config.shard.dense_idle_ms = 1_000;
         });
         let mut cluster = Cluster::simulated_with(plan, case.seed).await;
         let (client, ledger) = (cluster.client().await, Arc::new(Ledger::new()));
@@ -70,7 +72,8 @@ impl Scene {
         for node in cluster.ids() {
             connections.insert(node, raw.connect(&client.map(), node).await);
         }
-        let (wires, mut story) = (Wires { env, connections }, Story::new(case.seed));
+        let wires = Wires { env, connections };
+        let mut story = Story::new(case.seed);
         let drained = NodeId(1 + case.seed % 3);
         story.tell(format!("{case:?}, draining node {drained}"));
         Self { case, cluster, client, ledger, fixed, story, drained, wires, load: None, _raw: raw }
@@ -97,7 +100,8 @@ impl Scene {
 
     /// Asks for the drain. The call runs in the background, because the move may begin before it has returned.
     pub(super) fn drain(&self) {
-        let (client, node) = (self.client.clone(), self.drained);
+        let client = self.client.clone();
+        let node = self.drained;
         tokio::spawn(async move {
             if let Err(error) = client.admin().wish(Wish::Drain { node, leave: false }).await {
                 eprintln!("the wish has failed, and may be in force: {error}");
@@ -156,7 +160,8 @@ impl Scene {
         })
         .await;
         self.stop_load().await;
-        let (client, cluster) = (&self.client, &self.cluster);
+        let client = &self.client;
+        let cluster = &self.cluster;
         wait_for("a settled cluster", CONVERGENCE, async || {
             settled(client, |node| cluster.data(node.id).to_owned()).await
         })
@@ -188,7 +193,8 @@ impl Scene {
 async fn fill(client: &Client, ledger: &Ledger) -> Vec<String> {
     let all = WriteOptions::at(Level::All);
     write(client, DATABASE, &[sample(0, 0)], &all, ledger).await.unwrap();
-    let (mut batch, mut lines) = (Batch::new(), Vec::new());
+    let mut batch = Batch::new();
+    let mut lines = Vec::new();
     for (measurement, time) in [("past", PAST), ("present", EPOCH)] {
         for n in 0..10_i64 {
             let point = Point::builder(measurement).tag("t", n.to_string()).field("v", n);

@@ -144,13 +144,15 @@ impl State {
     pub(super) fn key(&mut self) -> Key {
         let mut keys = [0; NODES];
         for at in 0..usize::from(self.met) {
-            let (node, key) = (self.nodes[at], self.nodes[at].key());
+            let node = self.nodes[at];
+            let key = self.nodes[at].key();
             let mut to = at;
             while to > 0 && keys[to - 1] < key {
                 (keys[to], self.nodes[to]) = (keys[to - 1], self.nodes[to - 1]);
                 to -= 1;
             }
-            (keys[to], self.nodes[to]) = (key, node);
+            keys[to] = key;
+            self.nodes[to] = node;
         }
         let flags = bits([self.stale, self.early, self.excused, self.put_back]);
         let acked = self.acked as u8 | u8::from(self.grown) << 4;
@@ -244,7 +246,8 @@ impl State {
             }
             if (scope.late || credits_hints) && !node.has && node.owns(self.map) {
                 let mut next = *self;
-                (next.nodes[at].has, next.nodes[at].answered) = (!credits_hints, credits_hints);
+                next.nodes[at].has = !credits_hints;
+                next.nodes[at].answered = credits_hints;
                 next.acknowledge(scope);
                 to.push((Step::Hint(node.id), next));
             }
@@ -263,7 +266,9 @@ impl State {
 
     fn store(&mut self, scope: &Scope, at: usize) {
         let node = &mut self.nodes[at];
-        (node.checked, node.has, node.answered) = (false, true, true);
+        node.checked = false;
+        node.has = true;
+        node.answered = true;
         self.acknowledge(scope);
     }
 
@@ -280,7 +285,8 @@ impl State {
             // Nothing depends on these any more.
             self.writer = 0;
             for node in &mut self.nodes {
-                (node.answered, node.checked) = (false, false);
+                node.answered = false;
+                node.checked = false;
             }
         }
     }
@@ -417,7 +423,8 @@ impl State {
                 node.lacks = false;
             }
             node.vouches &= node.lacks && node.owns(self.map);
-            (node.gathers, node.pulled) = (false, false);
+            node.gathers = false;
+            node.pulled = false;
             if node.owns(self.map) {
                 continue;
             }
@@ -502,7 +509,9 @@ impl State {
     fn leave(&self, scope: &Scope, at: usize) -> Option<Self> {
         let mut next = self.with_map(scope);
         next.nodes[at].owns &= !(1 << next.map);
-        (next.gone, next.stale, next.changes) = (self.gone + 1, true, self.changes + 1);
+        next.gone = self.gone + 1;
+        next.stale = true;
+        next.changes = self.changes + 1;
         for node in &mut next.nodes {
             node.vouches &= !scope.keeps(Rule::StandsInAlone);
         }
@@ -521,7 +530,8 @@ impl State {
         if scope.keeps(Rule::RenewByReplace) {
             next.begin_epoch();
         }
-        let (id, map) = (self.met, next.map);
+        let id = self.met;
+        let map = next.map;
         let mut new = Node { id, owns: 1 << map, knows: map, lacks: true, ..Node::default() };
         if let Some(at) = old {
             let old = &mut next.nodes[at];
@@ -544,7 +554,8 @@ impl State {
         for node in &mut next.nodes {
             node.owns |= u8::from(node.owns(self.map)) << next.map;
             if scope.keeps(Rule::GatheredByThisMap) {
-                (node.gathers, node.pulled) = (false, false);
+                node.gathers = false;
+                node.pulled = false;
             }
         }
         next
@@ -579,7 +590,8 @@ impl State {
             if node.gathers {
                 // Another one begins anew.
                 for node in &mut next.nodes {
-                    (node.gathers, node.pulled) = (false, false);
+                    node.gathers = false;
+                    node.pulled = false;
                 }
             }
             next.lose();

@@ -80,11 +80,13 @@ pub async fn prepare(gateway: SocketAddr, rows: u64) {
 
 /// Writes 1,000 rows a second from 10,000 series, and returns how many were acknowledged.
 pub async fn steady_writes(scene: &Scene) -> u64 {
-    let (mut timer, mut acknowledged) = (interval(SECOND), 0);
+    let mut timer = interval(SECOND);
+    let mut acknowledged = 0;
     while scene.goes_on() || acknowledged == 0 {
         timer.tick().await;
         let row = |n| {
-            let (host, time) = (n % 10_000, START + n / 10_000 * 10);
+            let host = n % 10_000;
+            let time = START + n / 10_000 * 10;
             format!("cpu,host=h{host},rack=r{} user={},idle={} {time}", host % 100, n % 97, n % 89)
         };
         let request = write("live", (acknowledged..acknowledged + 1_000).map(row));
@@ -128,7 +130,8 @@ pub async fn dashboard(scene: &Scene, viewer: u64) {
 /// Sends several large writes at once, again and again.
 pub async fn floods(scene: &Scene, dice: Dice) {
     while scene.goes_on() {
-        let (first, count) = (dice.below(1 << 20), 1 + dice.below(scene.rows / 20));
+        let first = dice.below(1 << 20);
+        let count = 1 + dice.below(scene.rows / 20);
         let numbers = first..first + count;
         let (name, request) = match dice.below(5) {
             0 => (
@@ -187,7 +190,8 @@ pub async fn remote_reads(scene: &Scene, dice: Dice) {
 }
 
 async fn read_or_stall(scene: &Scene, dice: &Dice, name: &'static str, request: &Request) {
-    let (count, patience) = (20 + dice.below(13), SECOND * (1 + dice.below(soak_or(3, 10))) as u32);
+    let count = 20 + dice.below(13);
+    let patience = SECOND * (1 + dice.below(soak_or(3, 10))) as u32;
     if dice.below(3) > 0 {
         return wave(scene, name, request, count, patience).await;
     }

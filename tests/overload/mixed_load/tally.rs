@@ -38,7 +38,8 @@ pub async fn send(gateway: SocketAddr, request: Request) -> io::Result<TcpStream
 /// Sends a request, and returns the beginning and the end of its answer.
 pub async fn exchange(gateway: SocketAddr, request: Request) -> (Outcome, String) {
     let mut stream = send(gateway, request).await.unwrap();
-    let (mut kept, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
+    let mut kept = Vec::new();
+    let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = stream.read(&mut buffer).await {
         kept.extend_from_slice(&buffer[..length]);
         if kept.len() > 2 * KEPT {
@@ -46,7 +47,8 @@ pub async fn exchange(gateway: SocketAddr, request: Request) -> (Outcome, String
         }
     }
     let text = String::from_utf8_lossy(&kept).into_owned();
-    let (status, has_error) = (text.get(9..12).unwrap_or_default(), text.contains("\"error\":"));
+    let status = text.get(9..12).unwrap_or_default();
+    let has_error = text.contains("\"error\":");
     let is_cut = text.contains("chunked") && !text.ends_with("0\r\n\r\n");
     let outcome = match status {
         _ if has_error && text.contains("the setting `memory`") => Outcome::NoMemory,
@@ -70,7 +72,8 @@ impl Tally {
     pub fn add(&self, load: &'static str, (outcome, text): (Outcome, String)) -> Outcome {
         let mut all = self.0.borrow_mut();
         let (count, last) = all.entry((load, outcome)).or_default();
-        (*count, *last) = (*count + 1, text);
+        *count = *count + 1;
+        *last = text;
         outcome
     }
 

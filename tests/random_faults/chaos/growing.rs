@@ -78,7 +78,8 @@ async fn grow_and_shrink(seed: u64) -> String {
     let map = scene.client.map();
     let owns = |node| map.shards().any(|place| place.shard.owners.contains(node));
     assert!(added.iter().all(owns), "a new node has stayed empty");
-    let drains = Vec::from_iter(added.iter().map(|node| Wish::Drain { node: *node, leave: true }));
+    let drains: Vec<_> =
+        added.iter().map(|node| Wish::Drain { node: *node, leave: true }).collect();
     // A node that has left does not start again, so one that stays is killed.
     scene.change(&drains, &first).await;
     wait_healthy(&scene.client, &first).await;

@@ -88,7 +88,8 @@ impl Scene {
             return;
         }
         let times = || self.threads().into_iter().filter_map(|it| Some((it.clone(), waited(&it)?)));
-        let (begun, before) = (Instant::now(), BTreeMap::from_iter(times()));
+        let begun = Instant::now();
+        let before = BTreeMap::from_iter(times());
         // Threads of repairs come and go, so the last figure of each is kept.
         let mut seen = before.clone();
         let is_starved = wait_for("the work of low priority", CONVERGENCE, async || {

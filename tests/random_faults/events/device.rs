@@ -63,7 +63,8 @@ impl Device {
         let env = cluster.client_env();
         let clock = Skewed::new(Arc::clone(&env.clock), 0);
         let builder = builder(cluster, Env { clock: Arc::new(clock.clone()), ..env });
-        let (stop, dice) = (CancellationToken::new(), Dice::new(!seed));
+        let stop = CancellationToken::new();
+        let dice = Dice::new(!seed);
         let stopped = stop.clone();
         let task = tokio::spawn(async move {
             let mut life = Life::begin(builder.clone(), MemoryDisk::new(), BTreeMap::new());

@@ -28,7 +28,7 @@ const LINKS: [LinkFault; 3] = [
 impl World {
     /// Makes some nodes sick or cures all, and gives the cluster time to react.
     pub(super) async fn change_sickness(&mut self) {
-        let up = Vec::from_iter(self.members().into_iter().filter(|id| self.cluster.runs(*id)));
+        let up: Vec<_> = self.members().into_iter().filter(|id| self.cluster.runs(*id)).collect();
         let event = match self.dice.below(6) {
             0..3 if !up.is_empty() => {
                 Event::SickDisks(self.dice.some(&up), self.dice.one(&DISKS).unwrap())

@@ -48,7 +48,8 @@ impl World {
         let Some(seed) = dice.one(&self.cluster.seeds()) else { return };
         let delay = Duration::from_millis(dice.below(2) * dice.below(2_000));
         let name = format!("the read through {seed}, {delay:?} after event {after}");
-        let (client, checker) = (self.visitor().1.seed(seed), self.load.checker.clone());
+        let client = self.visitor().1.seed(seed);
+        let checker = self.load.checker.clone();
         self.visitors.readers.push(tokio::spawn(async move {
             sleep(delay).await;
             if let Ok(client) = client.connect().await {
@@ -60,7 +61,8 @@ impl World {
 
     /// Before every other event, asks for moves or cancels them, at once or within two seconds.
     pub(super) fn send_operator(&mut self, before: u64) {
-        let (client, dice) = (self.client.clone(), Dice::new(self.visitors.dice.below(u64::MAX)));
+        let client = self.client.clone();
+        let dice = Dice::new(self.visitors.dice.below(u64::MAX));
         if self.members().len() > 3 && dice.below(2) == 0 {
             self.visitors.operators.push(tokio::spawn(async move {
                 let delay = Duration::from_millis(dice.below(2) * dice.below(2_000));

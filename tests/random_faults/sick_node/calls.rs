@@ -167,9 +167,11 @@ impl Callers {
         for (database, copies) in [(PANELS, 3), (LIVE, 3), (LOAD, ids.len() as u32)] {
             create_database(client, database, copies).await;
         }
-        let (dice, mut lines) = (Dice::new(0), String::new());
+        let dice = Dice::new(0);
+        let mut lines = String::new();
         for row in 0..LARGE_ROWS {
-            let (week, text) = (row % WEEKS, dice.letters(5_000));
+            let week = row % WEEKS;
+            let text = dice.letters(5_000);
             let then = weeks_ago(week);
             lines += &format!("small,week={week} v=1 {then}\n");
             lines += &format!("large,row={row} v=\"{text}\" {EPOCH}\n");
@@ -200,7 +202,8 @@ impl Callers {
 
     /// Writes so many bytes to all nodes twice a second. Each write must succeed, even as the fault begins.
     pub(super) async fn load(&self, bytes: usize, over: &CancellationToken) {
-        let (text, mut time) = (Dice::new(1).letters(bytes), EPOCH);
+        let text = Dice::new(1).letters(bytes);
+        let mut time = EPOCH;
         while !over.is_cancelled() {
             time -= 1;
             write(&self.sender, LOAD, format!("m v=\"{text}\" {time}")).await.unwrap();
@@ -210,7 +213,8 @@ impl Callers {
 
     pub(super) async fn make(&self, call: &Call) -> Outcome {
         tracing::info!("{call:?} begins");
-        let (begun, mut visitor) = (Instant::now(), None);
+        let begun = Instant::now();
+        let mut visitor = None;
         let result = match call.route {
             Route::Library => directly(&self.library, call.action()).await,
             Route::Gateway => self.over_http(call.action()).await,

@@ -122,11 +122,12 @@ impl Model {
             }
         }
         let fault = |cell: &Cell| {
-            let (found, allowed) = (read.get(cell).copied(), self.allowed(cell, &during));
+            let found = read.get(cell).copied();
+            let allowed = self.allowed(cell, &during);
             (!allowed.contains(&found)).then(|| {
                 let deletions = self.steps[..during.end].iter().enumerate();
                 let deletions = deletions.filter(|(_, it)| matches!(it, Step::Remove(it) if it.covers(cell)));
-                let deletions = Vec::from_iter(deletions.rev().take(3));
+                let deletions: Vec<_> = deletions.rev().take(3).collect();
                 format!("{cell:?} is {found:?} during steps {during:?}, not one of {allowed:?}; its last deletions are {deletions:?}")
             })
         };
@@ -135,7 +136,8 @@ impl Model {
 
     /// The values that a cell may have in a read that has overlapped with these steps.
     fn allowed(&self, cell: &Cell, during: &Range<usize>) -> Vec<Option<usize>> {
-        let (mut certain, mut possible) = (None, Vec::new());
+        let mut certain = None;
+        let mut possible = Vec::new();
         for (number, step) in self.steps[..during.end].iter().enumerate() {
             let (value, has_succeeded) = match step {
                 Step::Write(cells) if cells.contains_key(cell) => (Some(number), cells[cell]),
@@ -156,7 +158,8 @@ impl Model {
 /// The values of a line such as `doomed,s=1 kept=3i,retyped=3 1700000000`.
 fn parse(line: &str) -> impl Iterator<Item = (Cell, usize)> {
     let [key, fields, time] = Vec::from_iter(line.split(' '))[..] else { panic!("{line}") };
-    let (series, time) = (key.split_once("s=").unwrap().1.parse().unwrap(), time.parse().unwrap());
+    let series = key.split_once("s=").unwrap().1.parse().unwrap();
+    let time = time.parse().unwrap();
     fields.split(',').map(move |field| {
         let (name, value) = field.split_once('=').unwrap();
         let name = FIELDS.into_iter().find(|known| *known == name).unwrap();

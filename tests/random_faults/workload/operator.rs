@@ -97,7 +97,9 @@ impl Operator {
     /// Begins a chore, at once or within two seconds.
     pub(crate) fn begin(&mut self, chore: Chore, client: &Client) {
         let delay = Duration::from_millis(self.dice.below(2) * self.dice.below(2_000));
-        let (desk, disks, client) = (Arc::clone(&self.desk), self.disks, client.clone());
+        let desk = Arc::clone(&self.desk);
+        let disks = self.disks;
+        let client = client.clone();
         self.chores.spawn(async move {
             sleep(delay).await;
             desk.checker.tell(&format!("{chore:?} begins"));
@@ -142,12 +144,14 @@ impl Desk {
     }
 
     async fn run(&self, chore: Chore, client: &Client, disks: Disks) -> Result<String, Error> {
-        let (admin, map) = (client.admin(), client.map());
+        let admin = client.admin();
+        let map = client.map();
         let policy = map.database_named(DATABASE).unwrap().policy_named(None).unwrap();
         let transfer = Transfer { patience: PATIENCE, ..Transfer::default() };
         match chore {
             Chore::Truncate(at) => {
-                let (database, name) = (DATABASE.to_owned(), policy.name.clone());
+                let database = DATABASE.to_owned();
+                let name = policy.name.clone();
                 let outcome = admin.change_metadata(Change::TruncateGroups { database, name, at });
                 Ok(format!("{:?}", outcome.await?))
             }
@@ -187,7 +191,8 @@ impl Desk {
         transfer: Transfer,
         disks: Disks,
     ) -> Result<bool, Error> {
-        let (number, name) = (snapshot.number, format!("{RESTORED}{}", snapshot.number));
+        let number = snapshot.number;
+        let name = format!("{RESTORED}{}", snapshot.number);
         let options = RestoreOptions {
             snapshot: Some(number),
             database: Some(DATABASE.to_owned()),

@@ -117,7 +117,8 @@ impl Model {
     }
 
     fn must_beat(&self, later: usize, earlier: usize) -> bool {
-        let (second, first) = (&self.writes[later], &self.writes[earlier]);
+        let second = &self.writes[later];
+        let first = &self.writes[earlier];
         if second.source == first.source && first.source.keeps_order {
             return later > earlier;
         }
@@ -127,7 +128,8 @@ impl Model {
 
     /// Says what is wrong with the lines of a read. The times in the messages count from `start`.
     pub(super) fn faults(&self, began: Instant, read: &str, start: Instant) -> Vec<String> {
-        let (mut faults, mut found) = (Vec::new(), BTreeMap::new());
+        let mut faults = Vec::new();
+        let mut found = BTreeMap::new();
         let was_written = |(register, value): &(Register, usize)| {
             self.written.get(register).is_some_and(|values| values.contains(value))
         };
@@ -139,8 +141,9 @@ impl Model {
         }
         let describe = |value: usize| {
             let Write { source, began, acknowledged, outcome, .. } = &self.writes[value];
-            let (number, began, ended) =
-                (source.number, *began - start, acknowledged.map(|at| at - start));
+            let number = source.number;
+            let began = *began - start;
+            let ended = acknowledged.map(|at| at - start);
             format!("{value} (writer {number}, from {began:.3?} to {ended:.3?}, {outcome})")
         };
         for (register, value) in &found {
@@ -176,7 +179,8 @@ impl Model {
     /// How often an acknowledged value had to beat the one before it, which was another client's.
     pub(super) fn overwrites(&self) -> usize {
         let counts = |pair: &&[usize]| {
-            let (first, second) = (&self.writes[pair[0]], &self.writes[pair[1]]);
+            let first = &self.writes[pair[0]];
+            let second = &self.writes[pair[1]];
             let is_contested = second.acknowledged.is_some() && first.source != second.source;
             is_contested && self.must_beat(pair[1], pair[0])
         };
@@ -221,7 +225,7 @@ impl Route {
                 })
             }
             Self::Gateway(addr) => {
-                let lines = Vec::from_iter(registers.iter().map(|it| line(*it, value)));
+                let lines: Vec<_> = registers.iter().map(|it| line(*it, value)).collect();
                 let post = Request::new(&format!("POST /write?db={DATABASE}&consistency=quorum"));
                 let answer = ask(*addr, &post.body(lines.join("\n"))).await;
                 let status = answer.map_err(|error| Failure::indefinite(error.to_string()))?.status;
@@ -308,12 +312,15 @@ impl Writer {
 
 #[test]
 fn the_model_allows_exactly_the_values_that_no_acknowledged_write_must_beat() {
-    let (mut model, registers, start) =
-        (Model::default(), BTreeSet::from([(1, 7)]), Instant::now());
+    let mut model = Model::default();
+    let registers = BTreeSet::from([(1, 7)]);
+    let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
     let client =
         |number, ahead| Source { number, ahead: Duration::from_secs(ahead), keeps_order: true };
-    let (one, other, fast) = (client(0, 0), client(1, 0), client(2, 10));
+    let one = client(0, 0);
+    let other = client(1, 0);
+    let fast = client(2, 10);
     for (source, began, acknowledged) in [
         (fast, 0, Some(1)), // 0: beaten, because the last write began more than 10 s later
         (fast, 12, Some(13)), // 1: within the difference of the clocks

@@ -127,12 +127,12 @@ impl Asked {
         let database = Some(self.map().databases[0].name.clone());
         let context = Context { database, now: EPOCH + HOUR, ..Context::default() };
         let command = parse_commands(text, &Bound::default()).unwrap().remove(0);
-        let (mut chunks, mut lines) =
-            (Engine::over(Arc::new(self.clone()), limits).execute(&command, &context), Vec::new());
+        let mut chunks = Engine::over(Arc::new(self.clone()), limits).execute(&command, &context);
+        let mut lines = Vec::new();
         while let Some(chunk) = chunks.try_next().await.map_err(|error| error.to_string())? {
             for row in 0..chunk.len() {
                 let time = chunk.times.as_ref().map(|times| times[row]);
-                let values = Vec::from_iter(chunk.columns.iter().map(|column| column.get(row)));
+                let values: Vec<_> = chunk.columns.iter().map(|column| column.get(row)).collect();
                 lines.push(format!("{:?} {time:?} {values:?}", chunk.series.tags));
             }
         }
@@ -165,8 +165,8 @@ fn statement(dice: &Dice) -> String {
     ]);
     let from = EPOCH - (100 + dice.below(200).cast_signed()) * HOUR;
     let windows = one(&["", "time(5h), ", "time(1d, 3h), ", "time(10d), "]);
-    let (tags, order) =
-        (one(&["none", "rack", "host", "rack, host"]), one(&["ASC", "ASC", "DESC"]));
+    let tags = one(&["none", "rack", "host", "rack, host"]);
+    let order = one(&["ASC", "ASC", "DESC"]);
     format!(
         "SELECT {calls} FROM cpu WHERE time >= {from}{condition} GROUP BY {windows}{tags} ORDER BY time {order}"
     )
@@ -174,7 +174,8 @@ fn statement(dice: &Dice) -> String {
 
 /// Random statements, and their answers from single series.
 async fn expected(world: &World, count: usize) -> Vec<(String, Vec<String>)> {
-    let (by_series, mut all) = (Asked::new(&world.client, None), Vec::new());
+    let by_series = Asked::new(&world.client, None);
+    let mut all = Vec::new();
     for text in (0..count).map(|_| statement(&world.dice)) {
         let lines = by_series.lines(&text, Limits::default()).await.unwrap();
         assert!(!lines.is_empty(), "{text}");
@@ -326,7 +327,8 @@ fn tables_leave_out_what_a_deletion_covers_although_an_owner_has_missed_it() {
     in_world(6_313, async |world| {
         world.fill().await;
         world.diverge().await;
-        let (text, away) = ("SELECT count(n) FROM cpu GROUP BY rack", world.owners()[0]);
+        let text = "SELECT count(n) FROM cpu GROUP BY rack";
+        let away = world.owners()[0];
         let asked = Asked::new(&world.client, Some(AMPLE));
         assert_eq!(asked.lines(text, Limits::default()).await.unwrap().len(), 3);
         world.cluster.stop(away).await;
@@ -381,9 +383,10 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
         let second = EPOCH / 1_000_000_000;
         let line = |it: i64| format!("cpu,host=h{} n={it}i {}\n", it % 3_000, second + it / 3_000);
         let policy = client.map().databases[0].policies[0].name.clone();
-        put(&client, &policy, &String::from_iter((0..12_000).map(line))).await.unwrap();
+        put(&client, &policy, &(0..12_000).map(line).collect::<String>()).await.unwrap();
         let shard = client.map().shards().next().unwrap().shard.clone();
-        let (from, to) = (shard.owners[0], NodeId(3 - shard.owners[0].0));
+        let from = shard.owners[0];
+        let to = NodeId(3 - shard.owners[0].0);
 
         // The pages of this read are small, so most of them are asked for after the move.
         let grouping = Grouping::new(Grid::new(1_000_000_000, 0), vec!["host".into()]);
@@ -396,7 +399,8 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
             .await;
         items.extend(read.try_collect::<Vec<_>>().await.unwrap());
 
-        let (mut count, mut sum) = (0, 0.0);
+        let mut count = 0;
+        let mut sum = 0.0;
         for (_, item) in items {
             let Reduced::Groups(table) = item else { panic!("{item:?}") };
             for cell in 0..table.starts().len() {
@@ -416,7 +420,8 @@ fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
         world.write_all(&points.collect::<Vec<_>>()).await;
         let asked = Asked::new(&world.client.with_read_bytes(0), Some(AMPLE));
         for hours in [8, 13, 62, 66, 150] {
-            let (from, before) = (EPOCH - (hours - 1) * HOUR, world.metric(super::PAGES, ""));
+            let from = EPOCH - (hours - 1) * HOUR;
+            let before = world.metric(super::PAGES, "");
             let text = format!("SELECT sum(n) FROM cpu WHERE time >= {from}");
             let lines = asked.lines(&text, Limits::default()).await.unwrap();
             let sum = 8 * hours * (8 * hours - 1) / 2;
@@ -436,11 +441,12 @@ fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
 #[test]
 #[ignore = "slow"]
 fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
-    let (mut texts, mut answers) = (Vec::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut answers = Vec::new();
     for (nodes, group_ns) in [(3, 1_000 * HOUR), (4, 8 * HOUR)] {
         super::in_world_with(6_317, nodes, group_ns, async |world| {
             let dice = Dice::new(6_317);
-            let mut points = Vec::from_iter((0..900).map(|_| super::point(&dice, 12)));
+            let mut points: Vec<_> = (0..900).map(|_| super::point(&dice, 12)).collect();
             points.sort_by_key(|point| (point.time(), point.key().clone()));
             points.dedup_by_key(|point| (point.time(), point.key().clone()));
             for some in points.chunks(200) {
@@ -452,9 +458,10 @@ fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
             });
             world.write_without(Vec::from_iter(overwrites)).await;
             assert!(nodes == 3 || world.client.map().shards().count() > 128);
-            texts = Vec::from_iter((0..8).map(|_| statement(&dice)));
+            texts = (0..8).map(|_| statement(&dice)).collect::<Vec<_>>();
             texts.extend(UNREDUCED.map(str::to_owned));
-            let (asked, mut lines) = (Asked::new(&world.client, Some(AMPLE)), Vec::new());
+            let asked = Asked::new(&world.client, Some(AMPLE));
+            let mut lines = Vec::new();
             for text in &texts {
                 lines.push(asked.lines(text, Limits::default()).await.unwrap());
             }
@@ -476,7 +483,7 @@ fn nodes_limit_and_reduce_more_fields_than_a_request_can_name() {
                 fields.fold(Point::builder("wide"), |point, name| point.field(name, minute));
             point.at(EPOCH + minute * HOUR / 60).unwrap()
         };
-        world.write_all(&Vec::from_iter((1..=6).map(row))).await;
+        world.write_all(&(1..=6).map(row).collect::<Vec<_>>()).await;
         let ask = async |world: &World, text: &str| {
             let asked = Asked::new(&world.client, Some(AMPLE));
             let lines = asked.lines(text, Limits::default()).await.unwrap();
@@ -500,7 +507,7 @@ fn nodes_limit_and_reduce_more_fields_than_a_request_can_name() {
         world.write_all(&[other(0).unwrap(), other(1).unwrap(), tagged.unwrap()]).await;
         for (text, lines) in answers {
             let values = |lines: &[String]| {
-                Vec::from_iter(lines.iter().map(|it| it.split_once("] ").unwrap().1.to_owned()))
+                lines.iter().map(|it| it.split_once("] ").unwrap().1.to_owned()).collect::<Vec<_>>()
             };
             assert_eq!(values(&ask(world, text).await.0), values(&lines), "{text}");
         }
@@ -530,7 +537,7 @@ fn windows_that_do_not_fit_into_one_table_come_in_a_few() {
 #[test]
 fn the_requests_for_tables_grow_evenly_with_the_windows() {
     in_world(6_329, async |world| {
-        world.write_all(&Vec::from_iter((0..900).map(|it| report(0, it, it)))).await;
+        world.write_all(&(0..900).map(|it| report(0, it, it)).collect::<Vec<_>>()).await;
         let mut most = f64::MAX;
         for minutes in (400..=900).step_by(40) {
             let end = EPOCH + minutes * HOUR / 60;
@@ -538,8 +545,8 @@ fn the_requests_for_tables_grow_evenly_with_the_windows() {
                 "SELECT sum(n) FROM cpu WHERE time >= {EPOCH} AND time < {end} GROUP BY time(1m)"
             );
             let lines = Asked::new(&world.client, None).lines(&text, Limits::default()).await;
-            let (asked, before) =
-                (Asked::new(&world.client, Some(SMALL)), world.metric(super::PAGES, ""));
+            let asked = Asked::new(&world.client, Some(SMALL));
+            let before = world.metric(super::PAGES, "");
             assert_eq!(asked.lines(&text, Limits::default()).await, lines);
             let requests = world.metric(super::PAGES, "") - before;
             assert!(requests > 8.0 && requests <= most, "{minutes}: {requests} of {most}");
@@ -551,17 +558,18 @@ fn the_requests_for_tables_grow_evenly_with_the_windows() {
 #[test]
 fn a_list_that_is_too_long_for_one_request_is_read_in_parts() {
     in_world(6_320, async |world| {
-        world.write_all(&Vec::from_iter((0..60).map(|it| report(it * 100, it % 7, it)))).await;
-        let hosts = Vec::from_iter((0..5_000).map(|host| format!("h{host:02}"))).join("|");
-        let (listed, same) = (format!("host =~ /^({hosts})$/"), "n < 50");
+        world.write_all(&(0..60).map(|it| report(it * 100, it % 7, it)).collect::<Vec<_>>()).await;
+        let hosts = (0..5_000).map(|host| format!("h{host:02}")).collect::<Vec<_>>().join("|");
+        let listed = format!("host =~ /^({hosts})$/");
+        let same = "n < 50";
         for (head, tail) in [
             ("SELECT sum(n) FROM cpu", "GROUP BY rack"),
             ("SELECT last(n) FROM cpu", "GROUP BY host"),
             ("SELECT max(n) FROM cpu", "ORDER BY time DESC"),
             ("SELECT n FROM cpu", "GROUP BY host ORDER BY time DESC LIMIT 1"),
         ] {
-            let (asked, before) =
-                (Asked::new(&world.client, Some(AMPLE)), world.metric(super::PAGES, ""));
+            let asked = Asked::new(&world.client, Some(AMPLE));
+            let before = world.metric(super::PAGES, "");
             let text = |condition: &str| format!("{head} WHERE {condition} {tail}");
             let lines = asked.lines(&text(&listed), Limits::default()).await.unwrap();
             let requests = world.metric(super::PAGES, "") - before;

@@ -26,7 +26,8 @@ fn answers_over_daily_groups_are_those_of_raw_rows_while_replicas_differ_and_die
             world.fill().await;
             world.diverge().await;
             world.check(40, &[Level::Quorum, Level::All]).await;
-            let (lost, questions) = (world.owners()[0], world.questions(30, &[Level::Quorum]));
+            let lost = world.owners()[0];
+            let questions = world.questions(30, &[Level::Quorum]);
             world.check_with_crash(&questions, lost, 70).await;
         });
     }
@@ -83,7 +84,8 @@ fn shards_without_the_measurement_leave_their_memory_to_the_one_that_has_it() {
             point.at(EPOCH - DAY + n).unwrap()
         };
         world.write_all(&Vec::from_iter((2..40).map(other).chain((0..12_000).map(reading)))).await;
-        let (before, small) = (world.metric(PAGES, ""), world.client.with_read_bytes(2 << 20));
+        let before = world.metric(PAGES, "");
+        let small = world.client.with_read_bytes(2 << 20);
         let query = Query::builder("db").measurement("cpu").level(Level::One).build().unwrap();
         let (mut stream, mut count) = (small.query(query).await.unwrap(), 0);
         while let Some(series) = stream.next().await {
@@ -105,7 +107,8 @@ fn shards_that_an_outline_rules_out_leave_their_memory_too() {
             world.cluster.node(node).fold().await;
         }
         let query = Query::builder("db").measurement("cpu").last_values().build().unwrap();
-        let (before, small) = (world.metric(PAGES, ""), world.client.with_read_bytes(3 << 20));
+        let before = world.metric(PAGES, "");
+        let small = world.client.with_read_bytes(3 << 20);
         check(&small, &world.model, &[Question { query, form: Form::Rows }]).await;
         let requests = world.metric(PAGES, "") - before;
         assert!(requests < 12.0, "{requests} requests");
@@ -117,7 +120,7 @@ fn shards_that_an_outline_rules_out_leave_their_memory_too() {
 fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_and_die() {
     for seed in 0..soak(1) as u64 {
         in_world_with(3_960 + seed, 4, 8 * HOUR, async |world| {
-            let mut points = Vec::from_iter((0..900).map(|_| point(&world.dice, 12)));
+            let mut points: Vec<_> = (0..900).map(|_| point(&world.dice, 12)).collect();
             points.sort_by_key(|point| (point.time(), point.key().clone()));
             points.dedup_by_key(|point| (point.time(), point.key().clone()));
             for some in points.chunks(200) {
@@ -129,7 +132,8 @@ fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_
             assert!(least < 5 << 20, "a read needs {least} bytes");
             world.client = world.client.with_read_bytes(least);
             world.check(30, &[Level::Quorum, Level::All]).await;
-            let (lost, questions) = (world.owners()[0], world.questions(15, &[Level::Quorum]));
+            let lost = world.owners()[0];
+            let questions = world.questions(15, &[Level::Quorum]);
             world.check_with_crash(&questions, lost, 70).await;
         });
     }

@@ -85,7 +85,8 @@ fn condition(dice: &Dice, levels: u64, with_fields: bool) -> Condition {
             _ => !part(),
         };
     }
-    let (key, field) = (one(dice, &["host", "rack"]), one(dice, &FIELDS));
+    let key = one(dice, &["host", "rack"]);
+    let field = one(dice, &FIELDS);
     match dice.below(if with_fields { 9 } else { 4 }) {
         0 | 1 => Condition::tag(key, one(dice, &["", "h0", "h1", "h7"])),
         2 => Condition::tag_matches(key, one(dice, &["^h1", "^h", "^"])),
@@ -133,7 +134,8 @@ impl Question {
             ..Query::all("db")
         };
         if reads_values {
-            let (one, other) = (time(dice), time(dice));
+            let one = time(dice);
+            let other = time(dice);
             query.from = sometimes(dice, 3, || one.min(other)).unwrap_or(i64::MIN);
             query.to = sometimes(dice, 3, || one.max(other) + 1).unwrap_or(i64::MAX);
             query.fields = fields(dice);

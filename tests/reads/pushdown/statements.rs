@@ -13,7 +13,8 @@ const PAGES: &str = "quorate_client_query_pages_total";
 
 /// An engine that has the same points in memory, and reads one measurement at a time.
 async fn reference(points: &[Point]) -> Engine {
-    let (memory, mut batch) = (Memory::new("db", &["default"]), Batch::new());
+    let memory = Memory::new("db", &["default"]);
+    let mut batch = Batch::new();
     points.iter().for_each(|point| batch.push(point));
     memory.write("db", "default", Level::Quorum, &batch).await.unwrap();
     Engine::over(Arc::new(memory), Limits::default())
@@ -26,7 +27,7 @@ async fn lines(engine: &Engine, text: &str) -> Vec<String> {
     let chunks: Vec<Chunk> = chunks.unwrap_or_else(|why| panic!("{text}: {why}"));
     let rows = chunks.iter().flat_map(|chunk| {
         chunk.times.iter().flatten().enumerate().map(move |(row, time)| {
-            let values = Vec::from_iter(chunk.columns.iter().map(|column| column.value(row)));
+            let values: Vec<_> = chunk.columns.iter().map(|column| column.value(row)).collect();
             format!("{:?} {time} {values:?}", chunk.series)
         })
     });
@@ -45,7 +46,8 @@ async fn requests(world: &World, limits: &Limits, reference: &Engine, text: &str
 /// series have no tags, and the measurements have three sets of fields.
 fn sensors() -> Vec<Point> {
     let reading = |n: i64| {
-        let (sensor, step) = (n / 3, n % 3);
+        let sensor = n / 3;
+        let step = n % 3;
         let suffix = ["", "!", " a", ",b", "-", "z"][sensor as usize % 6];
         let mut point = Point::builder(format!("s{}{suffix}", sensor / 6));
         if step > 0 {
@@ -85,7 +87,8 @@ fn a_statement_over_many_measurements_takes_few_requests_while_replicas_differ()
         points.extend(late.iter().map(|(_, point)| point.clone()));
         world.write_without(late).await;
         let (reference, limits) = (reference(&points).await, Limits::default());
-        let (from, day) = ("FROM /^s[^u]*$/", "time > now() - 1d");
+        let from = "FROM /^s[^u]*$/";
+        let day = "time > now() - 1d";
         for text in [
             format!("SELECT mean(value) {from} WHERE {day} GROUP BY time(12h), *"),
             format!("SELECT last(value) {from}"),
@@ -114,7 +117,7 @@ fn the_first_or_last_rows_of_one_group_are_read_from_the_nearest_shards() {
             let point = if day == 50 { point.field("rare", day) } else { point };
             point.at(EPOCH - day * DAY).unwrap()
         };
-        let points = Vec::from_iter((1..=70).map(reading));
+        let points: Vec<_> = (1..=70).map(reading).collect();
         world.write_all(&points).await;
         let reference = reference(&points).await;
         // This is less than all shards would need at once.

@@ -91,7 +91,7 @@ async fn watch(client: &Client, text: &str, arriving: &str) -> (Vec<String>, usi
     let mut rows = Vec::new();
     for chunk in &chunks {
         for row in 0..chunk.len() {
-            let values = Vec::from_iter(chunk.columns.iter().map(|it| it.value(row)));
+            let values: Vec<_> = chunk.columns.iter().map(|it| it.value(row)).collect();
             rows.push(format!("{:?} {values:?}", chunk.series));
         }
     }
@@ -133,7 +133,7 @@ fn a_pattern_reads_only_the_measurements_of_its_range() {
         let mut cluster = Cluster::simulated(1, 7_332).await;
         let client = cluster.client().await;
         create_database(&client, "metrics", 1).await;
-        let old = String::from_iter((0..1_200).map(|n| format!("job{n},old=a v=1,gone=1 1\n")));
+        let old: String = (0..1_200).map(|n| format!("job{n},old=a v=1,gone=1 1\n")).collect();
         put(&client, "default", &old).await.unwrap();
         put(&client, "default", "job\\ a,host=a v=2i 9000000\njob_b v=3i 9000000").await.unwrap();
         let text = format!("SELECT sum(*) FROM /^job/ WHERE {RANGE} GROUP BY *");
@@ -163,7 +163,7 @@ fn a_wildcard_of_a_wide_measurement_has_only_the_fields_of_its_range() {
         let mut cluster = Cluster::simulated(1, 7_333).await;
         let client = cluster.client().await;
         create_database(&client, "metrics", 1).await;
-        let old = Vec::from_iter((0..1_100).map(|n| format!("f{n}=1"))).join(",");
+        let old = (0..1_100).map(|n| format!("f{n}=1")).collect::<Vec<_>>().join(",");
         let lines = format!("m {old} 1\nm,host=a f7=2,s=\"x\" 9000000\nm,host=b f8=3 9000001");
         put(&client, "default", &lines).await.unwrap();
         for (columns, condition, expected) in [
@@ -195,14 +195,14 @@ fn a_list_of_many_pages_has_every_measurement_and_tag_key() {
         // These names sort differently in the index and with their tag keys, and the index truncates the last.
         let long = "x".repeat(200);
         let ends = ["", "!", "+a", "\\ a", "-", long.as_str()];
-        let names = Vec::from_iter((0..1_800).map(|n| format!("m{}{}", n / 6, ends[n % 6])));
-        let lines = String::from_iter(names.iter().map(|name| format!("{name},t=a v=1 1\n")));
+        let names: Vec<_> = (0..1_800).map(|n| format!("m{}{}", n / 6, ends[n % 6])).collect();
+        let lines: String = names.iter().map(|name| format!("{name},t=a v=1 1\n")).collect();
         put(&client, "default", &lines).await.unwrap();
         cluster.node(ids[0]).fold().await;
         let small = client.with_read_bytes(1);
         for (listed, end) in [(Listed::Measurements, ""), (Listed::TagKeys, ",t")] {
-            let mut expected =
-                Vec::from_iter(names.iter().map(|it| Bytes::from(format!("{it}{end}"))));
+            let mut expected: Vec<_> =
+                names.iter().map(|it| Bytes::from(format!("{it}{end}"))).collect();
             expected.sort();
             let found: Vec<Bytes> =
                 Source::list(&small, Query::all("metrics"), listed).try_collect().await.unwrap();

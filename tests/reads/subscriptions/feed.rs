@@ -48,11 +48,15 @@ fn a_follower_that_does_not_read_costs_its_node_no_more_than_the_bound() {
             most = most.max(cluster.node(NodeId(1)).followed_bytes());
         }
         assert!(most <= KEPT, "{most} bytes are kept");
-        let (mut told, mut missed, mut bytes) = (0, 0, 0);
+        let mut told = 0;
+        let mut missed = 0;
+        let mut bytes = 0;
         while told + missed < WRITES {
             let (followed, body) = answer(&mut stream).await;
             assert_eq!(followed.length as usize, body.len());
-            (told, missed, bytes) = (told + 1, missed + followed.missed, bytes + body.len() as u64);
+            told = told + 1;
+            missed = missed + followed.missed;
+            bytes = bytes + body.len() as u64;
         }
         assert_eq!(told + missed, WRITES);
         // The window of the stream, what was on its way, and what was kept.

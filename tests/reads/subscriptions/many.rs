@@ -22,7 +22,7 @@ fn two_thousand_subscriptions_take_no_places_of_requests() {
         let plan = Plan::of(3).configured(|_, config| config.limits.peer_requests = 1_024);
         let mut cluster = Cluster::simulated_with(plan, 830).await;
         let client = cluster.client().await;
-        let databases = Vec::from_iter((0..10).map(|n| format!("db{n}")));
+        let databases: Vec<_> = (0..10).map(|n| format!("db{n}")).collect();
         for database in &databases {
             create_database(&client, database, 3).await;
             let all = WriteOptions::at(Level::All);

@@ -25,7 +25,8 @@ pub(super) const PARSERS: &[Target] = &[
 /// The name and the content of each file of the backup.
 static FILES: LazyLock<Vec<(String, Vec<u8>)>> = LazyLock::new(|| {
     let archive = include_bytes!("../../../backup/format-1.tar.zst");
-    let (archive, mut files) = (zstd::decode_all(&archive[..]).unwrap(), Vec::new());
+    let archive = zstd::decode_all(&archive[..]).unwrap();
+    let mut files = Vec::new();
     let text = |bytes| str::from_utf8(bytes).unwrap().trim_matches(['\0', ' ']);
     let mut rest = &archive[..];
     while let Some((header, behind)) =

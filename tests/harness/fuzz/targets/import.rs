@@ -29,7 +29,8 @@ fn answers() -> Vec<Vec<u8>> {
 /// The rows and the end of an answer do not depend on the pieces in which it arrives.
 fn answer(input: &[u8]) {
     let [small, whole] = [5, input.len().max(1)].map(|size| {
-        let (mut text, mut digest) = (String::new(), 0);
+        let mut text = String::new();
+        let mut digest = 0;
         let each = |row: &dyn Debug| {
             text.clear();
             write!(text, "{digest} {row:?}").unwrap();

@@ -63,7 +63,8 @@ pub(super) fn read(input: &[u8]) {
 }
 
 async fn run(statements: &[Statement]) {
-    let (memory, mut batch) = (Memory::new("db", &["autogen", "rp"]), Batch::new());
+    let memory = Memory::new("db", &["autogen", "rp"]);
+    let mut batch = Batch::new();
     assert_eq!(parse_into(&mut batch, POINTS, Options::default()).points, 6);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
     let limits =
@@ -74,8 +75,8 @@ async fn run(statements: &[Statement]) {
     // Each `INTO` can multiply the points, which this source keeps in memory.
     for statement in statements.iter().take(4) {
         drop(statement.needs(Some("db")));
-        let (mut chunks, mut encoder) =
-            (engine.run(statement, &context), Encoder::new(Style::default()));
+        let mut chunks = engine.run(statement, &context);
+        let mut encoder = Encoder::new(Style::default());
         let mut error = None;
         while let Some(chunk) = poll_fn(|task| chunks.as_mut().poll_next(task)).await {
             match chunk {

@@ -100,7 +100,8 @@ fn load(file: &[u8], options: LoadOptions) {
     if file.starts_with(b"\x1f\x8b") || file.starts_with(b"\x28\xb5\x2f\xfd") {
         return;
     }
-    let (source, mut lines) = (Source::reader("file", Cursor::new(file.to_vec())), Vec::new());
+    let source = Source::reader("file", Cursor::new(file.to_vec()));
+    let mut lines = Vec::new();
     drop(block_on(dry_run(source, &options.default_time(7).batch(3), &mut lines)));
     assert!(!HAS_PANICKED.swap(false, Relaxed), "a thread of the loader has panicked");
     assert_lines_parse(&lines);
