@@ -79,7 +79,9 @@ impl<'b> Trial<'b> {
 
     /// The cost of a case. That of an import is followed by InfluxDB's.
     fn measure(&mut self, action: &Action) -> Outcome<Vec<Cost>> {
-        let (bench, shape, address) = (self.bench, self.shape, self.node.address);
+        let bench = self.bench;
+        let shape = self.shape;
+        let address = self.node.address;
         let backup = self.node.dir.path().join("backup");
         match action {
             Action::Read(text, rows) => self.read(text, shape.databases, *rows),
@@ -114,7 +116,8 @@ impl<'b> Trial<'b> {
             Action::Import => {
                 let mut source = servers::influxd()?;
                 source.address.fill(&shape)?;
-                let (url, state) = (source.address.url(), source.dir.path().join("state"));
+                let url = source.address.url();
+                let state = source.dir.path().join("state");
                 let words = ["import", "influx", &url, "--state", &state.to_string_lossy()];
                 self.load(&words, Some(bench.restart(&mut source)?))
             }
@@ -124,7 +127,8 @@ impl<'b> Trial<'b> {
     fn read(&mut self, text: &str, databases: u64, rows: u64) -> Outcome<Vec<Cost>> {
         let (meter, answers) = self.send(text, databases)?;
         let counts = answers.iter().map(|answer| Ok(servers::rows(answer)?.len() as u64));
-        let (found, rows) = (counts.sum::<Outcome<u64>>()?, rows * databases);
+        let found = counts.sum::<Outcome<u64>>()?;
+        let rows = rows * databases;
         ensure(found == rows, &format!("the answers have {found} rows instead of {rows}"))?;
         Ok(vec![meter.cost])
     }
@@ -135,7 +139,8 @@ impl<'b> Trial<'b> {
         let statements = Vec::from_iter(text.split(';'));
         let requests = statements.chunks(statements.len().div_ceil(50).min(100));
         let requests = &Vec::from_iter(requests.map(|it| it.join(";")));
-        let (mut meters, address) = ([self.bench.restart(&mut self.node)?], self.node.address);
+        let mut meters = [self.bench.restart(&mut self.node)?];
+        let address = self.node.address;
         let answers = thread::scope(|scope| {
             let to = move |database| requests.iter().map(move |text| address.query(database, text));
             let each = move || (0..databases).flat_map(to).collect();
@@ -221,7 +226,8 @@ impl Bench {
 
     /// Measures a dimension, prints its lines, and returns how many of them are wrong.
     fn grow(&self, dimension: &Dimension) -> Outcome<usize> {
-        let (name, size) = (dimension.name, dimension.size);
+        let name = dimension.name;
+        let size = dimension.size;
         let cases = self.cases(dimension, &(dimension.shape)(size));
         let mut found: Vec<Found> = cases.iter().map(|_| Ok(Default::default())).collect();
         let mut wanted = vec![true; cases.len()];
@@ -268,8 +274,8 @@ impl Bench {
         let cases = self.cases(dimension, &(dimension.shape)(10));
         let is_command =
             |it: &Case| matches!(it.action, Action::Backup | Action::Restore | Action::Import);
-        let wanted =
-            Vec::from_iter(cases.iter().map(|it| dimension.name == "series" || !is_command(it)));
+        let wanted: Vec<_> =
+            cases.iter().map(|it| dimension.name == "series" || !is_command(it)).collect();
         for (case, found) in cases.iter().zip(self.trial(dimension, 10, &wanted)?) {
             found.map_err(|why| {
                 format!("{} {} {} {why}", dimension.name, case.operation, case.name)
@@ -302,7 +308,8 @@ fn keep_lowest(known: &mut Vec<Cost>, costs: Vec<Cost>) {
 fn compare(small: Cost, large: Cost) -> (String, bool) {
     let figures =
         |cost: Cost| [cost.time.as_secs_f64() * 1e3, cost.bytes as f64 / f64::from(1 << 20)];
-    let (mut text, mut is_too_high) = (String::new(), false);
+    let mut text = String::new();
+    let mut is_too_high = false;
     for (at, unit) in ["ms", "MiB"].into_iter().enumerate() {
         let [small, large, noise] = [small, large, NOISE].map(|cost| figures(cost)[at]);
         let ratio = large.max(noise) / small.max(noise);
@@ -325,7 +332,7 @@ fn program() -> Outcome<Program> {
 }
 
 fn run() -> Outcome {
-    let words = Vec::from_iter(std::env::args().skip(1).filter(|it| it != "--bench"));
+    let words: Vec<_> = std::env::args().skip(1).filter(|it| it != "--bench").collect();
     match &words[..] {
         [first, rest @ ..] if first == "steps" => steps::run(rest),
         [only] if only == "--quick" => tenfold(&words).and_then(|()| steps::run(&words)),
@@ -334,7 +341,10 @@ fn run() -> Outcome {
 }
 
 fn tenfold(words: &[String]) -> Outcome {
-    let (mut dimensions, mut operations, mut runs, mut is_quick) = (vec![], vec![], 3, false);
+    let mut dimensions = vec![];
+    let mut operations = vec![];
+    let mut runs = 3;
+    let mut is_quick = false;
     let mut words = words.iter().cloned();
     while let Some(word) = words.next() {
         match (word.as_str(), DIMENSIONS.iter().find(|it| it.name == word)) {

@@ -291,7 +291,8 @@ fn framing(criterion: &mut Criterion<CpuTime>) {
     for (label, bytes) in [("100_bytes", 100), ("60_kb", 60_000)] {
         let payload = Bytes::from(vec![7; bytes]);
         let frame = || Frame::new(1_000, &write, payload.clone()).expect("it can be encoded");
-        let (mut codec, mut out) = (FrameCodec::default(), BytesMut::new());
+        let mut codec = FrameCodec::default();
+        let mut out = BytesMut::new();
         codec.encode(frame(), &mut out).expect("it is small");
         let encoded = out.clone();
         group.bench_function(format!("encode_{label}"), |b| {

@@ -120,7 +120,8 @@ impl Plan {
 async fn loaded(plan: &Plan, rows: u64) -> Outcome<(World, f64)> {
     let root = tempfile::tempdir_in(&plan.dir)?;
     let world = World::start(root, plan).await?;
-    let (live, begun) = (Live::start(&world.client, &world.source, None), Instant::now());
+    let live = Live::start(&world.client, &world.source, None);
+    let begun = Instant::now();
     while world.source.rows() < rows {
         sleep(Duration::from_millis(5)).await;
     }
@@ -151,7 +152,8 @@ async fn idle(plan: &Plan) -> Outcome<Line> {
 
     let (lacking, usual_memory) = (world.source.rows(), world.watch_memory().stop().await?);
     world.lose_disk().await?;
-    let (memory, refilling) = (world.watch_memory(), Instant::now());
+    let memory = world.watch_memory();
+    let refilling = Instant::now();
     world.wait_whole().await?;
     let line = refilled(line, lacking, refilling.elapsed(), peak);
     let line = line.figure("memory_mib", added(&memory.stop().await?, &usual_memory));
@@ -176,13 +178,15 @@ async fn beside(plan: &Plan, part: &str, share: Option<f64>) -> Outcome<Line> {
     // Fewer rows, since a flood writes several times as many until they are back.
     let (mut world, peak) = loaded(plan, plan.scale.of(10_000_000, 10_000)).await?;
     let rate = share.map(|share| share * peak);
-    let (live, memory) = (Live::start(&world.client, &world.source, rate), world.watch_memory());
+    let live = Live::start(&world.client, &world.source, rate);
+    let memory = world.watch_memory();
     let begun = Instant::now();
     sleep(plan.usual()).await;
     let (ended, usual_memory, lacking) =
         (Instant::now(), memory.stop().await?, world.source.rows());
     world.lose_disk().await?;
-    let (memory, refilling) = (world.watch_memory(), Instant::now());
+    let memory = world.watch_memory();
+    let refilling = Instant::now();
     if plan.scale == Scale::Quick {
         // Beside other programs, as in CI, an unoptimised refill may never catch up with a flood.
         live.end_after(Duration::from_secs(2));
@@ -191,7 +195,8 @@ async fn beside(plan: &Plan, part: &str, share: Option<f64>) -> Outcome<Line> {
     let (whole, memory) = (Instant::now(), memory.stop().await?);
     let written = live.stop().await?;
     world.client.close().await;
-    let (usual, meanwhile) = (written.between(begun, ended), written.between(refilling, whole));
+    let usual = written.between(begun, ended);
+    let meanwhile = written.between(refilling, whole);
     for failure in written.failures.iter().take(3) {
         eprintln!("a write failed: {failure}");
     }

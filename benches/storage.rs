@@ -163,7 +163,8 @@ async fn keep(handoff: &Arc<Handoff>, payload: &Bytes, writers: u64, each: u64) 
     let began = Instant::now();
     let mut tasks = JoinSet::new();
     for writer in 0..writers {
-        let (handoff, payload) = (Arc::clone(handoff), payload.clone());
+        let handoff = Arc::clone(handoff);
+        let payload = payload.clone();
         tasks.spawn(async move {
             for _ in 0..each {
                 let kept = handoff.append(NodeId(2), ShardId(writer), payload.clone(), false, 1);

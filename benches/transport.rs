@@ -86,7 +86,8 @@ fn loopback() -> SocketAddr {
 
 impl World {
     async fn new(config: TransportConfig) -> Self {
-        let (env, now) = (Env::system(), UnixTime::now());
+        let env = Env::system();
+        let now = UnixTime::now();
         let authority = Authority::ephemeral("bench", CertsConfig::default(), now).expect("a CA");
         let node = authority.issue_node_in_memory("n1", &[], now).expect("a certificate");
         let client = authority.issue_client_in_memory("app", Roles::default(), now);
@@ -146,7 +147,8 @@ impl World {
             send.finish().expect("once");
         };
         let read = async {
-            let (mut held, mut answered) = (0, 0);
+            let mut held = 0;
+            let mut answered = 0;
             while answered < count {
                 let chunk = recv.read_chunk(usize::MAX, true).await.expect("it is up");
                 held += chunk.expect("answers are missing").bytes.len();
@@ -184,7 +186,8 @@ async fn echo(endpoint: quinn::Endpoint) {
                 tokio::spawn(async move {
                     let mut size = [0; 4];
                     recv.read_exact(&mut size).await.ok()?;
-                    let (size, mut held) = (u32::from_le_bytes(size) as usize, 0);
+                    let size = u32::from_le_bytes(size) as usize;
+                    let mut held = 0;
                     let mut chunks = [const { Bytes::new() }; CHUNKS];
                     while let Some(read) = recv.read_chunks(&mut chunks).await.ok()? {
                         held += chunks[..read].iter().map(Bytes::len).sum::<usize>();
@@ -220,7 +223,8 @@ fn transport(criterion: &mut Criterion) {
 
 fn mtu(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("threads");
-    let (size, in_flight) = (64 << 10, 32);
+    let size = 64 << 10;
+    let in_flight = 32;
     let mut group = criterion.benchmark_group("mtu");
     group.throughput(Throughput::Bytes(size as u64)).sample_size(20);
     group.measurement_time(Duration::from_secs(2));
@@ -241,7 +245,8 @@ fn mtu(criterion: &mut Criterion) {
 /// What of bare quinn's time is one stream's window, and what the one stream.
 fn apart(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("threads");
-    let (size, in_flight) = (64 << 10, 32);
+    let size = 64 << 10;
+    let in_flight = 32;
     let usual = TransportConfig::default();
     let wide = TransportConfig { stream_window: 4 << 20, ..usual.clone() };
     let mut group = criterion.benchmark_group("apart");

@@ -84,8 +84,10 @@ impl Peak {
     /// Looks every 5 ms from now on.
     #[must_use]
     pub fn watch() -> Self {
-        let (stop, anon) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (end, most) = (Arc::clone(&stop), Arc::clone(&anon));
+        let stop = Arc::new(AtomicBool::new(false));
+        let anon = Arc::new(AtomicU64::new(0));
+        let end = Arc::clone(&stop);
+        let most = Arc::clone(&anon);
         let thread = std::thread::spawn(move || {
             while !end.load(Ordering::Relaxed) {
                 most.fetch_max(memory().anon, Ordering::Relaxed);
@@ -110,7 +112,8 @@ mod tests {
 
     #[test]
     fn work_and_memory_show() {
-        let (before, peak) = (cpu(), Peak::watch());
+        let before = cpu();
+        let peak = Peak::watch();
         let bytes = vec![1_u8; 64 << 20];
         assert!(bytes.iter().map(|byte| u64::from(*byte)).sum::<u64>() == 64 << 20);
         assert!(memory().anon >= 64 << 20);

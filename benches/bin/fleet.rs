@@ -31,7 +31,9 @@ struct Plan {
 fn plan(args: &[String]) -> Option<Plan> {
     let mut args = args.iter();
     let rows = args.next()?.parse().ok()?;
-    let (mut shape, mut framed, mut remote_write) = (Shape::default(), None, None::<Sender>);
+    let mut shape = Shape::default();
+    let mut framed = None;
+    let mut remote_write = None::<Sender>;
     while let Some(option) = args.next() {
         let mut value = || args.next();
         match option.as_str() {
@@ -78,7 +80,8 @@ fn write(Plan { mut rows, shape, framed, remote_write }: Plan) -> io::Result<()>
     } else {
         Source::Lines(Box::new(Lines::new(shape)))
     };
-    let (mut body, mut out) = (Vec::new(), io::stdout().lock());
+    let mut body = Vec::new();
+    let mut out = io::stdout().lock();
     while rows > 0 {
         let some = rows.min(framed.unwrap_or(1_000));
         let points = source.fill(some, &mut body)?;

@@ -148,7 +148,8 @@ fn connect(addr: &str) -> io::Result<TcpStream> {
 /// Sends batches over the connection with this number until the time or the batches end.
 fn post(shared: &Shared<'_>, number: usize, mut stream: TcpStream) -> io::Result<()> {
     let Plan { addr, path, limit, every, again, report, headers, connections, .. } = shared.plan;
-    let (mut buffer, mut own) = (Vec::new(), Vec::new());
+    let mut buffer = Vec::new();
+    let mut own = Vec::new();
     // Evenly over the first interval, as senders that know nothing of each other.
     let mut due = every.map(|every| every.mul_f64(number as f64 / *connections as f64));
     while due.unwrap_or_else(|| shared.began.elapsed()) < *limit {
@@ -219,7 +220,8 @@ fn load(plan: &Plan) -> io::Result<()> {
         let rank = (latencies.len() * percent).div_ceil(100).max(1);
         latencies.get(rank - 1).map_or(0.0, |latency| latency.as_secs_f64() * 1e3)
     };
-    let (rows, errors) = (shared.rows.into_inner(), shared.errors.into_inner());
+    let rows = shared.rows.into_inner();
+    let errors = shared.errors.into_inner();
     println!(
         "rows={rows} errors={errors} seconds={seconds:.3} rows_per_s={:.0} p50_ms={:.1} p99_ms={:.1}",
         rows as f64 / seconds,

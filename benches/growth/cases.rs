@@ -51,8 +51,10 @@ impl Shape {
     pub fn lines(&self) -> impl Iterator<Item = String> {
         let Self { measurements, hosts, disks, fields, step, stagger, .. } = *self;
         (0..self.rows()).map(move |row| {
-            let (host, rest) = (row % hosts, row / hosts);
-            let (disk, rest) = (rest % disks, rest / disks);
+            let host = row % hosts;
+            let rest = row / hosts;
+            let disk = rest % disks;
+            let rest = rest / disks;
             let measurement = rest % measurements;
             let time = START + rest / measurements * step + host * stagger;
             let values = list(0..fields, ",", |field| format!("f{field}={}", (row + field) % 97));
@@ -196,7 +198,8 @@ fn of_merging(_: &Shape) -> Vec<Case> {
 fn of_terms(shape: &Shape) -> Vec<Case> {
     let terms = shape.hosts;
     let any_of = |hosts| list(hosts, " OR ", |host| format!("host = 'h{host}'"));
-    let (any, half) = (any_of(0..terms), any_of(0..terms / 2));
+    let any = any_of(0..terms);
+    let half = any_of(0..terms / 2);
     let pattern = format!("host =~ /^({})$/", list(0..terms, "|", |host| format!("h{host}")));
     let none = list(1..terms, " AND ", |host| format!("host != 'h{host}'"));
     let pairs = list(0..terms, " OR ", |host| format!("(host='h{host}' AND bus='b0')"));

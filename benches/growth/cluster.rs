@@ -80,7 +80,8 @@ impl Cluster {
         }
         let wait = format!("status --wait healthy --timeout 60s --members {}", setup.nodes);
         succeed(program.client_of(&nodes[0]).args(wait.split(' ')))?;
-        let (gateway, counts_folds) = (nodes[0].address, folds == FOLDED);
+        let gateway = nodes[0].address;
+        let counts_folds = folds == FOLDED;
         Ok(Self { gateway, counts_folds, nodes, counted: BTreeMap::new(), _program: program })
     }
 

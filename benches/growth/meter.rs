@@ -27,7 +27,8 @@ pub struct Cost {
 /// The processor time of a process so far. A child that has ended keeps it until it is waited for.
 #[allow(unsafe_code)]
 pub fn processor_time(pid: i32) -> Outcome<Duration> {
-    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    let mut clock = 0;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: both calls only write to the variables that they are given.
     let is_read = unsafe {
         libc::clock_getcpuclockid(pid, &mut clock) == 0
@@ -63,7 +64,8 @@ impl Meter {
         let added = memory_of(self.pid).anon.saturating_sub(self.before.bytes);
         self.cost.bytes = self.cost.bytes.max(added);
         if self.cost.time > LIMIT || self.began.elapsed() > PATIENCE {
-            let (time, waited) = (self.cost.time, self.began.elapsed());
+            let time = self.cost.time;
+            let waited = self.began.elapsed();
             return Err(
                 format!("given up after {waited:.0?} and {time:.0?} of processor time").into()
             );
@@ -73,12 +75,14 @@ impl Meter {
 
     /// Goes on until the process has used less than a twentieth of a core for this long. Idling does not count.
     pub fn until_idle(&mut self, quiet: Duration) -> Outcome {
-        let (mut busy, mut since) = (self.cost.time, Instant::now());
+        let mut busy = self.cost.time;
+        let mut since = Instant::now();
         while since.elapsed() < quiet {
             sleep(Duration::from_millis(1));
             self.sample()?;
             if self.cost.time - busy > quiet / 20 {
-                (busy, since) = (self.cost.time, Instant::now());
+                busy = self.cost.time;
+                since = Instant::now();
             }
         }
         // The quiet time can hold a job that was too small to be noticed. A second one shows what idling alone costs.

@@ -44,10 +44,11 @@ pub fn write(series: u64, time: u64) -> Outcome<Vec<u8>> {
     let sample =
         nested(2, &[&[1 << 3 | 1], &1_f64.to_le_bytes()[..], &number(2, time * 1000)].concat());
     let one = |at: u64| {
-        let (name, host) = (format!("p{}", at % 20), format!("h{}", at / 20));
+        let name = format!("p{}", at % 20);
+        let host = format!("h{}", at / 20);
         nested(1, &[label("__name__", name), label("host", host), sample.clone()].concat())
     };
-    Ok(Encoder::new().compress_vec(&Vec::from_iter((0..series).flat_map(one)))?)
+    Ok(Encoder::new().compress_vec(&(0..series).flat_map(one).collect::<Vec<_>>())?)
 }
 
 /// The samples in the answer to [`read`].

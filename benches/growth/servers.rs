@@ -135,7 +135,8 @@ impl Server {
         let [.., high, low] = std::process::id().to_be_bytes();
         let ip = Ipv4Addr::new(127, high % 250 + 1, low, STARTED.fetch_add(1, Ordering::Relaxed));
         let dir = tempfile::tempdir()?;
-        let (mut command, log) = (command(dir.path(), ip)?, File::create(dir.path().join("log"))?);
+        let mut command = command(dir.path(), ip)?;
+        let log = File::create(dir.path().join("log"))?;
         let process = Process(command.stdout(log.try_clone()?).stderr(log).spawn()?);
         let mut server = Self { process, address: Address(ip), command, dir };
         server.await_answer()?;
@@ -211,7 +212,8 @@ impl Address {
 
     /// The rows of all databases that meet a condition.
     pub fn count(self, shape: &Shape, condition: &str) -> Outcome<u64> {
-        let (text, mut count) = (format!("SELECT count(f0) FROM /./ WHERE {condition}"), 0);
+        let text = format!("SELECT count(f0) FROM /./ WHERE {condition}");
+        let mut count = 0;
         for database in 0..shape.databases {
             let counts = rows(&self.query(database, &text)?)?;
             count += counts.iter().filter_map(|row| row[1].as_u64()).sum::<u64>();
@@ -222,7 +224,8 @@ impl Address {
     pub fn fill(self, shape: &Shape) -> Outcome {
         for database in 0..shape.databases {
             self.query(database, &format!("CREATE DATABASE d{database} WITH SHARD DURATION 1d"))?;
-            let (path, mut lines) = (format!("/write?db=d{database}&precision=s"), shape.lines());
+            let path = format!("/write?db=d{database}&precision=s");
+            let mut lines = shape.lines();
             // A write of many new shards would take longer than its timeout.
             let batch = shape.rows().div_ceil(40).max(100).try_into()?;
             while let body = lines.by_ref().take(batch).collect::<String>()

@@ -72,7 +72,8 @@ impl Trail {
     fn steps(&self) -> impl Iterator<Item = (f64, String)> {
         self.costs.iter().zip(self.costs.iter().skip(1)).map(|((from, before), (to, after))| {
             let before = self.repeated.get(from).unwrap_or(before);
-            let (name, ratio) = (self.case.name, ratio(before.time, after.time));
+            let name = self.case.name;
+            let ratio = ratio(before.time, after.time);
             (ratio, format!("{name:<26}{ratio:>5.1}  {from}: {before} -> {to}: {after}"))
         })
     }
@@ -216,7 +217,8 @@ pub fn run(words: &[String]) -> Outcome {
     let mut wrong = 0;
     for walk in &options.walks {
         for &setup in &options.setups {
-            let (Walk { name, from, to, .. }, Setup { nodes, memory }) = (walk, setup);
+            let Walk { name, from, to, .. } = walk;
+            let Setup { nodes, memory } = setup;
             println!("\n{name} from {from} to {to}, --nodes {nodes} --memory {memory}");
             let mut cluster = Cluster::start(setup, Some(&walk.data))?;
             let trails = options.walk(walk, &walk.sizes(), &mut cluster, 0)?;

@@ -54,7 +54,7 @@ pub struct Walk {
 
 impl Walk {
     pub fn sizes(&self) -> Vec<u64> {
-        Vec::from_iter(tenths(self.from).take_while(|size| *size <= self.to))
+        tenths(self.from).take_while(|size| *size <= self.to).collect::<Vec<_>>()
     }
 }
 
@@ -159,7 +159,8 @@ fn remote_read(pattern: &str, seconds: u64, samples: u64) -> Outcome<Request> {
 /// The lines of some hosts of a measurement, at each of some seconds from the start.
 fn lines(name: &str, hosts: Range<u64>, seconds: impl Iterator<Item = u64>) -> String {
     let line = |second: u64, host: u64| {
-        let (rack, value) = (host % 4, (host + second) % 97);
+        let rack = host % 4;
+        let value = (host + second) % 97;
         format!("{name},host=h{host},rack=r{rack} value={value} {}\n", START + second)
     };
     seconds.flat_map(|second| hosts.clone().map(move |host| line(second, host))).collect()

@@ -22,7 +22,8 @@ pub(crate) async fn restart(plan: &Plan) -> Outcome<Line> {
     let live = Live::start(&world.client, &world.source, Some(RATE.min(peak / 2.0)));
     // Long enough for the folds and comparisons of the first load to end.
     sleep(plan.usual() * 3).await;
-    let (disk, begun) = (world.disk(), Instant::now());
+    let disk = world.disk();
+    let begun = Instant::now();
     world.restart_third().await;
     world.wait_compared().await?;
     let healthy = begun.elapsed();

@@ -55,7 +55,8 @@ impl Source {
         let first = self.next.fetch_add(1, Ordering::Relaxed) as usize * BATCH_ROWS;
         let mut filler = batch.fill(&self.layout);
         for row in first..first + BATCH_ROWS {
-            let (step, host) = (row / HOSTS, row % HOSTS);
+            let step = row / HOSTS;
+            let host = row % HOSTS;
             let values = self.table.values(step, host);
             filler.push(&self.series[host], self.table.time(step), values)?;
         }
@@ -105,7 +106,8 @@ impl Live {
     /// Writes so many rows a second, or as many as it can.
     pub(crate) fn start(client: &Client, source: &Arc<Source>, rate: Option<f64>) -> Self {
         let apart = Duration::from_secs_f64(rate.map_or(0.0, |rate| BATCH_ROWS as f64 / rate));
-        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
         for task in 0..TASKS {
             let turns = rate.map(|_| interval_at(Instant::now() + apart * task, apart * TASKS));
             tasks.spawn(write(client.clone(), Arc::clone(source), turns, stop.clone()));
@@ -141,7 +143,8 @@ async fn write(
     mut turns: Option<Interval>,
     stop: CancellationToken,
 ) -> Outcome<Written> {
-    let (mut batch, options) = (Batch::new(), WriteOptions::default());
+    let mut batch = Batch::new();
+    let options = WriteOptions::default();
     let mut written = Written::default();
     while !stop.is_cancelled() {
         source.fill(&mut batch)?;

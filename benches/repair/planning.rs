@@ -29,7 +29,8 @@ pub(crate) fn rebalance(line: Line, scale: Scale) -> Line {
     let took = begun.elapsed();
     let after = || plan.nodes.iter().map(|node| node.bytes_after);
     let least = after().sum::<u64>() / NODES * (NODES - NODES_BEFORE as u64);
-    let (emptiest, fullest) = (after().min().unwrap_or(0), after().max().unwrap_or(0));
+    let emptiest = after().min().unwrap_or(0);
+    let fullest = after().max().unwrap_or(0);
     line.count("shards", map.shards().count() as u64)
         .count("moves", plan.count)
         .figure("plan_s", took.as_secs_f64())
@@ -53,7 +54,8 @@ fn map(shards: u64) -> ClusterMap {
     let group = |(id, start): (u64, i64)| {
         let placed = placement::owners(&first, COPIES, id).into_iter().zip(id * width..);
         let shards = placed.map(|(owners, id)| Shard { id: ShardId(id), epoch: Epoch(1), owners });
-        let (id, shards) = (GroupId(id), shards.collect());
+        let id = GroupId(id);
+        let shards = shards.collect();
         Arc::new(Group { id, start, end: start + 1, shards, truncation: None })
     };
     let policy = Policy {

@@ -147,7 +147,8 @@ impl World {
 
     /// Has the third node get what it lacks of all that there is; the rows and bytes that it has got.
     pub(crate) async fn repair(&self) -> Outcome<(u64, u64)> {
-        let (shard, range) = (self.shard()?, RepairRange::default());
+        let shard = self.shard()?;
+        let range = RepairRange::default();
         let report = self.client.repair(shard, self.third()?, range, |_| {}).await?;
         if !report.unheard.is_empty() || report.done.rows == 0 {
             return Err(format!("nothing was repaired: {report:?}").into());
@@ -157,7 +158,8 @@ impl World {
 
     /// Marks what the third node lacks, and waits until the mark is over.
     pub(crate) async fn work_off(&self, lost: Lost) -> Outcome<Duration> {
-        let (shard, third) = (self.shard()?, self.third()?);
+        let shard = self.shard()?;
+        let third = self.third()?;
         let Lost { from, to, .. } = lost;
         let range = RepairRange { from, to, mode: RepairMode::Later, ..RepairRange::default() };
         let begun = Instant::now();

@@ -98,10 +98,13 @@ impl Engine {
     where
         F: Fn(usize) -> Option<Bytes> + Send + Sync + 'static,
     {
-        let (part, next) = (Arc::new(part), Arc::new(AtomicUsize::new(0)));
+        let part = Arc::new(part);
+        let next = Arc::new(AtomicUsize::new(0));
         let writers: Vec<_> = (0..IN_FLIGHT)
             .map(|_| {
-                let (engine, part, next) = (Arc::clone(self), Arc::clone(&part), Arc::clone(&next));
+                let engine = Arc::clone(self);
+                let part = Arc::clone(&part);
+                let next = Arc::clone(&next);
                 tokio::spawn(async move {
                     let mut written = 0;
                     while let Some(part) = part(next.fetch_add(1, Ordering::Relaxed)) {
@@ -151,7 +154,8 @@ fn open_journal(
     let durability = Durability::Commit;
     let directory = dir.join("journal");
     let home = JournalHome { directory, node: NodeId(1), salt: 7, applied, durability };
-    let (config, disk) = (JournalConfig::default(), Arc::new(SystemDisk));
+    let config = JournalConfig::default();
+    let disk = Arc::new(SystemDisk);
     let opened = Journal::open(config, home, disk, Executor::Thread, sink, recovered);
     opened.expect("the journal can be opened").0
 }

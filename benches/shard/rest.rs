@@ -43,7 +43,8 @@ pub(crate) fn parent(plan: &Plan, summary: &mut Summary) -> String {
         let args = [HOSTS.to_string(), reports.to_string()];
         let [hosts, reports] = args;
         for _ in 0..plan.runs {
-            let (hosts, reports) = (hosts.clone(), reports.clone());
+            let hosts = hosts.clone();
+            let reports = reports.clone();
             plan.child(summary, &["rest".into(), path.clone(), name.into(), hosts, reports]);
             plan.child(summary, &["scan".into(), path.clone(), name.into()]);
             std::fs::remove_dir_all(&dir).expect("the data was written here");
@@ -80,7 +81,9 @@ pub(crate) async fn write(dir: &Path, values: &str, hosts: usize, reports: usize
     let rows = (hosts * reports) as u64;
     assert_eq!(spool.len() * BATCH_ROWS, hosts * reports);
     let engine = Arc::new(Engine::open(dir, Config::default(), true));
-    let (began, cpu_began, peak) = (Instant::now(), cpu(), Peak::watch());
+    let began = Instant::now();
+    let cpu_began = cpu();
+    let peak = Peak::watch();
     let source = Arc::clone(&spool);
     engine.write_all(move |at| (at < source.len()).then(|| source.part(at))).await;
     engine.flush(SHARD).await;
@@ -125,7 +128,8 @@ pub(crate) async fn write(dir: &Path, values: &str, hosts: usize, reports: usize
 
 /// The processor time of a dense pass that stores no digests, on a copy of the idle shard.
 async fn dense_without_digests(dir: &Path) -> Duration {
-    let (root, shard) = (dir.with_extension("copy"), SHARD.to_string());
+    let root = dir.with_extension("copy");
+    let shard = SHARD.to_string();
     fs::create_dir_all(root.join(&shard)).expect("the directory can be made");
     for name in ["format", "data.mdb"] {
         let from = dir.join("shards").join(&shard).join(name);
@@ -157,9 +161,11 @@ pub(crate) async fn scan(dir: &Path, values: &str) {
     ];
     for (what, work) in works {
         let peak = Peak::watch();
-        let (began, cpu_began) = (Instant::now(), thread_cpu());
+        let began = Instant::now();
+        let cpu_began = thread_cpu();
         let cells = work();
-        let (took, used) = (began.elapsed(), thread_cpu() - cpu_began);
+        let took = began.elapsed();
+        let used = thread_cpu() - cpu_began;
         let line = Line::new("scan").case("values", values).case("what", what);
         let line = line
             .figure("values_s_core", cells as f64 / used.as_secs_f64())

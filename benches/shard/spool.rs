@@ -43,7 +43,9 @@ pub(crate) struct Spool {
 impl Spool {
     pub(crate) fn open(path: &Path) -> Self {
         let mut file = File::open(path).expect("the load was made");
-        let (mut places, mut at, mut length) = (Vec::new(), 0, [0; 4]);
+        let mut places = Vec::new();
+        let mut at = 0;
+        let mut length = [0; 4];
         while file.read_exact(&mut length).is_ok() {
             let length = u32::from_le_bytes(length);
             places.push((at + 4, length as usize));

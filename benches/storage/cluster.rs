@@ -123,7 +123,8 @@ impl World {
     pub(crate) async fn restart(&mut self, id: NodeId) -> Outcome<()> {
         let addr = self.member(id)?.addr;
         let mode = StartMode::Restart;
-        let (hosts, authority) = (&self.hosts, &self.authority);
+        let hosts = &self.hosts;
+        let authority = &self.authority;
         let node = launch(hosts, authority, &self.root, id, addr, mode).await?;
         self.member(id)?.node = Some(node);
         Ok(())
