@@ -50,7 +50,7 @@ def rates(runs: list[Run], titles: dict[str, str], unit: str) -> str:
         cost = median(runs, system, of=lambda it: 1e6 * it["server_cpu_s"] / it["rows"])
         return [titles[system], rate, *map(number, [median(runs, system, "p99_ms"), cost, median(runs, system, "server_anon_mib")])]
 
-    head = ["system", f"{unit}s/s", "p99, ms", f"processor, µs for a {unit}", "memory, MiB"]
+    head = ["system", f"{unit}s/s", "p99, ms", f"CPU, µs for a {unit}", "memory, MiB"]
     return table(head, (row(system) for system in titles if system in runs[0]))
 
 
@@ -59,7 +59,7 @@ def disk(runs: list[Run], titles: dict[str, str]) -> str:
         size = median(runs, system, of=lambda it: it["disk_bytes"] / it["rows"] / VALUES_PER_ROW)
         return [titles[system], f"{size:.2f}", *(number(median(runs, system, key)) for key in ("server_cpu_s", "server_anon_mib"))]
 
-    return table(["system", "bytes for a value", "processor, s", "memory, MiB"], (row(system) for system in titles if system in runs[0]))
+    return table(["system", "bytes for a value", "CPU, s", "memory, MiB"], (row(system) for system in titles if system in runs[0]))
 
 
 def writes(part: str, runs: list[Run], titles: dict[str, str]) -> str:
@@ -71,13 +71,13 @@ def native(runs: list[Run]) -> str:
         "rows/s": lambda it: it["rows_per_s"],
         "p50, ms": lambda it: it["ack_p50_ms"],
         "p99, ms": lambda it: it["ack_p99_ms"],
-        "processor of a node, µs for a row": lambda it: 1e6 * it["cpu_s"] / it["rows"],
+        "CPU of a node, µs for a row": lambda it: 1e6 * it["cpu_s"] / it["rows"],
         "bytes sent for a row": lambda it: it["wire_bytes_per_value"] * VALUES_PER_ROW,
         "memory of a node, MiB": lambda it: it["anon_mb"] * 1e6 / 2**20,
     }
     # Runs that an earlier version has saved lack the client's time.
     if all("client_cpu_s" in load for run in runs for load in run.values()):
-        columns["processor of the client, µs for a row"] = lambda load: 1e6 * load["client_cpu_s"] / load["rows"]
+        columns["CPU of the client, µs for a row"] = lambda load: 1e6 * load["client_cpu_s"] / load["rows"]
     return table(["load", *columns], ([case, *(number(median(runs, case, of=of)) for of in columns.values())] for case in runs[0]))
 
 
@@ -89,7 +89,7 @@ def columns(own: dict[str, str], titles: dict[str, str], measured: Iterable[str]
 def remote_write(runs: list[Run], titles: dict[str, str]) -> str:
     systems = columns({}, titles, next(iter(runs[0].values())))
     rows = ([load, *(number(median(runs, load, system)) for system in systems)] for load in runs[0])
-    return table(["processor, µs for a sample", *systems.values()], rows)
+    return table(["CPU, µs for a sample", *systems.values()], rows)
 
 
 def queries(runs: list[Run], titles: dict[str, str]) -> dict[str, str]:

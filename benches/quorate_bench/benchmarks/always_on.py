@@ -1,4 +1,4 @@
-"""Measures what a small home's server writes to its card, and its processor time without requests.
+"""Measures what a small home's server writes to its card, and its CPU time without requests.
 
 Invariant: each measured server has an ext4 file system of its own, whose device also counts that file system's journal. Logs lie elsewhere.
 """
@@ -18,7 +18,7 @@ from ..harness.meter import processor_seconds
 from ..harness.process import check, execute, retry
 from ..harness.setup import NODES, PEERS, Setup, positive
 
-SUMMARY = "the bytes that a small home writes to its card, and the processor time of an idle server"
+SUMMARY = "the bytes that a small home writes to its card, and the CPU time of an idle server"
 SENSORS = 50
 # The steps of ten seconds between two requests. An idle server gets only the first one.
 LOADS = {"a request every 10 s": 1, "a request every minute": 6, "no requests": 10**9}
@@ -61,7 +61,7 @@ def on_card(setup: Setup, name: str) -> Iterator[tuple[System, Path]]:
 
 
 def spent(system: System, mounted: Path) -> tuple[int, float]:
-    """The bytes that the first server's card has got so far, and that server's processor time."""
+    """The bytes that the first server's card has got so far, and that server's CPU time."""
     device = mounted.stat().st_dev
     sectors = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6]
     return 512 * int(sectors), processor_seconds(system.pids[:1])
@@ -97,7 +97,7 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
             if (step + 1) % WRITEBACK == 0:
                 execute("sync", "--file-system", *(mounted for _, mounted in servers.values()))
         after = {key: spent(*server) for key, server in servers.items()}
-        for at, (head, factor) in enumerate({"MB to the card in an hour": 3_600 / 1e6, "processor, ms in a second": 1e3}.items()):
+        for at, (head, factor) in enumerate({"MB to the card in an hour": 3_600 / 1e6, "CPU, ms in a second": 1e3}.items()):
             cells = {key: tables.number(factor * (after[key][at] - before[key][at]) / counted / pause) for key in servers}
             print(tables.table([head, *titles.values()], ([load, *(cells[load, name] for name in titles)] for load in LOADS)), end="\n\n")
         for (load, _), (system, _) in servers.items():

@@ -1,6 +1,6 @@
-"""What Grafana and Telegraf cost as people run them: refreshes, variables, panels of real senders' times, and packed writes.
+"""What Grafana and Telegraf cost as people run them: refreshes, variables, panels of real senders' times, and compressed writes.
 
-Invariant: all systems get the same rows, take turns, and must give the same answers. Processor time is that of all their processes.
+Invariant: all systems get the same rows, take turns, and must give the same answers. CPU time is that of all their processes.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from ..loads.questions import DAY, HOUR, Answers, Question, Reader, between, win
 from ..loads.stages import PRIORITIES
 from ..tables import TITLES, number, print_table
 
-SUMMARY = "the processor time of a dashboard's refreshes and variables, of panels over regular and irregular times, and of packed writes"
+SUMMARY = "the CPU time of a dashboard's refreshes and variables, of panels over regular and irregular times, and of compressed writes"
 COLUMNS = {"http": "one node", "three": "three nodes", "vm": TITLES["vm"], "influx": TITLES["influx"]}
 WEEK = 7 * DAY
 GZIP = {"Accept-Encoding": "gzip"}
@@ -213,7 +213,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(setup: Setup, arguments: argparse.Namespace) -> None:
-    print("The cells are median milliseconds of processor time.")
+    print("The cells are median milliseconds of CPU time.")
     for measure, head, wanted, dense_idle_ms in (PARTS[part] for part in arguments.parts):
         names = [name for name in wanted if name in ("http", *setup.pick(["three"], []), *setup.peers)]
         # These settings only bring the loaded rows to where they would be after weeks of live writes.

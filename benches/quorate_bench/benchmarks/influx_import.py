@@ -16,7 +16,7 @@ from ..harness.setup import Setup
 from ..loads.shape_data import lines
 from ..tables import number, print_table
 
-SUMMARY = "the memory and the processor time that an import costs InfluxDB"
+SUMMARY = "the memory and the CPU time that an import costs InfluxDB"
 INDEXES = ["inmem", "tsi1"]
 # The measurements, and the series of each.
 SHAPES = {
@@ -29,7 +29,7 @@ POINTS = 10
 
 
 def burden(setup: Setup, index: str, measurements: int, series: int) -> tuple[float, float]:
-    """The added MB and the processor seconds."""
+    """The added MB and the CPU seconds."""
     settings = {InfluxDb.SNAPSHOT: "1s", "data.index-version": index}
     with setup.peer("influx", settings) as influx, setup.cluster({}) as cluster:
         keys = ((f"m{name},dc=d{host % 10},host=h{host}", host) for name in range(measurements) for host in range(series))
@@ -61,5 +61,5 @@ def run(setup: Setup, _: argparse.Namespace) -> None:
         added, seconds = zip(*(burden(setup, index, *shape) for index in indexes), strict=True)
         return [name, *map(number, [*added, *seconds])]
 
-    head = ["data", *(f"{what}, `{index}`" for what in ("added MB", "processor seconds") for index in indexes)]
+    head = ["data", *(f"{what}, `{index}`" for what in ("added MB", "CPU seconds") for index in indexes)]
     print_table(head, (row(*it) for it in setup.pick(SHAPES, {"4 series": (2, 2)}).items()))

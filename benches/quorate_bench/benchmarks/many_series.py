@@ -21,7 +21,7 @@ from ..loads.fleet import BATCH_ROWS, START
 from ..loads.questions import HOUR, between
 from ..tables import print_table
 
-SUMMARY = "the processor time, the memory and the disk of one node with 10 million series"
+SUMMARY = "the CPU time, the memory and the disk of one node with 10 million series"
 WRITERS = 2
 
 
@@ -118,4 +118,4 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
     with setup.cluster({"memory": arguments.memory, "shard.max_series_per_database": series, **setup.compaction(NEVER_MS)}) as cluster:
         measured = phases(setup, cluster, series)
         cells = ([name, f"{it.processor_seconds:.0f}", str(it.bytes // MIB), f"{cluster.size() / 1e9:.1f}"] for name, it in measured)
-        print_table(["phase", "processor, s", "highest anonymous memory, MiB", "shard, GB"], cells)
+        print_table(["phase", "CPU, s", "highest anonymous memory, MiB", "shard, GB"], cells)

@@ -1,6 +1,6 @@
 """What the panels of dashboards cost: many series and windows, many measurements, long ranges, and a flood of writes.
 
-Invariant: each part gives a new server of every system the same rows, and the answers must agree. Processor time is that of all
+Invariant: each part gives a new server of every system the same rows, and the answers must agree. CPU time is that of all
 processes of a system. The servers are loaded once, and all rounds at rest come before those of the flood.
 """
 
@@ -28,7 +28,7 @@ from ..loads.fleet import REPORT_SECONDS, START
 from ..loads.questions import DAY, HOUR, Answers, Question, Reader, between, some_hosts, windows
 from ..tables import Run
 
-SUMMARY = "the processor time of panels over many series, many measurements and long ranges, and a panel beside a flood"
+SUMMARY = "the CPU time of panels over many series, many measurements and long ranges, and a panel beside a flood"
 # The reports of each host that are loaded, and the further ones that each flood repeats.
 REPORTS, FLOOD_REPORTS, FLOOD_WRITERS = 500, 100, 4
 END = (START + REPORTS * REPORT_SECONDS) // 60 * 60
@@ -45,7 +45,7 @@ class Panels:
 
 
 def costs(setup: Setup, system: System, questions: dict[str, Question]) -> Iterator[tuple[str, list[float], float]]:
-    """The title, the values and the median processor time of each question. The first answer only warms the system up."""
+    """The title, the values and the median CPU time of each question. The first answer only warms the system up."""
     reader = Reader(system)
     for title, question in questions.items():
         values = reader.values(question)

@@ -73,7 +73,7 @@ def other_rows(days: int, series: int) -> Iterator[str]:
 
 
 def medians(system: System, asked: Questions, seconds: float) -> Run:
-    """For each question: the median time, the mean processor time of the system, and its memory after the last answer.
+    """For each question: the median time, the mean CPU time of the system, and its memory after the last answer.
 
     A question is repeated for so many seconds, and for up to twice as long while it has had fewer than five answers.
     """

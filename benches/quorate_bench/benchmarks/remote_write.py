@@ -1,4 +1,4 @@
-"""Measures the processor time of Prometheus remote write with the metric names of a real exporter.
+"""Measures the CPU time of Prometheus remote write with the metric names of a real exporter.
 
 Invariant: all servers get identical requests, one at a time and in turn, and their time includes all compaction.
 """
@@ -14,7 +14,7 @@ from ..loads.shape_data import Shape, scrapes
 from ..loads.stages import load_and_finish
 from ..tables import Run
 
-SUMMARY = "the processor time for a sample of remote write, with 250 metric names"
+SUMMARY = "the CPU time for a sample of remote write, with 250 metric names"
 # The targets, the scrapes of each, and the samples in a request.
 LOADS = [(3, 1_400, 500), (25, 400, 2_000)]
 

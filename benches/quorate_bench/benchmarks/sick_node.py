@@ -214,7 +214,7 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
     roles = [arguments.role] if arguments.role else ROLES[:1] if setup.is_tiny else ROLES
     begin, end = (0, 2) if setup.is_tiny else (GRACE_SECONDS, GRACE_SECONDS + arguments.seconds)
     cases = [Case(name, role, setup.quorate, setup.logs, begin, end) for name in names for role in roles]
-    # Clusters that began together would also check their passwords together, and wait for a processor.
+    # Clusters that began together would also check their passwords together, and wait for a core.
     delays = [7.5 * number if number < arguments.jobs else 0 for number in range(len(cases))]
     machine = Machine()
     with ThreadPoolExecutor(arguments.jobs) as threads:

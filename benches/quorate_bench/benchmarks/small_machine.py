@@ -92,4 +92,4 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
     with setup.cluster({"memory": "256MiB", **setup.compaction(10_000)}) as cluster:
         measured = phases(setup, cluster, hosts, hosts * reports)
         cells = ([name, f"{it.seconds:.0f}", f"{it.processor_seconds:.0f}", str(it.bytes // MIB)] for name, it in measured)
-        print_table(["phase", "elapsed, s", "processor, s", "highest anonymous memory, MiB"], cells)
+        print_table(["phase", "elapsed, s", "CPU, s", "highest anonymous memory, MiB"], cells)

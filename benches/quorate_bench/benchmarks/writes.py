@@ -1,6 +1,6 @@
 """Sends the same requests to one node and to its peers, and measures their rates, their costs and their disks.
 
-Invariant: the requests are in memory before the clock starts, and none may fail. Processor time counts until the server is idle,
+Invariant: the requests are in memory before the clock starts, and none may fail. CPU time counts until the server is idle,
 so it includes all compaction that the load has caused.
 """
 

@@ -1,4 +1,4 @@
-"""Measures years of a small home on one node and on three: the processor time of a long panel, and the disk.
+"""Measures years of a small home on one node and on three: the CPU time of a long panel, and the disk.
 
 The same lines arrive live under a stepped clock, by the import, and from a file, because each way chooses its own shard groups.
 Invariants: every cluster gives the answers of InfluxDB. Its panel is measured under the real clock, in turn with InfluxDB's.
@@ -30,7 +30,7 @@ from ..loads import stages
 from ..loads.shape_data import START, WEEK, home, lines
 from ..tables import number, print_table
 
-SUMMARY = "the processor time and the disk for years of a small home, by the way in which its data has arrived"
+SUMMARY = "the CPU time and the disk for years of a small home, by the way in which its data has arrived"
 NS, DAY = 10**9, 86_400
 END = START + WEEK
 ARRIVALS = ["live", "import", "file"]
@@ -142,7 +142,7 @@ def cells(system: System, statement: str) -> list[float]:
 
 
 def panel_ms(setup: Setup, systems: list[System], panel: str) -> list[float]:
-    """The median processor time of each system, over rounds in which they take turns."""
+    """The median CPU time of each system, over rounds in which they take turns."""
     target, repeats = "/query?" + urlencode({"db": "bench", "epoch": "ms", "q": panel}), setup.pick(8, 1)
     rounds: list[list[float]] = [[] for _ in systems]
     for _ in range(setup.pick(7, 1)):
@@ -225,5 +225,5 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
         return Case("recording", sorted(recorded, key=time_of), arrivals, [1])
 
     print("The ratios to InfluxDB are in brackets. The disk is that of one node.\n")
-    head = ["data", "system", "groups", "bytes for a line, open", "finished", "file lengths", "panel, processor ms", "InfluxDB beside it"]
+    head = ["data", "system", "groups", "bytes for a line, open", "finished", "file lengths", "panel, CPU ms", "InfluxDB beside it"]
     print_table(head, (row for part in parts for row in rows(setup, case(part))))

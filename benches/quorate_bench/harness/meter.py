@@ -1,4 +1,4 @@
-"""Measures how long calls take, and what processes cost in processor time, memory and disk.
+"""Measures how long calls take, and what processes cost in CPU time, memory and disk.
 
 Invariant: memory is anonymous memory, which leaves out the page cache. The calls of `play` begin on a schedule, whether or not
 earlier ones have ended, so a call that hangs hides no later one.
@@ -76,7 +76,7 @@ def seconds_of(action: Callable[[], object]) -> float:
 
 
 def processor_seconds(pids: Iterable[int]) -> float:
-    """The processor time of all threads of these processes so far."""
+    """The CPU time of all threads of these processes so far."""
     # Linux derives the id of that clock from the process's. It is finer than the ticks in /proc.
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
@@ -84,7 +84,7 @@ def processor_seconds(pids: Iterable[int]) -> float:
 def rest(pids: list[int], seconds: int, share: float = 0.05, patience: int = 3_600, tell: Callable[[int], None] | None = None) -> float:
     """Waits until the processes have used less than a share of a core in each of so many seconds, or until the patience ends.
 
-    Returns their processor time before those seconds. After each second, `tell` learns how many have been quiet.
+    Returns their CPU time before those seconds. After each second, `tell` learns how many have been quiet.
     """
     readings = [processor_seconds(pids)]
     for _ in range(patience):
@@ -107,7 +107,7 @@ def memory_bytes(pid: int) -> int:
 
 
 class Usage:
-    """The time of a `with` block, and the processor time and the most memory of a program in it.
+    """The time of a `with` block, and the CPU time and the most memory of a program in it.
 
     If the program is restarted, both are those of its last process.
     """
@@ -160,7 +160,7 @@ def hardware() -> str:
 
 
 class Machine:
-    """The use of all processors since this object was made."""
+    """The use of all cores since this object was made."""
 
     def __init__(self) -> None:
         self.begun, self.before = time.monotonic(), self.ticks()
@@ -172,4 +172,4 @@ class Machine:
     def describe(self) -> str:
         spent = [now - before for now, before in zip(self.ticks(), self.before, strict=True)]
         idle = (spent[3] + spent[4]) / max(1, sum(spent))
-        return f"The run took {time.monotonic() - self.begun:.0f} s, and the processors were {100 * (1 - idle):.0f} % busy."
+        return f"The run took {time.monotonic() - self.begun:.0f} s, and the cores were {100 * (1 - idle):.0f} % busy."

@@ -23,7 +23,7 @@ OPEN_INFLUX = {InfluxDb.SNAPSHOT: "8s", InfluxDb.COMPACTION: "24h"}
 
 @dataclass(frozen=True)
 class Cost:
-    """The bytes on disk after a stage, and the processor time that the stage took."""
+    """The bytes on disk after a stage, and the CPU time that the stage took."""
 
     bytes: int
     seconds: float

@@ -71,7 +71,7 @@ class Workload:
         complete(len(self.cluster.command(*words, seconds=self.gateway.seconds).splitlines()))
 
     def flood(self) -> None:
-        """Writes 16 kB that do not compress. They are strings, which fill a link with little processor time."""
+        """Writes 16 kB that do not compress. They are strings, which fill a link with little CPU time."""
         self.gateway.write("flood", "".join(f'bulk,host=h{host} text="{random.randbytes(400).hex()}"\n' for host in range(40)))
 
     def check_copies(self) -> None:
