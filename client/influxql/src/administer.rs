@@ -60,7 +60,13 @@ impl Engine {
                 let name = name.clone();
                 let database = database.clone();
                 // In a cluster without queries, the command would only keep nodes of earlier versions from returning.
-                if self.cluster()?.admin().definitions().await?.queries().any(|it| it.name == name)
+                if self
+                    .cluster()?
+                    .admin()
+                    .definitions()
+                    .await?
+                    .queries()
+                    .any(|query| query.name == name)
                 {
                     define(self.cluster()?, Edit::DropQuery { name, database }).await?;
                 }
@@ -86,7 +92,7 @@ impl Engine {
                     .definitions()
                     .await?
                     .subscriptions()
-                    .any(|it| it.name == name)
+                    .any(|subscription| subscription.name == name)
                 {
                     return Err(Error::statement("subscription not found"));
                 }

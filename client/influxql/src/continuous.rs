@@ -149,10 +149,10 @@ impl Query {
     #[doc(hidden)]
     #[must_use]
     pub fn reads(&self, place: (&str, &str), measurement: &str, field: Option<&str>) -> bool {
-        self.lineage.origins.iter().any(|it| {
-            (&*it.place.0, &*it.place.1) == place
-                && it.name.matches(measurement)
-                && field.is_none_or(|field| it.may_use(field))
+        self.lineage.origins.iter().any(|origin| {
+            (&*origin.place.0, &*origin.place.1) == place
+                && origin.name.matches(measurement)
+                && field.is_none_or(|field| origin.may_use(field))
         })
     }
 
@@ -215,8 +215,9 @@ impl Query {
     pub fn first_unexpired(&self, map: &ClusterMap, now: i64) -> i64 {
         let edges = self.sources().filter_map(|place| find(map, place)).flat_map(|(_, policy)| {
             // The retention may have been shorter.
-            let gone = policy.deleted.iter().filter(|it| it.reason == DeleteReason::Expired);
-            gone.map(|it| it.end)
+            let gone =
+                policy.deleted.iter().filter(|tombstone| tombstone.reason == DeleteReason::Expired);
+            gone.map(|tombstone| tombstone.end)
                 .chain((policy.duration > 0).then(|| now.saturating_sub_unsigned(policy.duration)))
         });
         edges
@@ -252,7 +253,7 @@ impl Query {
     pub fn first_window(&self, map: &ClusterMap, from: i64) -> i64 {
         let read = self.schedule.read_by(moment(from), true).start;
         let starts = self.sources().filter_map(|place| {
-            Some(find(map, place)?.1.groups.iter().find(|it| it.end > read)?.start)
+            Some(find(map, place)?.1.groups.iter().find(|group| group.end > read)?.start)
         });
         starts.min().map_or(i64::MAX, |start| self.schedule.affected(moment(start)).start).max(from)
     }
@@ -292,14 +293,14 @@ impl Relations {
             .iter()
             .map(|query| {
                 let near = query.sources().filter_map(|place| writers.get(place)).flatten();
-                Vec::from_iter(near.copied().filter(|at| queries[*at].feeds(query)))
+                near.copied().filter(|at| queries[*at].feeds(query)).collect::<Vec<_>>()
             })
             .collect();
         let relations = |(at, query): (usize, &&Query)| {
             let mut reached = BTreeSet::new();
             let mut open = vec![at];
             while let Some(next) = open.pop().filter(|_| !reached.contains(&at)) {
-                open.extend(upstream[next].iter().filter(|it| reached.insert(**it)));
+                open.extend(upstream[next].iter().filter(|feeder| reached.insert(**feeder)));
             }
             let reads_itself = reached.contains(&at);
             let unrepeatable =
@@ -333,12 +334,12 @@ fn signed(ns: u64) -> i64 {
 /// Whether a statement has one of these functions as a whole column, so that the function decides the rows.
 fn calls(select: &Select, names: &[&str]) -> bool {
     let is_one =
-        |it: &Expr| matches!(it, Expr::Call { name, .. } if names.contains(&name.as_str()));
+        |expr: &Expr| matches!(expr, Expr::Call { name, .. } if names.contains(&name.as_str()));
     select.fields.iter().any(|field| is_one(&field.expr))
 }
 
 fn samples(select: &Select) -> bool {
-    let is_sample = |it: &Expr| matches!(it, Expr::Call { name, .. } if name == "sample");
+    let is_sample = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if name == "sample");
     select.fields.iter().any(|field| field.expr.find(&is_sample).is_some())
         || select.from.iter().any(|input| matches!(input, Input::Subquery(inner) if samples(inner)))
 }

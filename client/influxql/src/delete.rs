@@ -108,10 +108,12 @@ async fn check(
     }
     let drops = statement.condition.is_none() && policy.is_none();
     let has_names = drops || !measurements::is_all(&statement.from);
-    let names = has_names.then(|| measurements.iter().map(|it| it.name.clone()).collect());
+    let names = has_names
+        .then(|| measurements.iter().map(|measurement| measurement.name.clone()).collect());
     let checked = Checked { query, names, drops };
     let condition = statement.condition.as_ref();
-    if let Some(time) = condition.and_then(|it| plan::doubtful_time(it, context.now)) {
+    if let Some(time) = condition.and_then(|condition| plan::doubtful_time(condition, context.now))
+    {
         check_start(client, &checked, time).await?;
     }
     Ok(Some(checked))
@@ -186,7 +188,7 @@ fn filter(
 /// Whether an expression is a comparison without a name, which holds for all points or for none.
 fn compares_literals(expr: &Expr) -> bool {
     matches!(expr, Expr::Binary { op, .. } if op.compares())
-        && expr.find(&|it| matches!(it, Expr::Name { .. })).is_none()
+        && expr.find(&|node| matches!(node, Expr::Name { .. })).is_none()
 }
 
 /// Whether an expression compares a tag with another name or a number, or by order. Its author has meant something else.

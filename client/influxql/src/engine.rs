@@ -426,7 +426,8 @@ impl Engine {
             }
             Statement::ShowDatabases => only(catalog::databases(&*self.map().await?, &context)),
             Statement::ShowPolicies { database } => {
-                let (map, mut known) = (self.map().await?, Definitions::default());
+                let map = self.map().await?;
+                let mut known = Definitions::default();
                 if let Some(client) = &self.client
                     && map.active_nodes().count() < manage::DEFAULT_COPIES as usize
                 {

@@ -186,11 +186,13 @@ pub(crate) fn evaluate<'a>(
     Ok(answers.collect())
 }
 
-pub(crate) fn rows_of((key, content): (Bytes, Content)) -> Option<(Bytes, Rows)> {
+pub(crate) fn rows_of(answer: (Bytes, Content)) -> Option<(Bytes, Rows)> {
+    let (key, content) = answer;
     if let Content::Rows(rows) = content { Some((key, rows)) } else { None }
 }
 
-pub(crate) fn windows_of((key, content): (Bytes, Content)) -> Option<SeriesWindows> {
+pub(crate) fn windows_of(answer: (Bytes, Content)) -> Option<SeriesWindows> {
+    let (key, content) = answer;
     if let Content::Windows(fields) = content { Some(SeriesWindows { key, fields }) } else { None }
 }
 
@@ -236,7 +238,9 @@ impl Store {
 
     /// Adds a shard group for a time, unless there is one. Planning looks at the groups to see where data may be.
     fn cover(&mut self, policy: PolicyId, time: i64) {
-        if let Some(policy) = self.map.policy_mut(policy).filter(|it| it.group_at(time).is_none()) {
+        if let Some(policy) =
+            self.map.policy_mut(policy).filter(|policy| policy.group_at(time).is_none())
+        {
             let (start, end) = policy.new_group_at(time);
             let group = Group {
                 id: GroupId(self.points),

@@ -62,13 +62,14 @@ impl Owner {
     ) -> Result<(), Error> {
         let name = &self.name;
         let mut users = known.users().map(|user| &user.rights);
-        let Some(user) = users.find(|it| it.name == *name && it.at_ns == self.created_ns) else {
+        let Some(user) = users.find(|user| user.name == *name && user.at_ns == self.created_ns)
+        else {
             return Err(Error::statement(format!(
                 "its owner, user {name:?}, no longer exists; drop the query, and create it again"
             )));
         };
         needs.iter().try_for_each(|Need { role, database }| {
-            let access = map.database_named(database).map_or(user.all, |it| user.access(it.id));
+            let access = map.database_named(database).map_or(user.all, |database| user.access(database.id));
             let (may, what) = match role {
                 Role::Read => (access.read, "read"),
                 _ => (access.write, "write to"),

@@ -83,8 +83,9 @@ pub(crate) fn series_filter(
     now: i64,
 ) -> Result<(Range<i64>, Option<Condition>), Error> {
     let (times, parts) = series_parts(condition, now)?;
-    let pushed =
-        parts.iter().map(|it| condition::pushed(&it.expr, &as_tag).ok_or_else(|| no_test(it)));
+    let pushed = parts
+        .iter()
+        .map(|part| condition::pushed(&part.expr, &as_tag).ok_or_else(|| no_test(part)));
     Ok((times, pushed.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Condition::and)))
 }
 

@@ -188,8 +188,9 @@ impl Query {
         };
         match parse_commands(&text, &bound) {
             Ok(commands) => {
-                let statements =
-                    commands.into_iter().map(move |it| engine.execute_counted(&it, &context));
+                let statements = commands
+                    .into_iter()
+                    .map(move |command| engine.execute_counted(&command, &context));
                 watch::watched(statements, wanted, span, deadline)
             }
             Err(error) => {

@@ -75,11 +75,12 @@ impl Statement {
 fn needs_of(named: Vec<(Role, Option<&str>)>, default: Option<&str>) -> Vec<Need> {
     // Thousands of sources may stand for one long default, so repeats go before it is filled in.
     let named = BTreeSet::from_iter(named);
-    let default = default.filter(|it| !it.is_empty());
+    let default = default.filter(|name| !name.is_empty());
     let need = |(role, database): (Role, Option<&str>)| {
         Some(Need { role, database: database.or(default)?.to_owned() })
     };
-    Vec::from_iter(named.into_iter().filter_map(need).collect::<BTreeSet<Need>>())
+    let needs: BTreeSet<Need> = named.into_iter().filter_map(need).collect();
+    needs.into_iter().collect()
 }
 
 impl Command {
@@ -103,8 +104,10 @@ impl Command {
     /// [needs](ContinuousQuery::needs), and must get an [owner](crate::Context::owner).
     pub fn managed_database<'a>(&'a self, default: Option<&'a str>) -> Option<&'a str> {
         match self {
-            Self::Statement(Statement::Delete(it)) if it.kind != DeleteKind::Measurement => {
-                default.filter(|it| !it.is_empty())
+            Self::Statement(Statement::Delete(delete))
+                if delete.kind != DeleteKind::Measurement =>
+            {
+                default.filter(|name| !name.is_empty())
             }
             Self::Statement(Statement::Manage(Manage {
                 database,
@@ -138,9 +141,11 @@ impl ContinuousQuery {
     pub fn needs(&self) -> Vec<Need> {
         let mut named = vec![(Role::Read, None), (Role::Write, None)];
         self.select.name_databases(&mut named);
-        let named = named.into_iter().map(|(role, it)| (role, it.unwrap_or(&self.database)));
+        let named =
+            named.into_iter().map(|(role, database)| (role, database.unwrap_or(&self.database)));
         let need = |(role, database): (Role, &str)| Need { role, database: database.to_owned() };
-        BTreeSet::from_iter(named).into_iter().map(need).collect()
+        let named: BTreeSet<_> = named.collect();
+        named.into_iter().map(need).collect()
     }
 }
 
@@ -204,7 +209,7 @@ mod tests {
             let statement = parse(text, &Bound::default()).unwrap().remove(0);
             let found = statement.needs(Some("own"));
             let found: Vec<_> =
-                found.iter().map(|it| format!("{:?} {}", it.role, it.database)).collect();
+                found.iter().map(|need| format!("{:?} {}", need.role, need.database)).collect();
             assert_eq!(found.join(", "), needs, "{text}");
             assert_eq!((statement.changes(), statement.needs_post()), (changes, post), "{text}");
         }

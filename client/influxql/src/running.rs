@@ -42,11 +42,14 @@ struct State {
 }
 
 /// Takes a query off the list when it is dropped.
-struct Listed(Running, u64);
+struct Listed {
+    running: Running,
+    id: u64,
+}
 
 impl Drop for Listed {
     fn drop(&mut self) {
-        self.0.0.locked().queries.remove(&self.1);
+        self.running.0.locked().queries.remove(&self.id);
     }
 }
 
@@ -60,7 +63,7 @@ impl Running {
         let database =
             database.unwrap_or_default().chars().take(quorate_protocol::name::MAX_BYTES).collect();
         let query = RunningQuery { id: state.begun, text, database, duration: Duration::ZERO };
-        let listed = Listed(self.clone(), query.id);
+        let listed = Listed { running: self.clone(), id: query.id };
         state.queries.insert(query.id, (query, Instant::now(), handle.clone()));
         let end = stream::once(async move {
             drop(listed);
@@ -100,7 +103,7 @@ mod tests {
         let running = Running::default();
         let mut answer = running.track("SELECT".to_owned(), Some("db"), stream::pending().boxed());
         drop(running.track("abandoned".to_owned(), None, stream::pending().boxed()));
-        assert_eq!(running.list().into_iter().map(|it| it.id).collect::<Vec<_>>(), [1]);
+        assert_eq!(running.list().into_iter().map(|query| query.id).collect::<Vec<_>>(), [1]);
         assert!(running.kill(2).is_err() && running.kill(1).is_ok());
         assert_eq!(answer.next().await.unwrap().unwrap_err().to_string(), "query interrupted");
         assert_eq!(running.counts(), (0, 2));

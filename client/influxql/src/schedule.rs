@@ -91,7 +91,7 @@ impl Schedule {
         let span = query.span.map_or(least, ns);
         if span < least {
             let [least, span] =
-                [least, span].map(|it| short(Duration::from_nanos(it.unsigned_abs())));
+                [least, span].map(|nanos| short(Duration::from_nanos(nanos.unsigned_abs())));
             return Err(Error::statement(format!(
                 "FOR duration must be >= GROUP BY time duration: must be a minimum of {least}, got {span}"
             )));
@@ -110,7 +110,8 @@ impl Schedule {
             is_plain && (reach, ahead) == (0, 0) && matches!(select.fill, Fill::Null | Fill::None);
         let conditions = plan::without_times(&select)?;
         select.condition = (!conditions.is_empty()).then(|| Expr::And(conditions.clone()));
-        let (cut, joining) = Chain::of(&select).map_or((None, None), |it| (it.cut(), it.joining()));
+        let (cut, joining) =
+            Chain::of(&select).map_or((None, None), |chain| (chain.cut(), chain.joining()));
         select.condition = None;
         Ok(Self {
             window,
@@ -135,7 +136,7 @@ impl Schedule {
     }
 
     fn bounds(&self, length: i64, time: i64) -> Range<i64> {
-        let (start, end) = plan::grid((length, self.offset), self.zone, time..time).bounds(time);
+        let (start, end) = plan::grid(length, self.offset, self.zone, time..time).bounds(time);
         start..end
     }
 
@@ -263,7 +264,7 @@ impl Schedule {
 
     fn why_too_short(&self, pick: fn(i64, i64) -> i64) -> Option<String> {
         let length = self.longest();
-        let lacking = reach::too_short(&self.select, (length, self.offset), pick).ok()?;
+        let lacking = reach::too_short(&self.select, length, self.offset, pick).ok()?;
         let needed = (lacking / length).saturating_add(1).saturating_mul(length);
         (self.neighbour_reach().saturating_add(length) <= lacking).then(|| {
             format!(

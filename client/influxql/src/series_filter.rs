@@ -151,7 +151,7 @@ enum Share {
 }
 
 impl Source for Filtered {
-    forward!(|it| &*it.source => map, confirm, write);
+    forward!(|wrapper| &*wrapper.source => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         let read = |source: &dyn Source, query| source.rows(query);

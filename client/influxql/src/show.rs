@@ -106,7 +106,8 @@ async fn start(
         }
         Subject::TagKeys | Subject::TagValues(_) => {
             let keys = show.subject == Subject::TagKeys;
-            let most = show.rows.limit.map_or(usize::MAX, |it| it.saturating_add(show.rows.offset));
+            let most =
+                show.rows.limit.map_or(usize::MAX, |limit| limit.saturating_add(show.rows.offset));
             let lists = tags(&scope, listed(&show.subject), most, &mut held).await?;
             let columns: &[&str] = if keys { &["tagKey"] } else { &["key", "value"] };
             by_measurement(show.series.of(lists), columns, show.rows)
@@ -116,7 +117,7 @@ async fn start(
     let mut last = scope.budget.hold();
     let counted = move |chunk: Result<Chunk, Error>| {
         let _kept = (&held, &scope);
-        last.force(chunk.iter().flat_map(|it| &it.columns).map(Column::slot_bytes).sum());
+        last.force(chunk.iter().flat_map(|chunk| &chunk.columns).map(Column::slot_bytes).sum());
         chunk
     };
     Ok(chunks.map(counted).boxed())
@@ -237,7 +238,8 @@ async fn tags(scope: &Scope, listed: Listed, most: usize, held: &mut Held) -> Re
     }
 }
 
-fn text_bytes([key, value]: &Row) -> usize {
+fn text_bytes(row: &Row) -> usize {
+    let [key, value] = row;
     key.len() + value.len().next_multiple_of(16)
 }
 

@@ -109,19 +109,19 @@ pub trait Source: Send + Sync + 'static {
 /// names each of them, because most methods would let a read bypass it.
 macro_rules! forward {
     ($inner:expr => $($method:ident),+) => { $(forward!(@$method $inner);)+ };
-    (@map $it:expr) => { forward!($it, map() -> Arc<quorate_client::ClusterMap>); };
-    (@confirm $it:expr) => { forward!($it, confirm(level: quorate_client::Level) -> source::Done<'_>); };
-    (@rows $it:expr) => { forward!($it, rows(query: quorate_client::Query) -> Items<(Bytes, Rows)>); };
-    (@windows $it:expr) => { forward!($it, windows(query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows>); };
-    (@groups $it:expr) => { forward!($it, groups(query: quorate_client::Query, by: Grouping) -> Items<(Bytes, Reduced)>); };
-    (@list $it:expr) => { forward!($it, list(query: quorate_client::Query, listed: Listed) -> Items<Bytes>); };
-    (@within $it:expr) => { forward!($it, within(query: &quorate_client::Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)>); };
-    (@narrowed $it:expr) => { forward!($it, narrowed(keys: source::Keys) -> Option<Arc<dyn Source>>); };
-    (@look_back_floor $it:expr) => { forward!($it, look_back_floor() -> Option<i64>); };
-    (@copies $it:expr) => { forward!($it, copies(measurement: &[u8]) -> bool); };
-    (@skip_failed $it:expr) => { forward!($it, skip_failed(measurement: &[u8], error: Error) -> Result<(), Error>); };
-    (@write $it:expr) => {
-        forward!($it, write<'a>(database: &'a str, policy: &'a str, level: quorate_client::Level, batch: &'a quorate_client::Batch)
+    (@map $inner:expr) => { forward!($inner, map() -> Arc<quorate_client::ClusterMap>); };
+    (@confirm $inner:expr) => { forward!($inner, confirm(level: quorate_client::Level) -> source::Done<'_>); };
+    (@rows $inner:expr) => { forward!($inner, rows(query: quorate_client::Query) -> Items<(Bytes, Rows)>); };
+    (@windows $inner:expr) => { forward!($inner, windows(query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows>); };
+    (@groups $inner:expr) => { forward!($inner, groups(query: quorate_client::Query, by: Grouping) -> Items<(Bytes, Reduced)>); };
+    (@list $inner:expr) => { forward!($inner, list(query: quorate_client::Query, listed: Listed) -> Items<Bytes>); };
+    (@within $inner:expr) => { forward!($inner, within(query: &quorate_client::Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)>); };
+    (@narrowed $inner:expr) => { forward!($inner, narrowed(keys: source::Keys) -> Option<Arc<dyn Source>>); };
+    (@look_back_floor $inner:expr) => { forward!($inner, look_back_floor() -> Option<i64>); };
+    (@copies $inner:expr) => { forward!($inner, copies(measurement: &[u8]) -> bool); };
+    (@skip_failed $inner:expr) => { forward!($inner, skip_failed(measurement: &[u8], error: Error) -> Result<(), Error>); };
+    (@write $inner:expr) => {
+        forward!($inner, write<'a>(database: &'a str, policy: &'a str, level: quorate_client::Level, batch: &'a quorate_client::Batch)
             -> source::Done<'a>);
     };
     ($inner:expr, $method:ident $(<$life:lifetime>)? ($($name:ident: $kind:ty),*) -> $result:ty) => {
@@ -138,8 +138,8 @@ pub(crate) type Done<'a> = BoxFuture<'a, Result<(), Error>>;
 
 /// The shard groups that overlap the times of a query, in order.
 pub(crate) fn shard_groups<'m>(map: &'m ClusterMap, query: &Query) -> &'m [Arc<Group>] {
-    let found =
-        database(map, Some(&query.database)).and_then(|it| policy(it, query.policy.as_deref()));
+    let found = database(map, Some(&query.database))
+        .and_then(|database| policy(database, query.policy.as_deref()));
     let groups = found.map_or(&[][..], |policy| &policy.groups);
     let groups = &groups[..groups.partition_point(|group| group.start < query.to)];
     &groups[groups.partition_point(|group| group.end <= query.from)..]
@@ -152,11 +152,12 @@ pub(crate) fn by_series(
     grid: Option<Grid>,
 ) -> Items<(Bytes, Reduced)> {
     match grid.filter(|_| query.pick.is_none()) {
-        Some(grid) => {
-            source.windows(query, grid).map_ok(|it| (it.key.clone(), Reduced::Windows(it))).boxed()
-        }
+        Some(grid) => source
+            .windows(query, grid)
+            .map_ok(|series| (series.key.clone(), Reduced::Windows(series)))
+            .boxed(),
         None => {
-            source.rows(query).map_ok(|(key, it)| (key.clone(), Reduced::Rows(key, it))).boxed()
+            source.rows(query).map_ok(|(key, rows)| (key.clone(), Reduced::Rows(key, rows))).boxed()
         }
     }
 }

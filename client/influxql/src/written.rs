@@ -65,12 +65,11 @@ impl WriteCounter {
             Err(Error::BeyondRetention(dropped)) => (*dropped, 0),
             Err(Error::Write(error)) => {
                 // A deletion may cover only some fields of a row.
-                let open = error
-                    .failed
-                    .iter()
-                    .filter(|it| it.certainty != Certainty::Definite || it.code == Code::Deleted);
-                let dropped = error.receipt.dropped.map_or(0, |it| it.points);
-                (error.rows().count() + dropped, open.map(|it| it.rows.len()).sum())
+                let open = error.failed.iter().filter(|failure| {
+                    failure.certainty != Certainty::Definite || failure.code == Code::Deleted
+                });
+                let dropped = error.receipt.dropped.map_or(0, |dropped| dropped.points);
+                (error.rows().count() + dropped, open.map(|failure| failure.rows.len()).sum())
             }
             Err(Error::Limit { .. }) => (rows, 0),
             Err(_) => (rows, rows),

@@ -158,7 +158,7 @@ impl Engine {
         let from = from.unwrap_or_else(|| schedule.times(now).start);
         let name = query.name.clone();
         let database = query.database.clone();
-        let text = owner.map_or_else(|| query.to_string(), |it| it.join(&query.to_string()));
+        let text = owner.map_or_else(|| query.to_string(), |owner| owner.join(&query.to_string()));
         // A bound parameter can have a value that no literal can spell.
         ContinuousQuery::parse(&text)?;
         let edit = Edit::CreateQuery { database, name, text, due, from };
@@ -180,11 +180,15 @@ impl Engine {
     /// Whether the same query exists with another owner, which it then keeps. Scripts create their queries at every start.
     async fn runs_already(&self, query: &ContinuousQuery) -> Result<bool, Error> {
         let client = self.cluster()?;
-        let (known, map) = (client.admin().definitions().await?, client.map());
+        let known = client.admin().definitions().await?;
+        let map = client.map();
         let id = source::database(&map, Some(&query.database))?.id;
         let text = query.to_string();
-        let stored = known.queries().find(|it| it.database == id && it.name == query.name);
-        match stored.map(|it| Owner::split(&it.text)).filter(|it| it.1.eq_ignore_ascii_case(&text))
+        let stored =
+            known.queries().find(|stored| stored.database == id && stored.name == query.name);
+        match stored
+            .map(|stored| Owner::split(&stored.text))
+            .filter(|(_, statement)| statement.eq_ignore_ascii_case(&text))
         {
             Some((Some(owner), _)) => match owner.check(&query.needs(), &known, &map) {
                 Ok(()) => Ok(true),

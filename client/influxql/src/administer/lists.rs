@@ -38,17 +38,20 @@ impl Engine {
             _ => {}
         }
         let client = self.cluster()?;
-        let (known, map) = (client.admin().definitions().await?, fresh_map(client).await?);
+        let known = client.admin().definitions().await?;
+        let map = fresh_map(client).await?;
         let databases = map.databases.iter().filter(|database| (context.visible)(&database.name));
         Ok(match wanted {
-            List::ContinuousQueries => Vec::from_iter(databases.map(|database| {
-                let own = || known.queries().filter(|query| query.database == database.id);
-                let columns = [
-                    ("name", texts(own().map(|it| it.name.clone()))),
-                    ("query", texts(own().map(|it| Owner::split(&it.text).1.to_owned()))),
-                ];
-                list(Some(database.name.as_bytes()), columns)
-            })),
+            List::ContinuousQueries => databases
+                .map(|database| {
+                    let own = || known.queries().filter(|query| query.database == database.id);
+                    let columns = [
+                        ("name", texts(own().map(|query| query.name.clone()))),
+                        ("query", texts(own().map(|query| Owner::split(&query.text).1.to_owned()))),
+                    ];
+                    list(Some(database.name.as_bytes()), columns)
+                })
+                .collect(),
             List::Subscriptions => {
                 databases.filter_map(|database| subscriptions(database, &known)).collect()
             }
@@ -69,23 +72,25 @@ impl Engine {
                     user.rights
                         .databases
                         .iter()
-                        .filter_map(|it| Some((map.database(it.database)?, it.access)))
+                        .filter_map(|grant| Some((map.database(grant.database)?, grant.access)))
                 };
                 let names = texts(grants().map(|(database, _)| database.name.clone()));
                 vec![list(
                     None,
                     [
                         ("database", names),
-                        ("privilege", texts(grants().map(|(_, it)| privilege(it).to_owned()))),
+                        (
+                            "privilege",
+                            texts(grants().map(|(_, access)| privilege(access).to_owned())),
+                        ),
                     ],
                 )]
             }
             List::Shards => databases
-                .map(|it| {
-                    shards(
-                        it,
-                        &Vec::from_iter(map.shards().filter(|place| place.database.id == it.id)),
-                    )
+                .map(|database| {
+                    let places: Vec<_> =
+                        map.shards().filter(|place| place.database.id == database.id).collect();
+                    shards(database, &places)
                 })
                 .collect(),
             _ => vec![groups(databases)],
@@ -94,15 +99,15 @@ impl Engine {
 
     fn list_running(&self) -> Chunk {
         let all = self.running.list();
-        let duration = |it: Duration| match it.as_secs() {
-            0 => format!("{}ms", it.as_millis()),
+        let duration = |elapsed: Duration| match elapsed.as_secs() {
+            0 => format!("{}ms", elapsed.as_millis()),
             seconds => clock(Duration::from_secs(seconds)),
         };
         let columns = [
-            ("qid", numbers(all.iter().map(|it| it.id))),
-            ("query", texts(all.iter().map(|it| it.text.clone()))),
-            ("database", texts(all.iter().map(|it| it.database.clone()))),
-            ("duration", texts(all.iter().map(|it| duration(it.duration)))),
+            ("qid", numbers(all.iter().map(|query| query.id))),
+            ("query", texts(all.iter().map(|query| query.text.clone()))),
+            ("database", texts(all.iter().map(|query| query.database.clone()))),
+            ("duration", texts(all.iter().map(|query| duration(query.duration)))),
             ("status", texts(all.iter().map(|_| "running".to_owned()))),
         ];
         list(None, columns)
@@ -114,14 +119,25 @@ fn only(module: &Option<String>, all: impl Iterator<Item = Chunk>) -> Vec<Chunk>
 }
 
 fn subscriptions(database: &Database, known: &Definitions) -> Option<Chunk> {
-    let own = || known.subscriptions().filter_map(|it| Some((database.policy(it.policy)?, it)));
+    let own = || {
+        known
+            .subscriptions()
+            .filter_map(|subscription| Some((database.policy(subscription.policy)?, subscription)))
+    };
     own().next()?;
-    let urls = |it: &Subscription| serde_json::Value::from(it.destinations.clone()).to_string();
+    let urls = |subscription: &Subscription| {
+        serde_json::Value::from(subscription.destinations.clone()).to_string()
+    };
     let columns = [
         ("retention_policy", texts(own().map(|(policy, _)| policy.name.clone()))),
-        ("name", texts(own().map(|(_, it)| it.name.clone()))),
-        ("mode", texts(own().map(|(_, it)| if it.to_all { "ALL" } else { "ANY" }.to_owned()))),
-        (DESTINATIONS, texts(own().map(|(_, it)| urls(it)))),
+        ("name", texts(own().map(|(_, subscription)| subscription.name.clone()))),
+        (
+            "mode",
+            texts(own().map(|(_, subscription)| {
+                if subscription.to_all { "ALL" } else { "ANY" }.to_owned()
+            })),
+        ),
+        (DESTINATIONS, texts(own().map(|(_, subscription)| urls(subscription)))),
     ];
     Some(list(Some(database.name.as_bytes()), columns))
 }
@@ -131,13 +147,13 @@ fn shards(database: &Database, all: &[ShardPlace<'_>]) -> Chunk {
         place.shard.owners.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     };
     let columns = [
-        ("id", numbers(all.iter().map(|it| it.shard.id.0))),
+        ("id", numbers(all.iter().map(|place| place.shard.id.0))),
         ("database", texts(all.iter().map(|_| database.name.clone()))),
-        ("retention_policy", texts(all.iter().map(|it| it.policy.name.clone()))),
-        ("shard_group", numbers(all.iter().map(|it| it.group.id.0))),
-        ("start_time", texts(all.iter().map(|it| date(it.group.start)))),
-        ("end_time", texts(all.iter().map(|it| date(it.group.end)))),
-        ("expiry_time", texts(all.iter().map(|it| expiry(it.policy, it.group)))),
+        ("retention_policy", texts(all.iter().map(|place| place.policy.name.clone()))),
+        ("shard_group", numbers(all.iter().map(|place| place.group.id.0))),
+        ("start_time", texts(all.iter().map(|place| date(place.group.start)))),
+        ("end_time", texts(all.iter().map(|place| date(place.group.end)))),
+        ("expiry_time", texts(all.iter().map(|place| expiry(place.policy, place.group)))),
         ("owners", texts(all.iter().map(owners))),
     ];
     list(Some(database.name.as_bytes()), columns)
@@ -149,7 +165,7 @@ fn groups<'m>(databases: impl Iterator<Item = &'m Arc<Database>>) -> Chunk {
     let all = policies.flat_map(|(database, policy)| {
         policy.groups.iter().map(move |group| (database, policy, group))
     });
-    let all = Vec::from_iter(all);
+    let all: Vec<_> = all.collect();
     let columns = [
         ("id", numbers(all.iter().map(|(.., group)| group.id.0))),
         ("database", texts(all.iter().map(|(database, ..)| database.name.clone()))),

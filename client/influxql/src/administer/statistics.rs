@@ -55,7 +55,8 @@ impl Engine {
     #[boxed]
     pub async fn statistics(&self) -> Result<Vec<Statistic>, Error> {
         let client = self.cluster()?;
-        let ((active, begun), map) = (self.running.counts(), fresh_map(client).await?);
+        let (active, begun) = self.running.counts();
+        let map = fresh_map(client).await?;
         let values = vec![
             ("queriesActive", active),
             ("queriesExecuted", begun),
@@ -68,9 +69,8 @@ impl Engine {
             tags: vec![("database", database.name.clone())],
             values: vec![("numMeasurements", database.measurements.len() as u64)],
         }));
-        let asked = Vec::from_iter(
-            map.active_nodes().map(|node| client.admin().shard_states(node.id, TIMEOUT)),
-        );
+        let asked: Vec<_> =
+            map.active_nodes().map(|node| client.admin().shard_states(node.id, TIMEOUT)).collect();
         // Of the copies of a shard, the largest counts.
         let mut sizes = BTreeMap::<_, (u64, u64)>::new();
         for state in join_all(asked).await.into_iter().flatten().flatten() {

@@ -172,7 +172,8 @@ impl Frame {
 
     /// The memory that the frame newly takes for the slots of so many further rows.
     pub(crate) fn growth(&self, rows: usize) -> usize {
-        growth(&self.times, rows) + self.columns.iter().map(|it| it.growth(rows)).sum::<usize>()
+        growth(&self.times, rows)
+            + self.columns.iter().map(|column| column.growth(rows)).sum::<usize>()
     }
 }
 

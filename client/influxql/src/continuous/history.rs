@@ -29,10 +29,11 @@ impl Query {
         written_until: i64,
     ) {
         let places = [&self.target].into_iter().chain(self.sources());
-        let policies =
-            Vec::from_iter(places.map(|place| find(map, place).map(|(_, policy)| policy)));
-        let seen =
-            |policy: Option<&Policy>| policy.map_or((PolicyId(0), 0), |it| (it.id, it.duration));
+        let policies: Vec<_> =
+            places.map(|place| find(map, place).map(|(_, policy)| policy)).collect();
+        let seen = |policy: Option<&Policy>| {
+            policy.map_or((PolicyId(0), 0), |policy| (policy.id, policy.duration))
+        };
         let newest_node = map.nodes.last().map(|node| node.id).unwrap_or_default();
         if history.policies.len() != policies.len() {
             history.policies = policies.iter().copied().map(seen).collect();
@@ -42,31 +43,37 @@ impl Query {
         let finished_at = |time: i64| self.schedule.window(time).start;
         erased.remove(&(finished_at(now)..now.saturating_add(signed(MAX_CLOCK_SKEW_NS))));
         for (at, (known, policy)) in history.policies.iter_mut().zip(policies).enumerate() {
+            let (known_id, _) = *known;
             // This map is older than the one that the history has seen.
-            if known.0.0 >= map.next.policy {
+            if known_id.0 >= map.next.policy {
                 continue;
             }
             let before = std::mem::replace(known, seen(policy));
             let is_gone = before.0 != PolicyId(0) && before.0 != known.0;
-            let stones = policy.into_iter().flat_map(|policy| &policy.deleted);
-            let stones = stones.filter(|it| !is_ahead(signed(it.at_ns), now));
-            let asked = stones.clone().filter(|it| it.reason == DeleteReason::Asked);
-            let dropped = asked.map(|it| it.start..it.end.min(finished_at(signed(it.at_ns))));
+            let tombstones = policy.into_iter().flat_map(|policy| &policy.deleted);
+            let tombstones = tombstones.filter(|tombstone| !is_ahead(signed(tombstone.at_ns), now));
+            let asked =
+                tombstones.clone().filter(|tombstone| tombstone.reason == DeleteReason::Asked);
+            let dropped = asked.map(|tombstone| {
+                tombstone.start..tombstone.end.min(finished_at(signed(tombstone.at_ns)))
+            });
             if at == 0 {
                 erased.extend(dropped.chain(is_gone.then(|| i64::MIN..finished_at(written_until))));
                 continue;
             }
-            let expired = stones.filter(|it| it.reason == DeleteReason::Expired).map(|it| it.end);
+            let expired = tombstones
+                .filter(|tombstone| tombstone.reason == DeleteReason::Expired)
+                .map(|tombstone| tombstone.end);
             let durations = [before.1, known.1].into_iter().filter(|duration| *duration > 0);
-            let edges =
-                durations.map(|it| trusted.saturating_sub_unsigned(it).saturating_sub(GRACE));
+            let edges = durations
+                .map(|duration| trusted.saturating_sub_unsigned(duration).saturating_sub(GRACE));
             let complete_from = expired.chain(edges).chain(is_gone.then_some(now)).max();
             incomplete.extend(dropped.chain(complete_from.map(|from| i64::MIN..from.min(now))));
             // A node that is the only owner of an old shard as soon as it appears has taken the place of a lost disk.
             let groups = policy
                 .filter(|_| newest_node > history.newest_node)
                 .into_iter()
-                .flat_map(|it| &it.groups);
+                .flat_map(|policy| &policy.groups);
             let lost = groups.filter(|group| {
                 let mut shards = group.shards.iter().filter(|shard| shard.epoch > Epoch(1));
                 shards.any(|shard| matches!(shard.owners[..], [only] if only > history.newest_node))

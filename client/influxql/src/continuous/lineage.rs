@@ -50,12 +50,12 @@ impl Lineage {
                     Input::Subquery(inner) => {
                         open.push((inner, conditions.clone(), groupings.clone()))
                     }
-                    Input::Measurement(it) => origins.push(Origin {
+                    Input::Measurement(measurement) => origins.push(Origin {
                         place: (
-                            it.database.clone().unwrap_or_default(),
-                            it.policy.clone().unwrap_or_default(),
+                            measurement.database.clone().unwrap_or_default(),
+                            measurement.policy.clone().unwrap_or_default(),
                         ),
-                        name: it.name.clone(),
+                        name: measurement.name.clone(),
                         conditions: conditions.clone(),
                         columns: select.fields.clone(),
                         groupings: groupings.clone(),
@@ -67,25 +67,25 @@ impl Lineage {
             origins,
             columns: select.fields.clone(),
             group_by: select.group_by.clone(),
-            has_subquery: select.from.iter().any(|it| matches!(it, Input::Subquery(_))),
-            keeps_names: select.into.as_ref().is_some_and(|it| it.measurement.is_none()),
+            has_subquery: select.from.iter().any(|input| matches!(input, Input::Subquery(_))),
+            keeps_names: select.into.as_ref().is_some_and(|target| target.measurement.is_none()),
         }
     }
 
     /// Whether two rows of one run may have the same series and time.
     pub(super) fn may_collide(&self) -> bool {
-        let is_regex = |it: &Origin| matches!(it.name, Matcher::Regex(_));
+        let is_regex = |origin: &Origin| matches!(origin.name, Matcher::Regex(_));
         self.origins.len() > 1 || !self.keeps_names && self.origins.iter().any(is_regex)
     }
 
     /// Whether a condition may test a stored field.
     pub(super) fn tests_fields(&self, map: &ClusterMap) -> bool {
-        self.origins.iter().filter(|it| !it.conditions.is_empty()).any(|origin| {
+        self.origins.iter().filter(|origin| !origin.conditions.is_empty()).any(|origin| {
             let Some((database, policy)) = find(map, &origin.place) else { return true };
             let all = map.schema(database, policy.id).measurements.iter();
-            all.filter(|it| origin.name.matches(&String::from_utf8_lossy(&it.name))).any(|read| {
-                let is_field = |it: &Expr| matches!(it, Expr::Name { name, .. } if read.field(name.as_bytes()).is_some());
-                origin.conditions.iter().any(|it| it.find(&is_field).is_some())
+            all.filter(|measurement| origin.name.matches(&String::from_utf8_lossy(&measurement.name))).any(|read| {
+                let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, .. } if read.field(name.as_bytes()).is_some());
+                origin.conditions.iter().any(|condition| condition.find(&is_field).is_some())
             })
         })
     }
@@ -102,9 +102,9 @@ impl Lineage {
             _ => false,
         };
         other.origins.iter().any(|origin| {
-            let columns = origin.columns.iter().map(|it| &it.expr);
+            let columns = origin.columns.iter().map(|column| &column.expr);
             columns.clone().any(has_wildcard)
-                || columns.chain(&origin.conditions).any(|it| it.find(&is_written).is_some())
+                || columns.chain(&origin.conditions).any(|expr| expr.find(&is_written).is_some())
         })
     }
 
@@ -119,7 +119,7 @@ impl Lineage {
 
     /// The value that a tag has in every source of a result, if the query groups by it.
     fn tag<'a>(&self, result: &'a SeriesName, key: &[u8]) -> Option<&'a [u8]> {
-        let is_grouped = self.group_by.iter().any(|it| match it {
+        let is_grouped = self.group_by.iter().any(|dimension| match dimension {
             Expr::Name { name, .. } => name.as_bytes() == key,
             Expr::Regex(pattern) => pattern.is_match(&String::from_utf8_lossy(key)),
             other => matches!(other, Expr::Wildcard(_)),
@@ -133,7 +133,8 @@ impl Lineage {
     pub(super) fn is_touched(
         &self,
         origin: &Origin,
-        (predicate, condition): (&Predicate, &Condition),
+        predicate: &Predicate,
+        condition: &Condition,
         result: &SeriesName,
     ) -> bool {
         let name = predicate.measurement.as_deref().or_else(|| self.measurement(origin, result));
@@ -146,9 +147,9 @@ impl Lineage {
             Condition::TagIn(key, names) if key == MEASUREMENT_KEY => {
                 !names.iter().any(|name| self.may_read(origin, name, result))
             }
-            Condition::TagIn(key, values) => {
-                !values.iter().any(|value| origin.admits(&|it| (it == key).then_some(&value[..])))
-            }
+            Condition::TagIn(key, values) => !values
+                .iter()
+                .any(|value| origin.admits(&|tag_key| (tag_key == key).then_some(&value[..]))),
             _ => false,
         };
         name.is_none_or(|name| self.may_read(origin, name, result))
@@ -160,13 +161,15 @@ impl Lineage {
     pub(super) fn is_input(&self, origin: &Origin, field: &[u8], result: &[u8]) -> bool {
         let [field, result] = [field, result].map(String::from_utf8_lossy);
         let names_it = |expr: &Expr| {
-            expr.find(&|it| matches!(it, Expr::Name { name, .. } if *name == field)).is_some()
+            expr.find(&|node| matches!(node, Expr::Name { name, .. } if *name == field)).is_some()
         };
         // A wildcard gives each result the name of its field behind a prefix.
         let expands_to_it = self.has_subquery || result.contains(&format!("_{field}"));
-        let mut columns =
-            origin.columns.iter().filter(|it| self.has_subquery || may_be_named(it, &result));
-        columns.any(|it| names_it(&it.expr) || expands_to_it && has_wildcard(&it.expr))
+        let mut columns = origin
+            .columns
+            .iter()
+            .filter(|column| self.has_subquery || may_be_named(column, &result));
+        columns.any(|column| names_it(&column.expr) || expands_to_it && has_wildcard(&column.expr))
             || origin.conditions.iter().any(names_it)
     }
 
@@ -179,10 +182,10 @@ impl Lineage {
 impl Origin {
     /// Whether a column or a condition may read this field.
     pub(super) fn may_use(&self, field: &str) -> bool {
-        let names_it = |it: &Expr| matches!(it, Expr::Name { name, .. } if name == field);
-        let columns = self.columns.iter().map(|it| &it.expr);
+        let names_it = |expr: &Expr| matches!(expr, Expr::Name { name, .. } if name == field);
+        let columns = self.columns.iter().map(|column| &column.expr);
         columns.clone().any(has_wildcard)
-            || columns.chain(&self.conditions).any(|it| it.find(&names_it).is_some())
+            || columns.chain(&self.conditions).any(|expr| expr.find(&names_it).is_some())
     }
 
     /// Whether the results have this tag of their source. A subquery inherits the tags that the statement around it names,
@@ -207,12 +210,12 @@ impl Origin {
 
     /// Whether a series with these tags may meet the conditions.
     pub(super) fn admits(&self, tags: Tags<'_>) -> bool {
-        self.conditions.iter().all(|it| may_hold(it, tags))
+        self.conditions.iter().all(|condition| may_hold(condition, tags))
     }
 }
 
 fn has_wildcard(expr: &Expr) -> bool {
-    expr.find(&|it| matches!(it, Expr::Wildcard(_) | Expr::Regex(_))).is_some()
+    expr.find(&|node| matches!(node, Expr::Wildcard(_) | Expr::Regex(_))).is_some()
 }
 
 /// Whether a column may get this name. Wildcards and repeated names add a suffix.
@@ -227,8 +230,8 @@ fn may_be_named(column: &Field, name: &str) -> bool {
 
 fn may_hold(condition: &Expr, tags: Tags<'_>) -> bool {
     match condition {
-        Expr::And(parts) => parts.iter().all(|it| may_hold(it, tags)),
-        Expr::Or(parts) => parts.iter().any(|it| may_hold(it, tags)),
+        Expr::And(parts) => parts.iter().all(|part| may_hold(part, tags)),
+        Expr::Or(parts) => parts.iter().any(|part| may_hold(part, tags)),
         Expr::Binary { op, left, right } => {
             let Expr::Name { name, .. } = &**left else { return true };
             let Some(value) = tags(name.as_bytes()).map(String::from_utf8_lossy) else {
@@ -250,7 +253,7 @@ fn may_hold(condition: &Expr, tags: Tags<'_>) -> bool {
 fn decide(condition: &Condition, tags: Tags<'_>) -> Option<bool> {
     // One part with the `decisive` verdict decides the whole list.
     let list = |parts: &[Condition], decisive: bool| {
-        let verdicts: Vec<_> = parts.iter().map(|it| decide(it, tags)).collect();
+        let verdicts: Vec<_> = parts.iter().map(|part| decide(part, tags)).collect();
         if verdicts.contains(&Some(decisive)) {
             return Some(decisive);
         }

@@ -59,11 +59,16 @@ struct Expiry {
 
 impl Expiry {
     fn of(query: &Query, map: &ClusterMap, Present { now, defined, .. }: Present) -> Option<Self> {
-        let policies: Vec<_> = query.sources().filter_map(|it| Some(find(map, it)?.1)).collect();
-        let kept = policies.iter().map(|it| it.duration).filter(|it| *it > 0).min()?;
-        let stones = policies.iter().flat_map(|it| &it.deleted).map(|it| signed(it.at_ns));
+        let policies: Vec<_> =
+            query.sources().filter_map(|place| Some(find(map, place)?.1)).collect();
+        let kept =
+            policies.iter().map(|policy| policy.duration).filter(|duration| *duration > 0).min()?;
+        let deleted_at = policies
+            .iter()
+            .flat_map(|policy| &policy.deleted)
+            .map(|tombstone| signed(tombstone.at_ns));
         // A version may be ahead of the clocks, and a restored policy does not list what it lost in its earlier life.
-        let lost = stones.fold(now.saturating_sub(LISTED), i64::max);
+        let lost = deleted_at.fold(now.saturating_sub(LISTED), i64::max);
         let quiet = lost
             .saturating_add_unsigned(MAX_CLOCK_SKEW_NS)
             .max(defined.saturating_sub(1 << MARK_BITS));
@@ -96,20 +101,35 @@ impl Present {
     }
 }
 
+/// Describes the run for which losses are collected.
+pub(super) struct RunScope {
+    /// Why the windows are computed.
+    pub(super) purpose: Purpose,
+    /// Whether a drop of a result's field or measurement does not count as a deletion of the result.
+    pub(super) ignores_drops: bool,
+    /// The time range of the windows.
+    pub(super) times: Range<i64>,
+    /// The index of the cluster map when the run began.
+    pub(super) begun: MetaIndex,
+    /// Where the query stands in time.
+    pub(super) present: Present,
+}
+
 fn overlaps(deletion: &Deletion, times: &Range<i64>) -> bool {
     deletion.predicate().from < times.end && times.start < deletion.predicate().to
 }
 
 impl<'a> Losses<'a> {
-    /// The losses of the windows in `times`. Returns `None` if their source has got a deletion after the index `begun`,
-    /// because the run may have read what is deleted now.
+    /// Collects the losses that concern the windows of a run. Returns `None` if their source has got a deletion since the
+    /// run began, because the run may have read points that are deleted now.
     pub(super) fn of(
-        (query, history): (&'a Query, &'a History),
-        (map, recorded): (&ClusterMap, &'a Recorded),
-        (purpose, ignores_drops): (Purpose, bool),
-        times: Range<i64>,
-        (begun, present): (MetaIndex, Present),
+        query: &'a Query,
+        history: &'a History,
+        map: &ClusterMap,
+        recorded: &'a Recorded,
+        run: RunScope,
     ) -> Option<Self> {
+        let RunScope { purpose, ignores_drops, times, begun, present } = run;
         let of_place = |place: &Place| Some((find(map, place)?.1.id, &**recorded.get(&place.0)?));
         let read = query.schedule.read_by(times.clone(), true);
         let mut of_source = Vec::new();
@@ -159,12 +179,13 @@ impl<'a> Losses<'a> {
         let schedule = &self.query.schedule;
         let lost = self.history.incomplete.within(schedule.read_by(self.times.clone(), true));
         // Further points may expire while the run is under way.
-        let lost = lost.flat_map(|it| [it.end, it.end.saturating_add(GRACE)]);
+        let lost = lost.flat_map(|range| [range.end, range.end.saturating_add(GRACE)]);
         let lost = lost.filter(|_| !self.purpose.is_scheduled());
-        let ends = lost.chain(self.of_source.iter().map(|(_, it, _)| it.predicate().to));
+        let ends =
+            lost.chain(self.of_source.iter().map(|(_, deletion, _)| deletion.predicate().to));
         let ends = ends.filter(|end| *end < self.times.end);
-        let floors =
-            BTreeSet::from_iter(ends.map(|end| schedule.window(end.saturating_sub(1)).end));
+        let floors: BTreeSet<_> =
+            ends.map(|end| schedule.window(end.saturating_sub(1)).end).collect();
         floors.into_iter().rev().take(FLOORS).collect()
     }
 
@@ -180,20 +201,22 @@ impl<'a> Losses<'a> {
         &'a self,
         key: &[u8],
         name: &SeriesName,
-        (first, last): (i64, i64),
+        first: i64,
+        last: i64,
     ) -> SeriesLosses<'a> {
         let touching = self.of_source.iter().filter(|(origin, deletion, matcher)| {
             // A lost shard may have had any series.
             deletion.is_accepted_loss()
-                || self.query.lineage.is_touched(origin, (deletion.predicate(), matcher), name)
+                || self.query.lineage.is_touched(origin, deletion.predicate(), matcher, name)
         });
         let reach = Reach::of(&(first..=last), Version(0));
         let cover = self
             .of_target
             .map(|(policy, set)| set.cover_within(policy, key, reach).deletions().to_vec());
         let mut of_target = cover.unwrap_or_default();
-        of_target.retain(|it| {
-            first < self.present.made_at(it) && !(self.ignores_drops && it.request.drops)
+        of_target.retain(|deletion| {
+            first < self.present.made_at(deletion)
+                && !(self.ignores_drops && deletion.request.drops)
         });
         let of_source = touching.map(|(origin, deletion, _)| (*origin, *deletion)).collect();
         SeriesLosses { all: self, of_source, of_target }
@@ -218,14 +241,18 @@ impl SeriesLosses<'_> {
             // newest windows, which their punctual runs compute without it too.
             _ if window.end.saturating_add(GRACE) > present.now => window.clone(),
             _ if purpose.is_scheduled() => own,
-            Some(it) if stored >= it.quiet_from => all.start.max(it.edge).min(own.start)..all.end,
+            Some(expiry) if stored >= expiry.quiet_from => {
+                all.start.max(expiry.edge).min(own.start)..all.end
+            }
             _ => all.clone(),
         };
         let has_taken = |(origin, deletion): &(&Origin, &Deletion)| {
             let only = deletion.predicate().field.as_ref();
             window.end <= self.all.present.made_at(deletion)
                 && overlaps(deletion, &all)
-                && only.is_none_or(|it| query.lineage.is_input(origin, it, field))
+                && only.is_none_or(|deleted_field| {
+                    query.lineage.is_input(origin, deleted_field, field)
+                })
         };
         history.incomplete.overlaps(&read) || self.of_source.iter().any(has_taken)
     }
@@ -235,7 +262,11 @@ impl SeriesLosses<'_> {
         let has_taken = |deletion: &&Deletion| {
             window.end <= self.all.present.made_at(deletion)
                 && overlaps(deletion, &moment(time))
-                && deletion.predicate().field.as_ref().is_none_or(|it| it == field)
+                && deletion
+                    .predicate()
+                    .field
+                    .as_ref()
+                    .is_none_or(|deleted_field| deleted_field == field)
         };
         self.all.history.erased.overlaps(&moment(time)) || self.of_target.iter().any(has_taken)
     }

@@ -114,10 +114,10 @@ impl Overwrite {
         let began = Instant::now();
         let trusted = client.admin().trusted_time(client.options().timeout).await;
         let trusted = trusted.map_or(i64::MIN, signed).min(now);
-        let others = known.queries().filter(|it| it.id != query.id);
-        let others: Vec<_> = others.filter_map(|it| Query::parse(&it.text).ok()).collect();
+        let others = known.queries().filter(|stored| stored.id != query.id);
+        let others: Vec<_> = others.filter_map(|stored| Query::parse(&stored.text).ok()).collect();
         let relations =
-            Relations::of(&Vec::from_iter([&own].into_iter().chain(&others))).swap_remove(0);
+            Relations::of(&[&own].into_iter().chain(&others).collect::<Vec<_>>()).swap_remove(0);
         let clock = move || {
             let passed = i64::try_from(began.elapsed().as_nanos()).ok()?;
             Some(Times { now: now.saturating_add(passed), trusted: trusted.saturating_add(passed) })

@@ -35,7 +35,7 @@ use self::running::Running;
 pub(super) use self::{cache::Cache, probe::Probe};
 use super::{
     FORECASTS, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
-    losses::{FLOORS, Losses, Present, Recorded},
+    losses::{FLOORS, Losses, Present, Recorded, RunScope},
     selection::Filter,
     signed,
     stored::{Cell, Cells},
@@ -110,7 +110,8 @@ impl Computer {
     /// Fails if the owner of a query has lost a right that it needs, by this map or a later one.
     async fn check_owner(&self, query: &Query, map: &ClusterMap) -> Result<(), Error> {
         let Some((owner, needs)) = &query.owner else { return Ok(()) };
-        let (admin, mut users) = (self.client.admin(), self.users.lock().await);
+        let admin = self.client.admin();
+        let mut users = self.users.lock().await;
         if (users.map_reloads, users.index) < (admin.map_reloads(), map.index) {
             // An update that fails must leave nothing that passes for current.
             let mut newer = std::mem::take(&mut *users);
@@ -358,7 +359,8 @@ impl Executor {
         parts: &[Step],
     ) -> Result<Outcome, Error> {
         let Computer { client, engine, .. } = &*self.computer;
-        let duration = find(&client.map(), &self.query.target).map_or(0, |(_, it)| it.duration);
+        let duration =
+            find(&client.map(), &self.query.target).map_or(0, |(_, policy)| policy.duration);
         if duration > 0 {
             pass.kept.start = pass
                 .kept
@@ -368,8 +370,8 @@ impl Executor {
         if pass.kept.is_empty() || runs.is_empty() && parts.is_empty() {
             return Ok(Outcome::default());
         }
-        let (schedule, floors) =
-            (&self.query.schedule, self.floors(pass.purpose, &pass.kept).await?);
+        let schedule = &self.query.schedule;
+        let floors = self.floors(pass.purpose, &pass.kept).await?;
         if runs.windows(2).any(|two| schedule.written_by(&two[0]).end > two[1].times.start)
             || self.query.lineage.may_collide()
             || !floors.is_empty()
@@ -414,14 +416,16 @@ impl Executor {
             return Ok(Vec::new());
         }
         let map = computer.client.map();
-        let (recorded, history) = (computer.deletions(query, &map).await?, self.history(&map));
-        let losses = Losses::of(
-            (query, &history),
-            (&map, &recorded),
-            (purpose, false),
-            windows.clone(),
-            (map.index, self.present(computer.times()?.now)),
-        );
+        let recorded = computer.deletions(query, &map).await?;
+        let history = self.history(&map);
+        let scope = RunScope {
+            purpose,
+            ignores_drops: false,
+            times: windows.clone(),
+            begun: map.index,
+            present: self.present(computer.times()?.now),
+        };
+        let losses = Losses::of(query, &history, &map, &recorded, scope);
         Ok(losses.ok_or(Error::Interrupted)?.floors())
     }
 

@@ -99,14 +99,14 @@ pub(super) fn judge(purpose: Purpose, facts: Facts) -> Verdict {
         window.is_some_and(|has_run| has_run || is_incomplete || !purpose.is_scheduled());
     match stored {
         None if is_as_influxdb => Verdict::Add,
-        Some(it) if is_as_influxdb && !it.is_rolled_back => Verdict::Replace,
-        Some(it) if it.is_same || it.is_own && it.is_later => Verdict::Keep,
+        Some(stored) if is_as_influxdb && !stored.is_rolled_back => Verdict::Replace,
+        Some(stored) if stored.is_same || stored.is_own && stored.is_later => Verdict::Keep,
         _ if is_taken => Verdict::Unrepeatable,
         None if is_deleted && purpose != Purpose::Overwrite => Verdict::Deleted,
         None => Verdict::Add,
         Some(_) if purpose == Purpose::Overwrite => Verdict::Replace,
-        Some(it) if is_incomplete || it.is_rolled_back => Verdict::Incomplete,
-        Some(it) if it.is_own => Verdict::Replace,
+        Some(stored) if is_incomplete || stored.is_rolled_back => Verdict::Incomplete,
+        Some(stored) if stored.is_own => Verdict::Replace,
         Some(_) => Verdict::Foreign,
     }
 }

@@ -156,12 +156,12 @@ impl Comparison<'_> {
         let schedule = &self.query.schedule;
         let mut windows = BTreeMap::new();
         let cells = all.iter().flat_map(|(_, _, cells)| cells.keys());
-        let fields = BTreeSet::from_iter(cells.clone().map(|(_, field)| field.clone()));
+        let fields: BTreeSet<_> = cells.clone().map(|(_, field)| field.clone()).collect();
         // The series of many measurements may have more names than fit into a request.
         let fits = |names: &mut dyn Iterator<Item = &Bytes>, most: usize| {
             measurement.is_some() || names.map(|name| name.len() + 8).sum::<usize>() <= most
         };
-        let tag = narrowest_tag(all).filter(|it| fits(&mut it.values.iter(), KEY_BYTES));
+        let tag = narrowest_tag(all).filter(|tag| fits(&mut tag.values.iter(), KEY_BYTES));
         let names_fields = fits(&mut fields.iter(), KEY_BYTES / 2);
         let read = quorate_client::Query {
             measurement,
@@ -171,7 +171,10 @@ impl Comparison<'_> {
         };
         let mut answer = self.client.query_versions(read).await?;
         while let Some((key, rows)) = answer.try_next().await? {
-            let mut cells = all.binary_search_by(|it| it.0.cmp(&key)).ok().map(|at| &mut all[at].2);
+            let mut cells = all
+                .binary_search_by(|(series_key, ..)| series_key.cmp(&key))
+                .ok()
+                .map(|at| &mut all[at].2);
             for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
                 let is_earlier = if self.query.has_marked(version) {
                     version < self.begun
@@ -227,35 +230,40 @@ impl Comparison<'_> {
 
     fn select_in(
         &self,
-        (key, name, cells): &Series,
+        series: &Series,
         windows: &BTreeMap<i64, Version>,
         selected: &mut Selected,
     ) -> Result<(), Error> {
+        let (key, name, cells) = series;
         let times = || cells.keys().map(|(time, _)| *time);
-        let span = (times().min().unwrap_or(0), times().max().unwrap_or(0));
+        let first = times().min().unwrap_or(0);
+        let last = times().max().unwrap_or(0);
         let schedule = &self.query.schedule;
-        let losses = self.losses.of_series(key, name, span);
-        let judged = Vec::from_iter(cells.iter().map(|((time, field), cell)| {
-            let window = schedule.window(*time);
-            let stored = cell.stored.map(|it| it.0);
-            // A forecast counts as finished when its window has ended.
-            let forecast = stored.filter(|_| schedule.forecasts() && *time < self.open);
-            let earlier = windows.get(&window.start).copied().or(forecast);
-            let facts = Facts {
-                time: *time,
-                stored: cell.stored.map(|it| it.1),
-                is_incomplete: losses.is_incomplete(&window, field, stored.unwrap_or_default()),
-                is_deleted: self.import.is_none() && losses.is_deleted(&window, *time, field),
-                window: earlier.map(|it| self.may_have_written(it)),
-            };
-            (*time, field, cell, judge(self.purpose, facts))
-        }));
-        for row in judged.chunk_by(|one, other| one.0 == other.0) {
+        let losses = self.losses.of_series(key, name, first, last);
+        let decided: Vec<_> = cells
+            .iter()
+            .map(|((time, field), cell)| {
+                let window = schedule.window(*time);
+                let stored = cell.stored.map(|(version, _)| version);
+                // A forecast counts as finished when its window has ended.
+                let forecast = stored.filter(|_| schedule.forecasts() && *time < self.open);
+                let earlier = windows.get(&window.start).copied().or(forecast);
+                let facts = Facts {
+                    time: *time,
+                    stored: cell.stored.map(|(_, value)| value),
+                    is_incomplete: losses.is_incomplete(&window, field, stored.unwrap_or_default()),
+                    is_deleted: self.import.is_none() && losses.is_deleted(&window, *time, field),
+                    window: earlier.map(|version| self.may_have_written(version)),
+                };
+                (*time, field, cell, judge(self.purpose, facts))
+            })
+            .collect();
+        for row in decided.chunk_by(|one, other| one.0 == other.0) {
             let time = row[0].0;
             let mut values = Vec::new();
             let mut written = Tally::default();
             for &(_, field, cell, mut verdict) in row {
-                let stored = cell.stored.map(|it| it.0).unwrap_or_default();
+                let stored = cell.stored.map(|(version, _)| version).unwrap_or_default();
                 // Even an equal result is written anew, so that the query counts its late points.
                 if verdict == Verdict::Keep && self.adopts(stored) {
                     verdict = Verdict::Replace;
@@ -277,9 +285,10 @@ impl Comparison<'_> {
                 let series = name
                     .tags
                     .iter()
-                    .fold(Point::builder(&name.measurement), |it, (k, v)| it.tag(k, v));
-                let point =
-                    values.into_iter().fold(series, |it, (field, value)| it.field(field, value));
+                    .fold(Point::builder(&name.measurement), |builder, (k, v)| builder.tag(k, v));
+                let point = values
+                    .into_iter()
+                    .fold(series, |builder, (field, value)| builder.field(field, value));
                 let point = point.at(time).map_err(|why| Error::statement(why.to_string()))?;
                 selected.rows.insert(selected.batch.push_row(&point), written);
             }
@@ -298,7 +307,8 @@ impl Comparison<'_> {
     }
 }
 
-fn scan((database, policy): &Place, times: Range<i64>) -> quorate_client::Query {
+fn scan(place: &Place, times: Range<i64>) -> quorate_client::Query {
+    let (database, policy) = place;
     let policy = Some(policy.clone());
     let Range { start: from, end: to } = times;
     quorate_client::Query { policy, from, to, ..quorate_client::Query::all(database) }

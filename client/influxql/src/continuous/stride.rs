@@ -58,7 +58,7 @@ impl Step {
         let parts = self
             .parts
             .iter()
-            .filter(|it| it.windows.start < windows.end && windows.start < it.windows.end);
+            .filter(|part| part.windows.start < windows.end && windows.start < part.windows.end);
         Self {
             runs: self.runs.iter().filter(writes).cloned().collect(),
             parts: parts.cloned().collect(),
@@ -103,20 +103,20 @@ impl Known {
         let Found { values, tests_fields, has_losses } = found;
         let joining = schedule.joining();
         let lasts = |&&(column, time): &&(u64, i64)| {
-            joining.is_some_and(|it| {
+            joining.is_some_and(|joining| {
                 let later =
                     values.range((column, schedule.window(time).end)..=(column, i64::MAX)).next();
-                !it.repeats_latest
+                !joining.repeats_latest
                     || *tests_fields
                     || later.is_none_or(|later| !schedule.is_superseded(time, later.1))
             })
         };
         Self {
             end,
-            points: values.iter().map(|it| it.1).collect(),
-            lasting: values.iter().filter(lasts).map(|it| it.1).collect(),
-            columns: values.iter().map(|it| it.0).collect::<BTreeSet<_>>().len(),
-            crosses_points: !has_losses && joining.is_some_and(|it| it.crosses_points),
+            points: values.iter().map(|&(_, time)| time).collect(),
+            lasting: values.iter().filter(lasts).map(|&(_, time)| time).collect(),
+            columns: values.iter().map(|&(column, _)| column).collect::<BTreeSet<_>>().len(),
+            crosses_points: !has_losses && joining.is_some_and(|joining| joining.crosses_points),
         }
     }
 
@@ -129,7 +129,8 @@ impl Known {
         until: i64,
     ) -> i64 {
         let leaving = self.lasting.range(start.saturating_sub(schedule.margins().0)..).next();
-        let mut end = leaving.map_or(i64::MAX, |it| schedule.carried_until(*it)).min(self.end);
+        let mut end =
+            leaving.map_or(i64::MAX, |point| schedule.carried_until(*point)).min(self.end);
         if !self.crosses_points {
             let next = self.points.range(start.saturating_sub(schedule.widening())..).next();
             end = end.min(next.unwrap_or(&self.end).saturating_sub(schedule.neighbour_reach()));
@@ -161,7 +162,7 @@ impl Stride {
         let step = |end, runs| Next::Step(Step::new(start..end, runs));
         let first_run = |time| schedule.runs_into(time..i64::MAX, until).next();
         let Some(first) = first_run(start) else { return step(end, Vec::new()) };
-        let Some(known) = self.known.take().filter(|it| it.end > start) else {
+        let Some(known) = self.known.take().filter(|known| known.end > start) else {
             if self.blind > 0 || usual.end >= end {
                 self.blind = self.blind.saturating_sub(1);
                 return Next::Step(Step::of(schedule, usual, until));
@@ -181,7 +182,10 @@ impl Stride {
             let ends = point.zip(known.points.last());
             let windows =
                 ends.map(|(one, other)| schedule.window(one).start..schedule.window(*other).end);
-            return step(seen, Vec::from_iter(windows.and_then(|it| schedule.joined(it, until))));
+            return step(
+                seen,
+                Vec::from_iter(windows.and_then(|windows| schedule.joined(windows, until))),
+            );
         }
         // Beyond the probe there may be a point at once.
         let reader = first_run(schedule.window(point.unwrap_or(seen).saturating_sub(after)).start);
@@ -217,7 +221,8 @@ impl Stride {
         while let Some((known, last)) = self.known.as_ref().zip(parts.last()) {
             runs += last.runs.len();
             let written = last.runs.iter().map(|run| schedule.written_by(run));
-            rows += written.map(|it| it.end.abs_diff(it.start).div_ceil(length)).sum::<u64>();
+            rows +=
+                written.map(|times| times.end.abs_diff(times.start).div_ceil(length)).sum::<u64>();
             let is_full = runs >= GATHERED_RUNS
                 || rows.saturating_mul(2 * known.columns as u64) > FEW_POINTS as u64;
             if is_full || windows.end >= end.min(known.end) {
@@ -284,24 +289,24 @@ mod tests {
         let mut steps = Vec::<Step>::new();
         let mut probes = 0;
         loop {
-            let done = steps.last().map_or(times.start, |it| it.windows.end);
+            let done = steps.last().map_or(times.start, |step| step.windows.end);
             if done >= times.end {
                 return (steps, probes);
             }
             match stride.next(schedule, done..times.end, times.end) {
                 Next::Step(step) => {
                     assert!(step.windows.start == done && step.windows.end > done, "{step:?}");
-                    let is_padded = step.runs.first().is_some_and(|it| it.times.start > done);
+                    let is_padded = step.runs.first().is_some_and(|run| run.times.start > done);
                     assert!(schedule.is_separable() || !is_padded, "{step:?}");
                     steps.push(step);
                 }
                 Next::Probe(asked) => {
-                    let values = read(schedule, &asked, points).into_iter().map(|it| (0, it));
+                    let values = read(schedule, &asked, points).into_iter().map(|time| (0, time));
                     let found = Found { values: values.collect(), ..Found::default() };
                     stride.learn(
                         schedule,
                         asked.end,
-                        Some(found).filter(|it| it.values.len() <= most),
+                        Some(found).filter(|found| found.values.len() <= most),
                     );
                     probes += 1;
                 }
@@ -311,7 +316,7 @@ mod tests {
 
     fn read(schedule: &Schedule, times: &Range<i64>, points: &[i64]) -> Vec<i64> {
         let read = times.start - schedule.margins().0..times.end;
-        points.iter().copied().filter(|it| read.contains(it)).collect()
+        points.iter().copied().filter(|time| read.contains(time)).collect()
     }
 
     /// For each window, the points that the last run which may write it has read for it.
@@ -320,14 +325,16 @@ mod tests {
         for Step { windows, runs, .. } in steps {
             for run in runs {
                 let starts = schedule.written_by(run).step_by(HOUR as usize);
-                for start in starts.filter(|it| windows.contains(it)) {
+                for start in starts.filter(|start| windows.contains(start)) {
                     let own = if schedule.is_separable() {
                         start..start + HOUR
                     } else {
                         run.times.clone()
                     };
                     let found = read(schedule, &own, points);
-                    traces.extend((!found.is_empty()).then_some((start, found)));
+                    if !found.is_empty() {
+                        traces.insert(start, found);
+                    }
                 }
             }
         }
@@ -345,9 +352,9 @@ mod tests {
         ) {
             let schedule = schedule(resample, call, fill);
             let times = 0..120 * HOUR;
-            let points: Vec<_> = quarters.iter().map(|it| it * HOUR / 4).collect();
-            let hours = (0..120).map(|it| Step::of(&schedule, it * HOUR..(it + 1) * HOUR, times.end));
-            let expected = traces(&schedule, &Vec::from_iter(hours), &points);
+            let points: Vec<_> = quarters.iter().map(|quarter| quarter * HOUR / 4).collect();
+            let hours = (0..120).map(|hour| Step::of(&schedule, hour * HOUR..(hour + 1) * HOUR, times.end));
+            let expected = traces(&schedule, &hours.collect::<Vec<_>>(), &points);
             let (steps, _) = walk(&schedule, times, &points, most);
             prop_assert_eq!(traces(&schedule, &steps, &points), expected);
         }
@@ -359,7 +366,7 @@ mod tests {
         for (fill, most) in [("none", 10), ("0", 200), ("previous, 30d", 12)] {
             let schedule = schedule("", "sum(v)", fill);
             let (steps, probes) = walk(&schedule, 0..4_800 * HOUR, &points, FEW_POINTS);
-            let runs: usize = steps.iter().map(|it| it.runs.len()).sum();
+            let runs: usize = steps.iter().map(|step| step.runs.len()).sum();
             assert!(runs <= most && probes <= 12, "{fill}: {runs} runs and {probes} probes");
         }
     }
@@ -369,8 +376,8 @@ mod tests {
         let schedule = schedule("", "sum(v)", "none");
         let points: Vec<_> = (3_000..4_000).map(|hour| hour * HOUR).collect();
         let (steps, probes) = walk(&schedule, 0..4_000 * HOUR, &points, 0);
-        let mut runs = steps.iter().flat_map(|it| &it.runs);
-        assert!(runs.all(|it| it.times.end - it.times.start == HOUR));
+        let mut runs = steps.iter().flat_map(|step| &step.runs);
+        assert!(runs.all(|run| run.times.end - run.times.start == HOUR));
         assert!(steps.len() < 1_050 && probes < 100, "{} steps and {probes} probes", steps.len());
     }
 }

@@ -17,9 +17,9 @@ fn query(select: &str) -> Query {
 #[test]
 fn only_queries_that_would_give_other_rows_are_not_repeated() {
     let repeats = |selects: &[&str]| {
-        let queries: Vec<_> = selects.iter().map(|it| query(it)).collect();
-        let relations = Relations::of(&Vec::from_iter(&queries));
-        relations.iter().map(|it| it.unrepeatable.is_none()).collect::<Vec<_>>()
+        let queries: Vec<_> = selects.iter().map(|select| query(select)).collect();
+        let relations = Relations::of(&queries.iter().collect::<Vec<_>>());
+        relations.iter().map(|relation| relation.unrepeatable.is_none()).collect::<Vec<_>>()
     };
     for (select, expected) in [
         ("SELECT sum(v) AS v INTO n FROM m GROUP BY time(1m)", true),
@@ -51,8 +51,13 @@ fn a_deletion_touches_only_the_results_that_its_series_may_go_into() {
             tags: Condition::tag("host", host),
             ..Predicate::default()
         };
-        let deletion = (&predicate, &predicate.matcher().unwrap());
-        lineage.is_touched(&lineage.origins[0], deletion, &SeriesName::parse(result.as_bytes()))
+        let matcher = predicate.matcher().unwrap();
+        lineage.is_touched(
+            &lineage.origins[0],
+            &predicate,
+            &matcher,
+            &SeriesName::parse(result.as_bytes()),
+        )
     };
     assert!(touches("GROUP BY time(1m), *", "m", "a", "m,host=a"));
     assert!(!touches("GROUP BY time(1m), *", "m", "a", "m,host=b"));
@@ -106,9 +111,9 @@ proptest! {
         match judge(purpose, Facts { time, stored, is_incomplete, is_deleted, window }) {
             Verdict::Add => prop_assert!(stored.is_none() && (is_as_influxdb || !is_deleted)),
             Verdict::Replace => {
-                let it = stored.unwrap();
-                prop_assert!(!it.is_rolled_back);
-                prop_assert!(is_as_influxdb || it.is_own && !it.is_same && !is_incomplete);
+                let replaced = stored.unwrap();
+                prop_assert!(!replaced.is_rolled_back);
+                prop_assert!(is_as_influxdb || replaced.is_own && !replaced.is_same && !is_incomplete);
             }
             _ if is_as_influxdb => prop_assert!(stored.unwrap().is_rolled_back),
             _ => prop_assert!(stored.is_some() || is_deleted || window.is_some()),

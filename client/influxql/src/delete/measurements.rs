@@ -31,24 +31,27 @@ pub(super) fn selected<'d>(database: &'d Database, from: &[Matcher]) -> Vec<&'d 
     let mut patterns = Vec::new();
     for matcher in from {
         match matcher {
-            Matcher::Name(name) => {
-                found.extend(database.measurement(name.as_bytes()).map(|it| (&it.name, it)))
-            }
+            Matcher::Name(name) => found.extend(
+                database
+                    .measurement(name.as_bytes())
+                    .map(|measurement| (&measurement.name, measurement)),
+            ),
             Matcher::Regex(pattern) => patterns.push(pattern),
         }
     }
     if from.is_empty() || !patterns.is_empty() {
-        let all = database.measurements.iter().map(|it| (&it.name, &**it));
-        found.extend(
-            all.filter(|(name, _)| from.is_empty() || patterns.iter().any(|it| it.finds(name))),
-        );
+        let all =
+            database.measurements.iter().map(|measurement| (&measurement.name, &**measurement));
+        found.extend(all.filter(|(name, _)| {
+            from.is_empty() || patterns.iter().any(|pattern| pattern.finds(name))
+        }));
     }
     found.into_values().collect()
 }
 
 /// Whether `FROM` matches every name that a measurement can have.
 pub(super) fn is_all(from: &[Matcher]) -> bool {
-    let is_any = |it: &Matcher| matches!(it, Matcher::Regex(it) if ["", ".", ".*", ".+"].contains(&it.text()));
+    let is_any = |matcher: &Matcher| matches!(matcher, Matcher::Regex(regex) if ["", ".", ".*", ".+"].contains(&regex.text()));
     from.is_empty() || from.iter().any(is_any)
 }
 
@@ -81,14 +84,16 @@ fn condition(names: &[Bytes], from: &[Matcher], query: &DeleteQuery) -> Conditio
         for matcher in from {
             match matcher {
                 Matcher::Name(name) => named.push(Bytes::from(name.clone())),
-                Matcher::Regex(it) => {
-                    let text = Pattern::translate(it.text()).ok()?;
+                Matcher::Regex(regex) => {
+                    let text = Pattern::translate(regex.text()).ok()?;
                     pattern::compile(&text).ok()?;
                     any.push(Condition::tag_matches(MEASUREMENT_KEY, text));
                 }
             }
         }
-        any.extend((!named.is_empty()).then(|| listed(named)));
+        if !named.is_empty() {
+            any.push(listed(named));
+        }
         // For a program that does not know the key, its value is empty. The condition must then select nothing.
         Some(Condition::Any(any).and(!Condition::tag(MEASUREMENT_KEY, "")))
     };
@@ -99,10 +104,11 @@ fn condition(names: &[Bytes], from: &[Matcher], query: &DeleteQuery) -> Conditio
     // A job repeats a statement with other times. If it names tag values, those may change too, and nothing is shared.
     let may_repeat = (query.from, query.to) != (i64::MIN, i64::MAX)
         && (query.condition == Condition::default() || weight_of(&query.condition) > PATTERN_BYTES);
-    let patterns = from.iter().filter(|it| matches!(it, Matcher::Regex(_))).count();
+    let patterns = from.iter().filter(|matcher| matches!(matcher, Matcher::Regex(_))).count();
     let repeated = (may_repeat && patterns > 0).then_some(patterns * REPEATED_PATTERN_BYTES);
-    let is_lighter =
-        |it: &Condition| repeated.unwrap_or_else(|| weight_of(it)) < weight_of(&by_names);
+    let is_lighter = |condition: &Condition| {
+        repeated.unwrap_or_else(|| weight_of(condition)) < weight_of(&by_names)
+    };
     by_patterns.filter(is_lighter).unwrap_or(by_names)
 }
 

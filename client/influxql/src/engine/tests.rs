@@ -31,7 +31,8 @@ fn with(term: &str, count: usize) -> String {
 
 #[tokio::test]
 async fn a_short_text_that_stands_for_much_memory_is_refused() {
-    let (engine, long) = (engine().await, "x".repeat(50_000));
+    let engine = engine().await;
+    let long = "x".repeat(50_000);
     let value = format!(r#"{{"a":"{long}"}}"#);
     let nested = format!(r#"{{"a":[{}0]}}"#, r#"{"":0},"#.repeat(10_000));
     for (text, parameters) in [
@@ -61,7 +62,8 @@ async fn a_chain_keeps_about_the_memory_of_its_text() {
 
 #[tokio::test]
 async fn a_message_quotes_only_the_ends_of_a_long_text() {
-    let (engine, long) = (engine().await, "ä".repeat(20_000));
+    let engine = engine().await;
+    let long = "ä".repeat(20_000);
     for (text, end) in [
         (format!("SELECT f0 FROM m WHERE '{long}'"), "; compare it with a value"),
         (format!("SHOW SERIES WHERE a < '{long}'"), "to a /regex/"),

@@ -235,7 +235,7 @@ impl Collector {
             let Some(left) = room.checked_sub(size) else { break };
             let (key, state) = entry.remove_entry();
             room = left;
-            *bytes = *bytes - size;
+            *bytes -= size;
             let start = frames.first().map_or(0, Frame::len);
             state.content.finish_onto(&mut frames, &self.work, None)?;
             if !sharing.allows(&frames, start) {
@@ -365,10 +365,10 @@ impl Room<'_> {
         frame: &Frame,
         beside: Range<usize>,
     ) -> Result<bool, Error> {
-        let beside = Vec::from_iter(frame.columns.get(beside).unwrap_or_default());
+        let beside: Vec<_> = frame.columns.get(beside).unwrap_or_default().iter().collect();
         let all = aggregators.iter_mut().zip(reductions).enumerate();
-        for (number, (aggregator, it)) in all.skip(*self.steps) {
-            let Some(column) = frame.columns.get(it.column) else { continue };
+        for (number, (aggregator, reduction)) in all.skip(*self.steps) {
+            let Some(column) = frame.columns.get(reduction.column) else { continue };
             if !self.all.make(aggregator.growth(&frame.times), self.is_divisible).await? {
                 return Ok(false);
             }
@@ -392,13 +392,13 @@ impl Room<'_> {
         input: &Input<'_>,
     ) -> Result<bool, Error> {
         if *self.steps == 0 {
-            let more = reductions.iter().map(|it| input.add_to(None, it, grid)).sum();
+            let more = reductions.iter().map(|reduction| input.add_to(None, reduction, grid)).sum();
             if !self.all.make(cells.growth(more), self.is_divisible).await? {
                 return Ok(false);
             }
             cells.reserve(more);
-            for (number, it) in reductions.iter().enumerate() {
-                input.add_to(Some((&mut *cells, number)), it, grid);
+            for (number, reduction) in reductions.iter().enumerate() {
+                input.add_to(Some((&mut *cells, number)), reduction, grid);
                 self.resize(*self.group, cells.bytes());
                 if number % 16 == 15 {
                     self.all.run.budget.pause().await;
@@ -427,7 +427,7 @@ impl Input<'_> {
     fn len(&self) -> usize {
         match self {
             Self::Rows(frame) => frame.len(),
-            Self::Partials(_, fields) => fields.iter().map(|it| it.windows.len()).sum(),
+            Self::Partials(_, fields) => fields.iter().map(|field| field.windows.len()).sum(),
             Self::Table(_, _, cells) => cells.len(),
         }
     }
@@ -436,39 +436,44 @@ impl Input<'_> {
     fn add_to(
         &self,
         mut target: Option<(&mut Cells, usize)>,
-        it: &Reduction,
+        reduction: &Reduction,
         grid: Option<&Grid>,
     ) -> usize {
-        let id = |slots: &[Slot]| match slots.get(it.column) {
+        let id = |slots: &[Slot]| match slots.get(reduction.column) {
             Some(Slot::Field(id, _)) => Some(*id),
             _ => None,
         };
         match self {
             Self::Rows(frame) => {
-                let Some(column) = frame.columns.get(it.column) else { return 0 };
+                let Some(column) = frame.columns.get(reduction.column) else { return 0 };
                 if let Some((cells, number)) = target {
                     let whole = Grid::WHOLE;
-                    cells.add_rows((number, it), grid.unwrap_or(&whole), &frame.times, column);
+                    cells.add_rows(
+                        (number, reduction),
+                        grid.unwrap_or(&whole),
+                        &frame.times,
+                        column,
+                    );
                 }
                 column.present.count()
             }
             Self::Partials(slots, fields) => {
-                let at =
-                    id(slots).and_then(|id| fields.binary_search_by_key(&id, |it| it.field).ok());
+                let at = id(slots)
+                    .and_then(|id| fields.binary_search_by_key(&id, |windows| windows.field).ok());
                 let windows = at.map_or(&[][..], |at| &fields[at].windows);
                 if let Some((cells, number)) = target {
-                    cells.add_partials((number, it), windows);
+                    cells.add_partials((number, reduction), windows);
                 }
                 windows.len()
             }
             Self::Table(slots, table, range) => {
                 let id = id(slots);
                 let fields = table.fields();
-                let fields = &fields[fields.partition_point(|it| Some(it.field) < id)..];
-                let own = fields.iter().take_while(|it| Some(it.field) == id);
+                let fields = &fields[fields.partition_point(|column| Some(column.field) < id)..];
+                let own = fields.iter().take_while(|column| Some(column.field) == id);
                 let added = own.map(|field| {
                     if let Some((cells, number)) = &mut target {
-                        cells.add_table((*number, it), table.starts(), field, range.clone());
+                        cells.add_table((*number, reduction), table.starts(), field, range.clone());
                     }
                     range.clone().filter(|cell| field.count(*cell) > 0).count()
                 });
@@ -484,8 +489,8 @@ impl State {
             Work::Sort { .. } => (0, Content::Rows(Frame::default())),
             _ if has_cells => (0, Content::Cells(Cells::default())),
             Work::Reduce { reductions, grid, beside } => {
-                let new = |it: &Reduction| {
-                    Aggregator::new(it.aggregate, it.kind, grid.clone(), beside.len())
+                let new = |reduction: &Reduction| {
+                    Aggregator::new(reduction.aggregate, reduction.kind, grid.clone(), beside.len())
                 };
                 let all: Vec<_> = reductions.iter().map(new).collect();
                 (all.iter().map(Aggregator::bytes).sum(), Content::Aggregators(all))
@@ -533,11 +538,11 @@ impl Content {
             Self::Rows(_) => {}
             Self::Cells(cells) => cells.finish_onto(frames, reductions, grid.is_some())?,
             Self::Aggregators(all) => {
-                for ((frame, aggregator), it) in frames.iter_mut().zip(all).zip(reductions) {
+                for ((frame, aggregator), reduction) in frames.iter_mut().zip(all).zip(reductions) {
                     if budget.is_some_and(Budget::has_ended) {
                         return Err(Error::Interrupted);
                     }
-                    *frame = aggregator.finish_onto(take(frame), it.stamp)?;
+                    *frame = aggregator.finish_onto(take(frame), reduction.stamp)?;
                 }
             }
         }

@@ -58,7 +58,8 @@ async fn planned(
     let mut lookups = Lookups::default();
     let plan = plan(&run, select, setting(&run, &map, context, &kinds), &mut lookups).await?;
     let mut lines = vec![format!("NUMBER OF MEASUREMENTS: {}", plan.measurements().len())];
-    let (source, mut described) = (budget.reading(source), 0);
+    let source = budget.reading(source);
+    let mut described = 0;
     for name in plan.measurements() {
         let reads = reads::of(&plan.tree(name)?, &map, &source, budget);
         for read in reads {

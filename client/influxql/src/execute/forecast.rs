@@ -83,7 +83,7 @@ impl Forecaster {
                 let is_open = |model: &Model, start: i64| model.window() < end && start < i64::MAX;
                 while is_open(model, *start) && times.len() < position.wanted {
                     times.push(*start);
-                    values.push(Some(model.step(&self.values)).filter(|it| it.is_finite()));
+                    values.push(Some(model.step(&self.values)).filter(|value| value.is_finite()));
                     *start = grid.bounds(*start).1;
                 }
                 if !is_open(model, *start) {
@@ -110,7 +110,7 @@ impl Forecaster {
     fn collect(&mut self, grid: &Grid, frame: &Frame, budget: &Budget) -> Result<(), Error> {
         let Some(column) = frame.columns.first() else { return Ok(()) };
         for (row, time) in frame.times.iter().copied().enumerate() {
-            let Some(value) = column.value(row).and_then(|it| it.as_f64()) else { continue };
+            let Some(value) = column.value(row).and_then(|value| value.as_f64()) else { continue };
             let Some(&(last, _)) = self.values.last() else {
                 (self.first, self.end) = grid.bounds(time);
                 self.values.push((0, value));
@@ -118,7 +118,8 @@ impl Forecaster {
             };
             let mut window = last;
             while self.end <= time {
-                (window, self.end) = (window + 1, grid.bounds(self.end).1);
+                window += 1;
+                self.end = grid.bounds(self.end).1;
                 budget.limits().check(Limit::Windows, window as u64)?;
             }
             if window > last {

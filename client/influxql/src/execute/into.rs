@@ -67,7 +67,7 @@ pub(super) async fn write(
             .then(|| Plan::new(select, setting(run, &map, context, kinds), &mut lookups));
         own.and_then(Result::ok).map_or_else(|| Arc::clone(&shared), Arc::new)
     };
-    if select.fields.iter().any(|it| matches!(it.expr, Expr::Wildcard(_) | Expr::Regex(_))) {
+    if select.fields.iter().any(|field| matches!(field.expr, Expr::Wildcard(_) | Expr::Regex(_))) {
         for (kinds, measurements) in &parts {
             check_exact(&plan_for(kinds), measurements)?;
             run.budget.pause().await;
@@ -145,10 +145,13 @@ fn reads(
         Input::Measurement(read) => {
             let found =
                 source::database(map, read.database.as_deref().or(context.database.as_deref()))
-                    .and_then(|it| {
-                        source::policy(it, read.policy.as_deref().or(context.policy.as_deref()))
+                    .and_then(|database| {
+                        source::policy(
+                            database,
+                            read.policy.as_deref().or(context.policy.as_deref()),
+                        )
                     });
-            found.is_ok_and(|it| it.id == policy)
+            found.is_ok_and(|found| found.id == policy)
                 && target.measurement.as_ref().is_none_or(|name| read.name.matches(name))
         }
     })
@@ -182,7 +185,7 @@ fn keep_floats(chunk: &mut Chunk, floats: &BTreeSet<&String>, target: &Measureme
     for (name, column) in chunk.series.columns.iter().skip(1).zip(&mut chunk.columns) {
         if matches!(column.kind(), FieldType::Integer | FieldType::Unsigned)
             && floats.contains(name)
-            && target.field(name.as_bytes()).is_some_and(|it| it.kind == FieldType::Float)
+            && target.field(name.as_bytes()).is_some_and(|field| field.kind == FieldType::Float)
         {
             *column = column.cast(FieldType::Float);
         }

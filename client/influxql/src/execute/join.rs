@@ -132,7 +132,7 @@ impl Join {
         // A null that a call has computed, such as the deviation of one value, is a result and not a gap.
         let keeps_nulls = self.queues.iter().zip(&frames).flat_map(|(queue, frame)| {
             let columns = frame.columns.iter().enumerate();
-            columns.map(|(number, it)| queue.is_call && number == 0 && !it.present.is_all())
+            columns.map(|(number, column)| queue.is_call && number == 0 && !column.present.is_all())
         });
         let keeps_nulls: Vec<bool> = keeps_nulls.collect();
         let mut frame = Frame::join(frames, run.descending);

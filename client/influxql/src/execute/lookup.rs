@@ -89,7 +89,9 @@ async fn measurements(
         while matching.len() < most
             && let Some(candidate) = candidates.next()
         {
-            matching.extend(pattern.finds(&candidate.name).then_some(&candidate.name));
+            if pattern.finds(&candidate.name) {
+                matching.push(&candidate.name);
+            }
             run.budget.pause().await;
         }
         let limit = LISTED_PER_MATCH * matching.len();

@@ -66,8 +66,11 @@ impl Output {
         let piece = |frame: &Frame| {
             let mut piece = match self.order {
                 Order::Forward => frame.slice(positions.clone()),
-                _ => frame
-                    .take(&Vec::from_iter(positions.clone().map_while(|at| self.row(frame, at)))),
+                _ => {
+                    let rows: Vec<_> =
+                        positions.clone().map_while(|at| self.row(frame, at)).collect();
+                    frame.take(&rows)
+                }
             };
             piece.columns.iter_mut().filter(|_| has_much_text).for_each(Column::detach);
             piece

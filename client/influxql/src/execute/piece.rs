@@ -124,7 +124,8 @@ impl Sharing {
         let times = frames.first().and_then(|frame| frame.times.get(start..)).unwrap_or_default();
         let fits = |frame: &Frame| {
             frame.times.get(start..) == Some(times)
-                && (!self.replaces_nulls || frame.columns.iter().all(|it| it.present.is_all()))
+                && (!self.replaces_nulls
+                    || frame.columns.iter().all(|column| column.present.is_all()))
         };
         !times.is_empty()
             && frames.iter().all(fits)

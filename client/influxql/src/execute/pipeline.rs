@@ -65,7 +65,8 @@ impl Memory {
                 Step::GivePoints => give_points(&mut self.points),
                 Step::CalendarDerivative(transform, months) => {
                     let windows = frame.times.iter().map(|time| months.window(*time));
-                    let places = Vec::from_iter(windows.map(|it| place(it, &mut self.points)));
+                    let places: Vec<_> =
+                        windows.map(|window| place(window, &mut self.points)).collect();
                     memory.transform(*transform, &frame, &places)?
                 }
                 Step::Forecast(forecast, grid) => {
@@ -95,12 +96,12 @@ impl Memory {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let bytes = |it: &Remembered| {
-            it.rows.bytes()
-                + it.filler.bytes()
-                + it.forecaster.bytes()
-                + it.aggregator.as_ref().map_or(0, Aggregator::bytes)
-                + it.transformer.as_ref().map_or(0, Transformer::bytes)
+        let bytes = |remembered: &Remembered| {
+            remembered.rows.bytes()
+                + remembered.filler.bytes()
+                + remembered.forecaster.bytes()
+                + remembered.aggregator.as_ref().map_or(0, Aggregator::bytes)
+                + remembered.transformer.as_ref().map_or(0, Transformer::bytes)
         };
         self.steps.iter().map(bytes).sum::<usize>()
             + self.points.capacity() * size_of::<(i64, Option<i64>)>()
@@ -113,10 +114,11 @@ fn note_points(
     inner: Option<LocalMonths>,
     points: &mut Points,
 ) -> Frame {
-    for (row, time) in frame.times.iter_mut().enumerate().filter(|it| *it.1 != Seeded::TIME) {
+    for (row, time) in frame.times.iter_mut().enumerate().filter(|(_, time)| **time != Seeded::TIME)
+    {
         let window = windows.window(*time);
-        let given = frame.columns.get(1).and_then(|it| it.value(row));
-        let point = match (inner.map(|it| it.window(*time)), given) {
+        let given = frame.columns.get(1).and_then(|column| column.value(row));
+        let point = match (inner.map(|months| months.window(*time)), given) {
             (None, _) => Some(*time),
             // A filled row has a number or the time of another window in that column.
             (Some(own), Some(Value::Integer(point))) if own.contains(&point) => Some(point),
@@ -142,7 +144,7 @@ fn give_points(points: &mut Points) -> Frame {
 /// Where the value of a calendar window lies. It takes the next of the selected points, unless the window was filled.
 fn place(window: Range<i64>, points: &mut Points) -> Place {
     let is_noted = points.front().is_some_and(|(start, _)| *start == window.start);
-    let point = if is_noted { points.pop_front().and_then(|it| it.1) } else { None };
+    let point = if is_noted { points.pop_front().and_then(|(_, point)| point) } else { None };
     Place { middle: window.start.midpoint(window.end), point }
 }
 

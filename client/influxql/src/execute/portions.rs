@@ -101,7 +101,8 @@ impl Portions {
         let first = self.groups().next()?;
         // A value that an earlier portion has begun is finished first, and one that does not fit whole is left for later.
         let begun = self.listing.before.as_ref().map_or(0, |before| shared(before, first));
-        let fitting = self.groups().take(self.together).take_while(|it| shared(first, it) >= begun);
+        let fitting =
+            self.groups().take(self.together).take_while(|group| shared(first, group) >= begun);
         let next = self.groups().nth(fitting.count()).or(self.listing.after.as_ref());
         let depth = next.map_or(0, |next| shared(first, next)).max(begun);
         let is_whole =
@@ -119,7 +120,7 @@ impl Portions {
                 }
                 varying.push(part);
             }
-            count = count + 1;
+            count += 1;
             last = group;
         }
         let common = parts(first).take(depth).map(|part| vec![value_of(part)]);
@@ -155,7 +156,7 @@ impl Portions {
     /// Moves past the current portion, which took `bytes` where `fair` were allowed.
     pub(super) fn completed(&mut self, portion: &Portion, bytes: usize, fair: usize) {
         let factor =
-            (fair / 2).checked_div(bytes).map_or(FACTOR * FACTOR, |it| it.clamp(1, FACTOR));
+            (fair / 2).checked_div(bytes).map_or(FACTOR * FACTOR, |factor| factor.clamp(1, FACTOR));
         let count = portion.count;
         let read = &portion.times;
         let Some(Cut { rest, anchor, .. }) = self.cut.take() else {

@@ -304,8 +304,10 @@ impl Scanning {
 
     /// What the cluster answers, with rows cut into pieces that are quick to work on.
     fn items(&self, portion: Option<&Portion>) -> Items<(Bytes, Reduced)> {
-        let query = portion.map_or_else(|| self.scan.query.clone(), |it| self.query_of(it));
-        let values = portion.and_then(|it| it.values.iter().map(Vec::len).max()).unwrap_or(0);
+        let query =
+            portion.map_or_else(|| self.scan.query.clone(), |portion| self.query_of(portion));
+        let values =
+            portion.and_then(|portion| portion.values.iter().map(Vec::len).max()).unwrap_or(0);
         let parts = self.scan.filter.as_ref().and_then(SeriesFilter::as_parts);
         let parts = parts.filter(|parts| parts.len() * values <= PARTS_BY_VALUES);
         let tests_keys = self.scan.filter.is_some() && parts.is_none();
@@ -331,7 +333,11 @@ impl Scanning {
                         let grid = grouping.grid.within(times);
                         source.groups(query, Grouping { grid, ..Grouping::clone(grouping) })
                     }
-                    None => by_series(source, query, partials.as_ref().map(|it| it.within(times))),
+                    None => by_series(
+                        source,
+                        query,
+                        partials.as_ref().map(|partials| partials.within(times)),
+                    ),
                 }
             })
         });
@@ -427,7 +433,7 @@ impl Scanning {
                 }
                 // A series may come again in each stretch, and to correct a table. Only ascending keys are surely different.
                 ascending = if *next > series { ascending + 1 } else { 1 };
-                count = count + 1;
+                count += 1;
                 series = next.clone();
                 limits.check(Limit::Series, ascending)?;
                 key = grouper.of(&series);
@@ -439,21 +445,25 @@ impl Scanning {
                 Reduced::Groups(table) => {
                     has_tables = true;
                     limits.check(Limit::Series, table.series)?;
-                    (greatest, sum) =
-                        (greatest.max(table.series), sum.saturating_add(table.series));
+                    greatest = greatest.max(table.series);
+                    sum = sum.saturating_add(table.series);
                     let fits = seen.add_table(&table, slots, collector, &run.budget).await?;
                     limits.check(Limit::Series, collector.groups() as u64)?;
                     fits
                 }
                 Reduced::Rows(_, rows) => {
-                    let Some(times) = rows.time_range().filter(|_| is_wanted) else { continue };
+                    let Some((first, last)) = rows.time_range().filter(|_| is_wanted) else {
+                        continue;
+                    };
                     let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;
-                    collector.add(key, Input::Rows(frame), seen.when_full(times)).await?
+                    collector.add(key, Input::Rows(frame), seen.when_full(first, last)).await?
                 }
-                Reduced::Windows(mut it) => {
-                    let Some(times) = starts(&it).filter(|_| is_wanted) else { continue };
-                    let input = Input::Partials(slots, &mut it.fields);
-                    collector.add(key, input, seen.when_full(times)).await?
+                Reduced::Windows(mut windows) => {
+                    let Some((first, last)) = starts(&windows).filter(|_| is_wanted) else {
+                        continue;
+                    };
+                    let input = Input::Partials(slots, &mut windows.fields);
+                    collector.add(key, input, seen.when_full(first, last)).await?
                 }
             };
             if !fits {
@@ -489,9 +499,13 @@ enum Read {
 
 fn has_only_fields(item: &Reduced, fields: &BTreeSet<FieldId>) -> bool {
     match item {
-        Reduced::Rows(_, rows) => rows.columns.iter().all(|it| fields.contains(&it.field)),
-        Reduced::Windows(series) => series.fields.iter().all(|it| fields.contains(&it.field)),
-        Reduced::Groups(table) => table.fields().iter().all(|it| fields.contains(&it.field)),
+        Reduced::Rows(_, rows) => rows.columns.iter().all(|column| fields.contains(&column.field)),
+        Reduced::Windows(series) => {
+            series.fields.iter().all(|windows| fields.contains(&windows.field))
+        }
+        Reduced::Groups(table) => {
+            table.fields().iter().all(|column| fields.contains(&column.field))
+        }
     }
 }
 
@@ -516,12 +530,13 @@ struct Seen<'a> {
 impl Seen<'_> {
     /// A series that is newer than the list can belong to a group that an earlier portion has passed.
     fn wants(&self, group: &[u8]) -> bool {
-        self.portion.is_none_or(|it| *it.ends[0] <= *group && *group <= *it.ends[1])
+        self.portion.is_none_or(|portion| *portion.ends[0] <= *group && *group <= *portion.ends[1])
     }
 
     /// Notes the times of some input, and returns what to do if there is no room for it.
-    fn when_full(&mut self, (first, last): (i64, i64)) -> WhenFull {
-        (self.earliest, self.latest) = (self.earliest.min(first), self.latest.max(last));
+    fn when_full(&mut self, first: i64, last: i64) -> WhenFull {
+        self.earliest = self.earliest.min(first);
+        self.latest = self.latest.max(last);
         match self.portion {
             Some(portion) if !portion.is_divisible(self.earliest, self.latest) => WhenFull::Grow,
             _ => WhenFull::Drop {
@@ -542,10 +557,11 @@ impl Seen<'_> {
         for (group, cells) in table.groups() {
             budget.pause().await;
             // A group without a value does not exist for the answer.
-            let has_value = |cell: &usize| table.fields().iter().any(|it| it.count(*cell) > 0);
+            let has_value =
+                |cell: &usize| table.fields().iter().any(|field| field.count(*cell) > 0);
             let ends = cells.clone().find(has_value).zip(cells.clone().rfind(has_value));
             let Some((first, last)) = ends.filter(|_| self.wants(group)) else { continue };
-            let when_full = self.when_full((table.starts()[first], table.starts()[last]));
+            let when_full = self.when_full(table.starts()[first], table.starts()[last]);
             if !collector.add(group, Input::Table(slots, table, first..last + 1), when_full).await?
             {
                 return Ok(false);
@@ -557,7 +573,9 @@ impl Seen<'_> {
 
 /// The earliest and the latest start of a window.
 fn starts(series: &SeriesWindows) -> Option<(i64, i64)> {
-    let ends =
-        series.fields.iter().filter_map(|it| Some((it.windows.first()?.0, it.windows.last()?.0)));
+    let ends = series
+        .fields
+        .iter()
+        .filter_map(|field| Some((field.windows.first()?.0, field.windows.last()?.0)));
     ends.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
 }

@@ -69,7 +69,9 @@ impl Seeding {
         while memory < self.run.text_at_once()
             && let Some(mut last) = last_rows(&mut self.earlier, &self.run, &mut |_| {}).await?
         {
-            for (frame, _) in last.frames.iter_mut().zip(&self.filled).filter(|it| !*it.1) {
+            for (frame, _) in
+                last.frames.iter_mut().zip(&self.filled).filter(|(_, is_filled)| !**is_filled)
+            {
                 *frame = Frame::default();
             }
             memory += last.group.iter().map(Bytes::len).sum::<usize>();
@@ -106,7 +108,9 @@ async fn last_rows(
     while let Some(piece) = node.head.take_if(|head| head.group == group) {
         seen(&piece.frames);
         last.resize_with(last.len().max(piece.frames.len()), Frame::default);
-        for (kept, frame) in last.iter_mut().zip(&piece.frames).filter(|it| !it.1.is_empty()) {
+        for (kept, frame) in
+            last.iter_mut().zip(&piece.frames).filter(|(_, frame)| !frame.is_empty())
+        {
             *kept = frame.slice(frame.len() - 1..frame.len());
             kept.detach();
         }

@@ -51,7 +51,9 @@ fn existing(shape: &Shape, frame: Frame) -> Frame {
 fn columns(shape: &Shape, key: &Bytes, rows: Rows) -> Frame {
     let len = rows.len();
     let stored = rows.columns.iter().map(|column| Slot::Field(column.field, column.kind()));
-    if shape.slots.len() == stored.len() && stored.zip(&shape.slots).all(|(it, slot)| it == *slot) {
+    if shape.slots.len() == stored.len()
+        && stored.zip(&shape.slots).all(|(stored_slot, slot)| stored_slot == *slot)
+    {
         let columns = rows.columns.into_iter().map(Column::from).collect();
         return Frame { columns, times: rows.times };
     }

@@ -58,7 +58,9 @@ impl Pieces for Staging {
                     branch.load().await?;
                 }
                 let head = self.branches.first_mut().filter(|_| self.current.is_none());
-                if let Some(many) = head.and_then(|it| it.head.take_if(|it| it.later.is_some())) {
+                if let Some(many) =
+                    head.and_then(|branch| branch.head.take_if(|piece| piece.later.is_some()))
+                {
                     let mut piece =
                         self.computed(many.group, Frame::join(many.frames, false)).await?;
                     let bytes = many.later.as_ref().map_or(0, LaterSeries::bytes);
@@ -88,7 +90,8 @@ impl Staging {
         let join = Join::new(&pipelines, fill, columns.len().max(width), run);
         let pipelines =
             pipelines.into_iter().map(|pipeline| (pipeline, Memory::default())).collect();
-        let (run, held) = (Arc::clone(run), run.budget.hold());
+        let run = Arc::clone(run);
+        let held = run.budget.hold();
         Self { run, branches, pipelines, join, held, columns, rows, series, current: None }
     }
 
@@ -100,7 +103,7 @@ impl Staging {
             let dropped = self
                 .branches
                 .iter_mut()
-                .filter_map(|it| it.head.take_if(|head| head.group == group));
+                .filter_map(|branch| branch.head.take_if(|head| head.group == group));
             if dropped.count() == 0 {
                 self.current = None;
             }
@@ -134,7 +137,7 @@ impl Staging {
     /// Runs the pipelines of a branch. If they need input, they get its next piece, or learn that the group has no more.
     async fn feed(&mut self, branch: usize, group: &Group, needs_input: bool) -> Result<(), Error> {
         let input = self.branches.get_mut(branch).filter(|_| needs_input);
-        let head = input.and_then(|it| it.head.take_if(|head| head.group == *group));
+        let head = input.and_then(|branch| branch.head.take_if(|head| head.group == *group));
         let is_last = needs_input && head.as_ref().is_none_or(|head| head.ends_group);
         let wanted = self.join.rows();
         let position = Position { descending: self.run.descending, is_last, wanted };
@@ -174,7 +177,7 @@ impl Staging {
 
     /// Computes the columns of the statement from joined rows.
     async fn computed(&mut self, group: Group, frame: Frame) -> Result<Piece, Error> {
-        let is_same = |(number, column): (usize, &Expression)| matches!(column, Expression::Column(it) if *it == number);
+        let is_same = |(number, column): (usize, &Expression)| matches!(column, Expression::Column(position) if *position == number);
         let columns = if self.columns.len() == frame.columns.len()
             && self.columns.iter().enumerate().all(is_same)
         {
@@ -206,7 +209,7 @@ fn sharing(Stage { branches, pipelines, fill, rows, series, .. }: &Stage) -> Opt
         match (pipeline.part, &pipeline.steps[..]) {
             (Part::Frame(frame), []) if frame == number => {}
             // The calls of one branch have the same windows.
-            (Part::Frame(frame), [Step::Fill(it)]) if frame == number => filling = Some(it),
+            (Part::Frame(frame), [Step::Fill(step)]) if frame == number => filling = Some(step),
             _ => return None,
         }
     }

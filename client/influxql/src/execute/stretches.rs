@@ -59,7 +59,9 @@ impl Lack {
             Self::Values(fields) => {
                 // Columns ascend by field and type.
                 let has_value = |field: &(FieldId, FieldType)| {
-                    let at = rows.columns.binary_search_by_key(field, |it| (it.field, it.kind()));
+                    let at = rows
+                        .columns
+                        .binary_search_by_key(field, |column| (column.field, column.kind()));
                     at.is_ok_and(|at| rows.columns[at].present.any())
                 };
                 fields.retain(|field| !has_value(field));
@@ -202,7 +204,7 @@ impl Stretches {
     fn cut(&self, map: &ClusterMap) -> (usize, Option<i64>) {
         let groups = source::shard_groups(map, &self.query);
         let replicas = |group: &Arc<Group>| -> usize {
-            group.shards.iter().map(|it| self.query.level.required(it.owners.len())).sum()
+            group.shards.iter().map(|shard| self.query.level.required(shard.owners.len())).sum()
         };
         let nth = |at: usize| &groups[if self.newest_first { groups.len() - 1 - at } else { at }];
         let Some(nearest) = (!groups.is_empty()).then(|| replicas(nth(0))) else {
@@ -246,7 +248,8 @@ impl Stretches {
 /// What a scan needs, and whether from the newest end, if it keeps only the nearest rows of one group.
 fn need(scan: &Scan) -> Option<(Lack, bool)> {
     let Scan { query, dimensions, selector, shape, work, .. } = scan;
-    let is_fixed = |tag: &String| query.condition.as_ref().is_some_and(|it| fixes(it, tag));
+    let is_fixed =
+        |tag: &String| query.condition.as_ref().is_some_and(|condition| fixes(condition, tag));
     // Rows that the engine may still reject do not count.
     if selector.filter.is_some() || shape.filter.is_some() || !dimensions.iter().all(is_fixed) {
         return None;
@@ -259,9 +262,11 @@ fn need(scan: &Scan) -> Option<(Lack, bool)> {
                 Selector::First => false,
                 Selector::Min | Selector::Max => return None,
             };
-            let fields = reductions.iter().filter_map(|it| match shape.slots.get(it.column)? {
-                Slot::Field(id, kind) => Some((*id, *kind)),
-                _ => None,
+            let fields = reductions.iter().filter_map(|reduction| {
+                match shape.slots.get(reduction.column)? {
+                    Slot::Field(id, kind) => Some((*id, *kind)),
+                    _ => None,
+                }
             });
             Some((Lack::Values(fields.collect()), newest_first))
         }

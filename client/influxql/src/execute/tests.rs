@@ -184,7 +184,7 @@ async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
     let tables = memory.clone();
     let partials = memory.without_pushdown();
-    let [tables, partials] = [tables, partials].map(|it| Watched::new(it, 32 << 10));
+    let [tables, partials] = [tables, partials].map(|memory| Watched::new(memory, 32 << 10));
     // No series has the tag `c`, so it makes one group.
     for (source, text) in [
         (&tables, "SELECT v FROM m GROUP BY b"),
@@ -249,7 +249,8 @@ async fn a_condition_that_is_too_long_for_a_request_still_selects() {
 
 #[tokio::test]
 async fn a_long_gap_is_filled_in_pieces() {
-    let (source, limits) = (source().await, Limits { memory_bytes: 4 << 20, ..Limits::default() });
+    let source = source().await;
+    let limits = Limits { memory_bytes: 4 << 20, ..Limits::default() };
     let text = "SELECT max(v), max(w) FROM m WHERE time >= -7d GROUP BY time(1s) LIMIT 1";
     assert_eq!(ask(&source, limits.clone(), text).await.unwrap().0[0].2, [None, None]);
     for (fill, last) in [("previous", Some(Value::Integer(115))), ("linear", None)] {
@@ -311,7 +312,8 @@ async fn a_field_that_the_map_did_not_know_yet_is_found() {
 
 #[tokio::test]
 async fn an_answer_above_a_limit_is_an_error() {
-    let (source, all) = (source().await, Limits::default);
+    let source = source().await;
+    let all = Limits::default;
     for (limits, text, expected) in [
         (Limits { max_rows: 1_439, ..all() }, "SELECT v FROM m", Limit::Rows),
         (Limits { max_series: 11, ..all() }, "SELECT max(v) FROM m", Limit::Series),

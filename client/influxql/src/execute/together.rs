@@ -118,10 +118,10 @@ impl Question {
 /// The memory of the answer for one series, in buffers that may have doubled.
 fn bytes_of(item: &Reduced) -> usize {
     let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
-    let window = |(_, it): &(i64, Partial)| {
-        size_of::<(i64, Partial)>() + text(&it.first.1) + text(&it.last.1)
+    let window = |(_, partial): &(i64, Partial)| {
+        size_of::<(i64, Partial)>() + text(&partial.first.1) + text(&partial.last.1)
     };
-    let field = |it: &FieldWindows| OVERHEAD + it.windows.iter().map(window).sum::<usize>();
+    let field = |field: &FieldWindows| OVERHEAD + field.windows.iter().map(window).sum::<usize>();
     let contents = match item {
         Reduced::Rows(_, rows) => rows.approximate_bytes(),
         Reduced::Windows(series) => series.fields.iter().map(field).sum(),
@@ -236,7 +236,8 @@ impl Shared {
             return Ok(None);
         }
         state.questions.iter_mut().for_each(|question| _ = question.take(..step));
-        let is_same = |it: &Question| it.text == text.0 && it.grid.as_ref() == grid;
+        let is_same =
+            |question: &Question| question.text == text.0 && question.grid.as_ref() == grid;
         let Some(known) = state.questions.iter().rposition(is_same) else {
             return self.note(state, text.0, grid.cloned(), step).map(|()| None);
         };
@@ -268,7 +269,7 @@ impl Shared {
             state.questions.remove(0);
         }
         let mut held = self.budget.hold();
-        let changes = grid.as_ref().map_or(0, |it| size_of_val(it.changes(i64::MIN..i64::MAX)));
+        let changes = grid.as_ref().map_or(0, |grid| size_of_val(grid.changes(i64::MIN..i64::MAX)));
         held.set(OVERHEAD + text.capacity() + changes)?;
         let answers = BTreeMap::new();
         state.questions.push(Question { text, grid, asked: 1, reached: step, answers, held });
@@ -293,7 +294,7 @@ impl Shared {
             source::by_series(&*source, query, grid.cloned())
         };
         steps.into_iter().try_for_each(|step| question.add(step, None, OVERHEAD))?;
-        let others: usize = state.questions.iter().map(|it| it.held.bytes()).sum();
+        let others: usize = state.questions.iter().map(|question| question.held.bytes()).sum();
         let room = (self.budget.most_bytes() / SHARE).saturating_sub(others);
         while let Some((key, item)) = items.try_next().await? {
             let bytes = key.len() + bytes_of(&item);
@@ -384,10 +385,10 @@ fn named<'a>(
     // Both lists ascend, and either may be long.
     if among.len() < known.fields.len() {
         let found = among.iter().filter_map(|name| known.field(name));
-        return found.map(|it| (&it.name, it.kind)).collect();
+        return found.map(|field| (&field.name, field.kind)).collect();
     }
-    let found = known.fields.iter().filter(|it| among.contains(&it.name));
-    found.map(|it| (&it.name, it.kind)).collect()
+    let found = known.fields.iter().filter(|field| among.contains(&field.name));
+    found.map(|field| (&field.name, field.kind)).collect()
 }
 
 /// A stream of items whose memory stays counted until it is dropped.
@@ -403,7 +404,7 @@ fn counted<T: Send + 'static>(
 }
 
 impl Source for Together {
-    forward!(|it| &*it.0.source => map, confirm, narrowed, write, look_back_floor, copies, skip_failed);
+    forward!(|wrapper| &*wrapper.0.source => map, confirm, narrowed, write, look_back_floor, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         let open =
@@ -412,7 +413,7 @@ impl Source for Together {
     }
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        let open = |item| if let Reduced::Windows(it) = item { Some(it) } else { None };
+        let open = |item| if let Reduced::Windows(series) = item { Some(series) } else { None };
         self.read(query, Some(grid), |source, query, grid| source.windows(query, grid), open)
     }
 

@@ -96,7 +96,7 @@ impl Backlog {
 /// Gives the texts of a column a buffer of their own. Neighbours that share their text still do.
 fn copy_texts(column: &mut Column) {
     let Values::String(slots) = &mut column.values else { return };
-    let mut buffer = Vec::with_capacity(slots.chunk_by(is_same_text).map(|it| it[0].len()).sum());
+    let mut buffer = Vec::with_capacity(slots.chunk_by(is_same_text).map(|run| run[0].len()).sum());
     slots.chunk_by(is_same_text).for_each(|same| buffer.extend_from_slice(&same[0]));
     let mut buffer = Bytes::from(buffer);
     for same in slots.chunk_by_mut(is_same_text) {

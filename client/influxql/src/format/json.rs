@@ -101,7 +101,8 @@ impl Writer for Json {
             }
             (None, _) => {}
         }
-        let is_list = |index| chunk.series.columns.get(index).is_some_and(|it| it == DESTINATIONS);
+        let is_list =
+            |index| chunk.series.columns.get(index).is_some_and(|name| name == DESTINATIONS);
         for (index, column) in chunk.columns.iter().enumerate() {
             if index > 0 || time.is_some() {
                 out.push(b',');

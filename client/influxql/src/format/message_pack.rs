@@ -145,7 +145,8 @@ impl PackedChunks {
         &mut self,
         out: &mut Vec<u8>,
         warning: Option<&str>,
-        [series_goes_on, goes_on]: [bool; 2],
+        series_goes_on: bool,
+        goes_on: bool,
     ) {
         write_results(out, 1);
         out.extend(head(self.statement, warning, self.series.iter().len(), goes_on));
@@ -161,7 +162,7 @@ impl PackedChunks {
 impl Writer for PackedChunks {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
         if self.series.is_some() {
-            self.flush(out, None, [false, true]);
+            self.flush(out, None, false, true);
         }
         self.series = Some(series.clone());
     }
@@ -169,7 +170,7 @@ impl Writer for PackedChunks {
     fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
         if (chunk.times.is_some() && self.rows >= self.most_rows) || self.bytes.len() >= CHUNK_BYTES
         {
-            self.flush(out, None, [true, true]);
+            self.flush(out, None, true, true);
         }
         write_row(&mut self.bytes, chunk, row, self.epoch);
         self.rows += 1;
@@ -177,13 +178,15 @@ impl Writer for PackedChunks {
 
     fn end_statement(&mut self, out: &mut Vec<u8>, warning: Option<&str>, error: Option<&str>) {
         if self.series.is_some() || error.is_none() {
-            self.flush(out, warning, [error.is_some(); 2]);
+            let goes_on = error.is_some();
+            self.flush(out, warning, goes_on, goes_on);
         }
         if let Some(error) = error {
             write_results(out, 1);
             out.extend(message_pack_error(error));
         }
-        (self.series, self.statement) = (None, self.statement + 1);
+        self.series = None;
+        self.statement += 1;
     }
 
     fn break_off(&mut self, out: &mut Vec<u8>, error: &str) {
@@ -244,7 +247,7 @@ fn write_row(out: &mut Vec<u8>, chunk: &Chunk, row: usize, epoch: Option<Epoch>)
         }
         (None, _) => {}
     }
-    let is_list = |index| chunk.series.columns.get(index).is_some_and(|it| it == DESTINATIONS);
+    let is_list = |index| chunk.series.columns.get(index).is_some_and(|name| name == DESTINATIONS);
     for (index, column) in chunk.columns.iter().enumerate() {
         match column.get(row) {
             Some(ValueRef::String(list)) if time.is_none() && is_list(index) => {

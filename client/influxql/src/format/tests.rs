@@ -55,7 +55,7 @@ fn awkward() -> Chunk {
             Column::collect([None, Some(u64::MAX)].into_iter()),
             Column::collect([Some(true), Some(false)].into_iter()),
             Column::collect(
-                [&b"{\"x\":\n"[..], b"\xff"].into_iter().map(|it| Some(Bytes::from(it))),
+                [&b"{\"x\":\n"[..], b"\xff"].into_iter().map(|text| Some(Bytes::from(text))),
             ),
         ],
         ..Chunk::default()
@@ -153,7 +153,8 @@ fn a_failure_after_rows_is_written_in_every_format() {
 fn a_long_chunk_is_written_in_pieces() {
     let mut encoder = Encoder::new(CSV);
     encoder.push(rows(&"x".repeat(1_000), 0..1_000));
-    let sizes: Vec<usize> = std::iter::from_fn(|| encoder.pull()).map(|it| it.len()).collect();
+    let sizes: Vec<usize> =
+        std::iter::from_fn(|| encoder.pull()).map(|piece| piece.len()).collect();
     assert!(sizes.len() > 10 && sizes.iter().all(|size| *size < PIECE_BYTES + 1_100), "{sizes:?}");
 }
 
@@ -188,7 +189,7 @@ proptest! {
         let digits = digits >> shift;
         prop_assert_eq!(written(|out| scalar::write_integer(out, digits)), digits.to_string());
         let value = digits as f64 / 10_f64.powi(decimals);
-        for value in [value, value.next_up()].into_iter().filter(|it| it.abs() < 1e12) {
+        for value in [value, value.next_up()].into_iter().filter(|value| value.abs() < 1e12) {
             // If two last digits are equally near, InfluxDB takes the even one, and the standard library the greater.
             let ours = written(|out| write_decimal(out, value));
             let standard = value.to_string();

@@ -93,10 +93,12 @@ impl Account {
         let is_large = bytes > self.peak.max(self.pools.allowance());
         let is_short = is_large && !can_allocate(Purpose::Query, bytes - self.peak);
         if is_short || (bytes > self.grant && !self.cover(bytes)) {
-            (self.lacked, self.is_short) = (self.lacked.max(bytes), self.is_short || is_short);
+            self.lacked = self.lacked.max(bytes);
+            self.is_short |= is_short;
             return Err(self.pools.limits.exceeded(Limit::TotalMemory));
         }
-        (self.bytes, self.peak) = (bytes, self.peak.max(bytes));
+        self.bytes = bytes;
+        self.peak = self.peak.max(bytes);
         Ok(())
     }
 
@@ -107,7 +109,9 @@ impl Account {
             self.bytes += more;
             self.pools.of(Class::Large).overdraw(self.bytes, is_query);
             self.pool().take_back(self.grant, is_query);
-            (self.class, self.grant, self.peak) = (Class::Large, self.bytes, self.bytes);
+            self.class = Class::Large;
+            self.grant = self.bytes;
+            self.peak = self.bytes;
         }
     }
 
@@ -202,7 +206,8 @@ impl Account {
     pub(super) fn trim(&mut self, grant: u64) {
         if grant < self.grant {
             self.pool().take_back(self.grant - grant, false);
-            (self.grant, self.peak) = (grant, self.peak.min(grant));
+            self.grant = grant;
+            self.peak = self.peak.min(grant);
         }
     }
 

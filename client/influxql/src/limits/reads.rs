@@ -90,7 +90,7 @@ impl Counted {
 }
 
 impl Source for Counted {
-    forward!(|it| &*it.source => map, confirm, look_back_floor, copies, skip_failed);
+    forward!(|wrapper| &*wrapper.source => map, confirm, look_back_floor, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.read(query, Budget::row_bytes, |source, query| source.rows(query))

@@ -100,7 +100,8 @@ impl Scheduler {
         let mut work = pin!(work);
         loop {
             let first = if *spent > CHEAP { Some(self.0.expensive.acquire().await) } else { None };
-            let (thread, began) = (self.0.threads.acquire().await, Instant::now());
+            let thread = self.0.threads.acquire().await;
+            let began = Instant::now();
             let step = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await;
             *spent += began.elapsed();
             drop((thread, first));

@@ -456,7 +456,13 @@ fn windows(empty: impl State) -> Box<dyn Reducer> {
 impl<S: State> Windows<S> {
     fn state(&mut self, start: i64) -> &mut S {
         let found = match self.states.last() {
-            _ if self.states.get(self.next).is_some_and(|(it, _)| *it == start) => Some(self.next),
+            _ if self
+                .states
+                .get(self.next)
+                .is_some_and(|(window_start, _)| *window_start == start) =>
+            {
+                Some(self.next)
+            }
             Some((last, _)) if start <= *last => {
                 self.states.binary_search_by_key(&start, |(start, _)| *start).ok()
             }
@@ -518,7 +524,7 @@ impl<S: State> Reducer for Windows<S> {
         self.late.retain(|start, _| starts.contains(start));
         // Late windows must stay before the last of the vector. If they do not, the vector has lost one, and so does not grow.
         let last = self.states.last().map(|(start, _)| *start);
-        let behind = self.late.last_entry().filter(|it| Some(*it.key()) > last);
+        let behind = self.late.last_entry().filter(|entry| Some(*entry.key()) > last);
         self.states.extend(behind.map(OccupiedEntry::remove_entry));
         let states = self.states.iter().map(|(_, state)| state).chain(self.late.values());
         self.held = states.map(S::bytes).sum();

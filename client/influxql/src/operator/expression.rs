@@ -168,7 +168,8 @@ impl Expression {
                 Self::Among { column, numbers, negated } => {
                     let number = |row| frame.columns.get(*column)?.get(row)?.as_f64();
                     let passes = |number: f64| {
-                        let is_among = numbers.get(numbers.partition_point(|it| *it < number))
+                        let is_among = numbers
+                            .get(numbers.partition_point(|listed| *listed < number))
                             == Some(&number);
                         !number.is_nan() && is_among != *negated
                     };
@@ -184,7 +185,7 @@ impl Expression {
                     for (row, passes) in passes.iter_mut().enumerate() {
                         let Some(ValueRef::String(text)) = input.get(row) else { continue };
                         *passes = regex.finds(text) != *negated;
-                        searched = searched + text.len();
+                        searched += text.len();
                         if searched >= SEARCHED_BYTES {
                             searched = 0;
                             pause(budget).await;

@@ -96,7 +96,8 @@ impl Model {
         self.trend *= damping;
         self.level += self.trend;
         let forecast = if self.multiplies { self.level * *effect } else { self.level + *effect };
-        if let Some((_, value)) = values.get(self.seen).filter(|it| it.0 == self.window) {
+        if let Some((_, value)) = values.get(self.seen).filter(|(window, _)| *window == self.window)
+        {
             let error = value - forecast;
             let (of_level, of_season) = if self.multiplies {
                 (error / *effect, error / self.level)
@@ -153,13 +154,14 @@ impl Search {
             trial.weights[2] = 0.0;
         }
         let error = trial.learn(values);
-        (self.passes, self.failures) = (self.passes + 1, self.failures + 1);
+        self.passes += 1;
+        self.failures += 1;
         if error < self.error {
             self.best.weights = trial.weights;
             self.error = error;
             self.failures = 0;
         } else if self.failures == MOVES {
-            self.step = self.step / 2.0;
+            self.step /= 2.0;
             self.failures = 0;
         }
     }
@@ -192,7 +194,8 @@ impl Fit {
     /// Makes one more pass over the values. Returns false instead if the fit is finished.
     pub(crate) fn improve(&mut self, values: &[Observation]) -> bool {
         let most = self.most_passes;
-        let open = self.searches.iter_mut().find(|it| it.passes < most && it.step >= STEPS.1);
+        let open =
+            self.searches.iter_mut().find(|search| search.passes < most && search.step >= STEPS.1);
         let Some(search) = open else { return false };
         search.pass(values);
         true
@@ -217,7 +220,7 @@ mod tests {
         windows: impl Iterator<Item = usize>,
         season: usize,
     ) -> (f64, usize) {
-        let values = Vec::from_iter(windows.map(|window| (window, curve(window as f64))));
+        let values: Vec<_> = windows.map(|window| (window, curve(window as f64))).collect();
         let mut fit = Fit::new(&values, season).unwrap();
         let passes = (0..).take_while(|_| fit.improve(&values)).count();
         let mut model = fit.best().unwrap();

@@ -170,7 +170,8 @@ impl Analysis {
                 self.last_average
             }
         };
-        (self.previous, self.count) = (value, self.count + 1);
+        self.previous = value;
+        self.count += 1;
         (self.count > self.indicator.held() && !result.is_infinite()).then_some(result)
     }
 

@@ -136,7 +136,7 @@ impl Transformer {
             let place = places.get(row).copied().unwrap_or(Place { middle: *time, point: None });
             // Only an indicator has rows whose result is null.
             let result = match &mut self.analysis {
-                Some(analysis) => value.as_f64().and_then(|it| analysis.step(it)).map(finite),
+                Some(analysis) => value.as_f64().and_then(|value| analysis.step(value)).map(finite),
                 None => self.step(place, value)?.map(Some),
             };
             if let Some(result) = result {

@@ -17,7 +17,7 @@ pub(super) fn resolved(
     scope: &Scope,
     allowance: &Allowance,
 ) -> Result<Arc<Part>, Error> {
-    if part.expr.find(&|it| absent(it, scope).is_some()).is_none() {
+    if part.expr.find(&|expr| absent(expr, scope).is_some()).is_none() {
         return Ok(part);
     }
     // A comparison becomes at most three.
@@ -34,7 +34,7 @@ fn absent<'e>(expr: &'e Expr, scope: &Scope) -> Option<&'e String> {
 }
 
 fn rewritten(expr: &Expr, scope: &Scope) -> Expr {
-    let each = |parts: &[Expr]| parts.iter().map(|it| rewritten(it, scope)).collect::<Vec<_>>();
+    let each = |parts: &[Expr]| parts.iter().map(|part| rewritten(part, scope)).collect::<Vec<_>>();
     match expr {
         Expr::And(parts) => Expr::And(each(parts)),
         Expr::Or(parts) => Expr::Or(each(parts)),

@@ -144,7 +144,7 @@ impl Plan {
         branch: usize,
         pipelines: &mut Vec<(usize, Pipeline)>,
     ) -> Result<Node, Error> {
-        let cost = self.windows.map(|it| it.cost(&(0..0), need.lookback));
+        let cost = self.windows.map(|windows| windows.cost(&(0..0), need.lookback));
         demand.allowance.spend(cost.unwrap_or(0))?;
         let mut times = self.windows.map_or(demand.times.clone(), |windows| {
             windows.widened(&demand.times, need.lookback, self.descending)
@@ -160,14 +160,17 @@ impl Plan {
             let mut steps = Vec::new();
             let part = if need.in_order {
                 steps.extend(reduction.map(|reduction| Step::Reduce(reduction, grid.clone())));
-                let points = call.monthly.as_ref().map(|it| arguments.number(it.points.clone()));
+                let points =
+                    call.monthly.as_ref().map(|monthly| arguments.number(monthly.points.clone()));
                 points.map_or(Part::Column(column), |points| Part::Timed(column, points))
             } else {
                 reductions.extend(reduction);
                 Part::Frame(reductions.len() - 1)
             };
             steps.extend(self.noting_points(call));
-            steps.extend(call.gives_times.then_some(Step::GivePoints));
+            if call.gives_times {
+                steps.push(Step::GivePoints);
+            }
             steps.extend(self.filling(call, grid.as_ref(), &times).map(Step::Fill));
             steps.extend(self.transforming(
                 call,
@@ -175,7 +178,7 @@ impl Plan {
                 demand.allowance,
             )?);
             let shown = variables.iter().filter(|_| call.monthly.is_none());
-            let roles = [call.role()].into_iter().chain(shown.map(|it| it.role));
+            let roles = [call.role()].into_iter().chain(shown.map(|variable| variable.role));
             let kinds = roles.map(Role::kind).collect();
             pipelines.push((number, Pipeline { branch, part, steps, kinds, is_call: true }));
         }
@@ -226,12 +229,12 @@ impl Plan {
     /// reads other windows, and a forecast adds some.
     pub(super) fn overhang(&self) -> i64 {
         let windows = self.outputs.calls.iter().map(|call| {
-            let forecasts = call.transforms.iter().map(|it| it.added_rows());
+            let forecasts = call.transforms.iter().map(|transform| transform.added_rows());
             // One more window allows for changes of the clock.
             forecasts.fold(call.lookback() + 2, usize::saturating_add)
         });
         let windows = i64::try_from(windows.max().unwrap_or(0)).unwrap_or(i64::MAX);
-        let own = self.windows.map_or(0, |it| it.every.saturating_mul(windows));
+        let own = self.windows.map_or(0, |own| own.every.saturating_mul(windows));
         own.saturating_add(self.scope.overhang)
     }
 
@@ -270,7 +273,7 @@ impl Plan {
         times: &Range<i64>,
     ) -> Option<Filling> {
         let fill = match (
-            call.aggregate.filter(|it| it.is_filled() && !call.gives_times)?,
+            call.aggregate.filter(|aggregate| aggregate.is_filled() && !call.gives_times)?,
             self.filler()?,
         ) {
             (Aggregate::Count | Aggregate::CountDistinct, Fill::Null) => {

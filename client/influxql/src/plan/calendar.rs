@@ -70,7 +70,7 @@ impl Months {
     /// A grid that has the windows of these times, and one more on each side.
     pub(super) fn grid(self, zone: Option<Tz>, times: Range<i64>) -> Grid {
         let [first, last] =
-            [times.start, times.end.max(times.start)].map(|it| self.number(zone, it));
+            [times.start, times.end.max(times.start)].map(|time| self.number(zone, time));
         let starts: Vec<_> =
             (first - 1..=last + 2).map(|number| self.start(zone, number)).collect();
         Grid::beginning_at(&starts, self.offset.rem_euclid(SECOND))

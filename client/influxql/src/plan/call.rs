@@ -50,12 +50,12 @@ impl Call {
     ) -> Result<Self, Error> {
         let lacks_unit = matches!(name, "derivative" | "non_negative_derivative")
             && arguments.len() == 1
-            && windows.is_some_and(|it| it.months.is_some());
+            && windows.is_some_and(|windows| windows.months.is_some());
         // An example must have the further arguments, or it would be refused in turn.
         let around = |inner: &str| {
-            let rest = arguments.iter().skip(1).map(|it| format!(", {it}"));
+            let rest = arguments.iter().skip(1).map(|argument| format!(", {argument}"));
             let unit = if lacks_unit { ", 1d" } else { "" };
-            format!("{name}({inner}(field){}{unit})", String::from_iter(rest))
+            format!("{name}({inner}(field){}{unit})", rest.collect::<String>())
         };
         if lacks_unit && matches!(arguments, [Expr::Call { .. }]) {
             refuse!(
@@ -125,8 +125,11 @@ impl Call {
 
     /// Whether the rows that the call transforms stand for windows, and have no times of their own.
     pub(super) fn has_rows_by_window(&self) -> bool {
-        self.aggregate.is_some_and(|it| {
-            !matches!(it, Aggregate::Sample(_) | Aggregate::Top { .. } | Aggregate::Bottom { .. })
+        self.aggregate.is_some_and(|aggregate| {
+            !matches!(
+                aggregate,
+                Aggregate::Sample(_) | Aggregate::Top { .. } | Aggregate::Bottom { .. }
+            )
         })
     }
 
@@ -233,7 +236,8 @@ fn aggregate(name: &str, arguments: &[Expr]) -> Result<Aggregate, Error> {
         "integral" => Ok(Aggregate::Integral { unit: duration(name, arguments, SECOND)? }),
         "percentile" => {
             arity(name, arguments, 2, 2)?;
-            let Some(percent) = arguments.last().and_then(constant).and_then(|it| it.as_f64())
+            let Some(percent) =
+                arguments.last().and_then(constant).and_then(|value| value.as_f64())
             else {
                 refuse!("expected float argument in percentile(), as in percentile(field, 95)");
             };
@@ -281,10 +285,10 @@ fn count(name: &str, arguments: &[Expr], least: i64) -> Result<usize, Error> {
 }
 
 fn lookback(transforms: &[Transform]) -> usize {
-    let looking = transforms
-        .iter()
-        .filter(|it| !matches!(it, Transform::CumulativeSum | Transform::Forecast(_)));
-    let most = looking.clone().map(|it| match it {
+    let looking = transforms.iter().filter(|transform| {
+        !matches!(transform, Transform::CumulativeSum | Transform::Forecast(_))
+    });
+    let most = looking.clone().map(|transform| match transform {
         Transform::MovingAverage(count) => *count,
         Transform::Indicator(indicator) => indicator.period,
         _ => 1,
@@ -305,7 +309,7 @@ pub(crate) fn least_windows(expr: &Expr) -> usize {
     match inner {
         _ if transforms.is_empty() => expr.children().map(least_windows).max().unwrap_or(1),
         Expr::Call { name, .. } if !matches!(name.as_str(), "distinct" | "sample") => {
-            let values = transforms.iter().fold(1, |rows, it| it.values_for(rows));
+            let values = transforms.iter().fold(1, |rows, transform| transform.values_for(rows));
             values.saturating_sub(lookback(&transforms)).max(1)
         }
         // One window may have any number of rows.
@@ -316,8 +320,9 @@ pub(crate) fn least_windows(expr: &Expr) -> usize {
 /// A bound of [`Call::lookback`] for the calls in an expression, which needs no names to be resolved.
 pub(super) fn most_lookback(expr: &Expr) -> usize {
     let looking = ["derivative", "difference", "elapsed", "moving_average"];
-    let looks_back =
-        |name: &str| looking.iter().any(|it| name.ends_with(it)) || Formula::named(name).is_some();
+    let looks_back = |name: &str| {
+        looking.iter().any(|suffix| name.ends_with(suffix)) || Formula::named(name).is_some()
+    };
     let looks = matches!(expr, Expr::Call { name, .. } if looks_back(name));
     usize::from(looks) + expr.children().map(most_lookback).max().unwrap_or(0)
 }

@@ -51,7 +51,9 @@ impl Columns {
                 (pattern, _) if is_pattern(pattern) => {
                     columns.add_names(pattern, scope, &is_grouped, allowance)?;
                 }
-                (_, Some(innermost)) => columns.add_calls(field, innermost, scope, allowance)?,
+                (_, Some((function, pattern))) => {
+                    columns.add_calls(field, function, pattern, scope, allowance)?
+                }
                 _ => columns.add(field, allowance)?,
             }
         }
@@ -117,7 +119,9 @@ impl Columns {
         let tags = scope.tags.iter().filter(|tag| !is_grouped(tag)).map(|tag| (tag, Role::Tag));
         let mut names = Vec::new();
         for (name, role) in fields.chain(tags) {
-            names.extend(matches(pattern, name, role, allowance)?.then_some((name, role)));
+            if matches(pattern, name, role, allowance)? {
+                names.push((name, role));
+            }
         }
         names.cold_sort();
         names.into_iter().try_for_each(|(name, role)| {
@@ -134,7 +138,8 @@ impl Columns {
     fn add_calls(
         &mut self,
         call: &Field,
-        (function, pattern): (&str, &Expr),
+        function: &str,
+        pattern: &Expr,
         scope: &Scope,
         allowance: &Allowance,
     ) -> Result<(), Error> {

@@ -103,9 +103,9 @@ impl Expansion<'_> {
         let wanted = Wanted::Fields(measurement.name.clone());
         let names = self.ask(Query { condition, ..place.clone() }, wanted)?;
         let has_windows = select.calendar.is_some()
-            || select.group_by.iter().any(|it| matches!(it, Expr::Call { .. }));
+            || select.group_by.iter().any(|dimension| matches!(dimension, Expr::Call { .. }));
         // Without windows, a selector of one column has the time of its point, so a call must not shrink to that.
-        let calls = select.fields.iter().filter(|it| !has_windows && !is_pattern(&it.expr));
+        let calls = select.fields.iter().filter(|field| !has_windows && !is_pattern(&field.expr));
         for pattern in calls.filter_map(|call| call.expr.find(&is_pattern)) {
             let mut numbers = 0;
             for field in names.iter().filter_map(|name| measurement.field(name)) {
@@ -129,7 +129,7 @@ impl Expansion<'_> {
         place: &Query,
         measurements: &[Arc<Measurement>],
     ) -> Result<&BTreeSet<Bytes>, Error> {
-        let names = measurements.iter().map(|it| it.name.clone()).collect();
+        let names = measurements.iter().map(|measurement| measurement.name.clone()).collect();
         self.ask(place.clone(), Wanted::TagKeys(names))
     }
 

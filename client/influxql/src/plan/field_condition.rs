@@ -29,7 +29,7 @@ pub fn field_condition(text: &str) -> Result<Condition, &'static str> {
         (cast != Some(Cast::Tag)).then_some(Role::Field(FieldType::Float))
     };
     let has_time = condition.find(&is_time).is_some();
-    pushed(condition, &role).filter(|it| !has_time && tests_fields(it)).ok_or(FORM)
+    pushed(condition, &role).filter(|condition| !has_time && tests_fields(condition)).ok_or(FORM)
 }
 
 fn tests_fields(condition: &Condition) -> bool {

@@ -42,7 +42,7 @@ pub(super) struct Windows {
 }
 
 /// The windows of a length and an offset. The grid knows the changes of the zone's clock within these times.
-pub(crate) fn grid((every, offset): (i64, i64), zone: Option<Tz>, times: Range<i64>) -> Grid {
+pub(crate) fn grid(every: i64, offset: i64, zone: Option<Tz>, times: Range<i64>) -> Grid {
     let grid = Grid::new(every.unsigned_abs(), offset);
     let Some(zone) = zone else { return grid };
     grid.in_zone(times, |time| {
@@ -117,7 +117,7 @@ impl Windows {
     pub(super) fn grid(self, times: Range<i64>) -> Grid {
         match self.months {
             Some(months) => months.grid(self.zone, times),
-            None => grid((self.every, self.offset), self.zone, times),
+            None => grid(self.every, self.offset, self.zone, times),
         }
     }
 
@@ -206,7 +206,9 @@ pub(super) fn tags(
             }
             Expr::Regex(pattern) => {
                 for tag in &scope.tags {
-                    tags.extend(allowance.matches(pattern, tag.as_bytes())?.then_some(tag));
+                    if allowance.matches(pattern, tag.as_bytes())? {
+                        tags.insert(tag);
+                    }
                 }
             }
             Expr::Call { name, .. } if name == "time" => {}

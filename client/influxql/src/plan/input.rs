@@ -206,8 +206,9 @@ impl Input<'_> {
         let columns = positions(&inner.names);
         let slot = |variable: &Variable| {
             let dimension = dimensions.get(&variable.name).copied().map(Slot::Dimension);
-            let column =
-                columns.get(&variable.name).map(|it| Slot::Column(*it, variable.role.kind()));
+            let column = columns
+                .get(&variable.name)
+                .map(|position| Slot::Column(*position, variable.role.kind()));
             match variable.role {
                 Role::Field(_) => column,
                 Role::Tag => dimension.or(column),
@@ -308,17 +309,17 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
                 let whole = grid.is_none();
                 // In windows, only first and last values keep their times, and a partial aggregate has those.
                 let needs_rows = !beside.is_empty()
-                    || whole && reductions.iter().any(|it| it.stamp == Stamp::Point);
+                    || whole && reductions.iter().any(|reduction| reduction.stamp == Stamp::Point);
                 let grid = grid.as_deref().cloned().unwrap_or(Grid::WHOLE);
                 // A node stops reading at the first or last value, whereas a partial aggregate covers the whole range.
-                let pays = |it: &Selector| {
-                    (needs_rows || whole && matches!(it, Selector::First | Selector::Last))
+                let pays = |selector: &Selector| {
+                    (needs_rows || whole && matches!(selector, Selector::First | Selector::Last))
                         && fit_request(&fields)
                 };
                 if let Some(selector) = common_selector(reductions).filter(pays) {
                     scan.query.pick = Some(Pick { selector, fields, grid });
                 } else if beside.is_empty()
-                    && reductions.iter().all(|it| it.aggregate.takes_partials())
+                    && reductions.iter().all(|reduction| reduction.aggregate.takes_partials())
                 {
                     scan.partials = Some(grid);
                 }
@@ -338,7 +339,7 @@ fn reduced_fields(
     let mut names = BTreeSet::new();
     let named = scan.query.fields.iter().filter_map(|name| measurement.field(name));
     let read = named.chain(measurement.fields.iter().filter(|_| scan.query.fields.is_empty()));
-    let stored: HashMap<_, _> = read.map(|it| ((it.id, it.kind), &it.name)).collect();
+    let stored: HashMap<_, _> = read.map(|field| ((field.id, field.kind), &field.name)).collect();
     for reduction in reductions {
         if let Some(Slot::Field(id, kind)) = scan.shape.slots.get(reduction.column) {
             names.insert(Bytes::clone(stored.get(&(*id, *kind))?));

@@ -26,7 +26,9 @@ impl Plan {
         let stored = self.stored();
         let winners = winners(&stored);
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
-        stored.into_iter().for_each(|it| by_name.entry(&it.name).or_default().push(it));
+        stored.into_iter().for_each(|measurement| {
+            by_name.entry(&measurement.name).or_default().push(measurement)
+        });
         let mut parts = BTreeMap::<_, BTreeSet<_>>::new();
         for (name, measurements) in by_name {
             let mut own = self::winners(&measurements);
@@ -50,31 +52,39 @@ impl Plan {
             Origin::Stored(_, measurements) => &measurements[..],
             Origin::Subquery(_) => &[],
         });
-        stored.filter(|it| measurements.contains(&it.name)).find_map(|measurement| {
-            measurement.fields.iter().find_map(|field| {
-                let (name, role) = columns.get_key_value(&text(&field.name))?;
-                let differs = matches!(role, Role::Field(kind) if *kind != field.kind);
-                differs.then_some((&measurement.name, *name, field.kind))
-            })
-        })
+        stored.filter(|measurement| measurements.contains(&measurement.name)).find_map(
+            |measurement| {
+                measurement.fields.iter().find_map(|field| {
+                    let (name, role) = columns.get_key_value(&text(&field.name))?;
+                    let differs = matches!(role, Role::Field(kind) if *kind != field.kind);
+                    differs.then_some((&measurement.name, *name, field.kind))
+                })
+            },
+        )
     }
 
     /// Whether the statement or one of its subqueries computes aggregates, selectors or transformations.
     pub(crate) fn has_calls(&self) -> bool {
-        let computes = |it: &Origin| matches!(it, Origin::Subquery(inner) if inner.has_calls());
+        let computes =
+            |origin: &Origin| matches!(origin, Origin::Subquery(inner) if inner.has_calls());
         !self.outputs.calls.is_empty() || self.scope.origins.iter().any(computes)
     }
 
     /// The names of the columns that have floats.
     pub(crate) fn float_columns(&self) -> BTreeSet<&String> {
         let columns = self.names.iter().zip(&self.outputs.roles);
-        columns.filter(|(_, role)| **role == Role::Field(FieldType::Float)).map(|it| it.0).collect()
+        columns
+            .filter(|(_, role)| **role == Role::Field(FieldType::Float))
+            .map(|(name, _)| name)
+            .collect()
     }
 
     /// The stored measurements of the statement and of its subqueries.
     fn stored(&self) -> Vec<&Measurement> {
         let each = self.scope.origins.iter().flat_map(|origin| match origin {
-            Origin::Stored(_, measurements) => measurements.iter().map(|it| &**it).collect(),
+            Origin::Stored(_, measurements) => {
+                measurements.iter().map(|measurement| &**measurement).collect()
+            }
             Origin::Subquery(inner) => inner.stored(),
         });
         each.collect()

@@ -60,12 +60,12 @@ pub(crate) struct Lookups(Vec<Lookup>);
 impl Lookups {
     /// The questions that have no answer yet.
     pub(crate) fn open(&mut self) -> Vec<&mut Lookup> {
-        self.0.iter_mut().filter(|it| it.is_open).collect()
+        self.0.iter_mut().filter(|lookup| lookup.is_open).collect()
     }
 
     /// Whether the statement may have left out measurements that its patterns match.
     pub(crate) fn narrows_sources(&self) -> bool {
-        self.0.iter().any(|it| matches!(it.wanted, Wanted::Measurements(_)))
+        self.0.iter().any(|lookup| matches!(lookup.wanted, Wanted::Measurements(_)))
     }
 
     /// The answer to a question, which is empty while that is open.
@@ -75,9 +75,9 @@ impl Lookups {
         wanted: Wanted,
         budget: &Budget,
     ) -> Result<&BTreeSet<Bytes>, Error> {
-        let is_same = |it: &Lookup| {
-            let known = &it.query;
-            (known.from, known.to, &it.wanted) == (query.from, query.to, &wanted)
+        let is_same = |lookup: &Lookup| {
+            let known = &lookup.query;
+            (known.from, known.to, &lookup.wanted) == (query.from, query.to, &wanted)
                 && (&known.database, &known.policy, &known.condition)
                     == (&query.database, &query.policy, &query.condition)
         };

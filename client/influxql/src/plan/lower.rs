@@ -82,7 +82,8 @@ pub(super) fn joined(mut parts: Vec<Expression>, is_or: bool) -> Expression {
         // Of several bounds, the loosest decides an `OR`, and the tightest an `AND`.
         let is_lower = matches!(op, Operator::Greater | Operator::AtLeast);
         let bound = if is_lower == is_or { numbers.first() } else { numbers.last() };
-        let bound = bound.map_or(Expression::Null, |it| Expression::Literal(Value::Float(*it)));
+        let bound =
+            bound.map_or(Expression::Null, |bound| Expression::Literal(Value::Float(*bound)));
         parts.push(Expression::Binary(op, Box::new(Expression::Column(column)), Box::new(bound)));
     }
     if is_or { Expression::Any(parts) } else { Expression::All(parts) }

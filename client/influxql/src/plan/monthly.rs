@@ -61,14 +61,14 @@ impl Scope {
 
     fn has_months(&self) -> bool {
         self.origins.iter().any(|origin| {
-            matches!(origin, Origin::Subquery(it) if it.months().is_some() || it.scope.has_months())
+            matches!(origin, Origin::Subquery(plan) if plan.months().is_some() || plan.scope.has_months())
         })
     }
 }
 
 impl Plan {
     fn months(&self) -> Option<LocalMonths> {
-        self.windows.and_then(|it| Some(LocalMonths(it.months?, it.zone)))
+        self.windows.and_then(|windows| Some(LocalMonths(windows.months?, windows.zone)))
     }
 
     /// Connects the derivatives of the statement to the calendar windows of its subqueries.
@@ -102,9 +102,10 @@ impl Plan {
                 let Some(inner) = scope.monthly(name, allowance)? else { return Ok(None) };
                 (Some(inner.windows), is_new.then(|| outputs.variables.number(inner.points)))
             }
-            Some(call) if call.aggregate.is_none() => {
-                (scope.monthly(&call.argument.name, allowance)?.map(|it| it.windows), None)
-            }
+            Some(call) if call.aggregate.is_none() => (
+                scope.monthly(&call.argument.name, allowance)?.map(|monthly| monthly.windows),
+                None,
+            ),
             Some(call) if own.is_none() || !call.has_rows_by_window() => (None, None),
             Some(mut call) if is_new && call.is_selector() && call.selects_by_time() => {
                 call.monthly = scope.monthly(&call.argument.name, allowance)?;
@@ -129,7 +130,7 @@ impl Plan {
     /// The calendar windows for which the rows stand that a call transforms.
     pub(super) fn months_of(&self, call: &Call) -> Option<LocalMonths> {
         match call.aggregate {
-            None => call.monthly.as_ref().map(|it| it.windows),
+            None => call.monthly.as_ref().map(|monthly| monthly.windows),
             Some(_) => self.months().filter(|_| call.has_rows_by_window()),
         }
     }
@@ -137,7 +138,10 @@ impl Plan {
     /// The step that keeps the times of a call's points, if a derivative over calendar windows needs them.
     pub(super) fn noting_points(&self, call: &Call) -> Option<Step> {
         let windows = self.months_of(call).filter(|_| call.needs_points())?;
-        Some(Step::NotePoints { windows, inner: call.monthly.as_ref().map(|it| it.windows) })
+        Some(Step::NotePoints {
+            windows,
+            inner: call.monthly.as_ref().map(|monthly| monthly.windows),
+        })
     }
 }
 

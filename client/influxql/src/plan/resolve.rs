@@ -123,7 +123,8 @@ impl Plan {
             times.end = setting.now.saturating_add(1);
         }
         let mut reach = intersect(&times, &outer.reach);
-        let lookback = select.fields.iter().map(|it| most_lookback(&it.expr)).max().unwrap_or(0);
+        let lookback =
+            select.fields.iter().map(|field| most_lookback(&field.expr)).max().unwrap_or(0);
         if let Some(windows) = windows.filter(|_| lookback > 0) {
             outer.allowance.spend(windows.cost(&(0..0), lookback))?;
             reach = windows.widened(&reach, lookback, outer.descending);

@@ -189,14 +189,16 @@ impl Scope {
 
     /// Whether a subquery can have rows of this measurement.
     pub(super) fn has_subquery(&self, name: &Bytes) -> bool {
-        let reads = |it: &Origin| matches!(it, Origin::Subquery(plan) if plan.measurements().contains(name));
+        let reads = |origin: &Origin| matches!(origin, Origin::Subquery(plan) if plan.measurements().contains(name));
         self.origins.iter().any(reads)
     }
 
     /// The role of a field or of a subquery's column, if there is one with this name.
     pub(super) fn column(&self, name: &str) -> Option<Role> {
-        let stored = self.unlisted.iter().filter_map(|it| it.field(name.as_bytes()));
-        let roles = stored.map(|it| Role::Field(self.kinds.get(name).copied().unwrap_or(it.kind)));
+        let stored =
+            self.unlisted.iter().filter_map(|measurement| measurement.field(name.as_bytes()));
+        let roles =
+            stored.map(|field| Role::Field(self.kinds.get(name).copied().unwrap_or(field.kind)));
         roles.chain(self.columns.get(name).copied()).min()
     }
 

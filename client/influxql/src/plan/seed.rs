@@ -56,7 +56,8 @@ impl Plan {
         let Input { arguments, variables, .. } = input;
         let floor = self.fill_floor.unwrap_or(i64::MIN);
         let times = start.saturating_sub(far).max(floor)..input.demand.times.start;
-        let filled: Vec<_> = reductions.iter().map(|it| it.aggregate.is_filled()).collect();
+        let filled: Vec<_> =
+            reductions.iter().map(|reduction| reduction.aggregate.is_filled()).collect();
         let is_needless = start == i64::MIN || times.is_empty() || input.demand.times.is_empty();
         if is_needless || !filled.contains(&true) {
             return input.node(self);
@@ -67,35 +68,37 @@ impl Plan {
                 Work::Reduce { reductions: reductions.to_vec(), grid, beside: beside.clone() };
             Input { demand: demand.clone(), arguments, variables, work }.node(self)
         };
-        let (earlier, window) = if reductions.iter().all(|it| it.aggregate == Aggregate::Last) {
-            (reduce(reductions, None)?, None)
-        } else if self.scope.has_subquery(demand.measurement) {
-            (reduce(reductions, self.grid(&demand.times, &demand)?)?, None)
-        } else {
-            let count = |it: &Reduction| Reduction {
-                aggregate: Aggregate::Count,
-                stamp: Stamp::Window(0),
-                ..*it
-            };
-            // A count cannot stand beside a selector that has other columns.
-            let count = reductions.first().filter(|_| beside.is_empty()).map(count);
-            let counted = Vec::from_iter(reductions.iter().copied().chain(count));
-            let grid = self.grid(&demand.times, &demand)?;
-            match (reduce(&counted, grid.clone())?, grid) {
-                (Node::Scan(scan), Some(grid)) => {
-                    let last = |it: &Reduction| Reduction {
-                        aggregate: Aggregate::Last,
-                        stamp: Stamp::Point,
-                        ..*it
-                    };
-                    let reductions = reductions.iter().map(last).collect();
-                    let work = Work::Reduce { reductions, grid: None, beside: 0..0 };
-                    let lookup = Input { demand: demand.clone(), arguments, variables: &[], work };
-                    (lookup.node(self)?, Some((scan, grid)))
+        let (earlier, window) =
+            if reductions.iter().all(|reduction| reduction.aggregate == Aggregate::Last) {
+                (reduce(reductions, None)?, None)
+            } else if self.scope.has_subquery(demand.measurement) {
+                (reduce(reductions, self.grid(&demand.times, &demand)?)?, None)
+            } else {
+                let count = |reduction: &Reduction| Reduction {
+                    aggregate: Aggregate::Count,
+                    stamp: Stamp::Window(0),
+                    ..*reduction
+                };
+                // A count cannot stand beside a selector that has other columns.
+                let count = reductions.first().filter(|_| beside.is_empty()).map(count);
+                let counted: Vec<_> = reductions.iter().copied().chain(count).collect();
+                let grid = self.grid(&demand.times, &demand)?;
+                match (reduce(&counted, grid.clone())?, grid) {
+                    (Node::Scan(scan), Some(grid)) => {
+                        let last = |reduction: &Reduction| Reduction {
+                            aggregate: Aggregate::Last,
+                            stamp: Stamp::Point,
+                            ..*reduction
+                        };
+                        let reductions = reductions.iter().map(last).collect();
+                        let work = Work::Reduce { reductions, grid: None, beside: 0..0 };
+                        let lookup =
+                            Input { demand: demand.clone(), arguments, variables: &[], work };
+                        (lookup.node(self)?, Some((scan, grid)))
+                    }
+                    (_, grid) => (reduce(reductions, grid)?, None),
                 }
-                (_, grid) => (reduce(reductions, grid)?, None),
-            }
-        };
+            };
         Ok(Node::Seeded(Box::new(Seeded { range: input.node(self)?, earlier, window, filled })))
     }
 }

@@ -61,7 +61,7 @@ impl TagTest {
         let is_list = matches!(tests.first()?.test, Test::Matches { .. } | Test::Plain(_))
             && tests.len() == 1
             && headroom >= series_filter::REQUEST_BYTES;
-        let filter = SeriesFilter::new(move |key| tests.iter().all(|it| it.test.holds(key)));
+        let filter = SeriesFilter::new(move |key| tests.iter().all(|part| part.test.holds(key)));
         let filter = among.into_iter().fold(filter, |all, (key, values)| all.among(key, values));
         Some(if is_list { filter.without_other_tests() } else { filter })
     }
@@ -93,8 +93,12 @@ impl Test {
             Self::All(tests) => tests.iter().all(|test| test.holds(series)),
             Self::Any(Alternatives { tests, key, demanded, others }) => {
                 let value = tag(series, key);
-                let from = &demanded[demanded.partition_point(|(it, _)| it[..] < *value)..];
-                let own = from.iter().take_while(|(it, _)| it[..] == *value).map(|(_, at)| at);
+                let from = &demanded
+                    [demanded.partition_point(|(demanded_value, _)| demanded_value[..] < *value)..];
+                let own = from
+                    .iter()
+                    .take_while(|(demanded_value, _)| demanded_value[..] == *value)
+                    .map(|(_, at)| at);
                 own.chain(others).any(|at| tests[*at].holds(series))
             }
             Self::Matches { key, pattern, wanted } => pattern.finds(&tag(series, key)) == *wanted,

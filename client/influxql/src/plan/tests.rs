@@ -144,7 +144,8 @@ fn every_kind_of_tag_condition_is_pushed_down() {
 #[test]
 fn a_long_chain_of_numbers_is_a_few_tests() {
     let terms = (0..3_000).map(|n| format!("usage = {n} OR idle > {n}.5"));
-    let scan = scan(&format!("SELECT usage FROM cpu WHERE {}", Vec::from_iter(terms).join(" OR ")));
+    let scan =
+        scan(&format!("SELECT usage FROM cpu WHERE {}", terms.collect::<Vec<_>>().join(" OR ")));
     let Some(Expression::All(all)) = scan.shape.filter else { panic!() };
     assert!(matches!(&all[..], [Expression::Any(tests)] if tests.len() == 2));
 }

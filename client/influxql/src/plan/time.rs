@@ -106,9 +106,9 @@ impl Clock {
         };
         let has = |test: fn(&Expr) -> bool| time.find(&test).is_some();
         let is_explicit = matches!(**time, Expr::Integer(0) | Expr::Float(0.0))
-            || has(|it| matches!(it, Expr::Text(_) | Expr::Call { .. }));
-        let value = self.nanos(time).ok().filter(|it| DeleteQuery::is_near_epoch(*it))?;
-        let is_bare = has(|it| matches!(it, Expr::Integer(_) | Expr::Float(_)));
+            || has(|expr| matches!(expr, Expr::Text(_) | Expr::Call { .. }));
+        let value = self.nanos(time).ok().filter(|nanos| DeleteQuery::is_near_epoch(*nanos))?;
+        let is_bare = has(|expr| matches!(expr, Expr::Integer(_) | Expr::Float(_)));
         (!is_explicit && (is_bare || value < 0)).then_some(time)
     }
 

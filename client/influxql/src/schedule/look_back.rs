@@ -69,7 +69,9 @@ impl<'a> Chain<'a> {
                             || is_even && length % own.0 == 0 && offset % own.0 == own.1)
                 }
             };
-            if !fits || inner.condition.iter().any(|it| it.find(&plan::is_time).is_some()) {
+            if !fits
+                || inner.condition.iter().any(|condition| condition.find(&plan::is_time).is_some())
+            {
                 return None;
             }
             outer = inner;
@@ -77,7 +79,7 @@ impl<'a> Chain<'a> {
         }
         let looks_back = |level: &&Select| level.fill_reach().is_some();
         let at = levels.iter().position(looks_back)?;
-        let is_chain = outer.from.iter().all(|it| matches!(it, Input::Measurement(_)))
+        let is_chain = outer.from.iter().all(|input| matches!(input, Input::Measurement(_)))
             && !levels[at + 1..].iter().any(looks_back)
             && levels.iter().all(|level| level.series == Page::default())
             && !follows_now(top);
@@ -96,18 +98,21 @@ impl<'a> Chain<'a> {
             return Some(Cut::Anywhere);
         }
         // A total over several groups would not show that it lacks one of them.
-        let keeps_groups = self.levels[..=self.at].windows(2).all(|it| has_tags_of(it[0], it[1]));
+        let keeps_groups =
+            self.levels[..=self.at].windows(2).all(|pair| has_tags_of(pair[0], pair[1]));
         // If only some calls of a group give no rows, that must not change the rows of the others.
         let is_apart = has_one_call(own)
             || (is_unlimited || all_calls(own, |name, _| is_local(name)))
-                && above.iter().all(|it| is_plain(it) && it.condition.is_none() && is_dense(own));
+                && above
+                    .iter()
+                    .all(|level| is_plain(level) && level.condition.is_none() && is_dense(own));
         (keeps_groups && is_apart && below.iter().copied().all(is_plain)).then_some(Cut::BeforeRun)
     }
 
     pub(super) fn joining(&self) -> Option<Joining> {
         let (above, own, below) = self.parts();
         let warm_up = |level: &Select| {
-            level.fields.iter().map(|it| plan::least_windows(&it.expr) - 1).max().unwrap_or(0)
+            level.fields.iter().map(|field| plan::least_windows(&field.expr) - 1).max().unwrap_or(0)
         };
         let is_joinable = self.levels.iter().enumerate().all(|(at, level)| {
             let reads_points = at + 1 == self.levels.len();
@@ -127,7 +132,8 @@ impl<'a> Chain<'a> {
 }
 
 fn all_calls(select: &Select, test: impl Fn(&str, &[Expr]) -> bool) -> bool {
-    let fails = |it: &Expr| matches!(it, Expr::Call { name, arguments } if !test(name, arguments));
+    let fails =
+        |expr: &Expr| matches!(expr, Expr::Call { name, arguments } if !test(name, arguments));
     select.fields.iter().all(|field| field.expr.find(&fails).is_none())
 }
 
@@ -151,7 +157,7 @@ fn is_plain(select: &Select) -> bool {
 /// The calls and the names with which the columns of a level compute.
 fn operands(select: &Select) -> Vec<&Expr> {
     let mut all = Vec::new();
-    let mut open: Vec<_> = select.fields.iter().map(|it| &it.expr).collect();
+    let mut open: Vec<_> = select.fields.iter().map(|field| &field.expr).collect();
     while let Some(expr) = open.pop() {
         match expr {
             Expr::Call { name, .. } if Math::named(name).is_none() => all.push(expr),
@@ -163,14 +169,14 @@ fn operands(select: &Select) -> Vec<&Expr> {
 }
 
 fn has_one_call(select: &Select) -> bool {
-    let is_pattern = |it: &Expr| matches!(it, Expr::Wildcard(_) | Expr::Regex(_));
+    let is_pattern = |expr: &Expr| matches!(expr, Expr::Wildcard(_) | Expr::Regex(_));
     matches!(operands(select)[..], [only] if only.find(&is_pattern).is_none())
 }
 
 /// Whether a filled level never fills one column of a row from an earlier row, which only some of the runs would have.
 fn is_dense(select: &Select) -> bool {
     let is_alone = has_one_call(select);
-    operands(select).iter().all(|it| matches!(it, Expr::Call { .. }))
+    operands(select).iter().all(|operand| matches!(operand, Expr::Call { .. }))
         && all_calls(select, |name, arguments| {
             let drops_rows = |name: &str| name.starts_with("non_negative_");
             !GAPPY_FUNCTIONS.contains(&name)
@@ -182,7 +188,9 @@ fn is_dense(select: &Select) -> bool {
 
 /// Whether a statement groups by all tags by which its subquery does.
 fn has_tags_of(outer: &Select, inner: &Select) -> bool {
-    let is_kept = |it: &Expr| matches!(it, Expr::Call { .. }) || outer.group_by.contains(it);
-    outer.group_by.iter().any(|it| matches!(it, Expr::Wildcard(_)))
+    let is_kept = |dimension: &Expr| {
+        matches!(dimension, Expr::Call { .. }) || outer.group_by.contains(dimension)
+    };
+    outer.group_by.iter().any(|dimension| matches!(dimension, Expr::Wildcard(_)))
         || inner.group_by.iter().all(is_kept)
 }

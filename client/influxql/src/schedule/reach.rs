@@ -40,7 +40,10 @@ fn is_forecast(name: &str) -> bool {
 pub(super) fn follows_now(select: &Select) -> bool {
     let is_now = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if name == "now");
     select.group_by.iter().any(|dimension| dimension.find(&is_now).is_some())
-        || select.from.iter().any(|input| matches!(input, Input::Subquery(it) if follows_now(it)))
+        || select
+            .from
+            .iter()
+            .any(|input| matches!(input, Input::Subquery(inner) if follows_now(inner)))
 }
 
 /// How long before its range a statement and its subqueries may look for a value to fill with.
@@ -85,7 +88,7 @@ fn own_windows(select: &Select, count: Count) -> i64 {
     fn of(expr: &Expr, count: Count) -> i64 {
         let own =
             if let Expr::Call { name, arguments } = expr { count(name, arguments) } else { 0 };
-        expr.children().map(|it| of(it, count)).fold(own, i64::saturating_add)
+        expr.children().map(|child| of(child, count)).fold(own, i64::saturating_add)
     }
     select.fields.iter().map(|field| of(&field.expr, count)).max().unwrap_or(0)
 }
@@ -104,20 +107,22 @@ fn windows(select: &Select, count: Count) -> Result<(i64, i64), Error> {
 }
 
 fn joins_calls(expr: &Expr) -> bool {
-    let has_call = |it: &Expr| it.find(&|it: &Expr| matches!(it, Expr::Call { .. })).is_some();
+    let has_call =
+        |operand: &Expr| operand.find(&|node: &Expr| matches!(node, Expr::Call { .. })).is_some();
     matches!(expr, Expr::Binary { left, right, .. } if has_call(left) && has_call(right))
 }
 
-/// The longest range in which a statement surely lacks the windows for its functions. `outer` are the length and the offset of
-/// the windows around it. `pick` is `min` if it counts only when all columns lack them, and `max` if one is enough.
+/// The longest range in which a statement surely lacks the windows for its functions. `outer_length` and `outer_offset`
+/// describe the windows around it. `pick` is `min` if it counts only when all columns lack them, and `max` if one is enough.
 pub(super) fn too_short(
     select: &Select,
-    outer: (i64, i64),
+    outer_length: i64,
+    outer_offset: i64,
     pick: fn(i64, i64) -> i64,
 ) -> Result<i64, Error> {
-    let (length, offset) = plan::windows_of(select)?.unwrap_or(outer);
+    let (length, offset) = plan::windows_of(select)?.unwrap_or((outer_length, outer_offset));
     // A range that cuts through windows touches one more of them.
-    let touched = if outer.0 % length == 0 && outer.1 == offset { 1 } else { 2 };
+    let touched = if outer_length % length == 0 && outer_offset == offset { 1 } else { 2 };
     let mut inputs = Vec::new();
     let mut gets_forecasts = false;
     for input in &select.from {
@@ -125,7 +130,7 @@ pub(super) fn too_short(
             Input::Measurement(_) => 0,
             Input::Subquery(inner) => {
                 gets_forecasts |= ahead(inner)? > 0;
-                too_short(inner, (length, offset), pick)?
+                too_short(inner, length, offset, pick)?
             }
         });
     }

@@ -84,7 +84,7 @@ fn runs_cover_whole_months() {
         assert_eq!(schedule.affected(months[2] - 1..months[2]), months[1]..months[2]);
         let runs = schedule.runs_into(months[0]..i64::MAX, at("04-20T00"));
         let expected = months.windows(2).map(|two| two[0]..two[1]);
-        assert_eq!(Vec::from_iter(runs.map(|run| run.times)), Vec::from_iter(expected));
+        assert_eq!(runs.map(|run| run.times).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }
 }
 
@@ -120,7 +120,7 @@ fn a_run_must_have_the_windows_that_its_functions_need() {
         let span =
             |why: String| why.split_once("FOR ").unwrap().1.split(' ').next().unwrap().to_owned();
         [schedule.why_no_results(), schedule.why_no_column()]
-            .map(|it| it.map(span).unwrap_or_default())
+            .map(|advice| advice.map(span).unwrap_or_default())
     };
     let average = "(SELECT moving_average(mean(v), 5) AS v FROM m";
     for (resample, select, expected) in [
@@ -169,14 +169,15 @@ proptest! {
     ) {
         let resample = format!("RESAMPLE EVERY {every}s FOR {}s", window.max(every) + more);
         let schedule = schedule(&resample, &format!("GROUP BY time({window}s, {offset}s) fill({fill})")).unwrap();
-        let (first, until) = (schedule.next_due(first * SECOND), (first + length) * SECOND);
+        let until = (first + length) * SECOND;
+        let first = schedule.next_due(first * SECOND);
         let dues = |first| (first..=until).step_by((every * SECOND) as usize);
         let on_time = |first| dues(first).map(|due| Run { due, times: schedule.times(due) });
         let next = |run: &Run| Some(schedule.next_due(run.due)).filter(|due| *due <= until).map(|due| schedule.run(due, until));
         let made_up = std::iter::successors((first <= until).then(|| schedule.run(first, until)), next);
         prop_assert_eq!(traces(&schedule, made_up), traces(&schedule, on_time(first)));
 
-        let runs = Vec::from_iter(on_time(first));
+        let runs: Vec<_> = on_time(first).collect();
         prop_assert!(runs.windows(2).all(|two| two[1].times.start <= two[0].times.end), "a gap");
 
         let windows = schedule.affected(late * SECOND..late * SECOND + 1);

@@ -75,7 +75,8 @@ impl Cursor {
 /// Merges ascending lists. A key that several of them have comes once.
 fn union(lists: Vec<Items<Bytes>>) -> Items<Bytes> {
     // The heap has the next key of each list, except for the lists that are due.
-    let state = (Vec::from_iter(0..lists.len()), lists, BinaryHeap::new());
+    let due: Vec<_> = (0..lists.len()).collect();
+    let state = (due, lists, BinaryHeap::new());
     let keys = stream::try_unfold(state, |(mut due, mut lists, mut heads)| async move {
         while let Some(at) = due.pop() {
             heads.extend(lists[at].try_next().await?.map(|key| Reverse((key, at))));

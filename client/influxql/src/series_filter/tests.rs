@@ -34,7 +34,7 @@ fn counted<T: 'static>(items: Items<T>, count: &Arc<AtomicUsize>) -> Items<T> {
 }
 
 impl Source for Strict {
-    forward!(|it| &*it.memory => map, confirm, write);
+    forward!(|wrapper| &*wrapper.memory => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         query.check().unwrap();
@@ -117,7 +117,9 @@ async fn a_long_list_reads_only_its_series() {
     let pair = |number| format!("(dc = '1' AND {})", equal(number));
     let cases: [(String, IsWanted); 5] = [
         (joined(&few, " OR ", equal), |_| true),
-        (format!("host =~ /^({list})$/ AND dc != '2' AND v > 100"), |it| it % 3 != 2 && it > 100),
+        (format!("host =~ /^({list})$/ AND dc != '2' AND v > 100"), |number| {
+            number % 3 != 2 && number > 100
+        }),
         (format!("host =~ /{list}/"), |_| true),
         (
             format!(
@@ -125,15 +127,18 @@ async fn a_long_list_reads_only_its_series() {
                 joined(&few[..9], " OR ", equal),
                 joined(&few[9..], " OR ", pair)
             ),
-            |it| it < 99 || it % 3 == 1,
+            |number| number < 99 || number % 3 == 1,
         ),
         (format!("host =~ /^({list})$/ AND host =~ /^({})$/", list.replace("web", "db")), |_| {
             false
         }),
     ];
     for (case, (condition, holds)) in cases.into_iter().enumerate() {
-        let wanted: Vec<_> =
-            few.iter().filter(|it| holds(**it)).map(|it| Value::Integer(*it as i64)).collect();
+        let wanted: Vec<_> = few
+            .iter()
+            .filter(|number| holds(**number))
+            .map(|number| Value::Integer(*number as i64))
+            .collect();
         let (values, read) = ask(&source, &format!("SELECT v FROM m WHERE {condition}")).await;
         assert_eq!(values, wanted, "{case}");
         assert!(read <= 2 * wanted.len(), "{case} read {read} series");
@@ -160,7 +165,7 @@ async fn long_lists_exclude_and_work_in_show_and_beside_fields() {
     }
     let text =
         format!("SHOW TAG VALUES FROM /^(m|{list})$/ WITH KEY = host WHERE host =~ /^({list})$/");
-    let hosts: Vec<_> = few.iter().map(|it| Value::String(host(*it).into())).collect();
+    let hosts: Vec<_> = few.iter().map(|number| Value::String(host(*number).into())).collect();
     assert_eq!(ask(&source, &text).await, (hosts, 0));
 }
 
@@ -194,7 +199,8 @@ async fn portions_of_many_groups_do_not_each_send_the_whole_list() {
         let text = format!(
             "SELECT sum(v) FROM m WHERE host =~ /^({list})$/ GROUP BY host SLIMIT {groups}"
         );
-        let sums: Vec<_> = most[..groups].iter().map(|it| Value::Integer(*it as i64)).collect();
+        let sums: Vec<_> =
+            most[..groups].iter().map(|number| Value::Integer(*number as i64)).collect();
         assert_eq!(ask(&source, &text).await, (sums, groups));
         let made = source.reads.swap(0, Relaxed);
         assert!(reads.contains(&made), "{groups}: {made}");

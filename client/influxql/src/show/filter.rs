@@ -51,8 +51,11 @@ impl Filter {
         let lists_names = show.subject == Subject::Measurements && show.cardinality.is_none();
         let timeless = lists_names || (show.cardinality.is_some() && keys.is_none());
         let lists_tags = !of_tags.is_empty() && show.cardinality.is_none();
-        let condition = show.condition.as_ref().map(|it| on_index(it, lists_tags)).transpose()?;
-        if timeless && condition.as_ref().is_some_and(|it| it.find(&is_time).is_some()) {
+        let condition =
+            show.condition.as_ref().map(|condition| on_index(condition, lists_tags)).transpose()?;
+        if timeless
+            && condition.as_ref().is_some_and(|condition| condition.find(&is_time).is_some())
+        {
             let words = show.words();
             return Err(Error::statement(format!("{words} doesn't support time in WHERE clause")));
         }
@@ -70,7 +73,7 @@ impl Filter {
         }
         let rest = if rest.len() > 1 { Some(Expr::And(rest)) } else { rest.pop() };
         let (whole, rest) = if lists_names { (rest, None) } else { (None, rest) };
-        let special = |it: &Expr| is_among(it, &[MEASUREMENT]) || is_among(it, of_tags);
+        let special = |expr: &Expr| is_among(expr, &[MEASUREMENT]) || is_among(expr, of_tags);
         if let Some(name) = rest.as_ref().and_then(|rest| rest.find(&special)) {
             return Err(Error::statement(format!(
                 "a condition on {name} can be joined to others only with AND; if it is a tag, write {name}::tag"
@@ -112,7 +115,7 @@ impl Filter {
 fn as_set(keys: &Keys) -> Keys {
     match keys {
         Keys::Among(all)
-            if all.len() > 1 && all.iter().all(|it| matches!(it, Matcher::Name(_))) =>
+            if all.len() > 1 && all.iter().all(|matcher| matches!(matcher, Matcher::Name(_))) =>
         {
             let names = all.iter().filter_map(|key| match key {
                 Matcher::Name(name) => Some(name.as_str()),
@@ -132,10 +135,10 @@ pub(super) fn matches(matcher: &Matcher, text: &[u8]) -> bool {
 fn on_index(expr: &Expr, lists_tags: bool) -> Result<Expr, Error> {
     use Expr::{Boolean, Float, Integer, Unsigned};
     let each = |list: &[Expr]| {
-        list.iter().map(|it| on_index(it, lists_tags)).collect::<Result<Vec<_>, _>>()
+        list.iter().map(|part| on_index(part, lists_tags)).collect::<Result<Vec<_>, _>>()
     };
     let is_field =
-        |it: &Expr| matches!(it, Expr::Name { cast: Some(cast), .. } if *cast != Cast::Tag);
+        |expr: &Expr| matches!(expr, Expr::Name { cast: Some(cast), .. } if *cast != Cast::Tag);
     match expr {
         Expr::And(list) => each(list).map(Expr::And),
         Expr::Or(list) => each(list).map(Expr::Or),
@@ -180,8 +183,8 @@ fn is_among(expr: &Expr, names: &[&str]) -> bool {
 
 /// Whether an expression has some of these names, and no others.
 fn names_only(expr: &Expr, names: &[&str]) -> bool {
-    let other = |it: &Expr| matches!(it, Expr::Name { .. }) && !is_among(it, names);
-    expr.find(&|it| is_among(it, names)).is_some() && expr.find(&other).is_none()
+    let other = |node: &Expr| matches!(node, Expr::Name { .. }) && !is_among(node, names);
+    expr.find(&|node| is_among(node, names)).is_some() && expr.find(&other).is_none()
 }
 
 /// A condition that the engine evaluates.
@@ -247,7 +250,8 @@ impl Test {
     pub(super) fn tag_keys(&self) -> Vec<Bytes> {
         match self {
             Self::All(tests) | Self::Any(tests) => {
-                Vec::from_iter(tests.iter().flat_map(Self::tag_keys).collect::<BTreeSet<_>>())
+                let keys: BTreeSet<_> = tests.iter().flat_map(Self::tag_keys).collect();
+                keys.into_iter().collect()
             }
             Self::Compare { name, .. } => vec![name.clone().into()],
         }

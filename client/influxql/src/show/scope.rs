@@ -69,7 +69,7 @@ impl Scope {
             && filter.whole.is_none();
         let limit = show.rows.limit.filter(|_| is_plain);
         let most = limit.unwrap_or(usize::MAX).saturating_add(show.rows.offset);
-        for from in Vec::from_iter(show.sources()) {
+        for from in show.sources().collect::<Vec<_>>() {
             let named = show.database_of(from).or(context.database.as_deref());
             let database = source::database(&map, named)?;
             let place = (database.name.clone(), policy(database, show, from, context)?);
@@ -78,7 +78,8 @@ impl Scope {
             let all = &database.measurements[..];
             let candidates = match matcher {
                 Some(Matcher::Name(name)) => {
-                    let found = all.binary_search_by(|it| it.name[..].cmp(name.as_bytes()));
+                    let found = all
+                        .binary_search_by(|measurement| measurement.name[..].cmp(name.as_bytes()));
                     found.map_or(&[][..], |at| &all[at..=at])
                 }
                 Some(Matcher::Regex(pattern)) => pattern.candidates(all),
@@ -91,7 +92,7 @@ impl Scope {
                 }
                 let name = &candidate.name;
                 let is_selected =
-                    matcher.is_none_or(|it| matches(it, name)) && filter.selects(name);
+                    matcher.is_none_or(|matcher| matches(matcher, name)) && filter.selects(name);
                 if is_selected && names.insert(name.clone()) {
                     held.reserve(held.bytes() + NAME_BYTES).await?;
                 }
@@ -120,10 +121,15 @@ impl Scope {
     pub(super) fn names(&self, listed: &Listed) -> Items<Bytes> {
         let mut reads = Vec::new();
         for ((database, policy), names) in &self.selected {
-            let policies =
-                self.map.database_named(database).into_iter().flat_map(|it| &it.policies);
-            let wanted = policies.filter(|it| policy.as_ref().is_none_or(|name| *name == it.name));
-            for policy in wanted.filter(|it| !it.groups.is_empty() && !self.filter.times.is_empty())
+            let policies = self
+                .map
+                .database_named(database)
+                .into_iter()
+                .flat_map(|database| &database.policies);
+            let wanted = policies
+                .filter(|candidate| policy.as_ref().is_none_or(|name| *name == candidate.name));
+            for policy in
+                wanted.filter(|policy| !policy.groups.is_empty() && !self.filter.times.is_empty())
             {
                 let query = Query {
                     policy: Some(policy.name.clone()),

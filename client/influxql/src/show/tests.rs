@@ -41,7 +41,8 @@ fn brief(chunk: &Chunk) -> String {
         ValueRef::Boolean(value) => value.to_string(),
         other => panic!("{other:?}"),
     };
-    let row = |at| chunk.columns.iter().map(|it| cell(it.get(at))).collect::<Vec<_>>().join("/");
+    let row =
+        |at| chunk.columns.iter().map(|column| cell(column.get(at))).collect::<Vec<_>>().join("/");
     let tags: String =
         chunk.series.tags.iter().flat_map(|(_, value)| ["=", value.as_str()]).collect();
     let rows = (0..chunk.len()).map(row).collect::<Vec<_>>().join(", ");
@@ -128,7 +129,10 @@ async fn a_long_list_is_streamed_or_stays_within_the_memory_limit() {
     let series = chunks(&engine, "SHOW SERIES FROM /^m/", &context).await.unwrap();
     let shape: Vec<_> = series.iter().map(|chunk| (chunk.len(), chunk.continues)).collect();
     assert_eq!(shape.iter().map(|(rows, _)| rows).sum::<usize>(), CHUNK_ROWS + 1);
-    assert!(shape.len() > 1 && shape.iter().enumerate().all(|(at, it)| it.1 == (at > 0)));
+    assert!(
+        shape.len() > 1
+            && shape.iter().enumerate().all(|(at, &(_, continues))| continues == (at > 0))
+    );
     let first = chunks(&engine, "SHOW TAG VALUES WITH KEY = id LIMIT 5", &context).await;
     assert_eq!(first.unwrap().len(), 20);
     let all = chunks(&engine, "SHOW TAG VALUES WITH KEY = id", &context).await;

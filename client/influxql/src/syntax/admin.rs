@@ -211,7 +211,7 @@ impl Display for Admin {
 
 fn user(f: &mut Formatter<'_>, name: Name<'_>, action: &UserAction) -> fmt::Result {
     let rights = |access: &Access, database: &Option<String>| {
-        let on = database.as_deref().map(|it| format!(" ON {}", Name(it))).unwrap_or_default();
+        let on = database.as_deref().map(|name| format!(" ON {}", Name(name))).unwrap_or_default();
         format!("{}{on}", privilege(*access))
     };
     match action {

@@ -78,7 +78,8 @@ fn split_login(text: &str) -> Result<(Option<&str>, &str), InvalidUrl> {
         Some(at) => (Some(&text[..at]), &text[at + 1..]),
         None => (None, text),
     };
-    let has_value = |at: &usize| text[*at..].split('@').next().is_some_and(|it| it.contains('='));
+    let has_value =
+        |at: &usize| text[*at..].split('@').next().is_some_and(|rest| rest.contains('='));
     let parameters = text.match_indices('?').map(|(at, _)| at).find(has_value);
     let usual = split_before(parameters.unwrap_or(text.len()));
     let last = split_before(text.len());
@@ -97,7 +98,8 @@ fn authority_of(text: &str) -> &str {
 }
 
 fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), InvalidUrl> {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-._~".contains(it);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "-._~".contains(character);
     let (host, rest) = if let Some(bracketed) = authority.strip_prefix('[') {
         let (host, rest) = bracketed.split_once(']').ok_or(IPV6)?;
         let (address, zone) = host.split_once('%').unwrap_or((host, ""));
@@ -118,8 +120,9 @@ fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), InvalidUrl> {
     if rest.is_empty() {
         return Ok((host, None));
     }
-    let digits = rest.strip_prefix(':').filter(|it| it.bytes().all(|byte| byte.is_ascii_digit()));
-    let port = digits.and_then(|it| it.parse().ok()).filter(|port| *port > 0);
+    let digits =
+        rest.strip_prefix(':').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let port = digits.and_then(|digits| digits.parse().ok()).filter(|port| *port > 0);
     Ok((host, Some(port.ok_or(PORT)?)))
 }
 
@@ -138,5 +141,5 @@ pub fn without_login(url: &str) -> String {
         Some((name, _)) => format!("{name}={REDACTED}"),
         None => REDACTED.to_owned(),
     });
-    format!("{scheme}{login}{place}?{}", Vec::from_iter(shown).join("&"))
+    format!("{scheme}{login}{place}?{}", shown.collect::<Vec<_>>().join("&"))
 }

@@ -35,7 +35,7 @@ pub(crate) enum DurationError {
 
 /// Whether a text seems to mean months or years, such as `1mo`, `6M` or `2years`.
 pub(crate) fn is_like_months(text: &str) -> bool {
-    text.split(|it: char| it.is_ascii_digit()).any(|unit| {
+    text.split(|character: char| character.is_ascii_digit()).any(|unit| {
         let lower = unit.to_ascii_lowercase();
         unit == "M" || ["y", "mo", "mth"].iter().any(|start| lower.starts_with(start))
     })
@@ -53,7 +53,7 @@ fn days(text: &str) -> u32 {
 /// Reads a number of months, such as `3mo`, `1y` or `1y6mo`. It saturates.
 pub(crate) fn months(text: &str) -> Option<u32> {
     let count = |digits: &str| {
-        let is_number = !digits.is_empty() && digits.bytes().all(|it| it.is_ascii_digit());
+        let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
         is_number.then(|| digits.parse().unwrap_or(u32::MAX))
     };
     let (years, rest) = match text.split_once('y') {
@@ -80,8 +80,10 @@ pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
         let unit = UNITS.iter().find(|(unit, _)| behind.starts_with(unit));
         let (unit, ns) = unit.filter(|_| digits > 0).ok_or(DurationError::Invalid)?;
         let count: Option<u64> = count.parse().ok();
-        let sum = count.and_then(|it| it.checked_mul(*ns)).and_then(|it| it.checked_add(total));
-        total = sum.filter(|it| i64::try_from(*it).is_ok()).ok_or(DurationError::TooLong)?;
+        let sum = count
+            .and_then(|count| count.checked_mul(*ns))
+            .and_then(|nanos| nanos.checked_add(total));
+        total = sum.filter(|sum| i64::try_from(*sum).is_ok()).ok_or(DurationError::TooLong)?;
         rest = &behind[unit.len()..];
     }
     Ok(Duration::from_nanos(total))

@@ -61,7 +61,9 @@ impl<'a> Lexer<'a> {
             None => (Kind::End, "".into()),
             Some('a'..='z' | 'A'..='Z' | '_') => self.word(),
             Some('0'..='9') => self.number(),
-            Some('.') if second.is_some_and(|it| it.is_ascii_digit()) => self.number(),
+            Some('.') if second.is_some_and(|character| character.is_ascii_digit()) => {
+                self.number()
+            }
             Some('"') => self.quoted(Kind::Name),
             Some('\'') => self.quoted(Kind::Text),
             Some('$') => self.parameter(),
@@ -84,7 +86,8 @@ impl<'a> Lexer<'a> {
         if let Some(fraction) = behind.strip_prefix('.') {
             return (Kind::Number, self.take(whole + 1 + digits(fraction)).into());
         }
-        let units = behind.find(|it: char| !it.is_ascii_alphanumeric() && it != 'µ');
+        let units =
+            behind.find(|character: char| !character.is_ascii_alphanumeric() && character != 'µ');
         let units = units.unwrap_or(behind.len());
         let kind = if units > 0 { Kind::Duration } else { Kind::Integer };
         (kind, self.take(whole + units).into())
@@ -96,15 +99,16 @@ impl<'a> Lexer<'a> {
         let mut escaped = false;
         let mut escapes = false;
         let mut invalid = None;
-        let end = self.rest.find(|it: char| {
+        let end = self.rest.find(|character: char| {
             if escaped {
                 escaped = false;
-                invalid = Some(it).filter(|it| !matches!(it, 'n' | '\\' | '"' | '\''));
+                invalid = Some(character)
+                    .filter(|character| !matches!(character, 'n' | '\\' | '"' | '\''));
                 return invalid.is_some();
             }
-            escaped = it == '\\';
+            escaped = character == '\\';
             escapes |= escaped;
-            quote.starts_with(it) || is_break(it)
+            quote.starts_with(character) || is_break(character)
         });
         match (end, invalid) {
             (Some(end), Some(character)) => {
@@ -128,9 +132,9 @@ impl<'a> Lexer<'a> {
     /// Only a slash can be escaped in a regex; other backslashes belong to it.
     fn regex(&mut self) -> (Kind, Cow<'a, str>) {
         let mut last = '/';
-        let end = self.rest[1..].find(|it: char| {
-            let ends = (it == '/' && last != '\\') || is_break(it);
-            last = it;
+        let end = self.rest[1..].find(|character: char| {
+            let ends = (character == '/' && last != '\\') || is_break(character);
+            last = character;
             ends
         });
         match end.map(|end| end + 1) {
@@ -165,7 +169,7 @@ impl<'a> Lexer<'a> {
             self.take(2);
             return (Symbol::NotEqual.into(), "".into());
         }
-        match Symbol::ALL.iter().find(|it| self.rest.starts_with(it.text())) {
+        match Symbol::ALL.iter().find(|symbol| self.rest.starts_with(symbol.text())) {
             Some(symbol) => {
                 self.take(symbol.text().len());
                 ((*symbol).into(), "".into())
@@ -186,7 +190,7 @@ impl<'a> Lexer<'a> {
             if self.rest.starts_with(is_blank) {
                 self.take_while(is_blank);
             } else if self.rest.starts_with("--") {
-                self.take_while(|it| !is_break(it));
+                self.take_while(|character| !is_break(character));
             } else if let Some(comment) = self.rest.strip_prefix("/*")
                 && let Some(end) = comment.find("*/")
             {
@@ -198,7 +202,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn take_while(&mut self, wanted: impl Fn(char) -> bool) -> &'a str {
-        let end = self.rest.find(|it| !wanted(it));
+        let end = self.rest.find(|character| !wanted(character));
         self.ran_out |= end.is_none();
         self.take(end.unwrap_or(self.rest.len()))
     }

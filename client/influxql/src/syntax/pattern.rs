@@ -344,7 +344,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_text_with_escaped_punctuation_matches_itself(text in "[ -~ä]{0,12}") {
-            let escape = |it: char| if it.is_ascii_punctuation() { format!("\\{it}") } else { it.into() };
+            let escape = |character: char| if character.is_ascii_punctuation() { format!("\\{character}") } else { character.into() };
             let escaped: String = text.chars().map(escape).collect();
             let whole = format!("^{escaped}$");
             let class = format!("^[a{escaped}]*$");

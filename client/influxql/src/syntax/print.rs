@@ -346,8 +346,14 @@ pub struct Name<'a>(pub &'a str);
 
 impl Display for Name<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let first = self.0.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
-        let bare = first && self.0.chars().all(|it| it.is_ascii_alphanumeric() || it == '_');
+        let first = self
+            .0
+            .starts_with(|character: char| character.is_ascii_alphabetic() || character == '_');
+        let bare = first
+            && self
+                .0
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || character == '_');
         if bare && Keyword::find(self.0).is_none() {
             f.write_str(self.0)
         } else {

@@ -32,7 +32,7 @@ impl Size {
             Statement::Show(show) => size.show(show),
             Statement::Delete(delete) => {
                 size.list(&delete.from, Self::matcher);
-                delete.condition.iter().for_each(|it| size.expr(it));
+                delete.condition.iter().for_each(|condition| size.expr(condition));
             }
             Statement::Manage(_) => size.tree += statement.to_string().len(),
             Statement::ShowPolicies { database } => size.texts([database]),
@@ -68,8 +68,11 @@ impl Size {
             Input::Measurement(measurement) => size.measurement(measurement),
             Input::Subquery(inner) => size.select(inner),
         });
-        select.into.iter().for_each(|it| self.texts([&it.database, &it.policy, &it.measurement]));
-        select.condition.iter().for_each(|it| self.expr(it));
+        select
+            .into
+            .iter()
+            .for_each(|target| self.texts([&target.database, &target.policy, &target.measurement]));
+        select.condition.iter().for_each(|condition| self.expr(condition));
         self.list(&select.group_by, Self::expr);
     }
 
@@ -81,7 +84,7 @@ impl Size {
         }
         self.texts([&show.database]);
         self.list(&show.from, Self::measurement);
-        show.condition.iter().for_each(|it| self.expr(it));
+        show.condition.iter().for_each(|condition| self.expr(condition));
         self.list(&show.group_by, Self::expr);
     }
 

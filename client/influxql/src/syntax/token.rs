@@ -172,7 +172,10 @@ mod tests {
     fn no_symbol_hides_a_longer_one() {
         for (at, symbol) in Symbol::ALL.iter().enumerate() {
             let before = &Symbol::ALL[..at];
-            assert!(!before.iter().any(|it| symbol.text().starts_with(it.text())), "{symbol:?}");
+            assert!(
+                !before.iter().any(|earlier| symbol.text().starts_with(earlier.text())),
+                "{symbol:?}"
+            );
         }
     }
 }

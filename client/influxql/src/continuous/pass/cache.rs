@@ -63,10 +63,10 @@ impl Cache {
         steps: &[Step],
         budget: &Budget,
     ) -> Self {
-        let runs = steps.iter().flat_map(|it| &it.runs);
+        let runs = steps.iter().flat_map(|step| &step.runs);
         let (before, after) = schedule.margins();
-        let start = runs.clone().map(|it| it.times.start.saturating_sub(before)).min();
-        let end = runs.map(|it| it.times.end.saturating_add(after)).max();
+        let start = runs.clone().map(|run| run.times.start.saturating_sub(before)).min();
+        let end = runs.map(|run| run.times.end.saturating_add(after)).max();
         let room = MOST_BYTES.min(budget.most_bytes() / SHARE);
         let state =
             Arc::new(Mutex::new(State { answers: HashMap::new(), held: budget.hold(), room }));
@@ -98,7 +98,7 @@ impl Cache {
             if !self.take_room(OVERHEAD + key.len() + rows.approximate_bytes()) {
                 return Ok(None);
             }
-            match series.last_mut().filter(|it| it.0 == key) {
+            match series.last_mut().filter(|(last_key, _)| *last_key == key) {
                 Some((_, pieces)) => pieces.push(rows),
                 None => series.push((key, vec![rows])),
             }
@@ -147,7 +147,7 @@ impl Cache {
 }
 
 impl Source for Cache {
-    forward!(|it| &*it.source => map, write);
+    forward!(|cache| &*cache.source => map, write);
 
     fn confirm(&self, _: Level) -> source::Done<'_> {
         Box::pin(std::future::ready(Ok(())))
@@ -170,7 +170,8 @@ impl Source for Cache {
         // The index knows no times, so the same shard groups give the same names.
         let cache = self.clone();
         let map = self.map();
-        let groups: Vec<_> = source::shard_groups(&map, &query).iter().map(|it| it.id).collect();
+        let groups: Vec<_> =
+            source::shard_groups(&map, &query).iter().map(|group| group.id).collect();
         let question =
             format!("{listed:?}{groups:?}{:?}", Query { from: 0, to: 0, ..query.clone() });
         let started = async move {

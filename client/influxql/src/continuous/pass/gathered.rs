@@ -52,7 +52,7 @@ struct Gathering {
 
 /// Computes the parts. `has_floors` says whether any of them may have to cut its look-back.
 pub(super) async fn run(pass: &Arc<Pass>, parts: &[Step], has_floors: bool) -> Result<(), Error> {
-    let Some(first) = parts.iter().flat_map(|it| &it.runs).next() else { return Ok(()) };
+    let Some(first) = parts.iter().flat_map(|part| &part.runs).next() else { return Ok(()) };
     let executor @ Executor { query, computer, .. } = &*pass.executor;
     let running = Running::begin(pass, first, None).await?;
     Source::confirm(&computer.client, Level::Quorum).await?;
@@ -116,8 +116,8 @@ impl Gathering {
 }
 
 impl Source for Gathering {
-    forward!(|it| &it.cache => map, confirm, rows, windows, list, within, narrowed);
-    forward!(|it| &it.running => look_back_floor, copies, skip_failed);
+    forward!(|wrapper| &wrapper.cache => map, confirm, rows, windows, list, within, narrowed);
+    forward!(|wrapper| &wrapper.running => look_back_floor, copies, skip_failed);
 
     fn write<'a>(&'a self, _: &'a str, _: &'a str, _: Level, batch: &'a Batch) -> source::Done<'a> {
         Box::pin(self.add(batch))

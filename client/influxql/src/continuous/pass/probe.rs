@@ -80,7 +80,8 @@ impl Probe {
             }
             for column in &rows.columns {
                 let hash = series_hash(&[&key[..], b"\n", &column.name].concat());
-                let times = rows.times.iter().enumerate().filter(|it| column.get(it.0).is_some());
+                let times =
+                    rows.times.iter().enumerate().filter(|(row, _)| column.get(*row).is_some());
                 self.values.locked().extend(times.map(|(_, time)| (hash, *time)));
             }
         }
@@ -97,7 +98,7 @@ fn on_tags(condition: Condition) -> Option<Condition> {
 }
 
 impl Source for Probe {
-    forward!(|it| &*it.source => map, confirm, list);
+    forward!(|probe| &*probe.source => map, confirm, list);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.note(query)

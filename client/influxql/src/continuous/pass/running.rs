@@ -25,7 +25,7 @@ use crate::{
     Run,
     continuous::{
         Purpose,
-        losses::Losses,
+        losses::{Losses, RunScope},
         signed,
         stored::{Cells, Comparison, Selected},
     },
@@ -81,17 +81,19 @@ impl Running {
         // A read at quorum has brought the map up to date, so the map has every loss that the read has seen.
         let map = self.client().map();
         computer.check_owner(query, &map).await?;
-        let (recorded, history) = (computer.deletions(query, &map).await?, executor.history(&map));
+        let recorded = computer.deletions(query, &map).await?;
+        let history = executor.history(&map);
         let ignores_drops =
             *purpose == Purpose::Retry && (only.is_some() || query.measurement.is_some());
         let now = computer.times()?.now;
-        let losses = Losses::of(
-            (query, &history),
-            (&map, &recorded),
-            (*purpose, ignores_drops),
-            kept.clone(),
-            (self.index, executor.present(now)),
-        );
+        let scope = RunScope {
+            purpose: *purpose,
+            ignores_drops,
+            times: kept.clone(),
+            begun: self.index,
+            present: executor.present(now),
+        };
+        let losses = Losses::of(query, &history, &map, &recorded, scope);
         let losses = losses.ok_or(Error::Interrupted)?.above(self.floor);
         let present = computer.version_at(now);
         let may_lose = now < executor.wary_until || signed(present.0) > now;
@@ -211,7 +213,7 @@ impl Running {
 }
 
 impl Source for Running {
-    forward!(|it| it.client() => map, confirm, rows, windows, groups, list, within, narrowed);
+    forward!(|running| running.client() => map, confirm, rows, windows, groups, list, within, narrowed);
 
     fn write<'a>(
         &'a self,

@@ -83,7 +83,8 @@ fn query(resample: &str, columns: &str, from: &str, look_back: &str) -> Query {
 /// Each query with a seed of its own.
 fn cases() -> impl Iterator<Item = (u64, Query)> {
     let rounds = if std::env::var_os("QUORATE_SOAK").is_some() { 20 } else { 1 };
-    let all = (0..rounds).flat_map(|_| FORMS).flat_map(|form| RESAMPLES.map(|it| (form, it)));
+    let all =
+        (0..rounds).flat_map(|_| FORMS).flat_map(|form| RESAMPLES.map(|resample| (form, resample)));
     (0..).zip(all).map(|(seed, ((columns, from, ..), resample))| {
         (seed, query(resample, columns, from, ["14h", "1170m", "9h"][seed as usize % 3]))
     })
@@ -95,7 +96,8 @@ async fn stored(points: impl Iterator<Item = (i64, i64, i64, Option<i64>)>) -> M
     let mut batch = Batch::new();
     for (time, host, v, w) in points {
         let point = Point::builder("m").tag("h", host.to_string()).field("v", v);
-        batch.push(&w.into_iter().fold(point, |it, w| it.field("w", w)).at(time).unwrap());
+        batch
+            .push(&w.into_iter().fold(point, |builder, w| builder.field("w", w)).at(time).unwrap());
     }
     memory.write("d", "p", Level::Quorum, &batch).await.unwrap();
     memory
@@ -108,7 +110,7 @@ async fn random(seed: u64) -> Memory {
     };
     let points = (0..16).filter(|at| at % 4 != 3).map(|at| {
         let time = (draw(at / 2, 280) - 20 + at % 2) * HOUR / 4;
-        let w = Some(draw(at + 200, 100)).filter(|it| it % 3 > 0);
+        let w = Some(draw(at + 200, 100)).filter(|value| value % 3 > 0);
         (time, draw(at / 2 + 50, 2), draw(at + 100, 100), w)
     });
     stored(points).await
@@ -136,7 +138,7 @@ async fn results(source: Arc<dyn Source>, statement: Statement) -> Results {
 struct Indexed(Memory);
 
 impl Source for Indexed {
-    forward!(|it| &it.0 => map, confirm, rows, windows, write);
+    forward!(|wrapper| &wrapper.0 => map, confirm, rows, windows, write);
 
     fn list(&self, mut query: quorate_client::Query, listed: Listed) -> Items<Bytes> {
         let map = self.0.map();
@@ -170,7 +172,8 @@ async fn backfill(query: &Query, memory: &Memory, end: i64) -> Vec<Step> {
     let schedule = &query.schedule;
     let mut stride = Stride::default();
     let mut steps = Vec::<Step>::new();
-    while let Some(done) = Some(steps.last().map_or(0, |it| it.windows.end)).filter(|it| *it < end)
+    while let Some(done) =
+        Some(steps.last().map_or(0, |step| step.windows.end)).filter(|done| *done < end)
     {
         match stride.next(schedule, done..end, end) {
             Next::Step(step) => steps.push(stride.gather(schedule, step, end, end)),
@@ -190,7 +193,8 @@ async fn backfill(query: &Query, memory: &Memory, end: i64) -> Vec<Step> {
 #[ignore = "slow"]
 async fn a_backfill_leaves_what_the_scheduled_runs_leave() {
     for (seed, query) in cases() {
-        let (schedule, memory) = (&query.schedule, random(seed).await);
+        let schedule = &query.schedule;
+        let memory = random(seed).await;
         let expected = written(
             schedule,
             Arc::new(Indexed(memory.clone())),
@@ -204,7 +208,7 @@ async fn a_backfill_leaves_what_the_scheduled_runs_leave() {
         )
         .await;
         let differs =
-            found.keys().chain(expected.keys()).find(|it| found.get(it) != expected.get(it));
+            found.keys().chain(expected.keys()).find(|key| found.get(key) != expected.get(key));
         assert_eq!(differs, None, "{seed}: {}", schedule.statement(&(0..END)));
     }
 }
@@ -215,8 +219,8 @@ async fn a_series_that_goes_on_writing_takes_few_runs() {
     for (columns, from, _, is_joined) in FORMS {
         let query = query("RESAMPLE FOR 3h", columns, from, "30d");
         let steps = backfill(&query, &memory, 4_800 * HOUR).await;
-        let parts = steps.iter().flat_map(|it| &it.parts);
-        let runs: usize = steps.iter().chain(parts).map(|it| it.runs.len()).sum();
+        let parts = steps.iter().flat_map(|step| &step.parts);
+        let runs: usize = steps.iter().chain(parts).map(|step| step.runs.len()).sum();
         assert!(runs <= 40 || !is_joined, "{columns} FROM {from}: {runs} runs");
         assert!(steps.len() <= 60, "{columns} FROM {from}: {} steps", steps.len());
     }
@@ -225,7 +229,7 @@ async fn a_series_that_goes_on_writing_takes_few_runs() {
 struct Floored(Memory, Option<i64>);
 
 impl Source for Floored {
-    forward!(|it| &it.0 => map, confirm, rows, windows, list, write);
+    forward!(|wrapper| &wrapper.0 => map, confirm, rows, windows, list, write);
 
     fn look_back_floor(&self) -> Option<i64> {
         self.1
@@ -240,7 +244,9 @@ async fn a_cut_look_back_gives_each_result_unchanged_or_not_at_all() {
     }
     let mut kept = 0;
     let mut lost = 0;
-    for (seed, Query { schedule, .. }) in cases().filter(|it| it.1.schedule.cut().is_some()) {
+    for (seed, Query { schedule, .. }) in
+        cases().filter(|(_, query)| query.schedule.cut().is_some())
+    {
         let memory = random(seed).await;
         for Run { times, .. } in schedule.runs_into(0..END, END).step_by(4) {
             let floor = times.start - (times.start / HOUR % 7 - 1) * HOUR;
@@ -250,8 +256,8 @@ async fn a_cut_look_back_gives_each_result_unchanged_or_not_at_all() {
             let whole = results(Arc::new(memory.clone()), schedule.statement(&times)).await;
             let differs = cut.iter().find(|(place, value)| whole.get(place) != Some(value));
             assert_eq!(differs, None, "{seed}: {statement} from {floor}");
-            kept = kept + cut.len();
-            lost = lost + whole.len() - cut.len();
+            kept += cut.len();
+            lost += whole.len() - cut.len();
         }
     }
     assert!(kept > 100 && lost > 100, "{kept} and {lost}");

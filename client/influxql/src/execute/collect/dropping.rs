@@ -99,10 +99,12 @@ impl Collector {
 
     /// Makes room by dropping the end of the answer. Returns false if the read should stop instead.
     pub(super) async fn drop_end(&mut self, when_full: WhenFull) -> Result<bool, Error> {
-        let WhenFull::Drop { seen, has_place } = when_full else { return Ok(false) };
+        let WhenFull::Drop { seen: (earliest, latest), has_place } = when_full else {
+            return Ok(false);
+        };
         self.headroom.run.budget.pause().await;
         if self.groups.len() == 1 {
-            return self.drop_last_times(seen).await;
+            return self.drop_last_times(earliest, latest).await;
         }
         if has_place && self.dropped.first.is_none() && self.arrive_in_order() {
             return Ok(false);
@@ -116,12 +118,14 @@ impl Collector {
         let mut groups = self.groups.values();
         let count = self.groups.len().div_ceil(4);
         let next = || if self.headroom.run.descending { groups.next_back() } else { groups.next() };
-        std::iter::from_fn(next).take(count).all(|it| it.last_input <= self.dropped.inputs / 2)
+        std::iter::from_fn(next)
+            .take(count)
+            .all(|state| state.last_input <= self.dropped.inputs / 2)
     }
 
     /// Drops a quarter of the times of the only group, and assumes that they have a quarter of its input.
-    async fn drop_last_times(&mut self, seen: (i64, i64)) -> Result<bool, Error> {
-        let Some(kept) = self.three_quarters(seen) else { return Ok(false) };
+    async fn drop_last_times(&mut self, earliest: i64, latest: i64) -> Result<bool, Error> {
+        let Some(kept) = self.three_quarters(earliest, latest) else { return Ok(false) };
         let Self { groups, headroom, dropped, .. } = self;
         let Some((key, state)) = groups.iter_mut().next() else { return Ok(false) };
         state.inputs = state.inputs / 4 * 3;
@@ -147,9 +151,9 @@ impl Collector {
     }
 
     /// The whole windows within the first three quarters of the times that have data and are still kept, if there are any.
-    fn three_quarters(&self, (earliest, latest): (i64, i64)) -> Option<KeptTimes> {
+    fn three_quarters(&self, earliest: i64, latest: i64) -> Option<KeptTimes> {
         let Range { start, end } =
-            self.kept_times().map_or(i64::MIN..i64::MAX, |it| it.range.clone());
+            self.kept_times().map_or(i64::MIN..i64::MAX, |kept| kept.range.clone());
         let earliest = earliest.max(start);
         let latest = latest.min(end - 1);
         let grid = self.work.windows();
@@ -168,7 +172,9 @@ impl Input<'_> {
         match self {
             Self::Rows(frame) => frame.retain(times),
             Self::Partials(_, fields) => {
-                fields.iter_mut().for_each(|it| it.windows.retain(|(at, _)| times.contains(at)));
+                fields
+                    .iter_mut()
+                    .for_each(|field| field.windows.retain(|(at, _)| times.contains(at)));
             }
             Self::Table(_, table, cells) => {
                 let first = cells.start;
@@ -190,7 +196,7 @@ impl Content {
                 rows.bytes()
             }
             Self::Aggregators(all) => {
-                all.iter_mut().for_each(|it| it.retain(times));
+                all.iter_mut().for_each(|aggregator| aggregator.retain(times));
                 all.iter().map(Aggregator::bytes).sum()
             }
             Self::Cells(cells) => {

@@ -87,9 +87,10 @@ fn place(query: &Query, map: &ClusterMap) -> [String; 3] {
     let name = text(query.measurement.as_deref().unwrap_or_default());
     let fields = match &query.fields[..] {
         [] => "all".to_owned(),
-        names => names.iter().map(|it| text(it)).collect::<Vec<_>>().join(", "),
+        names => names.iter().map(|name| text(name)).collect::<Vec<_>>().join(", "),
     };
-    let shards: usize = source::shard_groups(map, query).iter().map(|it| it.shards.len()).sum();
+    let shards: usize =
+        source::shard_groups(map, query).iter().map(|group| group.shards.len()).sum();
     [
         shorten(format_args!("READ: {database}.{policy}.{name}")),
         shorten(format_args!("FIELDS: {fields}")),
@@ -107,7 +108,9 @@ fn work(scan: &Scan, reader: Reader) -> Vec<String> {
         _ => "nothing, and send all rows",
     };
     let mut lines = vec![format!("NODES COMPUTE: {computed}")];
-    lines.extend(obstacles(scan, reader).iter().map(|it| format!("PUSHDOWN LIMITED BY: {it}")));
+    lines.extend(
+        obstacles(scan, reader).iter().map(|obstacle| format!("PUSHDOWN LIMITED BY: {obstacle}")),
+    );
     lines
 }
 
@@ -120,7 +123,11 @@ fn obstacles(scan: &Scan, reader: Reader) -> Vec<String> {
     let tests_keys = scan.selector.filter.is_some()
         || scan.filter.as_ref().is_some_and(|filter| filter.as_parts().is_none());
     let mut found = Vec::new();
-    let mut note = |holds: bool, what: &str| found.extend(holds.then(|| what.to_owned()));
+    let mut note = |holds: bool, what: &str| {
+        if holds {
+            found.push(what.to_owned());
+        }
+    };
     note(tests_rows, ON_ROWS);
     note(tests_keys, ON_TAGS);
     match (&scan.work, reader) {
@@ -136,8 +143,8 @@ fn obstacles(scan: &Scan, reader: Reader) -> Vec<String> {
         }
         (Work::Reduce { reductions, beside, .. }, _) => {
             let is_reduced = scan.partials.is_some() || scan.query.pick.is_some();
-            let names = reductions.iter().filter_map(|it| needing_rows(it.aggregate));
-            let names = BTreeSet::from_iter(names);
+            let names = reductions.iter().filter_map(|reduction| needing_rows(reduction.aggregate));
+            let names: BTreeSet<_> = names.collect();
             for name in &names {
                 note(true, &format!("{name}(), which needs every value"));
             }

@@ -68,7 +68,7 @@ impl Tallied {
 }
 
 impl Source for Tallied {
-    forward!(|it| &*it.source => map, confirm, write);
+    forward!(|wrapper| &*wrapper.source => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.count(self.source.rows(query), |(_, rows)| (rows.len(), rows.approximate_bytes()))

@@ -102,8 +102,9 @@ pub(super) async fn reduce(
         let Request { count, times, area, is_cramped } = Request::first_of(rest, batch, most);
         let some;
         (some, rest) = rest.split_at(count);
-        let groups: Vec<_> = some.iter().map(|it| &batch[it.group].group[..]).collect();
-        let narrow = narrowed(scan, times, &groups);
+        let groups: Vec<_> = some.iter().map(|result| &batch[result.group].group[..]).collect();
+        let (start, end) = times;
+        let narrow = narrowed(scan, start, end, &groups);
         let work = read(batch, some, narrow, run).await?;
         if work > REQUEST_WORK {
             most = most.min(area) / 4;
@@ -128,7 +129,7 @@ struct Request {
 impl Request {
     /// Takes the first of these results, which descend. Beyond the first window, its area is at most `most`.
     fn first_of(wanted: &[Wanted], batch: &[Piece], most: u128) -> Self {
-        let times = wanted.first().map_or((0, 0), |it| it.window);
+        let times = wanted.first().map_or((0, 0), |result| result.window);
         let mut request = Self { count: 0, times, area: 0, is_cramped: false };
         let mut groups = 0_u128;
         let mut in_window = 0;
@@ -146,8 +147,9 @@ impl Request {
                 request.is_cramped = true;
                 break;
             }
-            bytes += batch[group].group.iter().map(|it| it.len() + VALUE_OVERHEAD).sum::<usize>();
-            groups = groups + 1;
+            bytes +=
+                batch[group].group.iter().map(|value| value.len() + VALUE_OVERHEAD).sum::<usize>();
+            groups += 1;
             in_window = if is_older { 1 } else { in_window + 1 };
             request.times.0 = start;
             request.area = area;
@@ -165,19 +167,21 @@ async fn read(
     run: &Arc<Run>,
 ) -> Result<i64, Error> {
     let wanted: BTreeMap<_, _> =
-        wanted.iter().map(|it| ((it.group, it.reduction), it.window.0)).collect();
-    let reductions = batch.first().map_or(0, |it| it.frames.len());
+        wanted.iter().map(|result| ((result.group, result.reduction), result.window.0)).collect();
+    let reductions = batch.first().map_or(0, |piece| piece.frames.len());
     let mut results = 0_usize;
     let mut points = 0.0_f64;
     let mut seen = |frames: &[Frame]| {
         results += frames.iter().take(reductions).map(Frame::len).sum::<usize>();
-        if let Some(counts) = frames.get(reductions).and_then(|it| it.columns.first()) {
+        if let Some(counts) = frames.get(reductions).and_then(|frame| frame.columns.first()) {
             points += (0..counts.len()).filter_map(|row| counts.value(row)?.as_f64()).sum::<f64>();
         }
     };
     let mut groups = Peeked::new(Scanning::new(scan, None, run));
     while let Some(result) = last_rows(&mut groups, run, &mut seen).await? {
-        let Ok(at) = batch.binary_search_by(|it| it.group.cmp(&result.group)) else { continue };
+        let Ok(at) = batch.binary_search_by(|piece| piece.group.cmp(&result.group)) else {
+            continue;
+        };
         let seed = &mut batch[at];
         for (number, (kept, frame)) in seed.frames.iter_mut().zip(result.frames).enumerate() {
             // A window may have too few points for a percentile. An older one must not stand in only because it was read too.
@@ -192,10 +196,11 @@ async fn read(
 }
 
 /// The scan for some times of some groups. It also reads the other combinations of their tag values.
-fn narrowed(scan: &Scan, (start, end): (i64, i64), groups: &[&[Bytes]]) -> Box<Scan> {
+fn narrowed(scan: &Scan, start: i64, end: i64, groups: &[&[Bytes]]) -> Box<Scan> {
     let mut narrow = Box::new(scan.clone());
     let query = &mut narrow.query;
-    (query.from, query.to) = (query.from.max(start), query.to.min(end));
+    query.from = query.from.max(start);
+    query.to = query.to.min(end);
     let tests = scan.dimensions.iter().enumerate().map(|(at, key)| {
         let values: BTreeSet<_> = groups.iter().filter_map(|group| group.get(at)).collect();
         Condition::TagIn { key: key.clone().into(), values: values.into_iter().cloned().collect() }

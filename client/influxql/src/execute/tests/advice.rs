@@ -8,7 +8,7 @@ async fn refusal(source: &Arc<Watched>, text: &str) -> Option<String> {
     match parse_commands(text, &Bound::default()) {
         Err(error) => Some(error.to_string()),
         Ok(_) if !text.starts_with("SELECT") => None,
-        Ok(_) => ask(source, Limits::default(), text).await.err().map(|it| it.to_string()),
+        Ok(_) => ask(source, Limits::default(), text).await.err().map(|error| error.to_string()),
     }
 }
 

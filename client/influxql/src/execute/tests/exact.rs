@@ -29,7 +29,8 @@ async fn ask(memory: &Memory, text: &str) -> Result<Vec<String>, String> {
     let chunks: Vec<Chunk> = answer.try_collect().await.map_err(|error| error.to_string())?;
     let rows = chunks.iter().flat_map(|chunk| {
         chunk.times.iter().flatten().enumerate().map(|(row, time)| {
-            let values: Vec<_> = chunk.columns.iter().filter_map(|it| it.value(row)).collect();
+            let values: Vec<_> =
+                chunk.columns.iter().filter_map(|column| column.value(row)).collect();
             format!("{time} {values:?}")
         })
     });
@@ -142,8 +143,8 @@ async fn an_integer_that_does_not_fit_is_an_error() {
 async fn a_day_beside_a_change_of_the_clock_has_the_value_that_it_has_in_a_longer_range() {
     // Berlin's clocks changed on the 26th of March and on the 29th of October 2023.
     for (month, change, at) in [("03", 26, 1_679_792_400), ("10", 29, 1_698_541_200)] {
-        let hours =
-            (-144..144).map(|it| format!("m v={} {}", it * it, at * 1_000_000_000 + it * HOUR));
+        let hours = (-144..144)
+            .map(|hour| format!("m v={} {}", hour * hour, at * 1_000_000_000 + hour * HOUR));
         let memory = stored(hours.collect::<Vec<_>>().join("\n")).await;
         for call in [
             "difference(first(v))",

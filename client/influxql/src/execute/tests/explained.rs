@@ -55,7 +55,7 @@ async fn explain_analyze_counts_what_the_query_takes_and_writes_nothing() {
     let (column, lines) = explained(&source, text).await;
     assert_eq!(column, "EXPLAIN ANALYZE");
     for line in ["REQUESTS: 1", "ROWS RECEIVED: 1440", "SERIES RETURNED: 3", "ROWS RETURNED: 3"] {
-        assert!(lines.iter().any(|it| it == line), "{line}: {lines:?}");
+        assert!(lines.iter().any(|shown| shown == line), "{line}: {lines:?}");
     }
     assert!(ask(&source, Limits::default(), "SELECT * FROM copy").await.unwrap().0.is_empty());
 

@@ -76,7 +76,9 @@ async fn a_steady_counter_has_the_same_derivative_in_every_month() {
     let mut repeated = all.clone();
     repeated[2].1 = 0.0;
     repeated[3].1 = 20.0;
-    for source in [memory.clone(), memory.without_pushdown()].map(|it| Watched::new(it, u32::MAX)) {
+    for source in
+        [memory.clone(), memory.without_pushdown()].map(|memory| Watched::new(memory, u32::MAX))
+    {
         for (select, fill, expected) in [
             ("non_negative_derivative(last(v), 1d) FROM uneven", "null", &all),
             ("derivative(first(v), 1d), derivative(max(v), 1d) FROM uneven", "none", &all),

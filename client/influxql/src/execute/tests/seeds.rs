@@ -32,7 +32,7 @@ async fn shown(source: &Arc<Watched>, text: &str) -> String {
         words.push(series[0].0.tags[0].1.clone());
         let values = series.iter().flat_map(|row| &row.2);
         let numbers = values.map(|value| value.as_ref().and_then(Value::as_f64));
-        words.extend(numbers.map(|it| it.map_or("-".to_owned(), |number| number.to_string())));
+        words.extend(numbers.map(|cell| cell.map_or("-".to_owned(), |number| number.to_string())));
     }
     words.join(" ")
 }
@@ -87,8 +87,10 @@ async fn hosts(all: impl Iterator<Item = (i64, Vec<i64>)>) -> Arc<Watched> {
 #[tokio::test]
 async fn series_that_end_at_different_times_share_their_reads() {
     let end = |host: i64| -(host * 7_919 % 1_000) * 2_000;
-    let source =
-        hosts((0..1_000).map(|it| (it, vec![end(it) - 50_000, end(it) + 1, end(it) + 4]))).await;
+    let source = hosts(
+        (0..1_000).map(|host| (host, vec![end(host) - 50_000, end(host) + 1, end(host) + 4])),
+    )
+    .await;
     for calls in ["mean(v)", "median(v), first(v)", "max(v), v"] {
         let text = |from| format!("SELECT {calls} FROM {from} {REST} fill(previous, 30d)");
         let (rows, reads) = ask(&source, Limits::default(), &text("m")).await.unwrap();
@@ -100,7 +102,7 @@ async fn series_that_end_at_different_times_share_their_reads() {
 
 #[tokio::test]
 async fn a_silent_series_does_not_widen_the_read_of_busy_ones() {
-    let busy = (1..5).map(|host| (host, Vec::from_iter(-2_000..100)));
+    let busy = (1..5).map(|host| (host, (-2_000..100).collect::<Vec<_>>()));
     let source = hosts(busy.chain([(0, vec![-1_900])])).await;
     let text = format!("SELECT median(v) FROM m {REST} fill(previous, 30d)");
     let (rows, _) = ask(&source, Limits::default(), &text).await.unwrap();

@@ -140,7 +140,7 @@ impl Directory {
         page.keys.resize(names.len(), None);
         // The measurements that may have further keys, by escaped name: their position, their keys, and the bytes of those.
         let open = names.iter().enumerate().map(|(at, name)| (escaped(name), (at, Vec::new(), 0)));
-        let mut open = BTreeMap::<Vec<u8>, (usize, Vec<Bytes>, usize)>::from_iter(open);
+        let mut open: BTreeMap<Vec<u8>, (usize, Vec<Bytes>, usize)> = open.collect();
         let (database, policy, level, from, to) = page.place.clone();
         let query = Query { policy, level, from, to, ..Query::all(database) };
         let mut last = Bytes::new();
@@ -157,7 +157,7 @@ impl Directory {
                 source.list(Query { limit: Some(limit), ..query.clone() }, Listed::Series);
             let mut count = 0;
             while let Some(key) = keys.try_next().await? {
-                count = count + 1;
+                count += 1;
                 last = key.clone();
                 self.budget.pause().await;
                 let name = measurement_of(&last);
@@ -177,7 +177,7 @@ impl Directory {
                 let is_whole = count < limit || is_past(&last, name);
                 if is_whole {
                     page.keys[*at] = Some(std::mem::take(known));
-                    found = found + 1;
+                    found += 1;
                 }
                 !is_whole
             });

@@ -97,13 +97,13 @@ impl Cells {
 
     /// Adds the windows of one series. A partial does not know the times of its smallest and its largest value.
     pub(crate) fn add_partials(&mut self, call: Call<'_>, windows: &[(i64, Partial)]) {
-        for (start, it) in windows {
-            self.add(call, *start, it.count, it.sum, |selector| {
+        for (start, partial) in windows {
+            self.add(call, *start, partial.count, partial.sum, |selector| {
                 Some(match selector {
-                    Selector::Min => (it.first.0, it.min.clone()),
-                    Selector::Max => (it.first.0, it.max.clone()),
-                    Selector::First => it.first.clone(),
-                    Selector::Last => it.last.clone(),
+                    Selector::Min => (partial.first.0, partial.min.clone()),
+                    Selector::Max => (partial.first.0, partial.max.clone()),
+                    Selector::First => partial.first.clone(),
+                    Selector::Last => partial.last.clone(),
                 })
             });
         }
@@ -123,24 +123,25 @@ impl Cells {
     #[inline]
     fn add(
         &mut self,
-        (number, it): Call<'_>,
+        call: Call<'_>,
         start: i64,
         count: u64,
         sum: Sum,
         selected: impl Fn(Selector) -> Option<(i64, Value)>,
     ) {
+        let (number, reduction) = call;
         let key = |selector: Selector| {
             let (time, value) = selected(selector)?;
-            let value = match value.field_type() == it.kind {
+            let value = match value.field_type() == reduction.kind {
                 true => value,
-                false => Column::constant(&value, 1).cast(it.kind).value(0)?,
+                false => Column::constant(&value, 1).cast(reduction.kind).value(0)?,
             };
             Some((time, Key::from(value)))
         };
-        let summary = match *it.aggregate.selectors() {
+        let summary = match *reduction.aggregate.selectors() {
             _ if count == 0 => return,
-            [] if it.aggregate == Aggregate::Count => Summary::Integers(count, [0; 16]),
-            [] => match (sum, it.kind == FieldType::Float) {
+            [] if reduction.aggregate == Aggregate::Count => Summary::Integers(count, [0; 16]),
+            [] => match (sum, reduction.kind == FieldType::Float) {
                 (Sum::Float { high, low }, true) => Summary::Floats(count, high, low),
                 (Sum::Integer(sum), true) => Summary::Floats(count, sum as f64, 0.0),
                 (Sum::Integer(sum), false) => Summary::Integers(count, sum.to_le_bytes()),
@@ -163,7 +164,9 @@ impl Cells {
             },
         };
         let place = (number, start);
-        if self.merged == self.cells.len() && self.cells.last().is_none_or(|it| it.place < place) {
+        if self.merged == self.cells.len()
+            && self.cells.last().is_none_or(|last| last.place < place)
+        {
             self.merged += 1;
         }
         self.text_bytes += summary.text_bytes();
@@ -222,21 +225,21 @@ impl Cells {
     ) -> Result<(), Overflow> {
         self.merge();
         let mut rest = &self.cells[..];
-        for (number, (frame, it)) in frames.iter_mut().zip(reductions).enumerate() {
+        for (number, (frame, reduction)) in frames.iter_mut().zip(reductions).enumerate() {
             let cells;
             (cells, rest) = rest.split_at(rest.partition_point(|cell| cell.place.0 == number));
             if frame.columns.is_empty() {
-                let kind = it.aggregate.result(it.kind).unwrap_or(it.kind);
+                let kind = reduction.aggregate.result(reduction.kind).unwrap_or(reduction.kind);
                 frame.columns = vec![Values::with_capacity(kind, cells.len()).into()];
             }
-            frame.times.extend(cells.iter().map(|cell| match (it.stamp, &cell.summary) {
+            frame.times.extend(cells.iter().map(|cell| match (reduction.stamp, &cell.summary) {
                 (Stamp::Point, Summary::Selected(_, time, _) | Summary::Text(_, time, _)) => *time,
                 (Stamp::Window(time), _) if !has_grid => time,
                 _ => cell.place.1,
             }));
             let column = &mut frame.columns[0];
             for cell in cells {
-                match (cell.summary.value(it)?, &mut column.values) {
+                match (cell.summary.value(reduction)?, &mut column.values) {
                     (Some(Value::Float(value)), Values::Float(slots)) => {
                         slots.push(value);
                         column.present.push(true);
@@ -267,7 +270,8 @@ impl Summary {
             }
             (Self::Integers(count, sum), Self::Integers(more, other)) => {
                 let all = i128::from_le_bytes(*sum).saturating_add(i128::from_le_bytes(*other));
-                (*count, *sum) = (count.saturating_add(*more), all.to_le_bytes());
+                *count = count.saturating_add(*more);
+                *sum = all.to_le_bytes();
                 false
             }
             (Self::Spread(min, max), Self::Spread(least, greatest)) => {
@@ -289,15 +293,18 @@ impl Summary {
     }
 
     #[inline]
-    fn value(&self, it: &Reduction) -> Result<Option<Value>, Overflow> {
-        let ranked = |rank: u64| Key::Rank(rank).value(it.kind);
+    fn value(&self, reduction: &Reduction) -> Result<Option<Value>, Overflow> {
+        let ranked = |rank: u64| Key::Rank(rank).value(reduction.kind);
         match *self {
             Self::Floats(count, high, low) => {
-                total(it.aggregate, it.kind, count, Sum::Float { high, low })
+                total(reduction.aggregate, reduction.kind, count, Sum::Float { high, low })
             }
-            Self::Integers(count, sum) => {
-                total(it.aggregate, it.kind, count, Sum::Integer(i128::from_le_bytes(sum)))
-            }
+            Self::Integers(count, sum) => total(
+                reduction.aggregate,
+                reduction.kind,
+                count,
+                Sum::Integer(i128::from_le_bytes(sum)),
+            ),
             Self::Selected(.., rank) => Ok(Some(ranked(rank))),
             Self::Text(.., ref text) => Ok(Some(Value::String(Bytes::clone(text)))),
             Self::Spread(min, max) => difference(&ranked(min), &ranked(max), "spread()"),

@@ -82,7 +82,8 @@ impl State for Percentile {
     }
 
     fn growth(&self, rows: usize) -> usize {
-        growth(&self.rows, rows) + self.beside.iter().map(|it| it.growth(rows)).sum::<usize>()
+        growth(&self.rows, rows)
+            + self.beside.iter().map(|column| column.growth(rows)).sum::<usize>()
     }
 
     fn emit(mut self, output: &mut Output) {

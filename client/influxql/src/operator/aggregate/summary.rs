@@ -93,7 +93,8 @@ impl Default for Spread {
 impl State for Spread {
     fn add(&mut self, run: &Run<'_>) {
         each_rank(&run.column.values, run.rows.clone(), |_, rank| {
-            (self.min, self.max) = (self.min.min(rank), self.max.max(rank));
+            self.min = self.min.min(rank);
+            self.max = self.max.max(rank);
         });
     }
 

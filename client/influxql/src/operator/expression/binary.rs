@@ -141,7 +141,7 @@ impl Sides<'_> {
             if !self.has_both(row) {
                 return None;
             }
-            let result = compute((*a).into(), (*b).into()).and_then(|it| T::try_from(it).ok());
+            let result = compute((*a).into(), (*b).into()).and_then(|wide| T::try_from(wide).ok());
             fits &= result.is_some();
             result
         }));

@@ -98,19 +98,19 @@ proptest! {
             }
             if aggregate.takes_partials() {
                 // One call gets partials and the other one rows, and both in the order of the input.
-                let it = Reduction { aggregate, column: 0, kind, stamp: Stamp::Window(0) };
+                let reduction = Reduction { aggregate, column: 0, kind, stamp: Stamp::Window(0) };
                 let mut cells = Cells::default();
                 let mut frames = [Frame::default(), Frame::default()];
                 for rows in rows.chunks(piece) {
                     let partial = |(time, value): &(i64, Option<i64>)| Some((GRID.bounds(*time).0, Partial::one(*time, typed((*value)?))));
-                    cells.add_partials((0, &it), &rows.iter().filter_map(partial).collect::<Vec<_>>());
+                    cells.add_partials((0, &reduction), &rows.iter().filter_map(partial).collect::<Vec<_>>());
                     let (times, values): (Vec<_>, Vec<_>) = rows.iter().copied().unzip();
-                    cells.add_rows((1, &it), &GRID, &times, &sparse(&values).cast(kind));
+                    cells.add_rows((1, &reduction), &GRID, &times, &sparse(&values).cast(kind));
                     if cells.is_merge_due() {
                         cells.merge();
                     }
                 }
-                cells.finish_onto(&mut frames, &[it, it], true).unwrap();
+                cells.finish_onto(&mut frames, &[reduction, reduction], true).unwrap();
                 prop_assert_eq!(frames, [result.clone(), result]);
             }
         }

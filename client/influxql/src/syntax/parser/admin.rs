@@ -55,10 +55,8 @@ impl Parser<'_, '_> {
         let mut every = None;
         let mut span = None;
         if self.accept(Keyword::Resample) {
-            (every, span) = (
-                self.behind(Keyword::Every, Self::length)?,
-                self.behind(Keyword::For, Self::length)?,
-            );
+            every = self.behind(Keyword::Every, Self::length)?;
+            span = self.behind(Keyword::For, Self::length)?;
             if every.or(span).is_none() {
                 return Err(self.unexpected_word(&[Keyword::Every, Keyword::For]));
             }
@@ -71,7 +69,7 @@ impl Parser<'_, '_> {
         }
         self.expect(Keyword::End)?;
         // As in InfluxDB, a duration of 0 is the same as none.
-        let given = |duration: Option<Duration>| duration.filter(|it| !it.is_zero());
+        let given = |duration: Option<Duration>| duration.filter(|duration| !duration.is_zero());
         Ok(ContinuousQuery { name, database, every: given(every), span: given(span), select })
     }
 

@@ -244,7 +244,8 @@ impl Parser<'_, '_> {
             Kind::Name => &self.next.text,
             _ => "",
         };
-        let Some(cast) = allowed.iter().find(|it| it.to_string().eq_ignore_ascii_case(word)) else {
+        let Some(cast) = allowed.iter().find(|cast| cast.to_string().eq_ignore_ascii_case(word))
+        else {
             let names: Vec<String> = allowed.iter().map(Cast::to_string).collect();
             return Err(self.unexpected(&names.join(", ")));
         };
@@ -279,7 +280,8 @@ impl Parser<'_, '_> {
         let number = match self.next.kind {
             Kind::Integer => self.integer(sign, text)?,
             Kind::Duration => {
-                let length = duration::parse(text).map_err(|it| self.refuse(it.to_string()))?;
+                let length =
+                    duration::parse(text).map_err(|error| self.refuse(error.to_string()))?;
                 let ns = i64::try_from(length.as_nanos()).unwrap_or(i64::MAX);
                 Expr::Duration(i64::from(sign) * ns)
             }

@@ -67,7 +67,9 @@ impl Parser<'_, '_> {
         let clauses = [Keyword::Duration, Keyword::Replication, Keyword::Shard, Keyword::Default];
         let mut options = PolicyOptions::default();
         let mut given = Vec::new();
-        while let Some(word) = clauses.into_iter().find(|it| self.next.kind == Kind::Keyword(*it)) {
+        while let Some(word) =
+            clauses.into_iter().find(|keyword| self.next.kind == Kind::Keyword(*keyword))
+        {
             if given.contains(&word) {
                 return Err(self.wrong(&format!("found duplicate {} option", word.text())));
             }

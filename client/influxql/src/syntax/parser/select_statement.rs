@@ -55,7 +55,7 @@ impl Parser<'_, '_> {
     fn field(&mut self) -> Parsed<Field> {
         let at = self.next.at;
         let expr = self.item()?;
-        if let Some(op) = expr.find(&|it| logic(it).is_some()).and_then(logic) {
+        if let Some(op) = expr.find(&|node| logic(node).is_some()).and_then(logic) {
             return Err(self.refuse(format!(
                 "invalid operator {op} in SELECT clause at {at}; operator is intended for WHERE clause"
             )));

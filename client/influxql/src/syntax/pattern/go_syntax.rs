@@ -60,12 +60,13 @@ impl<'a> Translator<'a> {
     fn group(&mut self, start: &'a str) -> Result<(), String> {
         self.push("(");
         if self.accept("?P<") {
-            let name = self.take_while(|it| it.is_ascii_alphanumeric() || it == '_');
+            let name =
+                self.take_while(|character| character.is_ascii_alphanumeric() || character == '_');
             if name.is_empty() || !self.accept(">") {
                 return Err(self.fault("invalid named capture", start));
             }
         } else if self.accept("?") {
-            let flags = self.take_while(|it| "imsU-".contains(it));
+            let flags = self.take_while(|character| "imsU-".contains(character));
             if !self.rest.starts_with([':', ')']) {
                 self.take();
                 return Err(self.fault("invalid or unsupported Perl syntax", start));
@@ -79,8 +80,12 @@ impl<'a> Translator<'a> {
     /// Behind `{`, which is literal unless it begins `{n}`, `{n,}` or `{n,m}`.
     fn brace(&mut self, start: &'a str) -> Result<(), String> {
         let behind = self.rest;
-        let least = self.take_while(|it| it.is_ascii_digit());
-        let most = if self.accept(",") { self.take_while(|it| it.is_ascii_digit()) } else { "" };
+        let least = self.take_while(|character| character.is_ascii_digit());
+        let most = if self.accept(",") {
+            self.take_while(|character| character.is_ascii_digit())
+        } else {
+            ""
+        };
         if least.is_empty() || !self.accept("}") {
             self.rest = behind;
             self.literal('{');
@@ -123,7 +128,8 @@ impl<'a> Translator<'a> {
                 return Err(fault("missing closing ]", start));
             }
             // With a negated class inside it, a class holds nearly all of Unicode.
-            let inverse = [r"\D", r"\W", r"\S", "[:^"].iter().any(|it| self.rest.starts_with(it));
+            let inverse =
+                [r"\D", r"\W", r"\S", "[:^"].iter().any(|prefix| self.rest.starts_with(prefix));
             self.out.wide_classes += usize::from(inverse);
             if !self.named_class() && !self.escaped_class() {
                 self.range()?;
@@ -156,7 +162,9 @@ impl<'a> Translator<'a> {
     fn named_class(&mut self) -> bool {
         let start = self.rest;
         let named = self.accept("[:")
-            && !self.take_while(|it| it.is_ascii_lowercase() || it == '^').is_empty()
+            && !self
+                .take_while(|character| character.is_ascii_lowercase() || character == '^')
+                .is_empty()
             && self.accept(":]");
         if named {
             self.push(self.since(start));
@@ -187,7 +195,8 @@ impl<'a> Translator<'a> {
         }
         let name = if self.accept("{") {
             negated ^= self.accept("^");
-            let name = self.take_while(|it| it.is_ascii_alphabetic() || it == '_');
+            let name =
+                self.take_while(|character| character.is_ascii_alphabetic() || character == '_');
             self.accept("}").then(|| name.to_owned())
         } else {
             self.take().filter(char::is_ascii_alphabetic).map(String::from)
@@ -204,10 +213,11 @@ impl<'a> Translator<'a> {
     /// Takes one character, which may be escaped.
     fn character(&mut self) -> Result<char, String> {
         let start = self.rest;
-        if let Some(plain) = self.take().filter(|it| *it != '\\') {
+        if let Some(plain) = self.take().filter(|character| *character != '\\') {
             return Ok(plain);
         }
-        let octal = self.rest.bytes().take(3).take_while(|it| matches!(it, b'0'..=b'7')).count();
+        let octal =
+            self.rest.bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
         // A single digit other than 0 would refer to a group.
         let escaped = if octal > 1 || self.rest.starts_with('0') {
             self.code(octal, 8)
@@ -225,7 +235,8 @@ impl<'a> Translator<'a> {
                 Some('r') => Some('\r'),
                 Some('t') => Some('\t'),
                 Some('v') => Some('\x0b'),
-                other => other.filter(|it| it.is_ascii() && !it.is_ascii_alphanumeric()),
+                other => other
+                    .filter(|character| character.is_ascii() && !character.is_ascii_alphanumeric()),
             }
         };
         escaped.ok_or_else(|| self.fault("invalid escape sequence", start))

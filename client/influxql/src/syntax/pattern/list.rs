@@ -98,7 +98,7 @@ impl List {
 
     pub(super) fn finds(&self, text: &[u8]) -> bool {
         if self.is_exact() {
-            return self.values.binary_search_by_key(&text, |it| &self.bytes[wide(it)]).is_ok();
+            return self.values.binary_search_by_key(&text, |span| &self.bytes[wide(span)]).is_ok();
         }
         let is_break = |byte: &u8| *byte == b'\n';
         let latest_start = match self.before {
@@ -119,7 +119,7 @@ impl List {
     fn has_prefix_of(&self, mut text: &[u8], least: usize) -> bool {
         // The greatest value up to the text is its longest prefix, or shares all of that prefix with it.
         loop {
-            let above = self.values.partition_point(|it| &self.bytes[wide(it)] <= text);
+            let above = self.values.partition_point(|span| &self.bytes[wide(span)] <= text);
             let Some(value) = self.values[..above].last() else { return false };
             let shared =
                 self.bytes[wide(value)].iter().zip(text).take_while(|(a, b)| a == b).count();

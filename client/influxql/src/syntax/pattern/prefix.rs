@@ -12,8 +12,8 @@ impl Pattern {
     /// The stretch of these ascending measurements outside of which none matches.
     pub(crate) fn candidates<'m>(&self, all: &'m [Arc<Measurement>]) -> &'m [Arc<Measurement>] {
         let prefix = prefix(self.text());
-        let rest = &all[all.partition_point(|it| it.name[..] < prefix[..])..];
-        &rest[..rest.partition_point(|it| it.name.starts_with(&prefix))]
+        let rest = &all[all.partition_point(|measurement| measurement.name[..] < prefix[..])..];
+        &rest[..rest.partition_point(|measurement| measurement.name.starts_with(&prefix))]
     }
 }
 

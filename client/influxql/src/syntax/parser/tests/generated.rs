@@ -30,7 +30,7 @@ fn value() -> BoxedStrategy<Expr> {
         option::of(Just(Cast::Tag)).prop_map(Expr::Wildcard),
         any::<i64>().prop_map(Expr::Integer),
         (u64::MAX / 2 + 1..).prop_map(Expr::Unsigned),
-        any::<f64>().prop_filter("finite", |it| it.is_finite()).prop_map(Expr::Float),
+        any::<f64>().prop_filter("finite", |number| number.is_finite()).prop_map(Expr::Float),
         name().prop_map(Expr::Text),
         any::<bool>().prop_map(Expr::Boolean),
         (-i64::MAX..).prop_map(Expr::Duration),
@@ -46,7 +46,7 @@ fn value() -> BoxedStrategy<Expr> {
 
 fn binary(side: BoxedStrategy<Expr>, compares: bool) -> impl Strategy<Value = Expr> {
     let ops: Vec<_> =
-        OPERATORS.iter().map(|it| it.1).filter(|op| op.compares() == compares).collect();
+        OPERATORS.iter().map(|&(_, op)| op).filter(|op| op.compares() == compares).collect();
     (select(ops), side.clone(), side, pattern()).prop_map(|(op, left, right, pattern)| {
         let matches = matches!(op, Operator::Matches | Operator::MatchesNot);
         Expr::binary(op, left, if matches { Expr::Regex(pattern) } else { right })
@@ -108,7 +108,7 @@ fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
 
 fn selection() -> impl Strategy<Value = Statement> {
     let stored = || measurement().prop_map(Input::Measurement);
-    let subquery = query(stored()).prop_map(|it| Input::Subquery(Box::new(it))).boxed();
+    let subquery = query(stored()).prop_map(|select| Input::Subquery(Box::new(select))).boxed();
     let target = (option::of(name()), option::of(name()), option::of(name()))
         .prop_map(|(database, policy, measurement)| Target { database, policy, measurement });
     (query(prop_oneof![stored(), subquery]), option::of(target))
@@ -193,7 +193,7 @@ proptest! {
     }
 
     #[test]
-    fn every_text_is_read_or_refused(words in vec(select(Vec::from_iter(WORDS.split(' '))), 0..12)) {
+    fn every_text_is_read_or_refused(words in vec(select(WORDS.split(' ').collect::<Vec<_>>()), 0..12)) {
         let text = words.join(" ");
         match read(&text) {
             Ok(statements) => prop_assert!(statements.len() <= words.len()),
