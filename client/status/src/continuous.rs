@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 #[must_use]
 pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
     let runner = known.runs.turn_at(known.now_ns).map(|turn| &turn.name);
-    let parsed = Vec::from_iter(known.queries().map(|query| Query::parse(&query.text).ok()));
+    let parsed: Vec<_> = known.queries().map(|query| Query::parse(&query.text).ok()).collect();
     let mut relations = Relations::of(&parsed.iter().flatten().collect::<Vec<_>>()).into_iter();
     let described = known.queries().zip(&parsed).filter_map(|(query, parsed)| {
         let unrepeatable = parsed.as_ref().and_then(|_| relations.next()?.unrepeatable);
@@ -25,7 +25,8 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
             100 * u128::from(done.abs_diff(asked.from)) / u128::from(asked.to.abs_diff(asked.from))
         });
         let (owner, statement) = Owner::split(&query.text);
-        let left_alone = known.runs.of(query.id).map(|it| it.left_alone()).unwrap_or_default();
+        let left_alone =
+            known.runs.of(query.id).map(|progress| progress.left_alone()).unwrap_or_default();
         Some(json!({
             "database": map.database(query.database)?.name,
             "name": query.name,
@@ -33,9 +34,9 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
             "owner": owner.as_ref().map(Owner::name),
             "lag_s": known.lag(query).as_secs(),
             "error": known.runs.of(query.id).and_then(|progress| progress.error.as_ref()),
-            "backfill_percent": percent.map(|it| it as u8),
+            "backfill_percent": percent.map(|percent| percent as u8),
             "runner": runner,
-            "warnings": Vec::from_iter(parsed.as_ref().and_then(|it| it.warning(map))),
+            "warnings": Vec::from_iter(parsed.as_ref().and_then(|query| query.warning(map))),
             "late_points": unrepeatable.is_none(),
             "why_no_late_points": unrepeatable,
             "left_alone": left_alone.count,

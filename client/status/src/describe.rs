@@ -73,8 +73,11 @@ fn node(status: &Snapshot, node: &Node) -> Value {
     })
 }
 
-fn notice(it: &Notice) -> Value {
-    json!({"kind": it.kind, "detail": it.detail, "stops": it.stops, "information": it.is_information()})
+fn notice(notice: &Notice) -> Value {
+    json!({
+        "kind": notice.kind, "detail": notice.detail, "stops": notice.stops,
+        "information": notice.is_information(),
+    })
 }
 
 fn shard(status: &Snapshot, place: &ShardPlace<'_>) -> Value {

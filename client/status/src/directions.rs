@@ -30,7 +30,7 @@ impl Survey {
     /// Tries all directions between the nodes that have answered, and records those that fail.
     #[boxed]
     pub async fn try_directions(&mut self, client: &Client, timeout: Duration) {
-        let living = Vec::from_iter(self.answers().map(|it| it.node));
+        let living: Vec<_> = self.answers().map(|answer| answer.node).collect();
         let admin = client.admin();
         self.failing = admin.failing_directions(&living, timeout).await;
         let has_answered =
@@ -58,7 +58,8 @@ impl Survey {
         let sentences = all.into_iter().map(|((node, reason), mut diallers)| {
             diallers.cold_sort();
             let is_only_this_client = diallers == [Dialler::Client] && reason.is_none();
-            let diallers: Vec<_> = diallers.into_iter().map(|it| self.dialler(it)).collect();
+            let diallers: Vec<_> =
+                diallers.into_iter().map(|dialler| self.dialler(dialler)).collect();
             let addr = self.map.node(node).map_or("", |node| &node.addr);
             let sentence = cannot_reach(&diallers, &self.name(node), addr, reason);
             if is_only_this_client && !self.once_reached.contains(&node) {

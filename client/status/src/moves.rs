@@ -23,10 +23,12 @@ impl Snapshot {
         for draining in &plan.draining {
             let node = draining.node;
             let name = self.survey.name(draining.node);
-            let owned = self.survey.map.shards().filter(|it| it.shard.owners.contains(&node));
+            let owned = self.survey.map.shards().filter(|place| place.shard.owners.contains(&node));
             // A former owner keeps its copy until the move has ended.
-            let moving =
-                plan.moves.iter().filter(|it| it.from == Some(node) || it.to == Some(node));
+            let moving = plan
+                .moves
+                .iter()
+                .filter(|planned| planned.from == Some(node) || planned.to == Some(node));
             match owned.count().max(moving.count()) {
                 0 if draining.leave => drains.push(format!("node {name} has not left yet")),
                 0 => {}
@@ -43,7 +45,7 @@ impl Snapshot {
     pub fn unreplicated(&self) -> Vec<String> {
         let map = &self.survey.map;
         let moves = self.moves.iter().flat_map(|plan| &plan.moves);
-        let making = moves.filter(|it| it.reason == MoveReason::LostCopy).count();
+        let making = moves.filter(|planned| planned.reason == MoveReason::LostCopy).count();
         let short = || map.shards().filter(|place| place.policy.missing_copies(place.shard) > 0);
         let mut all = Vec::new();
         if making > 0 {
@@ -77,7 +79,8 @@ impl Snapshot {
     pub fn rebalance_advice(&self) -> Option<String> {
         let plan = self.moves.as_ref().filter(|plan| plan.count == 0 && !plan.rebalance)?;
         let takes_shards = |node: &&NodeForecast| {
-            node.free_bytes.is_some() && plan.draining.iter().all(|it| it.node != node.node)
+            node.free_bytes.is_some()
+                && plan.draining.iter().all(|draining| draining.node != node.node)
         };
         let nodes = plan.nodes.iter().filter(takes_shards);
         let fullest = nodes.clone().max_by_key(|node| node.bytes)?;
@@ -104,7 +107,7 @@ impl Snapshot {
         map.shards().map(|place| place.shard).any(|shard| {
             let others = || shard.owners.iter().filter(|owner| **owner != from);
             let near = |node| {
-                others().filter(|it| zone(node).is_some() && zone(**it) == zone(node)).count()
+                others().filter(|peer| zone(node).is_some() && zone(**peer) == zone(node)).count()
             };
             let size = self.replicas.of(from, shard.id).0.map_or(0, |state| state.bytes);
             (1..=most_bytes).contains(&size)
@@ -117,19 +120,19 @@ impl Snapshot {
 /// A plan of moves as one object. `quorate node-ctl moves --help` explains its keys.
 pub fn describe_moves(plan: &MovePlan, map: &ClusterMap) -> Value {
     let name = |node: Option<NodeId>| node.map(|node| map.name_of(node));
-    let describe_move = |it: &PlannedMove| {
+    let describe_move = |planned: &PlannedMove| {
         json!({
-            "shard": it.shard, "from": name(it.from), "to": name(it.to), "reason": it.reason.name(),
-            "step": it.step.map(MoveStep::name), "bytes": it.bytes, "copied_bytes": it.copied_bytes,
-            "waits_for": it.waits_for,
+            "shard": planned.shard, "from": name(planned.from), "to": name(planned.to), "reason": planned.reason.name(),
+            "step": planned.step.map(MoveStep::name), "bytes": planned.bytes, "copied_bytes": planned.copied_bytes,
+            "waits_for": planned.waits_for,
         })
     };
-    let describe_node = |it: &NodeForecast| {
-        let draining = plan.draining.iter().find(|draining| draining.node == it.node);
+    let describe_node = |forecast: &NodeForecast| {
+        let draining = plan.draining.iter().find(|draining| draining.node == forecast.node);
         json!({
-            "id": it.node, "name": map.name_of(it.node), "bytes": it.bytes,
-            "bytes_after": it.bytes_after, "free_bytes": it.free_bytes,
-            "free_bytes_after": it.free_bytes_after, "draining": draining.is_some(),
+            "id": forecast.node, "name": map.name_of(forecast.node), "bytes": forecast.bytes,
+            "bytes_after": forecast.bytes_after, "free_bytes": forecast.free_bytes,
+            "free_bytes_after": forecast.free_bytes_after, "draining": draining.is_some(),
             "leaves": draining.is_some_and(|draining| draining.leave),
         })
     };

@@ -40,22 +40,24 @@ pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
     if status.survey.leader().is_none() {
         errors.push("there is no leader; more than half of the voting nodes must be up".to_owned());
     }
-    errors.extend(shards_where(status, |place| !status.replicas.sound(place.shard).1).map(|it| {
-        format!("no quorum for {it}: reads and writes at quorum fail; see 'quorate shard ls'")
-    }));
+    errors.extend(shards_where(status, |place| !status.replicas.sound(place.shard).1).map(
+        |shards| {
+            format!(
+                "no quorum for {shards}: reads and writes at quorum fail; see 'quorate shard ls'"
+            )
+        },
+    ));
     errors.extend(failed_nodes(status));
     errors.extend(status.survey.unreached());
-    let notices = status.notices_where(|it| !it.is_information());
-    let (stopping, other): (Vec<_>, Vec<_>) = notices.into_iter().partition(|it| it.1);
+    let notices = status.notices_where(|notice| !notice.is_information());
+    let (stopping, other): (Vec<_>, Vec<_>) = notices.into_iter().partition(|(_, stops)| *stops);
     errors.extend(stopping.into_iter().map(|(text, _)| text));
     errors.extend(unusable_replicas(status));
 
     let mut warnings: Vec<String> = other.into_iter().map(|(text, _)| text).collect();
-    warnings.extend(
-        shards_where(status, |place| status.missing_copies(place) > 0).map(|it| {
-            format!("fewer copies than the policy wants for {it}; see 'quorate shard ls'")
-        }),
-    );
+    warnings.extend(shards_where(status, |place| status.missing_copies(place) > 0).map(|shards| {
+        format!("fewer copies than the policy wants for {shards}; see 'quorate shard ls'")
+    }));
     warnings.extend(status.moves.iter().flat_map(|plan| plan.obstacles.iter().cloned()));
     warnings.extend(hint_problems(status));
     warnings.extend(replicas_behind(status));

@@ -67,7 +67,8 @@ impl Snapshot {
     /// The usable replicas that are not compared yet.
     pub fn uncompared(&self) -> impl Iterator<Item = (ShardId, NodeId)> {
         self.survey.map.shards().flat_map(|place| {
-            let usable = self.replicas.healths(place.shard).filter(|(_, it)| it.is_usable());
+            let usable =
+                self.replicas.healths(place.shard).filter(|(_, health)| health.is_usable());
             let open = usable.filter(|(node, _)| self.replicas.is_uncompared(*node, place.shard));
             open.map(|(node, _)| (place.shard.id, node))
         })

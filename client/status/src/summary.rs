@@ -51,8 +51,9 @@ impl Snapshot {
         let mut by_text: BTreeMap<&str, (Vec<String>, bool)> = BTreeMap::new();
         for (node, notices) in &self.survey.notices {
             // The status has its own sentences for these two kinds.
-            let shown = notices.iter().filter(|it| !["copies", "unreached"].contains(&&*it.kind));
-            for notice in shown.filter(|it| is_wanted(it)) {
+            let shown =
+                notices.iter().filter(|notice| !["copies", "unreached"].contains(&&*notice.kind));
+            for notice in shown.filter(|notice| is_wanted(notice)) {
                 let (nodes, stops) = by_text.entry(&notice.detail).or_default();
                 nodes.push(self.survey.name(*node));
                 *stops |= notice.stops;
@@ -68,7 +69,8 @@ impl Snapshot {
         for place in self.survey.map.shards() {
             let (sound, quorum) = self.replicas.sound(place.shard);
             let totals = all.entry((&place.database.name, &place.policy.name)).or_default();
-            let is_first = place.group.shards.first().is_some_and(|it| it.id == place.shard.id);
+            let is_first =
+                place.group.shards.first().is_some_and(|shard| shard.id == place.shard.id);
             totals.groups += u64::from(is_first);
             totals.shards += 1;
             totals.replicas += (place.shard.owners.len() + self.missing_copies(&place)) as u64;
@@ -90,7 +92,8 @@ impl Snapshot {
     pub fn unsound_shards(&self) -> Vec<String> {
         let sound = |place: &ShardPlace<'_>| self.replicas.sound(place.shard).0;
         let shards = self.survey.map.shards();
-        let mut unsound: Vec<_> = shards.filter(|it| sound(it) < it.shard.owners.len()).collect();
+        let mut unsound: Vec<_> =
+            shards.filter(|place| sound(place) < place.shard.owners.len()).collect();
         unsound.sort_by_cached_key(sound);
         let line = |place: &ShardPlace<'_>| {
             let faults = self.replicas.healths(place.shard).filter_map(|(node, health)| {

@@ -83,7 +83,8 @@ impl Survey {
             Ok(report) => {
                 let map = caught_up(client, report.meta_index, timeout).await;
                 let (mut survey, replicas) = Self::of_report(map, report);
-                survey.minors = minors(client, survey.answers().map(|it| it.node).collect()).await;
+                survey.minors =
+                    minors(client, survey.answers().map(|answer| answer.node).collect()).await;
                 survey.slow = client.admin().slow_nodes();
                 (survey, replicas)
             }
@@ -208,7 +209,7 @@ impl Survey {
     /// Says that an upgrade is unfinished, if the nodes that answered differ in their version or their protocol.
     pub fn unfinished_upgrade(&self) -> Option<String> {
         let numbers = |node: &NodeStatus| {
-            node.version.split('.').map(|it| it.parse::<u32>().ok()).collect::<Vec<_>>()
+            node.version.split('.').map(|part| part.parse::<u32>().ok()).collect::<Vec<_>>()
         };
         let version = self.answers().map(numbers).max()?;
         let minor = self.minors.values().max();
@@ -216,8 +217,8 @@ impl Survey {
             numbers(node) < version
                 || self.minors.get(&node.node).is_some_and(|own| Some(own) < minor)
         };
-        let older =
-            Vec::from_iter(self.answers().filter(is_older).map(|node| self.name(node.node)));
+        let older: Vec<_> =
+            self.answers().filter(is_older).map(|node| self.name(node.node)).collect();
         (!older.is_empty()).then(|| {
             format!(
                 "the upgrade is unfinished, so new features are refused; upgrade {}",
@@ -229,7 +230,7 @@ impl Survey {
     /// Names the nodes that the asking client has found slow. That client may be a node's gateway, so a notice takes precedence.
     #[doc(hidden)]
     pub fn slow_line(&self) -> Option<String> {
-        let has_notice = self.notices.values().flatten().any(|it| it.kind == "slow_node");
+        let has_notice = self.notices.values().flatten().any(|notice| notice.kind == "slow_node");
         let names: Vec<_> = self.slow.iter().map(|node| self.name(*node)).collect();
         (!has_notice && !names.is_empty()).then(|| {
             format!(
@@ -285,9 +286,10 @@ impl Survey {
         let joining = self.joining.iter().filter(|name| !is_down(name));
         all.extend(joining.map(|name| format!("node {name} is still joining")));
         for (node, notices) in &self.notices {
-            let stops =
-                notices.iter().filter(|it| it.stops && !REDUNDANT_NOTICES.contains(&&it.kind[..]));
-            all.extend(stops.map(|it| format!("node {}: {}", self.name(*node), it.detail)));
+            let stops = notices
+                .iter()
+                .filter(|notice| notice.stops && !REDUNDANT_NOTICES.contains(&&notice.kind[..]));
+            all.extend(stops.map(|notice| format!("node {}: {}", self.name(*node), notice.detail)));
         }
         if self.leader().is_none() {
             all.push("there is no leader".to_owned());

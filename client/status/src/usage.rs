@@ -34,7 +34,8 @@ pub fn advice(usage: &DatabaseUsage) -> Vec<Advice> {
     if usage.unpurged_shards > 0 {
         return Vec::new();
     }
-    let all = usage.measurements.iter().filter_map(|it| advise(&usage.database, it));
+    let all =
+        usage.measurements.iter().filter_map(|measurement| advise(&usage.database, measurement));
     all.take(MAX_ADVICE).collect()
 }
 
@@ -84,13 +85,14 @@ pub fn gaps(usage: &DatabaseUsage) -> Vec<String> {
 /// The usage as one object, with at most this many measurements, and this many tags of each. `quorate usage --help`
 /// explains its keys.
 pub fn describe(usage: &DatabaseUsage, measurements: usize, tags: usize) -> Value {
-    let listed = usage.measurements.iter().take(measurements).map(|it| measurement(it, tags));
+    let listed = usage.measurements.iter().take(measurements).map(|used| measurement(used, tags));
     let unmeasured = usage.unmeasured.iter().map(|(id, why)| json!({"shard": id, "reason": why}));
-    let advice =
-        advice(usage).into_iter().map(|it| json!({"text": it.text, "command": it.command}));
+    let advice = advice(usage)
+        .into_iter()
+        .map(|advice| json!({"text": advice.text, "command": advice.command}));
     json!({
         "database": usage.database,
-        "bytes": usage.measurements.iter().map(|it| it.bytes).sum::<u64>(),
+        "bytes": usage.measurements.iter().map(|measurement| measurement.bytes).sum::<u64>(),
         "fresh_bytes": usage.fresh_bytes,
         "deleted_bytes": usage.deleted_bytes,
         "disk_bytes": usage.disk_bytes,

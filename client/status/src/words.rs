@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn numbers_are_grouped_and_nouns_agree() {
         assert_eq!(
-            [0, 1, 1_001].map(|it| counted(it, "hint")),
+            [0, 1, 1_001].map(|count| counted(count, "hint")),
             ["0 hints", "1 hint", "1,001 hints"]
         );
         assert_eq!(grouped(0), "0");
