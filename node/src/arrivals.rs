@@ -212,7 +212,8 @@ impl Ledger {
     pub(crate) fn repairing(
         &self,
         shard: ShardId,
-        (from, last): (i64, i64),
+        from: i64,
+        last: i64,
         highest: Version,
     ) -> (Repairing<'_>, bool) {
         self.state.locked().repairs += 1;
@@ -228,7 +229,8 @@ impl Ledger {
         cursors: &BTreeMap<ShardId, u64>,
         is_wanted: impl Fn(ShardId) -> bool,
     ) -> (u64, ShardArrivals) {
-        let (state, now) = (self.state.locked(), Instant::now());
+        let state = self.state.locked();
+        let now = Instant::now();
         let wanted = state.shards.iter().filter(|(id, _)| is_wanted(**id));
         let arrivals = wanted.map(|(id, shard)| {
             // A cursor that is ahead belongs to a log that this node has lost.
@@ -240,7 +242,8 @@ impl Ledger {
 
     /// The latest position, and the times of what has arrived behind a position, each with its least age in ms.
     pub(crate) fn times_after(&self, after: Option<u64>) -> (u64, Vec<(ShardId, Range<i64>, u32)>) {
-        let (state, now) = (self.state.locked(), Instant::now());
+        let state = self.state.locked();
+        let now = Instant::now();
         let times = state.shards.iter().flat_map(|(id, shard)| {
             let times = shard.log.times_after(after.unwrap_or(u64::MAX), now);
             times.map(|(times, age_ms)| (*id, times, age_ms))
@@ -351,7 +354,8 @@ impl Ledger {
         let saved = |(id, shard): (&ShardId, &mut Shard)| {
             let stamp = stamps.get(id).copied().unwrap_or_default();
             let cursors = shard.cursors.iter_mut().map(|(node, cursor)| {
-                while let Some((position, _)) = cursor.waiting.front().filter(|it| it.1 <= stamp.0)
+                while let Some((position, _)) =
+                    cursor.waiting.front().filter(|(_, sequence)| *sequence <= stamp.0)
                 {
                     cursor.folded = *position;
                     cursor.waiting.pop_front();

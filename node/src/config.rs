@@ -213,7 +213,8 @@ impl NodeConfig {
     /// change while a node runs.
     pub fn differences(&self, other: &Self) -> Vec<String> {
         let table = |config: &Self| toml::Table::try_from(config).unwrap_or_default();
-        let (ours, theirs) = (table(self), table(other));
+        let ours = table(self);
+        let theirs = table(other);
         let mut names: Vec<String> = ours.keys().chain(theirs.keys()).cloned().collect();
         names.cold_sort();
         names.dedup();

@@ -173,7 +173,8 @@ impl Feeds {
     ) {
         let Some(feed) = self.feed(shard) else { return };
         let Some(batch) = batch() else { return };
-        let (mut inner, entry) = (feed.inner.locked(), Entry { sequence, batch });
+        let mut inner = feed.inner.locked();
+        let entry = Entry { sequence, batch };
         let bytes = entry.cost();
         inner.ring.push(entry);
         if !std::mem::replace(&mut inner.stirred, true) {

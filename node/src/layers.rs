@@ -57,9 +57,10 @@ fn the_context_proposes_nothing() {
 
 #[test]
 fn all_lasting_tasks_come_from_the_layer_of_background_work() {
-    let spawn = sources().into_iter().find(|it| it.path.ends_with("start/spawn.rs")).unwrap();
+    let spawn =
+        sources().into_iter().find(|source| source.path.ends_with("start/spawn.rs")).unwrap();
     let code = spawn.code.replace("service::Core,", "");
-    let at = |module| ORDER.iter().position(|it| *it == module).unwrap();
+    let at = |module| ORDER.iter().position(|layer| *layer == module).unwrap();
     let mut others = imports(&code, 2);
     others.retain(|module| !ORDER[at("tasks")..=at("members")].contains(module));
     assert!(others.is_empty(), "move the tasks of {others:?} to `tasks`");

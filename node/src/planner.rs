@@ -124,7 +124,8 @@ pub(crate) fn is_due(map: &ClusterMap) -> bool {
     let is_unsettled = |place: ShardPlace<'_>| {
         let owners = &place.shard.owners;
         let is_wrong = |wanted: usize| !(wanted.min(takers)..=wanted).contains(&owners.len());
-        wanted(map, &place).is_some_and(is_wrong) || owners.iter().any(|it| map.is_draining(*it))
+        wanted(map, &place).is_some_and(is_wrong)
+            || owners.iter().any(|owner| map.is_draining(*owner))
     };
     wishes.rebalance
         || !map.moves.is_empty()

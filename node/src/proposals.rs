@@ -96,12 +96,17 @@ pub(crate) async fn submit(
 async fn check_all_answer(cx: &Context, group: GroupId) -> Result<(), Failure> {
     let map = cx.meta.map();
     let deadline = Instant::now() + ROLL_CALL;
-    let members: Vec<_> =
-        map.nodes.iter().filter(|it| it.is_member() && it.id != cx.node).map(|it| it.id).collect();
+    let members: Vec<_> = map
+        .nodes
+        .iter()
+        .filter(|node| node.is_member() && node.id != cx.node)
+        .map(|node| node.id)
+        .collect();
     // A member whose disk hangs answers here, but could not answer the truncation.
-    let is_sick = |it: Vitals| {
-        it.is_withdrawn
-            || Duration::from_millis(it.sync_ms.max(it.blocked_read_ms).into()) >= 4 * SUSPECT
+    let is_sick = |vitals: Vitals| {
+        vitals.is_withdrawn
+            || Duration::from_millis(vitals.sync_ms.max(vitals.blocked_read_ms).into())
+                >= 4 * SUSPECT
     };
     let ask = |node| async move {
         cx.read_vitals(node, deadline).await.is_none_or(is_sick).then_some(node)
@@ -109,7 +114,7 @@ async fn check_all_answer(cx: &Context, group: GroupId) -> Result<(), Failure> {
     let silent: Vec<_> =
         join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect();
     let needed =
-        map.group(group).and_then(|(_, it)| group_end::needed_to_end(cx, &map, it, &silent));
+        map.group(group).and_then(|(_, group)| group_end::needed_to_end(cx, &map, group, &silent));
     needed.map(|node| map.name_of(node)).map_or(Ok(()), |silent| {
         let detail = format!("node {silent} does not answer; see 'quorate status'");
         Err(cx.failure(Code::NotReady, detail))
@@ -124,7 +129,10 @@ async fn forward(
     leader: NodeId,
     deadline: Instant,
 ) -> Result<(Proposed, Bytes), Failure> {
-    if cx.connection(leader).is_some_and(|it| it.welcome().minor < change.required_minor()) {
+    if cx
+        .connection(leader)
+        .is_some_and(|connection| connection.welcome().minor < change.required_minor())
+    {
         let nodes = cx.name_of(leader);
         return Err(cx.meta_failure(&MetaError::Earlier { nodes }));
     }

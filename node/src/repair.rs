@@ -278,9 +278,10 @@ impl Repairs {
         let region = Region { from, to, slice: Slice::ALL };
         // A former owner is asked only by name.
         let former = task.with.filter(|with| snapshot.map.releasing(task.shard) == Some(*with));
-        let others = place.owners.iter().copied().chain(former).filter(|it| *it != self.cx.node);
-        let mut others =
-            Vec::from_iter(others.filter(|it| task.with.is_none_or(|with| with == *it)));
+        let others =
+            place.owners.iter().copied().chain(former).filter(|owner| *owner != self.cx.node);
+        let mut others: Vec<_> =
+            others.filter(|owner| task.with.is_none_or(|with| with == *owner)).collect();
         // The first owner supplies most of the rows.
         others.sort_by_cached_key(|owner| self.cx.condition_of(*owner));
         for owner in others {

@@ -71,7 +71,7 @@ impl Snapshot {
                         policy,
                         start: group.start,
                         end: group.end,
-                        closing: group.closing().map(|it| it.at),
+                        closing: group.closing().map(|truncation| truncation.at),
                         epoch: shard.epoch,
                         epoch_since: known.map_or(first, |known| known.epoch_since),
                         owners: shard.owners.clone(),

@@ -86,15 +86,18 @@ pub(crate) async fn follow_subscriptions(replicas: Arc<Replicas>) {
     let mut changes = replicas.cx.routing.changes();
     loop {
         let map = Arc::clone(&replicas.cx.routing.current().map);
-        let subscriptions = map.definitions.iter().filter_map(|it| it.as_subscription());
-        let policies: HashSet<_> = subscriptions.map(|it| (it.database, it.policy)).collect();
+        let subscriptions =
+            map.definitions.iter().filter_map(|definition| definition.as_subscription());
+        let policies: HashSet<_> = subscriptions
+            .map(|subscription| (subscription.database, subscription.policy))
+            .collect();
         let groups = policies
             .into_iter()
             .filter_map(|(database, policy)| map.database(database)?.policy(policy))
             .flat_map(|policy| &policy.groups);
         let shards = groups.flat_map(|group| &group.shards);
-        let own = shards.filter(|it| it.owners.contains(&replicas.cx.node));
-        replicas.feeds.keep(own.map(|it| it.id).collect());
+        let own = shards.filter(|shard| shard.owners.contains(&replicas.cx.node));
+        replicas.feeds.keep(own.map(|shard| shard.id).collect());
         drop(map);
         if changes.changed().await.is_err() {
             return;

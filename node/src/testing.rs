@@ -4,7 +4,8 @@
 //! # async fn test() -> Result<(), quorate_node::testing::ClusterError> {
 //! let cluster = quorate_node::testing::start(3).await?;
 //! // Give these to `Client::builder()`, and use the client as the application does.
-//! let (seeds, credentials) = (cluster.seeds(), cluster.credentials());
+//! let seeds = cluster.seeds();
+//! let credentials = cluster.credentials();
 //! // Then take a node away, and see whether the application notices.
 //! cluster.stop(2).await?;
 //! # Ok(())

@@ -144,7 +144,7 @@ async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
     let mut out = Output::new();
     let header = ["name", "policy", "retention", "shard duration", ">replication", ">shards"];
     // An operator needs the whole name of an unfinished restore to drop it.
-    let is_restoring = map.databases.iter().any(|it| Unfinished::of(it).is_some());
+    let is_restoring = map.databases.iter().any(|database| Unfinished::of(database).is_some());
     let mut table =
         Table::new(&header).with_max_width(if is_restoring { usize::MAX } else { WIDTH });
     for database in &map.databases {

@@ -224,7 +224,7 @@ impl Procedure {
     fn show_dry_run(&self, affected: &[Affected], what: &str) -> Result<(), Fail> {
         let mut out = Output::new();
         if self.connect.json {
-            affected.iter().try_for_each(|it| out.json(&described(it)))?;
+            affected.iter().try_for_each(|affected| out.json(&described(affected)))?;
         } else {
             out.line(&format!("this would delete {what}; nothing was changed"))?;
             out.line(&counts(affected))?;
@@ -241,7 +241,7 @@ impl Procedure {
     ) -> Result<(), Fail> {
         let mut out = Output::new();
         if self.connect.json {
-            let (id, version) = deleted.map(|it| (it.id, it.version)).unzip();
+            let (id, version) = deleted.map(|deletion| (deletion.id, deletion.version)).unzip();
             out.json(&json!({"database": database, "deletion": id, "version": version, "matched": matched}))?;
         } else if !matched {
             out.line(&format!("nothing matches; the command looked for {what}"))?;

@@ -46,7 +46,7 @@ impl Sizes {
     fn of(&self, shard: &Shard) -> Option<u64> {
         let replicas = shard.owners.iter().map(|owner| self.0.of(*owner, shard.id));
         let answered = replicas.filter(|(_, health)| *health != Health::Down);
-        answered.map(|(state, _)| state.map_or(0, |it| it.bytes + it.fresh_bytes)).max()
+        answered.map(|(state, _)| state.map_or(0, |state| state.bytes + state.fresh_bytes)).max()
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn grouped(command: Command) -> Command {
     let groups = GROUPS.iter().map(|(title, names)| {
         format!(" {header}{title}{header:#}\n{}", names.iter().map(line).collect::<String>())
     });
-    let groups = Vec::from_iter(groups).join("\n");
+    let groups = groups.collect::<Vec<_>>().join("\n");
     command.help_template(format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{header}Commands:{header:#}\n{groups}\n\
          {header}Options:{header:#}\n{{options}}{{after-help}}"
@@ -55,7 +55,7 @@ mod tests {
         let entries = help.lines().take_while(|line| *line != "Options:").filter(is_entry);
         let mut listed: Vec<_> =
             entries.filter_map(|line| line.split_whitespace().next()).collect();
-        let mut all = Vec::from_iter(command.get_subcommands().map(Command::get_name));
+        let mut all: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
         listed.sort_unstable();
         all.sort_unstable();
         assert_eq!(listed, all);

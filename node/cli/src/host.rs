@@ -265,7 +265,7 @@ impl Host {
         let keys = [self.certs(), self.pki(), self.dir.join(ADMIN)];
         let keys = keys
             .iter()
-            .flat_map(|dir| [CA_CERT, CA_KEY, LEAF_CERT, LEAF_KEY].map(|it| dir.join(it)));
+            .flat_map(|dir| [CA_CERT, CA_KEY, LEAF_CERT, LEAF_KEY].map(|file| dir.join(file)));
         let data = data.filter(|entry| Inventory::is_used(entry));
         let mut files = data.chain(others).chain(keys).chain([self.cluster_file()]);
         match files.find(|file| file.exists()) {
@@ -328,7 +328,7 @@ impl Host {
     }
 
     fn node(&self) -> LocalNode {
-        let listen = self.setting("listen").and_then(|it| it.parse().ok());
+        let listen = self.setting("listen").and_then(|address| address.parse().ok());
         let listen = listen.unwrap_or_else(|| NodeConfig::default().listen);
         LocalNode::on_host(listen, self.setting("advertise"))
     }
@@ -349,7 +349,7 @@ pub(crate) fn members_in(file: &Path) -> Vec<String> {
     let file = fs::read(file).unwrap_or_default();
     let file: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
     let members = file["members"].as_array().into_iter().flatten();
-    members.filter_map(|it| it["addr"].as_str().map(str::to_owned)).collect()
+    members.filter_map(|member| member["addr"].as_str().map(str::to_owned)).collect()
 }
 
 fn write(file: &Path, text: &str) -> Result<(), Fail> {

@@ -73,8 +73,9 @@ impl Source {
     fn tidy(&self) {
         self.metrics.run_upkeep();
         let subject = self.subject.load_full();
-        self.transient
-            .forget(&|label, value| subject.as_ref().is_some_and(|it| it.is_gone(label, value)));
+        self.transient.forget(&|label, value| {
+            subject.as_ref().is_some_and(|subject| subject.is_gone(label, value))
+        });
     }
 }
 
@@ -110,18 +111,19 @@ impl Http {
             let bound = TcpListener::bind(addr).await;
             listener = Some(bound.map_err(|source| HttpError::Bind { addr, source })?);
         }
-        let (exporter, transient) =
-            (PrometheusBuilder::new().build_recorder(), Transient::default());
-        let metrics = (exporter.handle(), transient.clone());
-        metrics::set_global_recorder(Router { transient, exporter })
+        let exporter = PrometheusBuilder::new().build_recorder();
+        let transient = Transient::default();
+        let metrics = exporter.handle();
+        metrics::set_global_recorder(Router { transient: transient.clone(), exporter })
             .map_err(|error| HttpError::Recorder(error.to_string()))?;
         help::describe();
-        Ok(Self::serve(listener, metrics, config))
+        Ok(Self::serve(listener, metrics, transient, config))
     }
 
     fn serve(
         listener: Option<TcpListener>,
-        (metrics, transient): (PrometheusHandle, Transient),
+        metrics: PrometheusHandle,
+        transient: Transient,
         config: HttpConfig,
     ) -> Self {
         let addr = listener.as_ref().and_then(|listener| listener.local_addr().ok());

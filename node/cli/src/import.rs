@@ -163,8 +163,8 @@ fn default_state() -> Option<PathBuf> {
     let home = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
     let of_home = home.map(|home| home.join("quorate/import"));
     let is_writable = |file: &PathBuf| {
-        let nearest = file.ancestors().find(|it| it.exists());
-        nearest.is_some_and(|it| access(it, Access::WRITE_OK).is_ok())
+        let nearest = file.ancestors().find(|ancestor| ancestor.exists());
+        nearest.is_some_and(|ancestor| access(ancestor, Access::WRITE_OK).is_ok())
     };
     let of_host = || Host::from_env().ok()?.import_state().filter(is_writable);
     of_home.clone().filter(|file| file.exists()).or_else(of_host).or(of_home)

@@ -11,7 +11,9 @@ pub(crate) async fn note(client: &Client, query: &Query) {
     let map = client.map();
     let Some(database) = map.database_named(&query.database) else { return };
     let Some(read) = database.policy_named(query.policy.as_deref()) else { return };
-    for other in database.policies.iter().filter(|it| it.id != read.id && !it.groups.is_empty()) {
+    for other in
+        database.policies.iter().filter(|policy| policy.id != read.id && !policy.groups.is_empty())
+    {
         let probe = Query { policy: Some(other.name.clone()), limit: Some(1), ..query.clone() };
         let Ok(mut rows) = client.query(probe).await else { continue };
         if matches!(rows.next().await, Some(Ok(_))) {

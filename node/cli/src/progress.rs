@@ -45,7 +45,8 @@ impl Throttle {
 
     /// Whether a line may be written now. If so, the next one has to wait.
     pub(crate) fn allows(&self) -> bool {
-        let (mut next, now) = (self.next.locked(), Instant::now());
+        let mut next = self.next.locked();
+        let now = Instant::now();
         let is_due = *next <= now;
         if is_due {
             *next = now + self.gap;

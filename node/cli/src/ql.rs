@@ -213,10 +213,12 @@ impl Session {
     /// Runs statements without a prompt. A signal must not end an `INTO` without a word.
     async fn run_script(&mut self, steps: &[Step]) -> Result<(), Fail> {
         let has = |test: fn(&Command) -> bool| {
-            steps.iter().any(|step| matches!(step, Step::Command(it) if test(it)))
+            steps.iter().any(|step| matches!(step, Step::Command(command) if test(command)))
         };
         // A question blocks this thread, so only the default action of a signal ends it.
-        if !has(Command::has_into) || self.asks && has(|it| it.changes() && !it.has_into()) {
+        if !has(Command::has_into)
+            || self.asks && has(|command| command.changes() && !command.has_into())
+        {
             return self.run(steps, || confirm("yes")).await;
         }
         let stop = crate::signals::stop_signal(false)?;

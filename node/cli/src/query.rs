@@ -156,7 +156,8 @@ fn plan(map: &ClusterMap, args: &QueryArgs, now: u64) -> Result<(Query, Vec<Byte
     };
     if args.field.is_empty() && query.check().is_err() {
         // Their names do not fit into a request, so windows without the aggregate come too.
-        (query.fields, query.limit) = (Vec::new(), args.limit.filter(|_| args.agg.is_none()));
+        query.fields = Vec::new();
+        query.limit = args.limit.filter(|_| args.agg.is_none());
     }
     Ok((query, fields))
 }

@@ -96,7 +96,7 @@ fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
         began(snapshot)
     ));
     let is_wanted = |name: &String| args.database.as_ref().is_none_or(|only| only == name);
-    let lost: Vec<_> = snapshot.lost.iter().filter(|it| is_wanted(&it.database)).collect();
+    let lost: Vec<_> = snapshot.lost.iter().filter(|loss| is_wanted(&loss.database)).collect();
     if !lost.is_empty() {
         warn_of_lost(snapshot.number, lost);
         tell(

@@ -66,8 +66,8 @@ pub(crate) fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, 
     let handler = |kind| {
         signal(kind).map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))
     };
-    let (mut terminate, mut interrupt) =
-        (handler(SignalKind::terminate())?, handler(SignalKind::interrupt())?);
+    let mut terminate = handler(SignalKind::terminate())?;
+    let mut interrupt = handler(SignalKind::interrupt())?;
     let (closed, stdin) = oneshot::channel();
     // If standard input is not watched, the future keeps the sender, so that the receiver never resolves.
     let mut unwatched = Some(closed);

@@ -125,12 +125,12 @@ fn show(out: &mut Output, usage: &DatabaseUsage, all: bool) -> Result<(), Fail> 
         if all { (usize::MAX, usize::MAX, usize::MAX) } else { (MEASUREMENTS, TAGS, 100) };
     let header = ["measurement", ">series", ">values", ">size", "tags with the most values"];
     let mut table = Table::new(&header).with_max_width(width);
-    usage.measurements.iter().take(shown).for_each(|it| table.row(row(it, tags)));
+    usage.measurements.iter().take(shown).for_each(|measurement| table.row(row(measurement, tags)));
     if !usage.measurements.is_empty() {
         out.table(&table)?;
     }
     if let Some(rest) = usage.measurements.get(shown..).filter(|rest| !rest.is_empty()) {
-        let size = bytes(rest.iter().map(|it| it.bytes).sum());
+        let size = bytes(rest.iter().map(|measurement| measurement.bytes).sum());
         let rest = count(rest.len(), "more measurement", "more measurements");
         out.line(&format!("{rest} with {size}; --all shows them"))?;
     }
@@ -151,7 +151,7 @@ fn show(out: &mut Output, usage: &DatabaseUsage, all: bool) -> Result<(), Fail> 
 }
 
 fn title(usage: &DatabaseUsage) -> String {
-    let one_copy = bytes(usage.measurements.iter().map(|it| it.bytes).sum());
+    let one_copy = bytes(usage.measurements.iter().map(|measurement| measurement.bytes).sum());
     let name = &usage.database;
     let shards = count(usage.shards, "shard", "shards");
     let disk = bytes(usage.disk_bytes);

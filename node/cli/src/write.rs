@@ -172,8 +172,8 @@ impl Write {
     /// Prints the report. In a dry run it goes to standard error, because standard output has the lines.
     fn print(&self, report: &Report) -> Result<(), Fail> {
         report::warnings(report).iter().for_each(|warning| tell(warning));
-        let (object, sentence) =
-            (report::describe_load(report), sentence(&report.tally, report.seconds));
+        let object = report::describe_load(report);
+        let sentence = sentence(&report.tally, report.seconds);
         let mut out = Output::new();
         match (self.dry_run, self.connect.json) {
             (true, true) => tell(&object.to_string()),
@@ -269,8 +269,8 @@ pub(crate) fn canonical_lines(flags: &[&str], text: &str) -> String {
     let options = options.on_event(|event| {
         assert!(!matches!(event, Event::Warning(_) | Event::Rejected(_)), "{event:?}");
     });
-    let (source, mut lines) =
-        (Source::reader("text", io::Cursor::new(text.to_owned())), Vec::new());
+    let source = Source::reader("text", io::Cursor::new(text.to_owned()));
+    let mut lines = Vec::new();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(dry_run(source, &options, &mut lines)).unwrap();
     String::from_utf8(lines).unwrap()

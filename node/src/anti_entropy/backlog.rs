@@ -189,11 +189,16 @@ impl Backlog {
             }
             // A comparison may have ended while the answer was on its way.
             arrivals.retain(|arrival| arrival.last > *cursor);
-            let is_ripe = |it: &Arrival| it.age_ms >= SETTLE_MS || it.first <= comparison.until;
-            let young = arrivals.iter().filter(|it| !is_ripe(it)).map(|it| it.first - 1);
+            let is_ripe = |arrival: &Arrival| {
+                arrival.age_ms >= SETTLE_MS || arrival.first <= comparison.until
+            };
+            let young = arrivals
+                .iter()
+                .filter(|arrival| !is_ripe(arrival))
+                .map(|arrival| arrival.first - 1);
             comparison.reach = young.min().unwrap_or(position).max(*cursor);
             arrivals.retain(is_ripe);
-            if !arrivals.iter().any(|it| it.first <= comparison.until) {
+            if !arrivals.iter().any(|arrival| arrival.first <= comparison.until) {
                 comparison.cause = Cause::Routine;
             }
             comparison.arrivals = arrivals;
@@ -250,11 +255,13 @@ impl Backlog {
         may: impl Fn(ShardId, Cause, bool) -> bool,
     ) -> Option<Job> {
         let ready = self.pending.iter().filter(|(_, comparison)| comparison.is_ready(hints_come));
-        let ready =
-            ready.filter(|(id, it)| it.cause != Cause::Routine || !self.awaited.contains(id));
+        let ready = ready.filter(|(id, comparison)| {
+            comparison.cause != Cause::Routine || !self.awaited.contains(id)
+        });
         // Arrivals are compared by themselves first, so that they never wait for a whole shard's turn.
-        let ready =
-            ready.map(|(id, it)| (id, it, it.arrivals.is_empty() && it.cause == Cause::Routine));
+        let ready = ready.map(|(id, comparison)| {
+            (id, comparison, comparison.arrivals.is_empty() && comparison.cause == Cause::Routine)
+        });
         let ready =
             ready.filter(|(id, comparison, is_whole)| may(**id, comparison.cause, *is_whole));
         let (shard, comparison, is_whole) = ready.min_by_key(|(_, comparison, is_whole)| {
@@ -280,7 +287,9 @@ impl Backlog {
             return None;
         }
         if let Some(comparison) = self.pending.get_mut(&job.shard) {
-            comparison.arrivals.retain(|it| it.last > job.position && it.age_ms >= SETTLE_MS);
+            comparison
+                .arrivals
+                .retain(|arrival| arrival.last > job.position && arrival.age_ms >= SETTLE_MS);
             comparison.is_whole &= !job.is_whole;
             comparison.cause = Cause::Routine;
             comparison.until = 0;
@@ -310,7 +319,8 @@ impl Backlog {
     }
 
     /// Whether a read of these times has to wait. If so, the shard is compared before the others.
-    pub(super) fn holds_up(&mut self, shard: ShardId, (from, to): Times) -> bool {
+    pub(super) fn holds_up(&mut self, shard: ShardId, times: Times) -> bool {
+        let (from, to) = times;
         if self.process.is_none() {
             return !self.refuses;
         }
@@ -349,7 +359,7 @@ impl Backlog {
 
 /// At most four ranges that cover the arrivals. Each range costs a pass over all series, so only wide gaps separate them.
 fn ranges(arrivals: &[Arrival]) -> Vec<Times> {
-    let mut all: Vec<Times> = arrivals.iter().map(|it| (it.from, it.to)).collect();
+    let mut all: Vec<Times> = arrivals.iter().map(|arrival| (arrival.from, arrival.to)).collect();
     all.cold_sort();
     let end = all.iter().map(|(_, to)| *to).max().unwrap_or_default();
     let near = all.first().map_or(0, |(from, _)| end.abs_diff(*from) / 4).max(NEAR);

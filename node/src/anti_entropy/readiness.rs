@@ -95,8 +95,11 @@ impl AntiEntropy {
         // The co-owners do the other half of each comparison.
         let mut told = self.hurried_co_owners.locked();
         told.retain(|_, at| at.elapsed() < HURRIED_FOR / 3);
-        let connections = self.co_owners(shard).into_iter().filter_map(|it| self.cx.connection(it));
-        for connection in connections.filter(|it| it.welcome().minor >= hint_limit::MINOR) {
+        let connections =
+            self.co_owners(shard).into_iter().filter_map(|owner| self.cx.connection(owner));
+        for connection in
+            connections.filter(|connection| connection.welcome().minor >= hint_limit::MINOR)
+        {
             let Entry::Vacant(entry) = told.entry(connection.node()) else { continue };
             let deadline = *entry.insert(Instant::now()) + HURRIED_FOR;
             let meta_index = self.cx.routing.index();
@@ -149,8 +152,9 @@ impl AntiEntropy {
         if owners.is_empty() {
             return Ok(());
         }
-        let is_up =
-            |it: &NodeId| self.cx.is_up(*it) && self.cx.condition_of(*it) < Condition::Withdrawn;
+        let is_up = |owner: &NodeId| {
+            self.cx.is_up(*owner) && self.cx.condition_of(*owner) < Condition::Withdrawn
+        };
         let (next, retry_after_ms) = match owners.iter().all(is_up) {
             true => ("it is being repaired", RETRY_MS),
             false => ("it is repaired once all owners are up", 0),
@@ -171,7 +175,7 @@ impl AntiEntropy {
             let answered = backlogs.get(node).filter(|backlog| backlog.process.is_some());
             connection.is_some_and(|connection| {
                 comparable(&self.cx, *node).is_none()
-                    || answered.is_some_and(|it| it.connection == connection.stable_id())
+                    || answered.is_some_and(|process| process.connection == connection.stable_id())
             })
         };
         let others = map.active_nodes().map(|node| node.id).filter(|node| *node != self.cx.node);
@@ -181,9 +185,11 @@ impl AntiEntropy {
             own.filter(|shard| shard.owners.len() > 1 && shard.owners.contains(&self.cx.node));
         let proof = |shard: &quorate_protocol::map::Shard| {
             let owners = || shard.owners.iter().filter(|owner| **owner != self.cx.node);
-            let proved = |owner| backlogs.get(owner).map_or(0, |it| it.proved_ms(shard.id));
+            let proved =
+                |owner| backlogs.get(owner).map_or(0, |backlog| backlog.proved_ms(shard.id));
             let is_up = |owner: &&NodeId| !unheard.contains(owner);
-            let waits = |owner| backlogs.get(owner).is_some_and(|it| it.is_pending(shard.id));
+            let waits =
+                |owner| backlogs.get(owner).is_some_and(|backlog| backlog.is_pending(shard.id));
             let is_alone = owners().all(|owner| proved(owner) == 0 && !is_up(&owner));
             let pending = is_alone || owners().filter(is_up).any(waits);
             let proved_ms = owners().map(proved).min().unwrap_or(0);
@@ -192,7 +198,8 @@ impl AntiEntropy {
         let mut shards: Vec<ShardProof> = own.map(proof).collect();
         // After a start, the map may not have caught up with shards that other owners have told of.
         for backlog in backlogs.values() {
-            let unknown = backlog.pending().keys().copied().filter(|it| it.0 >= map.next.shard);
+            let unknown =
+                backlog.pending().keys().copied().filter(|shard| shard.0 >= map.next.shard);
             let pending = unknown.filter(|shard| backlog.is_pending(*shard));
             shards.extend(pending.map(|shard| ShardProof { shard, pending: true, proved_ms: 0 }));
         }
@@ -222,8 +229,9 @@ impl AntiEntropy {
     pub(crate) fn comparison_notice(&self) -> Option<Notice> {
         let backlogs = self.backlogs.locked();
         let up = backlogs.iter().filter(|(node, _)| comparable(&self.cx, **node).is_some());
-        let pending =
-            up.flat_map(|(node, it)| it.pending().iter().map(move |comparison| (node, comparison)));
+        let pending = up.flat_map(|(node, backlog)| {
+            backlog.pending().iter().map(move |comparison| (node, comparison))
+        });
         let mut stuck = pending.filter_map(|(node, (shard, comparison))| {
             let last_failure =
                 comparison.last_failure.as_ref().filter(|last_failure| !last_failure.is_excused)?;

@@ -162,7 +162,7 @@ impl Rounds {
             .pool
             .peers()
             .iter()
-            .filter_map(|it| comparable(&anti_entropy.cx, it.node()))
+            .filter_map(|peer| comparable(&anti_entropy.cx, peer.node()))
         {
             let node = connection.node();
             let id = connection.stable_id();
@@ -203,7 +203,8 @@ impl Rounds {
         let anti_entropy = &self.anti_entropy;
         let node = connection.node();
         if let Some(asked) = self.asked.get_mut(&node) {
-            (asked.is_open, asked.has_failed) = (false, answer.is_err());
+            asked.is_open = false;
+            asked.has_failed = answer.is_err();
         }
         let mut backlogs = anti_entropy.backlogs.locked();
         let backlog = backlogs.entry(node).or_default();
@@ -279,8 +280,9 @@ impl Rounds {
         // A member that has not answered yet may have hints too.
         let hints_come = anti_entropy.cx.pool.peers().iter().any(|peer| {
             let backlog = backlogs.get(&peer.node());
-            let has_hints =
-                |it: &super::Backlog| it.has_hints || it.process.is_none() && !it.refuses;
+            let has_hints = |backlog: &super::Backlog| {
+                backlog.has_hints || backlog.process.is_none() && !backlog.refuses
+            };
             backlog.is_none_or(has_hints) && is_awaited(anti_entropy, peer.node(), Condition::Well)
         });
         let snapshot = anti_entropy.cx.routing.current();
@@ -289,7 +291,7 @@ impl Rounds {
             backlogs
                 .keys()
                 .copied()
-                .filter(|it| anti_entropy.cx.is_sick(*it))
+                .filter(|node| anti_entropy.cx.is_sick(*node))
                 .collect::<BTreeSet<_>>()
         });
         let jobs = backlogs.iter().filter_map(|(node, backlog)| {
@@ -325,7 +327,7 @@ impl Rounds {
     ) -> bool {
         let is_sick = sick.contains(&owner);
         let mut running =
-            self.comparing.iter().filter(|((_, it), _)| is_sick || !sick.contains(it));
+            self.comparing.iter().filter(|((_, node), _)| is_sick || !sick.contains(node));
         let alike = running.clone().filter(|(_, (other, _))| *other == kind).count();
         alike < if is_sick { 1 } else { AT_ONCE } && running.all(|((other, _), _)| *other != shard)
     }
@@ -368,7 +370,8 @@ impl Rounds {
                 );
             }
         }
-        let connection = connection.filter(|it| backlog.process == Some(process(it)));
+        let connection =
+            connection.filter(|connection| backlog.process == Some(process(connection)));
         if let (Some(cursor), Some(connection)) = (backlog.done(job), connection) {
             self.keep(&connection, job.shard, cursor);
         }

@@ -204,7 +204,11 @@ mod tests {
     fn the_same_batches_match_in_any_order_and_a_missing_one_does_not() {
         let theirs = log_of([(1, 10), (1, 11), (2, 12), (2, 13)]).since(0, Instant::now());
         let unmatched = |own: Log| -> Vec<(i64, i64)> {
-            theirs.iter().filter(|it| !own.has(it)).map(|it| (it.from, it.to)).collect()
+            theirs
+                .iter()
+                .filter(|arrival| !own.has(arrival))
+                .map(|arrival| (arrival.from, arrival.to))
+                .collect()
         };
         assert_eq!(unmatched(log_of([(2, 13), (1, 11), (2, 12), (1, 10)])), []);
         assert_eq!(unmatched(log_of([(1, 10), (1, 11), (2, 13)])), [(12, 14)]);
@@ -219,7 +223,8 @@ mod tests {
         let log = Log::of(history);
         for behind in [1, 10, 1_000, 50_000] {
             let entries = log.since(300_000 - behind, Instant::now());
-            let covered: u64 = entries.iter().map(|it| it.to.abs_diff(it.from)).sum();
+            let covered: u64 =
+                entries.iter().map(|arrival| arrival.to.abs_diff(arrival.from)).sum();
             assert!((behind..=2 * behind + 1).contains(&covered), "{behind}: {covered}");
         }
     }
@@ -239,10 +244,10 @@ mod tests {
             }
             let entries = log.since(cursor as u64, Instant::now());
             for (position, (interval, time)) in (1..).zip(batches).skip(cursor) {
-                let covers = |it: &Arrival| {
-                    (it.first..=it.last).contains(&position)
-                        && (it.from..it.to).contains(&time)
-                        && batch(interval, time).highest <= it.highest
+                let covers = |arrival: &Arrival| {
+                    (arrival.first..=arrival.last).contains(&position)
+                        && (arrival.from..arrival.to).contains(&time)
+                        && batch(interval, time).highest <= arrival.highest
                 };
                 prop_assert!(entries.iter().any(covers));
                 let mut times = log.times_after(cursor as u64, Instant::now());

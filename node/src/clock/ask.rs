@@ -54,8 +54,8 @@ impl Clocks {
             let others = map.nodes.iter().filter(|node| node.is_member() && node.id != own);
             // A member of minor version 0 cannot report its clock, so it does not count even while it is down.
             let reports =
-                |node: &&Node| meta.minor_of(node.id).is_none_or(|it| it >= ReadClock::MINOR);
-            let others = Vec::from_iter(others.filter(reports).map(|node| node.id));
+                |node: &&Node| meta.minor_of(node.id).is_none_or(|minor| minor >= ReadClock::MINOR);
+            let others: Vec<_> = others.filter(reports).map(|node| node.id).collect();
             self.judge_by(&others);
             // A map from before this node has joined may lack other members too.
             if map.node(own).is_some() {

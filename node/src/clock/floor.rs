@@ -56,7 +56,7 @@ impl State {
     fn reached_by_majority(&self) -> Option<Version> {
         let others = self.others.as_ref()?;
         let heard = others.iter().filter_map(|node| self.heard.get(node).copied());
-        let mut all = Vec::from_iter(heard.chain([self.reached]));
+        let mut all: Vec<_> = heard.chain([self.reached]).collect();
         all.cold_sort();
         all.into_iter().nth_back(others.len().div_ceil(2))
     }

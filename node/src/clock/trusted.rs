@@ -145,7 +145,8 @@ impl Clocks {
         let told = self.trusted_by_peers(now_ns);
         if state.is_none() && bounds.is_some() {
             // A node that joins during a wait must not end it.
-            let (time_ns, at_ns) = told.first().map_or(self.trusted.started, |it| (*it, now_ns));
+            let (time_ns, at_ns) =
+                told.first().map_or(self.trusted.started, |told_ns| (*told_ns, now_ns));
             *state = Some((Trust::new(time_ns), at_ns));
         }
         let Some((trust, at_ns)) = &mut *state else { return };
@@ -162,8 +163,8 @@ impl Clocks {
     /// The trusted times that other members have told, ascending, at this moment of the steady clock.
     fn trusted_by_peers(&self, now_ns: u64) -> Vec<u64> {
         let time = |peer: &PeerClock| match peer {
-            PeerClock::Clock(it) if it.trusted_ns > 0 => {
-                Some(it.trusted_ns.saturating_add(now_ns.saturating_sub(it.at_ns)))
+            PeerClock::Clock(reading) if reading.trusted_ns > 0 => {
+                Some(reading.trusted_ns.saturating_add(now_ns.saturating_sub(reading.at_ns)))
             }
             _ => None,
         };

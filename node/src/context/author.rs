@@ -40,12 +40,14 @@ impl<R: Request> Request for Forwarded<R> {
 /// The author of a request that has come over a connection of `peer`. A forwarded one has the first asker's certificates too.
 pub(crate) fn of_request(peer: &Author, request: &Frame) -> Author {
     let more: Option<Vec<Vec<u8>>> = match request.op {
-        Propose::OP => request.message_with_more::<Propose, _>().ok().and_then(|it| it.1),
-        Join::OP => request.message_with_more::<Join, _>().ok().and_then(|it| it.1),
+        Propose::OP => {
+            request.message_with_more::<Propose, _>().ok().and_then(|(_, serials)| serials)
+        }
+        Join::OP => request.message_with_more::<Join, _>().ok().and_then(|(_, serials)| serials),
         _ => None,
     };
     let Some(more) = more else { return peer.clone() };
-    peer.serials().iter().cloned().chain(more.iter().map(|it| Serial::new(it))).collect()
+    peer.serials().iter().cloned().chain(more.iter().map(|bytes| Serial::new(bytes))).collect()
 }
 
 impl Context {

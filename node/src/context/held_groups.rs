@@ -27,7 +27,7 @@ impl HeldGroups {
         const NAMED: usize = 3;
         let all = self.0.locked();
         let texts: BTreeMap<_, _> = all.values().rev().flatten().collect();
-        let mut parts: Vec<_> = texts.values().take(NAMED).map(|it| (*it).clone()).collect();
+        let mut parts: Vec<_> = texts.values().take(NAMED).map(|text| (*text).clone()).collect();
         if texts.len() > NAMED {
             parts.push(format!("and {} more", texts.len() - NAMED));
         }

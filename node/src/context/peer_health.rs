@@ -122,7 +122,7 @@ impl Context {
 
     fn probe_peers(&self, all: &mut BTreeMap<NodeId, Probes>) {
         all.retain(|node, probes| {
-            let is_same = |it: Arc<Connection>| it.stable_id() == probes.connection;
+            let is_same = |connection: Arc<Connection>| connection.stable_id() == probes.connection;
             self.connection(*node).is_some_and(is_same) && !probes.has_rested(OUTDATED)
         });
         for connection in self.pool.peers().iter().filter_map(|peer| peer.connection()) {

@@ -67,8 +67,8 @@ impl Context {
         if map.node(self.node).is_none() {
             return;
         }
-        let others =
-            Vec::from_iter(map.active_nodes().map(|it| it.id).filter(|it| *it != self.node));
+        let others: Vec<_> =
+            map.active_nodes().map(|node| node.id).filter(|id| *id != self.node).collect();
         let knows_floors = |node: &NodeId| self.meta.minor_of(*node) >= Some(ReadTimes::MINOR);
         let may_begin = others.iter().all(knows_floors);
         self.clocks.floor.judge_by(others, may_begin);

@@ -84,7 +84,8 @@ impl Feeds {
         outlet: &Outlet,
         follower: &mut impl Follower,
     ) -> Result<Failure, Disconnected> {
-        let unique = request.shards.iter().map(|it| it.shard).collect::<HashSet<_>>().len();
+        let unique =
+            request.shards.iter().map(|position| position.shard).collect::<HashSet<_>>().len();
         if unique != request.shards.len() || unique == 0 {
             return Ok(cx.failure(
                 Code::Malformed,

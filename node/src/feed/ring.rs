@@ -233,6 +233,9 @@ mod tests {
         let mut cursor = ring.start(None).cursor;
         ring.push(entry(5));
         assert!(ring.next(&mut cursor, Sequence(4)).1.is_none());
-        assert_eq!(ring.next(&mut cursor, Sequence(5)).1.map(|it| it.sequence), Some(Sequence(5)));
+        assert_eq!(
+            ring.next(&mut cursor, Sequence(5)).1.map(|entry| entry.sequence),
+            Some(Sequence(5))
+        );
     }
 }

@@ -99,8 +99,8 @@ impl Aside {
     /// Returns the first few hints of each shard whose wait is over.
     pub(super) fn due(&mut self, now: Instant, few: usize) -> Vec<Sequence> {
         let mut due = Vec::new();
-        self.shards.retain(|_, it| !it.sequences.is_empty() || it.until > now);
-        for waiting in self.shards.values_mut().filter(|it| it.until <= now) {
+        self.shards.retain(|_, waiting| !waiting.sequences.is_empty() || waiting.until > now);
+        for waiting in self.shards.values_mut().filter(|waiting| waiting.until <= now) {
             waiting.trying = true;
             waiting.until = now + PROBE_TIMEOUT;
             let count = waiting.sequences.len().min(few.max(1));

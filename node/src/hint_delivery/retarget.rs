@@ -121,7 +121,7 @@ async fn retarget(
         tracing::warn!(%shard, %owner, %error, "a hint could not be passed to a new owner");
     };
     if owners.contains(&deliveries.cx.node) {
-        match deliveries.replicas.take_hint(batch.clone()).await.map_err(|it| it.code) {
+        match deliveries.replicas.take_hint(batch.clone()).await.map_err(|failure| failure.code) {
             Ok(_) => {}
             Err(Code::ShardGone) => return Some(Terminal::Discarded(DiscardReason::ShardGone)),
             // Live writes go first, and the delivery retries later.

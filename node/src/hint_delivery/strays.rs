@@ -23,11 +23,13 @@ pub(super) async fn save(
         return;
     }
     let saved = async {
-        let (client, map) =
-            (deliveries.membership.connect_writer().await?, deliveries.cx.meta.map());
+        let client = deliveries.membership.connect_writer().await?;
+        let map = deliveries.cx.meta.map();
         let mut result = Ok(());
         for (sequence, end) in ends.iter_mut().filter(|(_, end)| *end == refused) {
-            let Some(record) = records.iter().find(|it| it.sequence == *sequence) else { continue };
+            let Some(record) = records.iter().find(|record| record.sequence == *sequence) else {
+                continue;
+            };
             match write(deliveries, &*client, &map, record).await {
                 Ok(()) => *end = Terminal::Discarded(DiscardReason::Retargeted),
                 Err(error) => result = Err(error),
@@ -49,7 +51,8 @@ async fn write(
 ) -> Result<(), WriterError> {
     let batch = EncodedBatch::parse(record.bytes.clone())?;
     // The start of a group never changes, so a hint before it was never valid.
-    let place = map.shard(record.shard).filter(|it| it.group.start <= batch.header().min_time);
+    let place =
+        map.shard(record.shard).filter(|place| place.group.start <= batch.header().min_time);
     let place = place.ok_or("a hint does not belong to its shard")?;
     let rows = batch.decode()?.into_rows().map(|(key, _, rows)| SeriesRows { key, rows }).collect();
     deliveries.membership.write_again(client, map, &place, rows).await

@@ -145,7 +145,8 @@ mod tests {
             ..LimitsConfig::default()
         };
         let shares = Shares::new(&limits);
-        let (greedy, again) = (shares.enter("greedy").unwrap(), shares.enter("greedy").unwrap());
+        let greedy = shares.enter("greedy").unwrap();
+        let again = shares.enter("greedy").unwrap();
         assert!(shares.enter("greedy").is_none());
         let held = greedy.requests.take(8 << 20).await.unwrap();
         assert!(again.requests.try_take(1).is_none(), "one certificate, one share");

@@ -153,7 +153,7 @@ pub(crate) fn look_for(handle: &PeerHandle, peer: &Peer) {
     if handle.connection().is_none() {
         handle.add_last_addr(&peer.addr.to_string());
     }
-    let said = peer.introduction.as_ref().map(|it| it.addr.as_str());
+    let said = peer.introduction.as_ref().map(|introduction| introduction.addr.as_str());
     if let Some(addr) = said.filter(|addr| !addr.is_empty()) {
         handle.add_addr(addr);
     }

@@ -39,8 +39,10 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         let mut members: BTreeMap<NodeId, Arc<Connection>> =
             membership.cx.pool.up().into_iter().map(|member| (member.node(), member)).collect();
         members.retain(|node, _| *node == leader || membership.cx.meta.has_forgotten());
-        let standings = join_all(members.values().map(|it| standing_of(it, deadline()))).await;
-        let lead = standings.iter().find(|it| it.node == leader && it.failure.is_none());
+        let standings =
+            join_all(members.values().map(|member| standing_of(member, deadline()))).await;
+        let lead =
+            standings.iter().find(|standing| standing.node == leader && standing.failure.is_none());
         let (Some(lead), Some(own)) = (lead, membership.cx.meta.end()) else { continue };
         // An earlier release does not name the author of its last entry, but a leader has written that entry itself.
         let author = lead.author.unwrap_or(leader);
@@ -75,9 +77,13 @@ async fn ask_for_command(cx: &Context, leader: &Arc<Connection>) -> bool {
 /// Whether no other leader can have been elected, and nothing else committed, with the vote that `own` has forgotten.
 /// If all other voters have answered, nobody has a better log, even if some of them have lost theirs too.
 fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Report]) -> bool {
-    let said = |voter: &NodeId| standings.iter().find(|it| it.node == *voter && it.alive);
-    let follows = |voter: &NodeId| said(voter).is_some_and(|it| it.leader == Some(lead.node));
-    let cannot_tell = |voter: &NodeId| said(voter).is_some_and(|it| it.failure.is_some());
+    let said = |voter: &NodeId| {
+        standings.iter().find(|standing| standing.node == *voter && standing.alive)
+    };
+    let follows =
+        |voter: &NodeId| said(voter).is_some_and(|standing| standing.leader == Some(lead.node));
+    let cannot_tell =
+        |voter: &NodeId| said(voter).is_some_and(|standing| standing.failure.is_some());
     let confirms = |voters: &Vec<NodeId>| {
         let mut others = voters.iter().filter(|voter| **voter != own);
         2 * others.clone().filter(|voter| follows(voter)).count() >= voters.len()

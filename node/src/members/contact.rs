@@ -125,8 +125,8 @@ fn take(membership: &Membership, connection: &Connection, answer: &Contacted) {
             peer.add_addr(&place.addr);
         }
     }
-    membership.cx.links.note_reach(member, answer.places.iter().map(|it| it.node).collect());
-    membership.record_opinion((member, connection.identity().name()), answer);
+    membership.cx.links.note_reach(member, answer.places.iter().map(|place| place.node).collect());
+    membership.record_opinion(member, connection.identity().name(), answer);
 }
 
 impl Membership {

@@ -23,12 +23,14 @@ use crate::{
 
 /// Whether these members and this node are a majority of the voters.
 fn is_majority_with(cx: &Context, members: Vec<NodeId>) -> bool {
-    cx.meta.position().is_ok_and(|it| it.is_majority(members.into_iter().chain([cx.node])))
+    cx.meta
+        .position()
+        .is_ok_and(|position| position.is_majority(members.into_iter().chain([cx.node])))
 }
 
 /// Refuses a message of Raft from a member that this node cannot dial, so that the others elect a leader which they can.
 pub(crate) async fn check_dialable(cx: &Context, peer: &Peer) -> Result<(), Failure> {
-    let missed = cx.pool.peer(peer.node).and_then(|it| it.missed());
+    let missed = cx.pool.peer(peer.node).and_then(|peer| peer.missed());
     // A dial may be under way.
     if missed.is_none_or(|missed| missed <= cx.config.transport.connect_timeout) {
         return Ok(());
@@ -37,7 +39,7 @@ pub(crate) async fn check_dialable(cx: &Context, peer: &Peer) -> Result<(), Fail
     linked.retain(|node| cx.is_up(*node) && cx.links.incoming_for(*node).is_some());
     // An earlier version cannot send its messages through the member that reaches it.
     let is_needed =
-        peer.minor < Relay::MINOR && linked.iter().any(|it| cx.links.reaches(*it, peer.node));
+        peer.minor < Relay::MINOR && linked.iter().any(|relay| cx.links.reaches(*relay, peer.node));
     if is_needed || !is_majority_with(cx, linked) {
         return Ok(());
     }

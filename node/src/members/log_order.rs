@@ -36,15 +36,19 @@ impl Report {
         all: impl IntoIterator<Item = &'r Self>,
     ) -> (u64, Option<NodeId>, u64) {
         let mut same_term =
-            all.into_iter().filter(|it| it.failure.is_none() && it.term == self.term);
-        (self.term, self.author.filter(|_| same_term.all(|it| it.author.is_some())), self.last)
+            all.into_iter().filter(|report| report.failure.is_none() && report.term == self.term);
+        (
+            self.term,
+            self.author.filter(|_| same_term.all(|report| report.author.is_some())),
+            self.last,
+        )
     }
 }
 
 /// The payload of `Recovery`. The authors follow the standings, where earlier releases do not look.
 pub(super) fn encode(reports: &[Report]) -> postcard::Result<Vec<u8>> {
     let (standings, authors): (Vec<&Standing>, Vec<Option<NodeId>>) =
-        reports.iter().map(|it| (&it.standing, it.author)).unzip();
+        reports.iter().map(|report| (&report.standing, report.author)).unzip();
     postcard::to_stdvec(&(standings, authors))
 }
 
@@ -52,7 +56,8 @@ pub(super) fn encode(reports: &[Report]) -> postcard::Result<Vec<u8>> {
 pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<Report> {
     let (standings, rest): (Vec<Standing>, _) = postcard::take_from_bytes(payload).ok()?;
     let authors: Vec<Option<NodeId>> = postcard::from_bytes(rest).unwrap_or_default();
-    let (at, standing) = standings.into_iter().enumerate().find(|(_, it)| it.node == node)?;
+    let (at, standing) =
+        standings.into_iter().enumerate().find(|(_, standing)| standing.node == node)?;
     Some(Report { standing, author: authors.get(at).copied().flatten() })
 }
 

@@ -94,7 +94,8 @@ impl Membership {
     /// Waits until this node, which was removed, has brought its revocations. It never starts again once it has left.
     pub(crate) async fn bring_revocations_before_leaving(&self) {
         let map = Arc::clone(&self.cx.routing.current().map);
-        self.note_refused_join(&Vec::from_iter(map.active_nodes().map(|it| it.addr.clone())));
+        let addresses: Vec<_> = map.active_nodes().map(|node| node.addr.clone()).collect();
+        self.note_refused_join(&addresses);
         let mut stage = self.lost_revocations.stage.subscribe();
         // The sender lives as long as `self`.
         let _ = stage.wait_for(|stage| matches!(stage, Stage::Brought(_))).await;
@@ -107,7 +108,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
     let unsettled = membership.data.run(|data| {
         Ok(directories(data)
             .into_iter()
-            .filter(|it| !it.join(SETTLED).exists())
+            .filter(|directory| !directory.join(SETTLED).exists())
             .collect::<Vec<_>>())
     });
     // This work fails only if the runtime is ending.
@@ -119,9 +120,9 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         }
     }
     loop {
-        let doubts = membership
-            .data
-            .run(|data| Ok(directories(data).iter().find_map(|it| doubts_in(&it.join(UNDECIDED)))));
+        let doubts = membership.data.run(|data| {
+            Ok(directories(data).iter().find_map(|directory| doubts_in(&directory.join(UNDECIDED))))
+        });
         let Ok(doubts) = doubts.await else { return };
         let is_over = doubts.is_none();
         stage.send_replace(Stage::Brought(doubts));
@@ -135,7 +136,8 @@ pub(crate) async fn run(membership: Arc<Membership>) {
 /// The directories of old metadata, in order.
 fn directories(data: &DataDir) -> Vec<PathBuf> {
     let entries = fs::read_dir(data.join(FORMER)).into_iter().flatten().flatten();
-    let mut directories = Vec::from_iter(entries.map(|it| it.path()).filter(|it| it.is_dir()));
+    let mut directories: Vec<_> =
+        entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
     directories.cold_sort();
     directories
 }
@@ -219,12 +221,15 @@ async fn revoke_certificates(
 ) -> Result<Vec<String>, String> {
     let cx = &membership.cx;
     let mut doubts = Vec::new();
-    let known = former.definitions.iter().filter_map(|it| Some((it.key(), it.as_certificate()?)));
-    for (key, revoked) in known.filter(|(_, it)| it.is_revoked) {
+    let known = former
+        .definitions
+        .iter()
+        .filter_map(|definition| Some((definition.key(), definition.as_certificate()?)));
+    for (key, revoked) in known.filter(|(_, certificate)| certificate.is_revoked) {
         let map = cx.meta.map();
         let serial = Serial::new(&revoked.serial);
         let now = map.definition(&key).and_then(Definition::as_certificate);
-        if now.is_some_and(|it| it.is_revoked)
+        if now.is_some_and(|certificate| certificate.is_revoked)
             || cx.pool.dialer().credentials().is_authority(&serial)
         {
             continue;
@@ -283,11 +288,13 @@ fn differences(cx: &Context, map: &ClusterMap, former: &Former) -> Vec<String> {
     former.access().iter().for_each(|lost| withdraw(&mut copy, &recovery, lost, &mut tried));
     let is_new = |holder: &Holder| {
         let rights = match holder {
-            Holder::Token(name) => map.tokens.iter().find(|it| it.name == *name).map(AsRef::as_ref),
+            Holder::Token(name) => {
+                map.tokens.iter().find(|token| token.name == *name).map(AsRef::as_ref)
+            }
             Holder::User(name) => map.user(name).map(|user| &user.rights),
             _ => None,
         };
-        gap.is_some() && rights.is_some_and(|it| it.at_ns > recovered_at_ns(cx.cluster))
+        gap.is_some() && rights.is_some_and(|rights| rights.at_ns > recovered_at_ns(cx.cluster))
     };
     let older = tried.holders.iter().filter(|holder| !is_new(holder));
     older.map(|holder| format!("the lost nodes may have revoked the access of {holder}")).collect()

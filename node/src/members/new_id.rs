@@ -120,7 +120,9 @@ pub(crate) async fn take_back(membership: &Membership) -> Result<Option<NodeId>,
     let zone = membership.cx.config.zone.clone().or_else(|| holder.zone.clone());
     let request = Join { addr, zone, instance, forwarded_for: None, deadline_ms: COMMAND_MS };
     let mut why = "no other member answers".to_owned();
-    for connection in membership.cx.pool.up().iter().filter(|it| it.node() != membership.cx.node) {
+    for connection in
+        membership.cx.pool.up().iter().filter(|connection| connection.node() != membership.cx.node)
+    {
         let deadline = Instant::now() + Duration::from_millis(COMMAND_MS.into());
         match connection.request(&request, Bytes::new(), deadline).await {
             Ok((joined, _)) => return Ok(Some(joined.node)),

@@ -81,7 +81,7 @@ impl Membership {
         let map = self.cx.meta.map();
         // The map bounds the work. A member that this node does not know yet counts as joining anyway.
         let mut attempts = Vec::new();
-        for node in map.active_nodes().map(|node| node.id).filter(|it| request.to.contains(it)) {
+        for node in map.active_nodes().map(|node| node.id).filter(|id| request.to.contains(id)) {
             if node != self.cx.node {
                 attempts.push(attempt(node, Arc::clone(&own), false, deadline));
             }
@@ -122,11 +122,12 @@ impl Membership {
         let pool = Pool::new(Arc::new(dialer.map_err(|why| failed(why.to_string()))?));
         let name = Some(peer.identity.name());
         let dialled = pool.dialer().dial_named(&request.addr, NodeId(0), name).await;
-        let unreached = dialled.map(|it| it.close(Close::Done, "")).err().map(|error| {
-            let is_silent = matches!(error, ConnectError::Unreachable { .. });
-            let reason = (!is_silent).then(|| error.to_string());
-            Unreached { node: NodeId(0), by_gateway: false, reason }
-        });
+        let unreached =
+            dialled.map(|connection| connection.close(Close::Done, "")).err().map(|error| {
+                let is_silent = matches!(error, ConnectError::Unreachable { .. });
+                let reason = (!is_silent).then(|| error.to_string());
+                Unreached { node: NodeId(0), by_gateway: false, reason }
+            });
         pool.shutdown_endpoint().await;
         Ok(DialledBack { unreached })
     }
@@ -134,7 +135,7 @@ impl Membership {
     /// Reports members that the gateway of this node has found much slower than the others.
     pub(crate) fn slow_node_notice(&self) -> Option<Notice> {
         let names: Vec<_> =
-            self.gateway.slow_nodes().into_iter().map(|it| self.cx.name_of(it)).collect();
+            self.gateway.slow_nodes().into_iter().map(|node| self.cx.name_of(node)).collect();
         (!names.is_empty()).then(|| {
             let detail = format!(
                 "the gateway of this node finds {} much slower than the other nodes, and asks there last: check the link and \
@@ -154,7 +155,8 @@ impl Membership {
             is_long(self.cx.links.incoming_for(node.id))
                 && is_long(peers(node.id).and_then(|peer| peer.missed()))
         });
-        let places = Vec::from_iter(unreached.map(|it| format!("{} at {}", it.name, it.addr)));
+        let places: Vec<_> =
+            unreached.map(|node| format!("{} at {}", node.name, node.addr)).collect();
         let detail = format!(
             "the gateway of this node cannot reach members that are running: {}; check each address, and let its UDP port \
              in on that host, from every source port",

@@ -84,7 +84,9 @@ impl Membership {
         addresses.extend(
             map.nodes.iter().map(|node| &node.addr).chain(self.second_cluster.addresses()).cloned(),
         );
-        addresses.extend(self.cx.pool.up().iter().map(|it| it.remote_addr().to_string()));
+        addresses.extend(
+            self.cx.pool.up().iter().map(|connection| connection.remote_addr().to_string()),
+        );
         let dialer = self.cx.pool.dialer();
         addresses.remove(&dialer.introduction().addr);
         let dialled_by = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
@@ -241,11 +243,14 @@ fn name(map: &ClusterMap, node: NodeId) -> String {
 
 /// Returns the reason for a refusal if a node outside this node's map has a leader or newer metadata.
 fn outdone(members: &[Report], strangers: &[(String, Report)]) -> Option<String> {
-    let end = |it: &Report| it.rank(members.iter().chain(strangers.iter().map(|(_, it)| it)));
+    let end = |report: &Report| {
+        report.rank(members.iter().chain(strangers.iter().map(|(_, report)| report)))
+    };
     let newest = members.iter().map(end).max();
-    let (who, it) =
-        strangers.iter().find(|(_, it)| it.leader.is_some() || Some(end(it)) > newest)?;
-    let has = if it.leader.is_some() { "a working majority" } else { "newer metadata" };
+    let (who, stranger) = strangers
+        .iter()
+        .find(|(_, report)| report.leader.is_some() || Some(end(report)) > newest)?;
+    let has = if stranger.leader.is_some() { "a working majority" } else { "newer metadata" };
     Some(format!(
         "{who} has {has}, and the node that was asked does not know it as a member, so its data directory is an \
          old copy: see 'quorate status' with --connect and that address"
@@ -259,13 +264,16 @@ fn judge(standings: &[Report], map: &ClusterMap) -> (NodeId, Option<String>) {
         names.join(", ")
     };
     let said = standings.iter().filter(|standing| standing.failure.is_none());
-    let newest =
-        said.clone().max_by_key(|it| (it.rank(standings), it.applied, u64::MAX - it.node.0));
+    let newest = said
+        .clone()
+        .max_by_key(|report| (report.rank(standings), report.applied, u64::MAX - report.node.0));
     let Some(newest) = newest else {
         return (NodeId(0), Some("no member says how far its metadata is".to_owned()));
     };
     let refuse = |why: String| (newest.node, Some(why));
-    if let Some((node, leader)) = said.clone().find_map(|it| Some((it.node, it.leader?))) {
+    if let Some((node, leader)) =
+        said.clone().find_map(|report| Some((report.node, report.leader?)))
+    {
         return refuse(format!(
             "nothing is lost: {} leads, as {} says",
             name(map, leader),
@@ -273,8 +281,10 @@ fn judge(standings: &[Report], map: &ClusterMap) -> (NodeId, Option<String>) {
         ));
     }
     let alive: BTreeSet<NodeId> =
-        standings.iter().filter(|it| it.alive).map(|standing| standing.node).collect();
-    if let Some(mute) = standings.iter().find(|it| it.alive && it.failure.is_some()) {
+        standings.iter().filter(|standing| standing.alive).map(|standing| standing.node).collect();
+    if let Some(mute) =
+        standings.iter().find(|standing| standing.alive && standing.failure.is_some())
+    {
         let why = mute.failure.as_deref().unwrap_or_default();
         return refuse(format!("{} is up, but {why}", name(map, mute.node)));
     }

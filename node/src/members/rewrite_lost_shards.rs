@@ -179,16 +179,20 @@ async fn delete_again(membership: &Membership) -> Result<(), WriterError> {
     }
     let cx = &membership.cx;
     cx.meta.watch().wait_for(|map| map.index.0 > 0).await.map(drop)?;
-    let (mut former, gaps) = (former_maps(membership).await?, cx.meta.gaps());
+    let mut former = former_maps(membership).await?;
+    let gaps = cx.meta.gaps();
     former.retain(|map| gaps.iter().any(|gap| gap.cluster == map.cluster));
-    let (map, sets) = (cx.meta.map(), former.iter().flat_map(|map| &map.deletions));
+    let map = cx.meta.map();
+    let sets = former.iter().flat_map(|former_map| &former_map.deletions);
     let missing: Vec<&Deletion> =
-        sets.flat_map(|set| set.iter()).filter(|it| is_missing(&map, it)).collect();
+        sets.flat_map(|set| set.iter()).filter(|deletion| is_missing(&map, deletion)).collect();
     for deletion in missing {
         let request = DeletionRequest { drops: false, ..deletion.request.clone() };
         let change = Change::Delete { request, version: deletion.version };
-        let outcome =
-            proposals::propose(cx, change, PROPOSE_MS).await.map_err(|it| it.detail)?.outcome;
+        let outcome = proposals::propose(cx, change, PROPOSE_MS)
+            .await
+            .map_err(|failure| failure.detail)?
+            .outcome;
         tracing::info!(?outcome, "a deletion that only lost nodes knew was proposed again");
     }
     Ok(())

@@ -153,7 +153,8 @@ impl Freshness {
     /// Reads the file. The extents of another cluster's members are dropped.
     pub(crate) fn open(
         data: &DataDir,
-        (cluster, node): (ClusterId, NodeId),
+        cluster: ClusterId,
+        node: NodeId,
         remembered: Option<&ClusterFile>,
         opened: Sequence,
     ) -> Self {
@@ -217,7 +218,7 @@ impl Freshness {
 
     /// Records a member's opinion. Only its first answer is from before this start. That holds for its name too, because a
     /// member that gets a new id keeps its directory, with all that this node has reported to the old id.
-    fn record(&self, (member, name): (NodeId, &str), said: &Contacted) {
+    fn record(&self, member: NodeId, name: &str, said: &Contacted) {
         let first = *self.first_known.locked().entry(name.to_owned()).or_insert(said.known);
         let earlier =
             |(first, known): (Extent, _)| if first.covers(&known) { known } else { first };
@@ -295,7 +296,11 @@ impl Membership {
             return MetaIndex(0);
         }
         let opinions = self.freshness.opinions.borrow();
-        opinions.values().filter_map(|it| Some(it.known?.meta_index)).max().unwrap_or_default()
+        opinions
+            .values()
+            .filter_map(|opinion| Some(opinion.known?.meta_index))
+            .max()
+            .unwrap_or_default()
     }
 
     /// The extent to report to a member. Writes since the start count only after the member has given its opinion.
@@ -305,8 +310,8 @@ impl Membership {
     }
 
     /// Judges the directory by the answer of a member with this id and name.
-    pub(crate) fn record_opinion(&self, member: (NodeId, &str), said: &Contacted) {
-        self.freshness.record(member, said);
+    pub(crate) fn record_opinion(&self, member: NodeId, name: &str, said: &Contacted) {
+        self.freshness.record(member, name, said);
         self.judge_freshness();
     }
 
@@ -529,7 +534,8 @@ mod tests {
                 let known = known.map(extent);
                 let next_shard = ShardId(1);
                 freshness.record(
-                    (NodeId(id), "n4"),
+                    NodeId(id),
+                    "n4",
                     &Contacted { known, next_shard, places: Vec::new() },
                 );
             }

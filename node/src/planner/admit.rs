@@ -45,9 +45,10 @@ impl Plan<'_> {
     /// The moves that may begin now. The caller must fence the owners of those that count at once.
     pub(crate) fn next_moves(&self) -> Vec<NewMove> {
         let mut slots = Slots::default();
-        let advancing = self.running.iter().filter(|it| self.absentee(it).is_none());
+        let advancing = self.running.iter().filter(|running| self.absentee(running).is_none());
         advancing.for_each(|running| slots.take(running));
-        let mut moving: BTreeSet<ShardId> = self.map.moves.iter().map(|it| it.shard).collect();
+        let mut moving: BTreeSet<ShardId> =
+            self.map.moves.iter().map(|running| running.shard).collect();
         let mut next = Vec::new();
         for planned in &self.planned {
             let Planned { place, from, to, reason, .. } = *planned;
@@ -99,7 +100,8 @@ impl Plan<'_> {
     pub(super) fn absentee(&self, planned: &Planned<'_>) -> Option<NodeId> {
         let shard = planned.place.shard;
         let is_silent = |node: &NodeId| !self.loads.contains_key(node);
-        let heard: Vec<NodeId> = shard.owners.iter().copied().filter(|it| !is_silent(it)).collect();
+        let heard: Vec<NodeId> =
+            shard.owners.iter().copied().filter(|owner| !is_silent(owner)).collect();
         let are_enough =
             planned.reason == MoveReason::LostCopy && self.map.is_enough(shard, &heard);
         let owners = shard.owners.iter().copied().filter(|_| !are_enough);
@@ -107,7 +109,11 @@ impl Plan<'_> {
     }
 
     pub(super) fn progress(&self) -> Progress<'_> {
-        self.loads.values().flat_map(|load| &load.moves).map(|it| (it.shard, it)).collect()
+        self.loads
+            .values()
+            .flat_map(|load| &load.moves)
+            .map(|progress| (progress.shard, progress))
+            .collect()
     }
 
     /// The moves that are better cancelled if they stay as they are. Another node may do better than a new owner that is
@@ -150,6 +156,6 @@ pub(crate) fn unwanted_moves(map: &ClusterMap) -> Vec<ShardId> {
 
 /// The drained nodes that are to leave, and that no shard needs any more.
 pub(crate) fn emptied_nodes(map: &ClusterMap) -> impl Iterator<Item = NodeId> {
-    let leaving = map.wishes.draining.iter().filter(|it| it.leave).map(|it| it.node);
+    let leaving = map.wishes.draining.iter().filter(|drain| drain.leave).map(|drain| drain.node);
     leaving.filter(|node| !map.shards().any(|place| map.holds(place.shard, *node)))
 }

@@ -18,7 +18,8 @@ pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstac
     let mut due: Vec<(usize, usize)> = Vec::new();
     let mut obstacles: BTreeMap<Obstacle, Vec<ShardId>> = BTreeMap::new();
     for (at, planned) in layout.shards.iter().enumerate() {
-        let drained = planned.owners.iter().map(|it| &layout.hosts[*it]).find(|it| it.is_draining);
+        let drained =
+            planned.owners.iter().map(|owner| &layout.hosts[*owner]).find(|host| host.is_draining);
         if let Some(host) = drained.filter(|_| is_uploading(&planned.place)) {
             let obstacle = Obstacle::Uploading(host.node.id);
             obstacles.entry(obstacle).or_default().push(planned.place.shard.id);
@@ -26,7 +27,9 @@ pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstac
         let is_drained = drained.is_some();
         let wanted = wanted(map, &planned.place);
         due.extend(
-            wanted.filter(|it| is_drained || *it != planned.owners.len()).map(|it| (at, it)),
+            wanted
+                .filter(|copies| is_drained || *copies != planned.owners.len())
+                .map(|copies| (at, copies)),
         );
     }
     // The shards with the fewest copies are in most danger, and the newest are written and read most.

@@ -103,7 +103,7 @@ impl<'m> Layout<'m> {
     fn complete_running(&mut self, map: &ClusterMap, loads: &Loads) {
         let progress = loads.values().flat_map(|load| &load.moves);
         let copied: BTreeMap<ShardId, u64> =
-            progress.map(|it| (it.shard, it.copied_bytes)).collect();
+            progress.map(|progress| (progress.shard, progress.copied_bytes)).collect();
         for at in 0..self.shards.len() {
             let PlannedShard { place, bytes, .. } = self.shards[at];
             let Some(running) = map.move_of(place.shard.id) else { continue };

@@ -61,7 +61,7 @@ impl Plan<'_> {
 
     /// What holds up a rebalance, or a node that is empty and is to leave.
     fn obstacles_without_shards(&self) -> Vec<Obstacle> {
-        let votes = |node| self.map.node(node).is_some_and(|it| it.state == NodeState::Active);
+        let votes = |node| self.map.node(node).is_some_and(|node| node.state == NodeState::Active);
         let mut obstacles = Vec::new();
         let mut is_leaving = false;
         for node in admit::emptied_nodes(self.map) {
@@ -105,8 +105,8 @@ impl Plan<'_> {
             format!("keep fewer copies of the whole policy with 'quorate rp alter {arguments}'")
         };
         let more_room = || {
-            let others =
-                takers().filter(|it| first.is_none_or(|at| !at.shard.owners.contains(&it.id)));
+            let others = takers()
+                .filter(|taker| first.is_none_or(|at| !at.shard.owners.contains(&taker.id)));
             let others: Vec<&str> = others.map(|node| node.name.as_str()).take(NAMED).collect();
             format!("add a node, or free some space on {}", others.join(" or "))
         };

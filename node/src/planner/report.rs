@@ -24,20 +24,30 @@ impl Plan<'_> {
         let running = self.running.iter().map(|running| self.describe_running(running, &progress));
         let running: Vec<PlannedMove> = running.collect();
         let mut incoming: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let left = running.iter().map(|it| (it.to, it.bytes - it.copied_bytes));
-        for (to, bytes) in left.chain(self.planned.iter().map(|it| (it.to, it.bytes))) {
+        let left = running.iter().map(|running| (running.to, running.bytes - running.copied_bytes));
+        for (to, bytes) in
+            left.chain(self.planned.iter().map(|planned| (planned.to, planned.bytes)))
+        {
             to.into_iter().for_each(|to| *incoming.entry(to).or_default() += bytes);
         }
         let rate_of = |load: &Load| {
-            let measured = load.moves.iter().filter(|it| it.copied_bytes >= MEASURED_BYTES);
-            let fastest = measured.clone().map(|it| it.bytes_per_second).max().unwrap_or(0);
+            let measured =
+                load.moves.iter().filter(|progress| progress.copied_bytes >= MEASURED_BYTES);
+            let fastest =
+                measured.clone().map(|progress| progress.bytes_per_second).max().unwrap_or(0);
             // A move that has stopped copying still reports its rate, but others have its bandwidth by now.
-            let copying = measured
-                .filter(|it| it.waits_for.is_none() && self.map.filling(it.shard).is_some());
-            copying.map(|it| it.bytes_per_second).fold(0, u64::saturating_add).max(fastest)
+            let copying = measured.filter(|progress| {
+                progress.waits_for.is_none() && self.map.filling(progress.shard).is_some()
+            });
+            copying
+                .map(|progress| progress.bytes_per_second)
+                .fold(0, u64::saturating_add)
+                .max(fastest)
         };
         let rate = self.loads.values().map(rate_of).max().filter(|rate| *rate > 0);
-        let wait = |it: &Planned<'_>| self.delay(it).or_else(|| self.hold_up(it, &progress));
+        let wait = |planned: &Planned<'_>| {
+            self.delay(planned).or_else(|| self.hold_up(planned, &progress))
+        };
         let planned = self.planned.iter().map(|planned| describe(planned, wait(planned)));
         MovePlan {
             draining: self.map.wishes.draining.clone(),
@@ -49,7 +59,7 @@ impl Plan<'_> {
             seconds: incoming
                 .values()
                 .max()
-                .map_or(0, |it| it.div_ceil(rate.unwrap_or(ASSUMED_RATE))),
+                .map_or(0, |bytes| bytes.div_ceil(rate.unwrap_or(ASSUMED_RATE))),
             nodes: self.nodes.clone(),
             obstacles: self.obstacle_lines(),
         }

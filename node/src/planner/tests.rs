@@ -32,7 +32,8 @@ impl World {
         let map = ClusterMap::default();
         let mut world = Self { map, sizes: Vec::new(), disks: BTreeMap::new(), silent: Vec::new() };
         world.grow(zones);
-        let nodes: Vec<_> = world.map.nodes.iter().map(|it| (it.id, it.zone.as_deref())).collect();
+        let nodes: Vec<_> =
+            world.map.nodes.iter().map(|node| (node.id, node.zone.as_deref())).collect();
         let mut shard = |owners| {
             let id = world.sizes.len() as u64;
             world.sizes.push(GIB + id.wrapping_mul(0x9e37_79b9_7f4a_7c15) % (7 * GIB));
@@ -81,7 +82,8 @@ impl World {
     }
 
     fn remove(&mut self, node: u64) {
-        self.map.nodes.iter_mut().find(|it| it.id.0 == node).unwrap().state = NodeState::Removed;
+        self.map.nodes.iter_mut().find(|member| member.id.0 == node).unwrap().state =
+            NodeState::Removed;
         self.change_shards(|shard| shard.owners.retain(|owner| owner.0 != node));
     }
 
@@ -103,7 +105,8 @@ impl World {
     fn loads(&self) -> Loads {
         let load = |node: NodeId| {
             let owned = self.map.shards().filter(|place| place.shard.owners.contains(&node));
-            let shards: Vec<_> = owned.map(|it| (it.shard.id, self.size(it.shard.id))).collect();
+            let shards: Vec<_> =
+                owned.map(|place| (place.shard.id, self.size(place.shard.id))).collect();
             let used: u64 = shards.iter().map(|(_, bytes)| bytes).sum();
             let free_bytes = self.disks.get(&node).map(|disk| disk.checked_sub(used).unwrap());
             (node, Load { free_bytes, reserved_bytes: GIB, shards, moves: Vec::new() })
@@ -198,8 +201,10 @@ fn a_rebalance_ends_although_the_shards_keep_growing() {
     let mut foreseen = None;
     for round in 0..200 {
         // Before each plan, the shards of another node grow by a twentieth.
-        let grown = world.map.shards().filter(|it| it.shard.owners == [NodeId(1 + round % 5)]);
-        for shard in Vec::from_iter(grown.map(|place| place.shard.id.0)) {
+        let grown =
+            world.map.shards().filter(|place| place.shard.owners == [NodeId(1 + round % 5)]);
+        let grown: Vec<_> = grown.map(|place| place.shard.id.0).collect();
+        for shard in grown {
             let size = &mut world.sizes[usize::try_from(shard).unwrap()];
             *size += *size / 20;
         }

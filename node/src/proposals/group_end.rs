@@ -22,14 +22,14 @@ pub(crate) fn needed_to_end(
     silent: &[NodeId],
 ) -> Option<NodeId> {
     let mut owners = group.shards.iter().flat_map(|shard| &shard.owners);
-    if !owners.any(|it| map.is_nearly_full(*it)) || !cx.meta.all_speak(map, STRAYS_MINOR) {
+    if !owners.any(|owner| map.is_nearly_full(*owner)) || !cx.meta.all_speak(map, STRAYS_MINOR) {
         return silent.iter().copied().min();
     }
     let needed = |shard: &Shard| {
         let (mute, heard): (Vec<NodeId>, Vec<NodeId>) =
             shard.owners.iter().partition(|owner| silent.contains(owner));
         // A node that has just left the shard may stand in for an owner, so it counts as one here.
-        let former = silent.iter().copied().find(|it| map.releasing(shard.id) == Some(*it));
+        let former = silent.iter().copied().find(|node| map.releasing(shard.id) == Some(*node));
         mute.first().copied().or(former).filter(|_| !map.is_enough(shard, &heard))
     };
     group.shards.iter().find_map(needed)

@@ -43,7 +43,7 @@ pub(crate) fn weight(config: &NodeConfig, bytes: u64, series: u64) -> u64 {
 pub(crate) fn lead(cx: &Context) -> Lead {
     let term = cx.meta.leads()?;
     let map = cx.meta.map();
-    Some((term, map.active_nodes().map(|it| it.id).filter(|it| cx.is_up(*it)).collect()))
+    Some((term, map.active_nodes().map(|node| node.id).filter(|id| cx.is_up(*id)).collect()))
 }
 
 /// Has the sizes collected if a start or an election has left them unknown.
@@ -52,7 +52,7 @@ async fn learn_sizes(cx: &Context, deadline: Instant) {
     if *collected.borrow() != lead(cx) {
         cx.reported.wanted.notify_one();
         let patience = PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
-        let _ = timeout(patience, collected.wait_for(|it| *it == lead(cx))).await;
+        let _ = timeout(patience, collected.wait_for(|collected| *collected == lead(cx))).await;
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
         let reported = Reported::default();
         reported.replace(weights);
         let grown = grown(&policy, 100 * week, now * week, &reported, LIMIT);
-        grown.map(|it| (it.weeks_before, it.weeks_after))
+        grown.map(|growth| (growth.weeks_before, growth.weeks_after))
     }
 
     #[test]

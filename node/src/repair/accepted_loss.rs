@@ -9,7 +9,7 @@ use crate::context::Context;
 
 /// Records the loss, unless the cluster has no query whose results it could spoil.
 pub(super) async fn record(cx: &Context, place: &ShardPlace<'_>) -> Result<(), Failure> {
-    if !cx.meta.map().definitions.iter().any(|it| it.as_query().is_some()) {
+    if !cx.meta.map().definitions.iter().any(|definition| definition.as_query().is_some()) {
         return Ok(());
     }
     propose(cx, Deletion::record_loss(place, cx.env.next_u128())).await.map(drop)

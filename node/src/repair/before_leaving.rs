@@ -63,7 +63,7 @@ impl Repairs {
         deadline: Instant,
     ) -> Result<(), (Code, String)> {
         let mut progress = self.begin_spread(node);
-        let _ = timeout_at(deadline, progress.wait_for(|it| it.end.is_some())).await;
+        let _ = timeout_at(deadline, progress.wait_for(|progress| progress.end.is_some())).await;
         let Progress { shards_done, shards, waits_for, end } = progress.borrow().clone();
         let Some((_, result)) = end else {
             let name = self.cx.name_of(node);
@@ -80,14 +80,15 @@ impl Repairs {
     /// Begins the work, unless it is running or has a recent result.
     fn begin_spread(self: &Arc<Self>, node: NodeId) -> watch::Receiver<Progress> {
         let mut spreads = self.spreads.0.locked();
-        spreads
-            .retain(|_, it| it.borrow().end.as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE));
+        spreads.retain(|_, progress| {
+            progress.borrow().end.as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE)
+        });
         let begin = || {
             let (progress, seen) = watch::channel(Progress::default());
             let repairs = Arc::clone(self);
             self.cx.spawn(async move {
                 let result = repairs.spread_all(node, &progress).await;
-                progress.send_modify(|it| it.end = Some((Instant::now(), result)));
+                progress.send_modify(|progress| progress.end = Some((Instant::now(), result)));
             });
             seen
         };
@@ -100,13 +101,14 @@ impl Repairs {
         progress: &watch::Sender<Progress>,
     ) -> Result<(), String> {
         let map = self.cx.meta.map();
-        let own = map.shards().map(|place| place.shard).filter(|it| it.owners.contains(&node));
+        let own =
+            map.shards().map(|place| place.shard).filter(|shard| shard.owners.contains(&node));
         let shards: Vec<_> = own.collect();
         // The metadata refuses an only owner, with a better message.
         if shards.is_empty() || map.sole_shards(node).count() > 0 || !self.is_running(node).await {
             return Ok(());
         }
-        progress.send_modify(|it| it.shards = shards.len());
+        progress.send_modify(|progress| progress.shards = shards.len());
         let mut up = Vec::new();
         for other in map.active_nodes().filter(|other| other.id != node) {
             if self.is_running(other.id).await {
@@ -115,7 +117,7 @@ impl Repairs {
         }
         for shard in shards {
             let others: Vec<NodeId> =
-                shard.owners.iter().copied().filter(|it| up.contains(it)).collect();
+                shard.owners.iter().copied().filter(|owner| up.contains(owner)).collect();
             let spread = async {
                 let sound = self.sound_copies(shard.id, &others, progress).await?;
                 self.spread_shard(shard.id, node, &sound).await
@@ -129,7 +131,7 @@ impl Repairs {
                     shell::arguments(&[&name], "--yes")
                 )
             })?;
-            progress.send_modify(|it| it.shards_done += 1);
+            progress.send_modify(|progress| progress.shards_done += 1);
         }
         Ok(())
     }
@@ -142,8 +144,8 @@ impl Repairs {
         progress: &watch::Sender<Progress>,
     ) -> Result<Vec<NodeId>, String> {
         let checks = others.iter().map(|owner| self.await_sound(shard, *owner, progress));
-        let results = join_all(Vec::from_iter(checks)).await;
-        progress.send_modify(|it| it.waits_for = None);
+        let results = join_all(checks.collect::<Vec<_>>()).await;
+        progress.send_modify(|progress| progress.waits_for = None);
         let mut sound = Vec::new();
         let mut unread = None;
         for (owner, result) in others.iter().zip(results) {
@@ -169,8 +171,8 @@ impl Repairs {
             Err(damage @ Unsound::Damaged(_)) => damage,
             other => return other,
         };
-        progress.send_modify(|it| {
-            it.waits_for = Some(format!("shard {shard} waits, because {damage}"))
+        progress.send_modify(|progress| {
+            progress.waits_for = Some(format!("shard {shard} waits, because {damage}"))
         });
         let began = Instant::now();
         let mut pause = RETRY_PAUSE;

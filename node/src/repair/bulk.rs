@@ -43,7 +43,7 @@ pub(super) async fn fetch(
     let Some(first) = sources.first().filter(|_| from < to) else { return Ok(Vec::new()) };
 
     let grid = Grid::over_times(Region { from, to, slice: Slice::ALL });
-    let request = digests(first, grid.region, (grid.bucket, grid.parts), Version(u64::MAX));
+    let request = digests(first, grid.region, grid.bucket, grid.parts, Version(u64::MAX));
     let digest_here =
         || async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
     let theirs = try_join_all(sources.iter().map(|source| ask(source, request)));
@@ -119,7 +119,7 @@ mod tests {
             let ranges = differing(&grid, &copies);
             prop_assert!(ranges.len() <= RANGES);
             for at in changes.keys() {
-                let covers = |it: &Range<i64>| it.start <= start(*at) && start(at + 1) <= it.end;
+                let covers = |range: &Range<i64>| range.start <= start(*at) && start(at + 1) <= range.end;
                 prop_assert!(ranges.iter().any(covers), "{} in {:?}", at, ranges);
             }
             let length: i64 = ranges.iter().map(|range| range.end - range.start).sum();

@@ -162,7 +162,7 @@ impl Source<'_> {
 
     /// Ingests the rows whose versions are credible. Returns the number of the others.
     async fn make_live(&self, rows: Vec<SeriesRows>) -> Result<u64, AgreeError> {
-        let highest = rows.iter().flat_map(|it| &it.rows.versions).copied().max();
+        let highest = rows.iter().flat_map(|series| &series.rows.versions).copied().max();
         self.repairs.cx.learn_floor_for(highest.unwrap_or_default()).await;
         let (rows, early) = credible(rows, self.repairs.cx.highest_credible());
         self.progress.send_modify(|so_far| so_far.early += early);

@@ -116,7 +116,8 @@ impl HintLimit {
 
     /// The limit of a member that has not named one: that of this node, if an operator has lowered it.
     fn assumed_limit(&self) -> Option<u64> {
-        Some(self.own_limit()).filter(|it| (1..DrainConfig::default().rate_limit).contains(it))
+        Some(self.own_limit())
+            .filter(|limit| (1..DrainConfig::default().rate_limit).contains(limit))
     }
 
     /// Takes note of a member's answer. An earlier version gives only the number of its hints.
@@ -128,7 +129,7 @@ impl HintLimit {
         let node = connection.node();
         let own_limit = self.own_limit();
         let mut state = self.state.locked();
-        let before = state.reports.get(&node).filter(|it| it.limited.is_some() && !is_long);
+        let before = state.reports.get(&node).filter(|report| report.limited.is_some() && !is_long);
         let short_since = before.map(|before| before.short_since.unwrap_or_else(Instant::now));
         let is_ending = short_since.is_some_and(|since| since.elapsed() < LAST_HINTS);
         let connection = connection.stable_id();
@@ -145,7 +146,8 @@ impl HintLimit {
 
     /// Lifts the limit of a shard for a moment, because a read cannot do without this replica.
     pub(crate) fn lift(&self, shard: ShardId) {
-        let (mut state, now) = (self.state.locked(), Instant::now());
+        let mut state = self.state.locked();
+        let now = Instant::now();
         state.needed.retain(|_, until| *until > now);
         state.needed.insert(shard, now + NEEDED_FOR);
     }
@@ -166,12 +168,13 @@ impl HintLimit {
 
     fn demand_on_repairs(&self, shard: ShardId) -> Option<Demand> {
         let is_needed =
-            self.state.locked().needed.get(&shard).is_some_and(|it| *it > Instant::now());
+            self.state.locked().needed.get(&shard).is_some_and(|until| *until > Instant::now());
         self.demand(shard).filter(|_| !is_needed)
     }
 
     fn demand(&self, shard: ShardId) -> Option<Demand> {
-        let (snapshot, state) = (self.cx.routing.current(), self.state.locked());
+        let snapshot = self.cx.routing.current();
+        let state = self.state.locked();
         let others = snapshot.map.active_nodes().filter(|node| node.id != self.cx.node);
         others.filter_map(|node| self.demand_of(node.id, state.reports.get(&node.id), shard)).min()
     }
@@ -237,7 +240,8 @@ impl HintLimit {
         if pacing == Pacing::Limited
             && let Some(Demand::Rate(rate)) = self.demand_on_repairs(shard)
         {
-            let (mut state, now) = (self.state.locked(), Instant::now());
+            let mut state = self.state.locked();
+            let now = Instant::now();
             let (limiter, used_at) = state.limiter.get_or_insert((RateLimiter::new(POLL), rate));
             if rate > *used_at {
                 limiter.shorten(*used_at as f64 / rate as f64, now);

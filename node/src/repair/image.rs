@@ -108,7 +108,7 @@ impl Repairs {
 /// Compares the digests of whole copies, which finished shards have stored.
 async fn are_equal(any: &Source<'_>, sources: &[Source<'_>]) -> Result<bool, AgreeError> {
     let region = Region { from: i64::MIN, to: i64::MAX, slice: Slice::ALL };
-    let request = digests(any, region, (0, 1), Version(u64::MAX));
+    let request = digests(any, region, 0, 1, Version(u64::MAX));
     let here = any.repairs.replicas.compare_of(request).await.map_err(AgreeError::Here)?;
     for source in sources {
         if ask(source, request).await? != here {

@@ -115,11 +115,12 @@ async fn follow(repairs: &Repairs, index: MetaIndex, losses: u64) {
             }
         }
         let lost = lost(repairs, &snapshot);
-        refilling = lost.iter().copied().filter(|it| snapshot.map.is_lacking(*it, node)).collect();
+        refilling =
+            lost.iter().copied().filter(|shard| snapshot.map.is_lacking(*shard, node)).collect();
         if lost.is_empty() {
             return;
         }
-        for shard in lost.into_iter().filter(|it| !snapshot.map.is_lacking(*it, node)) {
+        for shard in lost.into_iter().filter(|shard| !snapshot.map.is_lacking(*shard, node)) {
             if !repairs.has_unreported_losses() {
                 repairs.has_all_back(shard).await;
             }

@@ -209,7 +209,10 @@ pub(crate) async fn hand_on(repairs: &Repairs) -> bool {
         for peer in repairs.cx.pool.up() {
             let deadline = Instant::now() + MARK_TIMEOUT;
             let answer = peer.request(&request, Bytes::new(), deadline).await;
-            answers.push(answer.map_or_else(|error| Some(error.code()), |(it, _)| it.answer.error));
+            answers.push(
+                answer
+                    .map_or_else(|error| Some(error.code()), |(repaired, _)| repaired.answer.error),
+            );
             if answers.last() == Some(&None) {
                 break;
             }
@@ -246,7 +249,8 @@ async fn settle(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> Outcome 
         return Outcome::Unsettled;
     }
     // A slow owner is not waited for. Its own comparisons bring it what it lacks.
-    let others = up.iter().copied().filter(|it| *it != mark.owner && !repairs.cx.is_sick(*it));
+    let others =
+        up.iter().copied().filter(|node| *node != mark.owner && !repairs.cx.is_sick(*node));
     let mut waits = false;
     for owner in std::iter::once(mark.owner).chain(others) {
         match repair(repairs, owner, mark).await {
@@ -276,7 +280,8 @@ fn is_busy(error: &AgreeError) -> bool {
 /// Whether an owner runs a version that repairs its copy when it is asked to.
 fn can_repair(cx: &Context, owner: NodeId) -> bool {
     let connection = cx.connection(owner);
-    owner == cx.node || connection.is_none_or(|it| it.welcome().minor >= message::Repair::MINOR)
+    owner == cx.node
+        || connection.is_none_or(|connection| connection.welcome().minor >= message::Repair::MINOR)
 }
 
 /// Whether all owners of a marked shard have one digest of the marked times.

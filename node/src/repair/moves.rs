@@ -92,12 +92,13 @@ impl Fills {
 impl Repairs {
     /// How far the moves are that this node drives, or is about to begin as the leader.
     pub(crate) fn move_progress(&self) -> Vec<MoveProgress> {
-        let (snapshot, fills) = (self.cx.routing.current(), self.fills.by_shard.locked());
+        let snapshot = self.cx.routing.current();
+        let fills = self.fills.by_shard.locked();
         let report = |(shard, fill): (&ShardId, &Fill)| {
             snapshot.map.move_of(*shard).filter(|known| known.since_ns == fill.since_ns)?;
             let copied_bytes = fill.progress.borrow().bytes;
-            let took =
-                fill.copied_for + fill.copying_since.map_or(Duration::ZERO, |it| it.elapsed());
+            let took = fill.copied_for
+                + fill.copying_since.map_or(Duration::ZERO, |since| since.elapsed());
             let bytes_per_second = (copied_bytes as f64 / took.as_secs_f64().max(1.0)) as u64;
             let is_current = fill.waits_until.is_none_or(|until| Instant::now() < until);
             let waits_for = fill.waits_for.clone().filter(|_| is_current);
@@ -215,7 +216,9 @@ async fn advance(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
 async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     let snapshot = repairs.cx.routing.current();
     let mut sources = snapshot.shard(known.shard).map_or(Vec::new(), |place| place.owners.clone());
-    sources.retain(|it| repairs.cx.is_up(*it) && !snapshot.map.is_lacking(known.shard, *it));
+    sources.retain(|source| {
+        repairs.cx.is_up(*source) && !snapshot.map.is_lacking(known.shard, *source)
+    });
     // The owner that is replaced goes first, because its share of the reads is going to fall.
     sources.cold_sort_by_key(|owner| Some(*owner) != known.from);
     let mut why = "no owner that has the shard is up".to_owned();
@@ -290,7 +293,7 @@ async fn count(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
         .owners
         .iter()
         .map(|&owner| async move { fence(repairs, owner, index).await.ok().map(|()| owner) });
-    let fences = Vec::from_iter(fences);
+    let fences: Vec<_> = fences.collect();
     let fenced: Vec<NodeId> = join_all(fences).await.into_iter().flatten().collect();
     // If the owners have changed meanwhile, the epoch makes the command do nothing.
     check_owners(repairs, known, |owner| fenced.contains(&owner))?;

@@ -147,7 +147,8 @@ impl Grid {
 /// The spread between the largest and the smallest share that this copy lacks of a region.
 fn unevenness(regions: &[Cell], lacking: impl Fn(&Region) -> u64) -> f64 {
     let shares = regions.iter().map(|(region, values)| lacking(region) as f64 / *values as f64);
-    let (least, most) = shares.fold((1.0, 0.0), |(least, most), it| (it.min(least), it.max(most)));
+    let (least, most) =
+        shares.fold((1.0, 0.0), |(least, most), share| (share.min(least), share.max(most)));
     most - least
 }
 

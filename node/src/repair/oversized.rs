@@ -24,7 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The task, which runs for as long as the node does. Call this before anything adds to the marks.
 pub(crate) fn task(repairs: Arc<Repairs>, data: &DataDir) -> impl Future<Output = ()> + use<> {
     let mut marks = repairs.marks.seen();
-    marks.retain(|it| it.mark.owner == repairs.cx.node && it.mark.reason == MarkReason::Damaged);
+    marks.retain(|stored| {
+        stored.mark.owner == repairs.cx.node && stored.mark.reason == MarkReason::Damaged
+    });
     if has_lost_records(data) {
         marks.clear();
     }
@@ -48,7 +50,7 @@ pub(crate) fn task(repairs: Arc<Repairs>, data: &DataDir) -> impl Future<Output 
 fn has_lost_records(data: &DataDir) -> bool {
     let mut copies = data.join("journal").join("quarantine").read_dir().into_iter().flatten();
     copies.any(|copy| {
-        !copy.is_ok_and(|it| number_of_copy(&it.file_name().to_string_lossy()).is_some())
+        !copy.is_ok_and(|entry| number_of_copy(&entry.file_name().to_string_lossy()).is_some())
     })
 }
 

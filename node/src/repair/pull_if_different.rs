@@ -49,7 +49,7 @@ pub(crate) async fn include(
     task: Task,
 ) -> Result<Option<Task>, Incomplete> {
     let Some((start, end)) =
-        repairs.cx.routing.current().shard(task.shard).map(|it| (it.start, it.end))
+        repairs.cx.routing.current().shard(task.shard).map(|place| (place.start, place.end))
     else {
         return Ok(None);
     };
@@ -59,7 +59,7 @@ pub(crate) async fn include(
     };
     let (progress, seen) = watch::channel(Repaired::default());
     let source = Source::reach(repairs, owner, task.shard, &progress).await?;
-    let request = reconcile::digests(&source, region, (0, 1), task.up_to);
+    let request = reconcile::digests(&source, region, 0, 1, task.up_to);
     let here = async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
     let (here, there) = tokio::try_join!(here, reconcile::ask(&source, request))?;
     if here == there {

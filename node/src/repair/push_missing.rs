@@ -42,14 +42,18 @@ pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
             let snapshot = repairs.cx.routing.current();
             let Some(place) = snapshot.shard(shard) else { continue };
             let mut is_taken = false;
-            for owner in place.owners.iter().filter(|it| !snapshot.map.is_lacking(shard, **it)) {
+            for owner in
+                place.owners.iter().filter(|owner| !snapshot.map.is_lacking(shard, **owner))
+            {
                 // An owner of an earlier version never takes rows in this way, so it is not asked again.
                 is_taken |= matches!(
                     push_missing(repairs, shard, *owner).await,
                     Ok(()) | Err(AgreeError::Old)
                 );
             }
-            left.extend((!is_taken).then_some(shard));
+            if !is_taken {
+                left.push(shard);
+            }
         }
     }
     if let Some(shard) = left.first() {
@@ -67,7 +71,8 @@ pub(super) async fn push_missing(
     shard: ShardId,
     owner: NodeId,
 ) -> Result<(), AgreeError> {
-    let Some((from, to)) = repairs.cx.routing.current().shard(shard).map(|it| (it.start, it.end))
+    let Some((from, to)) =
+        repairs.cx.routing.current().shard(shard).map(|place| (place.start, place.end))
     else {
         return Ok(());
     };
@@ -81,17 +86,17 @@ pub(super) async fn push_missing(
     // The owner's later writes are left out, because they cannot be in this copy.
     let up_to = repairs.shards.highest_version();
     let target = &target;
-    let both = |region, cells| async move {
-        let request = digests(target, region, cells, up_to);
+    let both = |region, bucket, parts| async move {
+        let request = digests(target, region, bucket, parts, up_to);
         let here = async { repairs.replicas.compare_copy(request).await.map_err(AgreeError::Here) };
         tokio::try_join!(here, ask(target, request))
     };
     // Finished shards have stored the digest of everything.
-    let (here, there) = both(Region { from, to, ..region }, (0, 1)).await?;
+    let (here, there) = both(Region { from, to, ..region }, 0, 1).await?;
     let mut open = if here == there { Vec::new() } else { vec![region] };
     while let Some(region) = open.pop() {
         let grid = Grid::over(region);
-        let (here, there) = both(region, (grid.bucket, grid.parts)).await?;
+        let (here, there) = both(region, grid.bucket, grid.parts).await?;
         let found = grid.compare(&there, &here);
         open.extend(found.divide);
         for (region, _) in found.fetch {
@@ -102,7 +107,8 @@ pub(super) async fn push_missing(
 }
 
 /// Sends all rows of a region, frame by frame.
-async fn send(target: &Source<'_>, Region { from, to, slice }: Region) -> Result<(), AgreeError> {
+async fn send(target: &Source<'_>, region: Region) -> Result<(), AgreeError> {
+    let Region { from, to, slice } = region;
     let Source { repairs, shard, .. } = *target;
     let failed = |error: ScanError| AgreeError::Here(repairs.replicas.scan_failure(&error));
     let takes_bundles = target.connection.welcome().minor >= BUNDLES_MINOR;

@@ -140,15 +140,22 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
                 }
                 continue;
             }
-            let (repairs, map, work, progress) = (&repairs, &map, &one, repairs.refill.progress());
-            let round = Round { repairs, map, work, progress, accepts: false, why: None };
+            let progress = repairs.refill.progress();
+            let round = Round {
+                repairs: &repairs,
+                map: &map,
+                work: &one,
+                progress,
+                accepts: false,
+                why: None,
+            };
             let result = repairs.on_behalf_of(repairs.cx.node, one.shard, round.run()).await;
             let mut backoff =
                 last.map_or(Backoff::new(RETRY_PAUSE, MAX_DISAGREE_BACKOFF), |last| last.backoff);
             if let Err(why @ (RoundError::TooFew { why: Some(_), .. } | RoundError::Failed(_))) =
                 &result
             {
-                repairs.fills.note_wait(map, one.shard, why.to_string(), backoff.peek());
+                repairs.fills.note_wait(&map, one.shard, why.to_string(), backoff.peek());
             }
             match result {
                 Ok(()) => {
@@ -246,7 +253,7 @@ fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
     }
     // A shard in the middle of a move goes first, because its round is short and its writes need an additional owner.
     all.cold_sort_by_key(|(start, work)| {
-        (map.move_of(work.shard).is_none_or(|it| !it.vouches), *start, work.shard)
+        (map.move_of(work.shard).is_none_or(|running| !running.vouches), *start, work.shard)
     });
     all.into_iter().map(|(_, work)| work).collect()
 }
@@ -300,7 +307,7 @@ impl Round<'_> {
             )));
         }
         if let Some(damage) =
-            refilled.filter(|_| work.former.is_some_and(|it| agreed.contains(&it)))
+            refilled.filter(|_| work.former.is_some_and(|former| agreed.contains(&former)))
             && !repairs.end_damage(damage).await
         {
             return Err(RoundError::Failed(
@@ -332,11 +339,13 @@ impl Round<'_> {
 
     /// Has the owners among these nodes read their copies, if the round lets a move take a copy away.
     async fn verify_remaining_copies(&self, nodes: &[NodeId]) -> Result<(), RoundError> {
-        let known = self.map.move_of(self.work.shard).filter(|it| it.step != MoveStep::Filling);
-        let Some(from) = known.and_then(|it| it.from).filter(|it| nodes.contains(it)) else {
+        let known =
+            self.map.move_of(self.work.shard).filter(|running| running.step != MoveStep::Filling);
+        let Some(from) = known.and_then(|running| running.from).filter(|from| nodes.contains(from))
+        else {
             return Ok(());
         };
-        let staying: Vec<NodeId> = nodes.iter().copied().filter(|it| *it != from).collect();
+        let staying: Vec<NodeId> = nodes.iter().copied().filter(|node| *node != from).collect();
         let read = self.repairs.read_copies(self.work.shard, &staying).await;
         read.map_err(|why| RoundError::Failed(why.to_string()))
     }
@@ -346,7 +355,7 @@ impl Round<'_> {
         let repairs = self.repairs;
         let shard = self.work.shard;
         let others: Vec<NodeId> =
-            owners.iter().copied().filter(|it| *it != repairs.cx.node).collect();
+            owners.iter().copied().filter(|owner| *owner != repairs.cx.node).collect();
         let fetched = match image::fill(repairs, shard, &others, self.progress).await {
             Ok(false) => bulk::fetch(repairs, shard, &others, self.progress).await,
             as_file => as_file.map(|_| Vec::new()),

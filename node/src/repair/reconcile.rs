@@ -122,7 +122,7 @@ async fn agree_with(source: &Source<'_>, task: Task, region: Region) -> Result<(
     while let Some(region) = open.pop() {
         source.repairs.hint_limit.admit(source.shard, source.pacing).await?;
         let grid = Grid::over(region);
-        let request = digests(source, region, (grid.bucket, grid.parts), task.up_to);
+        let request = digests(source, region, grid.bucket, grid.parts, task.up_to);
         let here =
             async { source.repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
         let (here, there) = tokio::try_join!(here, ask(source, request))?;
@@ -148,7 +148,7 @@ async fn agree_with(source: &Source<'_>, task: Task, region: Region) -> Result<(
 /// number of rows that are ahead of this node's clock.
 async fn fetch(source: &Source<'_>, region: Region, had: u64) -> Result<u64, AgreeError> {
     // Another version of a value may have won meanwhile.
-    let request = || digests(source, region, (0, 1), Version(u64::MAX));
+    let request = || digests(source, region, 0, 1, Version(u64::MAX));
     for _ in 0..TRIES {
         let early = source.fetch(region).await?;
         let here = source.repairs.replicas.compare_of(request()).await.map_err(AgreeError::Here)?;
@@ -168,10 +168,12 @@ pub(super) fn values(cells: &[BucketDigest]) -> u64 {
 /// Builds the request for the digests of a region, in cells of `bucket` ns and `parts` slices.
 pub(super) fn digests(
     source: &Source<'_>,
-    Region { from, to, slice }: Region,
-    (bucket, parts): (u64, u32),
+    region: Region,
+    bucket: u64,
+    parts: u32,
     up_to: Version,
 ) -> Compare {
+    let Region { from, to, slice } = region;
     let shard = source.shard;
     let meta_index = source.repairs.cx.routing.index();
     Compare { shard, meta_index, from, to, bucket, up_to, slice, parts }

@@ -54,7 +54,7 @@ impl Stuck {
     /// Whether too few sound copies are left, even if all owners are up.
     fn is_lost(&self, map: &ClusterMap) -> bool {
         map.shard(self.shard)
-            .is_some_and(|it| map.trusted(it.shard).count() <= map.may_lack(it.shard))
+            .is_some_and(|place| map.trusted(place.shard).count() <= map.may_lack(place.shard))
     }
 
     /// The notice for the operator. There is none if the cause has passed, because the next attempt will succeed.
@@ -160,7 +160,8 @@ impl Refill {
         let state = self.state.locked().clone()?;
         let RefillState { since, shards, done, fetching, stuck } = state;
         // Owners that are just starting are not lost. But if the map has too few sound copies, no wait brings more.
-        let stuck = stuck.filter(|it| it.until - it.since >= STUCK_AFTER || it.is_lost(map));
+        let stuck =
+            stuck.filter(|stuck| stuck.until - stuck.since >= STUCK_AFTER || stuck.is_lost(map));
         if let Some(notice) = stuck.and_then(|stuck| stuck.notice(map, is_up)) {
             return Some(notice);
         }

@@ -113,7 +113,8 @@ fn may_offer(repairs: &Repairs, shard: ShardId) -> bool {
 }
 
 async fn give_up(repairs: &Arc<Repairs>, shard: ShardId) -> Result<(), String> {
-    let (snapshot, last) = (repairs.cx.routing.current(), repairs.shards.last_record(shard));
+    let snapshot = repairs.cx.routing.current();
+    let last = repairs.shards.last_record(shard);
     let Some(place) = snapshot.shard(shard) else { return Ok(()) };
     let read = repairs.read_copies(shard, &place.owners).await;
     if let Err(why @ Unsound::Damaged(_)) = &read {

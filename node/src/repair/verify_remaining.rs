@@ -65,7 +65,9 @@ impl Readings {
     /// The readings that are running or recent.
     fn current(&self) -> MutexGuard<'_, BTreeMap<Key, watch::Receiver<Ended>>> {
         let mut all = self.0.locked();
-        all.retain(|_, it| it.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE));
+        all.retain(|_, reading| {
+            reading.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE)
+        });
         all
     }
 
@@ -94,7 +96,7 @@ impl Repairs {
     ) -> Result<(), Unsound> {
         let readings: Vec<_> = owners.iter().map(|owner| self.read_copy(shard, *owner)).collect();
         let failures = join_all(readings).await.into_iter().filter_map(Result::err);
-        failures.min_by_key(|it| matches!(it, Unsound::Unread(..))).map_or(Ok(()), Err)
+        failures.min_by_key(|failure| matches!(failure, Unsound::Unread(..))).map_or(Ok(()), Err)
     }
 
     async fn read_copy(&self, shard: ShardId, owner: NodeId) -> Result<(), Unsound> {
@@ -102,12 +104,18 @@ impl Repairs {
         let found = if owner == self.cx.node {
             let report = self.shards.prove(shard).await;
             let failure = |error| self.replicas.shard_failure(&error);
-            report.map(|it| it.found).map_err(failure).map_err(|it| (it.code, it.detail))
+            report
+                .map(|report| report.found)
+                .map_err(failure)
+                .map_err(|failure| (failure.code, failure.detail))
         } else if let Some(connection) = self.cx.connection(owner) {
             let request = Verify { shard, meta_index: self.cx.routing.index() };
             let answer =
                 connection.request(&request, Bytes::new(), Instant::now() + VERIFY_TIMEOUT);
-            answer.await.map(|(it, _)| it.found).map_err(|error| (error.code(), error.to_string()))
+            answer
+                .await
+                .map(|(report, _)| report.found)
+                .map_err(|error| (error.code(), error.to_string()))
         } else {
             Err((Code::Unavailable, "it is down; start it".to_owned()))
         };
@@ -177,13 +185,14 @@ impl Repairs {
     fn begin_reading(self: &Arc<Self>, map: &ClusterMap, key: Key) -> watch::Receiver<Ended> {
         let begin = || {
             let (shard, _, from) = key;
-            let mut staying = map.shard(shard).map_or(Vec::new(), |it| it.shard.owners.clone());
+            let mut staying =
+                map.shard(shard).map_or(Vec::new(), |place| place.shard.owners.clone());
             staying.retain(|owner| *owner != from);
             let repairs = Arc::clone(self);
             let (ended, seen) = watch::channel(None);
             self.cx.spawn(async move {
                 let checks = staying.iter().map(|owner| repairs.check_copy(shard, *owner));
-                let result = join_all(Vec::from_iter(checks)).await.into_iter().collect();
+                let result = join_all(checks.collect::<Vec<_>>()).await.into_iter().collect();
                 ended.send_replace(Some((Instant::now(), result)));
             });
             seen

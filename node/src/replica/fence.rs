@@ -124,7 +124,8 @@ mod tests {
     async fn a_fence_waits_for_what_came_before_it_and_for_nothing_else() {
         let fences = Fences::default();
         assert!(ends(pass(&fences, 1)).await, "nothing is under way");
-        let (one, two) = (fences.enter(), fences.enter());
+        let one = fences.enter();
+        let two = fences.enter();
         let fence = pass(&fences, 2);
         tokio::pin!(fence);
         assert!(!ends(&mut fence).await);

@@ -228,7 +228,7 @@ fn forgotten_in(snapshot: &Snapshot, shard: ShardId, rows: &[SeriesRows]) -> Vec
     };
     let forgotten = columns_of(rows).into_values().filter(|(name, column)| {
         column.field.0 < snapshot.map.next.field
-            && schema.field(name, &column.name).is_none_or(|it| it.id != column.field)
+            && schema.field(name, &column.name).is_none_or(|field| field.id != column.field)
     });
     forgotten.map(|(name, column)| new_field(name, column)).collect()
 }

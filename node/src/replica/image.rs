@@ -99,14 +99,14 @@ fn home(snapshot: &Snapshot, shard: ShardId) -> Option<ImageHome> {
     let place = snapshot.shard(shard)?;
     let database = snapshot.map.database(place.database)?;
     let deletions = snapshot.map.deletions_of(database.id).into_iter().flat_map(|set| set.iter());
-    let deletions =
-        deletions.filter(|it| it.predicate().overlaps(place.policy, i64::MIN, i64::MAX));
+    let deletions = deletions
+        .filter(|deletion| deletion.predicate().overlaps(place.policy, i64::MIN, i64::MAX));
     let retired = deletions.filter_map(|deletion| deletion.retired.last()).max();
     let mut unlisted_below = FieldId(retired.map_or(0, |last| last.0.saturating_add(1)));
     // A backup may have copied the file before a deletion emptied a field, and the list after that field was forgotten.
     let mut all = snapshot.map.deletions_in(database.id);
     if is_restoring(&snapshot.map, database.id)
-        && all.any(|it| it.predicate().overlaps(place.policy, place.start, place.end))
+        && all.any(|deletion| deletion.predicate().overlaps(place.policy, place.start, place.end))
     {
         unlisted_below = FieldId(snapshot.map.next.field);
     }

@@ -101,16 +101,17 @@ impl Replicas {
         store: impl Future<Output = Result<(), ShardError>>,
     ) -> Result<(), Failure> {
         let refused = |refusal| self.refuse_rows(shard, refusal);
-        let look = || may_enter(&self.cx.routing.current(), self.cx.node, shard, times);
+        let (first, last) = times;
+        let check = || may_enter(&self.cx.routing.current(), self.cx.node, shard, first, last);
         // The checks run once before the time is noted, because a noted time counts as accepted.
-        look().map_err(refused)?;
+        check().map_err(refused)?;
         self.cx.learn_floor_for(highest).await;
         self.pass_restored(shard, highest).await?;
         in_time(highest, self.cx.highest_credible()).map_err(refused)?;
-        let note = self.accepted.accept(shard, times.1, look).map_err(refused)?;
+        let note = self.accepted.accept(shard, last, check).map_err(refused)?;
         // The version is raised before the rows become visible.
         self.saw_passed_on(highest);
-        let (repairing, must_save) = self.ledger.repairing(shard, times, highest);
+        let (repairing, must_save) = self.ledger.repairing(shard, first, last, highest);
         if must_save {
             self.save_ledger().await;
         }
@@ -140,9 +141,10 @@ fn may_enter(
     snapshot: &Snapshot,
     node: NodeId,
     shard: ShardId,
-    times: (i64, i64),
+    first: i64,
+    last: i64,
 ) -> Result<(), Refusal> {
-    fits(owned(snapshot, node, shard)?, times)
+    fits(owned(snapshot, node, shard)?, first, last)
 }
 
 /// Checks that a version is not from the future.

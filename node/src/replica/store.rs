@@ -160,12 +160,12 @@ impl Replicas {
         if place.database != part.database || place.policy != part.policy {
             return Err(Code::Corrupt.into());
         }
-        fits(place, (header.min_time, header.max_time))
+        fits(place, header.min_time, header.max_time)
     }
 }
 
 /// Checks that a range of times lies in the shard's group, and before the end that a truncation may give the group.
-pub(crate) fn fits(place: &ShardRoute, (first, last): (i64, i64)) -> Result<(), Refusal> {
+pub(crate) fn fits(place: &ShardRoute, first: i64, last: i64) -> Result<(), Refusal> {
     if first < place.start || last >= place.end {
         return Err(Code::OutOfGroup.into());
     }

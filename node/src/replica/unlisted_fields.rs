@@ -73,14 +73,16 @@ impl Replicas {
         // The check takes the values of a retired id out, and they must not bring their type back.
         let deletions = map.deletions_of(own.database);
         let is_retired = |name: &[u8], column: &Column| {
-            deletions
-                .is_some_and(|it| it.retires(own.policy, name, (column.field, &column.name[..])))
+            deletions.is_some_and(|deletions| {
+                deletions.retires(own.policy, name, (column.field, &column.name[..]))
+            })
         };
         let mut unlisted = Vec::new();
-        for (measurement, column) in columns.into_iter().filter(|(name, it)| !is_retired(name, it))
+        for (measurement, column) in
+            columns.into_iter().filter(|(name, column)| !is_retired(name, column))
         {
             let Some(first) =
-                database.field(&measurement, &column.name).filter(|it| it.id == column.field)
+                database.field(&measurement, &column.name).filter(|field| field.id == column.field)
             else {
                 continue;
             };

@@ -185,7 +185,8 @@ impl Replicas {
             floor_ns: self.cx.clocks.floor.now(),
             reached: self.cx.clocks.floor.reached(),
         };
-        let gist = |it: VersionRecord| (it.version, it.disputed, is_covered(&self.cx, it));
+        let gist =
+            |record: VersionRecord| (record.version, record.disputed, is_covered(&self.cx, record));
         (gist(record) != gist(saved)).then_some(record)
     }
 

@@ -61,7 +61,7 @@ impl Core {
         let left_out = self.check(&mut change)?;
         // A deletion from the future would otherwise hide the writes of every client whose clock is right.
         if let Change::Restore { step: RestoreStep::Deletions { deletions, .. } } = &change {
-            let highest = deletions.iter().map(|it| it.version).max();
+            let highest = deletions.iter().map(|deletion| deletion.version).max();
             self.replicas.allow_restored(highest.unwrap_or_default()).await?;
         }
         let deadline = deadline(request.deadline_ms);
@@ -313,9 +313,12 @@ impl Core {
             let _ = self.membership.catch_up(deadline.min(Instant::now() + CATCH_UP)).await;
         }
         let map = self.cx.meta.map();
-        let known =
-            map.database_named(database).filter(|it| it.policy_named(Some(&policy.name)).is_none());
-        let Some(known) = known.filter(|it| map.policy_schema(it.default_policy).is_none()) else {
+        let known = map
+            .database_named(database)
+            .filter(|database| database.policy_named(Some(&policy.name)).is_none());
+        let Some(known) =
+            known.filter(|database| map.policy_schema(database.default_policy).is_none())
+        else {
             return Ok(());
         };
         if !self.cx.meta.all_speak(&map, SCHEMAS_MINOR) {

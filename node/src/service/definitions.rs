@@ -41,12 +41,18 @@ impl Core {
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
         // The snapshot follows the index, which progress does not change.
         let map = self.map_with_renewals();
-        let mut list: Vec<_> =
-            map.definitions.iter().filter_map(|it| visible(&map, it, &peer.identity)).collect();
-        list.retain(|it| peer.minor >= growth::MINOR || !it.is_growth());
+        let mut list: Vec<_> = map
+            .definitions
+            .iter()
+            .filter_map(|definition| visible(&map, definition, &peer.identity))
+            .collect();
+        list.retain(|definition| peer.minor >= growth::MINOR || !definition.is_growth());
         let mut runs = Runs::clone(&map.runs);
-        runs.progress.retain(|it| {
-            list.binary_search_by_key(&DefinitionKey::Job(it.id), |it| it.key()).is_ok()
+        runs.progress.retain(|progress| {
+            list.binary_search_by_key(&DefinitionKey::Job(progress.id), |definition| {
+                definition.key()
+            })
+            .is_ok()
         });
         let runs = self.cx.encoded(&runs)?;
         let list = self.cx.encoded(&list)?;
@@ -156,8 +162,10 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
     let mut subscriptions = Vec::new();
     for definition in &map.definitions {
         let (id, name, at_ns, problems) = match &**definition {
-            Definition::Query(it) => (it.id, &it.name, it.at_ns, &mut queries),
-            Definition::Subscription(it) => (it.id, &it.name, it.at_ns, &mut subscriptions),
+            Definition::Query(query) => (query.id, &query.name, query.at_ns, &mut queries),
+            Definition::Subscription(subscription) => {
+                (subscription.id, &subscription.name, subscription.at_ns, &mut subscriptions)
+            }
             _ => continue,
         };
         let database = definition.database().filter(|id| !is_restoring(map, *id));
@@ -166,13 +174,20 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
         let Some(progress) = map.runs.of(id) else { continue };
         let dropped = definition.as_subscription().map(|_| progress.dropped_batches());
         let dropped = dropped
-            .filter(|it| it.count > 0 && now_ns.saturating_sub(it.last_ns) < DROPPED_NS)
-            .map(|it| {
-                format!("has dropped {} batch{}", it.count, if it.count == 1 { "" } else { "es" })
+            .filter(|dropped| {
+                dropped.count > 0 && now_ns.saturating_sub(dropped.last_ns) < DROPPED_NS
+            })
+            .map(|dropped| {
+                format!(
+                    "has dropped {} batch{}",
+                    dropped.count,
+                    if dropped.count == 1 { "" } else { "es" }
+                )
             });
-        let what = Vec::from_iter(
-            dropped.into_iter().chain(progress.error.iter().map(|why| format!("fails: {why}"))),
-        );
+        let what: Vec<_> = dropped
+            .into_iter()
+            .chain(progress.error.iter().map(|why| format!("fails: {why}")))
+            .collect();
         // The failure of a destination begins with its URL. Any other error of a subscription has its own advice.
         let is_url =
             |why: &String| why.split(' ').next().is_some_and(|first| first.contains("://"));

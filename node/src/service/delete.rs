@@ -99,8 +99,9 @@ impl Core {
 
     /// Refuses a request while a member that is up runs a version that does not know it.
     pub(super) fn check_all_speak(&self, map: &ClusterMap, minor: u16) -> Result<(), Failure> {
-        let is_earlier =
-            |node| self.cx.connection(node).is_some_and(|it| it.welcome().minor < minor);
+        let is_earlier = |node| {
+            self.cx.connection(node).is_some_and(|connection| connection.welcome().minor < minor)
+        };
         let earlier = map.active_nodes().filter(|node| is_earlier(node.id));
         let nodes = earlier.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
         if nodes.is_empty() {
@@ -180,7 +181,7 @@ impl Core {
         let map = self.cx.map_at(request.meta_index).await?;
         let set = map.deletions_of(request.database);
         let new = set.into_iter().flat_map(|set| set.after(request.after));
-        let list = Vec::from_iter(new.map(|(deletion, _)| deletion));
+        let list: Vec<_> = new.map(|(deletion, _)| deletion).collect();
         Ok((NewDeletions { kept: set.map_or(0, |set| set.len() as u64) }, self.cx.encoded(&list)?))
     }
 
@@ -199,20 +200,23 @@ impl Core {
         }
         let reach = Reach { lowest: request.version, ..Reach::ALL };
         let near = map.deletions_of(request.database).into_iter().flat_map(|set| set.within(reach));
-        let newer = near.map(|(deletion, _)| deletion).filter(|it| request.version <= it.version);
+        let newer = near
+            .map(|(deletion, _)| deletion)
+            .filter(|deletion| request.version <= deletion.version);
         let mut names: Vec<(Option<&Bytes>, &Option<Bytes>)> = Vec::new();
         let mut in_policies = Vec::new();
         for Deletion { request, .. } in newer {
             let predicate = &request.predicate;
             if let Some(policy) = request.dropped_in() {
                 let listed = predicate.measurements_in_policy().into_iter().flatten();
-                in_policies.extend(listed.map(|it| (policy, it, &predicate.field)));
+                in_policies
+                    .extend(listed.map(|measurement| (policy, measurement, &predicate.field)));
             }
             match predicate.whole_measurements() {
-                Some(listed) => names.extend(listed.iter().map(|it| (Some(it), &predicate.field))),
-                None => {
-                    names.extend(predicate.is_by_names_alone().then_some((None, &predicate.field)))
-                }
+                Some(listed) => names
+                    .extend(listed.iter().map(|measurement| (Some(measurement), &predicate.field))),
+                None if predicate.is_by_names_alone() => names.push((None, &predicate.field)),
+                None => {}
             }
         }
         if peer.minor < DeletionRequest::POLICY_DROP_MINOR {
@@ -233,7 +237,10 @@ fn shortfall(
     nodes: &BTreeSet<NodeId>,
 ) -> Option<String> {
     let groups = map.database(request.database)?.policies.iter().flat_map(|policy| {
-        policy.groups.iter().filter(|it| request.predicate.overlaps(policy.id, it.start, it.end))
+        policy
+            .groups
+            .iter()
+            .filter(|group| request.predicate.overlaps(policy.id, group.start, group.end))
     });
     let mut affected = groups.flat_map(|group| &group.shards);
     let shard = affected.find(|shard| !meets_every_quorum(map, shard, nodes))?;

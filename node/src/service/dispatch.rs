@@ -65,12 +65,16 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             let action = (body.up_to_ns > 0).then(|| "confirm the time".to_owned());
             let entry = Entry::begin(peer, action);
             entry
-                .end_if(work.confirm_time(body).await, |it| it.trusted_ns == it.median_ns)
+                .end_if(work.confirm_time(body).await, |confirmed| {
+                    confirmed.trusted_ns == confirmed.median_ns
+                })
                 .map(bare)
         }),
         AcceptVersions::OP => answer!(AcceptVersions, |_body| async move {
             let entry = Entry::begin(peer, Some("accept disputed versions".to_owned()));
-            entry.end_if(work.accept_versions().await, |it| it.version.is_some()).map(bare)
+            entry
+                .end_if(work.accept_versions().await, |accepted| accepted.version.is_some())
+                .map(bare)
         }),
         ReportLoss::OP => match frame.message_with_more::<ReportLoss, bool>() {
             Ok((body, is_refusal)) => {
@@ -84,7 +88,9 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
                 let write = core.live_write(peer, body, is_ahead, payload);
                 match is_ahead {
                     Some(_) => encode::<OrderedWrite>(write.await),
-                    None => encode::<Write>(write.await.map(|(it, covered)| (it.written, covered))),
+                    None => encode::<Write>(
+                        write.await.map(|(answer, covered)| (answer.written, covered)),
+                    ),
                 }
             }
             Err(error) => Err(malformed(&core, &error)),
@@ -267,7 +273,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             let done =
                 work.cx.tasks.spawn(async move { task.membership.recover(body).await }).await;
             let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
-            entry.end_if(done.unwrap_or_else(broken), |(it, _)| it.cluster != ClusterId(0))
+            entry.end_if(done.unwrap_or_else(broken), |(answer, _)| answer.cluster != ClusterId(0))
         }),
         RaftAppend::OP => answer!(RaftAppend, |_body| async move {
             Ok((RaftAppended {}, raft(&work, peer, RaftOp::Append, &payload).await?))

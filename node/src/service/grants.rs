@@ -72,7 +72,9 @@ impl Core {
         };
         let limits = limits(&snapshot.map, &peer.identity)?;
         let database = match databases(&snapshot, &touches.what) {
-            Ok(databases) => databases.into_iter().find(|it| !limits.access(*it).covers(access)),
+            Ok(databases) => {
+                databases.into_iter().find(|database| !limits.access(*database).covers(access))
+            }
             // A later map may say which database this is.
             Err(code) => return Some(self.cx.failure(code, "")),
         };
@@ -83,7 +85,11 @@ impl Core {
             Some(id) => {
                 // Only a client with some access to the database may learn its name.
                 let seen = !limits.access(id).is_none();
-                let name = snapshot.map.database(id).filter(|_| seen).map(|it| it.name.as_str());
+                let name = snapshot
+                    .map
+                    .database(id)
+                    .filter(|_| seen)
+                    .map(|database| database.name.as_str());
                 name.map_or_else(|| format!("database {id}"), |name| format!("database '{name}'"))
             }
         };
@@ -108,8 +114,9 @@ impl Core {
             return None;
         };
         let snapshot = self.cx.routing.current();
-        let mut schemas =
-            shards.iter().filter_map(|it| snapshot.map.policy_schema(snapshot.shard(*it)?.policy));
+        let mut schemas = shards
+            .iter()
+            .filter_map(|shard| snapshot.map.policy_schema(snapshot.shard(*shard)?.policy));
         schemas
             .any(|schema| schema.has_other_types)
             .then(|| self.cx.failure(Code::Invalid, OTHER_TYPES))
@@ -155,52 +162,52 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<Touches>, Denied> {
     Ok(Some(match (rule.grant, request.op) {
         (Grant::None, _) => return Ok(None),
         (_, Write::OP) => {
-            let it: Write = request.message()?;
-            shards(it.meta_index, vec![it.shard])
+            let write: Write = request.message()?;
+            shards(write.meta_index, vec![write.shard])
         }
         (_, Mark::OP) => {
-            let it: Mark = request.message()?;
-            shards(MetaIndex(0), vec![it.shard])
+            let mark: Mark = request.message()?;
+            shards(MetaIndex(0), vec![mark.shard])
         }
         (_, Scan::OP) => {
-            let it: Scan = request.message()?;
-            shards(it.meta_index, vec![it.shard])
+            let scan: Scan = request.message()?;
+            shards(scan.meta_index, vec![scan.shard])
         }
         (_, Select::OP) => {
-            let it: Select = request.message()?;
-            shards(it.meta_index, vec![it.shard])
+            let select: Select = request.message()?;
+            shards(select.meta_index, vec![select.shard])
         }
         (_, List::OP) => {
-            let it: List = request.message()?;
-            shards(it.meta_index, vec![it.shard])
+            let list: List = request.message()?;
+            shards(list.meta_index, vec![list.shard])
         }
         (_, ListUnion::OP) => {
             let union: ListUnion = request.message()?;
             shards(union.meta_index, union.shards.iter().map(|(shard, _)| *shard).collect())
         }
         (_, Gather::OP) => {
-            let it: Gather = request.message()?;
-            shards(it.meta_index, it.shards.iter().map(|(shard, _)| *shard).collect())
+            let gather: Gather = request.message()?;
+            shards(gather.meta_index, gather.shards.iter().map(|(shard, _)| *shard).collect())
         }
         (_, Measure::OP) => {
-            let it: Measure = request.message()?;
-            shards(it.meta_index, it.shards)
+            let measure: Measure = request.message()?;
+            shards(measure.meta_index, measure.shards)
         }
         (_, Aggregate::OP) => {
-            let it: Aggregate = request.message()?;
-            shards(it.meta_index, vec![it.shard])
+            let aggregate: Aggregate = request.message()?;
+            shards(aggregate.meta_index, vec![aggregate.shard])
         }
         (_, Digest::OP) => {
-            let it: Digest = request.message()?;
-            shards(it.meta_index, vec![it.shard])
+            let digest: Digest = request.message()?;
+            shards(digest.meta_index, vec![digest.shard])
         }
         (_, Recheck::OP) => {
-            let it: Recheck = request.message()?;
-            shards(it.meta_index, vec![it.shard])
+            let recheck: Recheck = request.message()?;
+            shards(recheck.meta_index, vec![recheck.shard])
         }
         (_, Follow::OP) => {
-            let it: Follow = request.message()?;
-            shards(it.meta_index, it.shards.iter().map(|it| it.shard).collect())
+            let follow: Follow = request.message()?;
+            shards(follow.meta_index, follow.shards.iter().map(|position| position.shard).collect())
         }
         (_, Propose::OP) => {
             let what = match Change::decode(&request.payload).map_err(FrameError::from)? {
@@ -229,7 +236,11 @@ fn databases(snapshot: &Snapshot, what: &What) -> Result<Vec<DatabaseId>, Code> 
         What::Policy(id) if map.next.policy <= id.0 => Err(Code::StaleMeta),
         What::Policy(id) => {
             let mut databases = map.databases.iter();
-            Ok(databases.find(|it| it.policy(*id).is_some()).map(|it| it.id).into_iter().collect())
+            Ok(databases
+                .find(|database| database.policy(*id).is_some())
+                .map(|database| database.id)
+                .into_iter()
+                .collect())
         }
         What::Shards(shards) => {
             let mut found = Vec::with_capacity(shards.len());

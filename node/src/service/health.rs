@@ -64,8 +64,8 @@ impl Health {
     /// Whether the node answers queries, although it may refuse writes or lack some shards.
     #[doc(hidden)]
     pub fn can_serve(&self) -> bool {
-        let is_full = self.reasons.iter().any(|it| it.reason == "disk_full");
-        self.reasons.iter().all(|it| match &*it.reason {
+        let is_full = self.reasons.iter().any(|cause| cause.reason == "disk_full");
+        self.reasons.iter().all(|cause| match &*cause.reason {
             "disk_full" | "folds_failing" | "journal_stopped" | "shards_stopped" => true,
             // The metadata follows no leader while it waits for room.
             "no_leader" => is_full,
@@ -120,9 +120,9 @@ impl View {
         match (label, value.parse::<u64>()) {
             ("database", _) => snapshot.map.database_named(value).is_none(),
             ("target", Ok(id)) => core.cx.has_left(NodeId(id)),
-            ("shard", Ok(id)) => {
-                snapshot.shard(ShardId(id)).is_none_or(|it| !it.owners.contains(&core.cx.node))
-            }
+            ("shard", Ok(id)) => snapshot
+                .shard(ShardId(id))
+                .is_none_or(|place| !place.owners.contains(&core.cx.node)),
             _ => false,
         }
     }

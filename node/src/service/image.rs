@@ -93,7 +93,8 @@ impl Core {
     ) -> Answer<ImageDescribed> {
         self.cx.held(request.shard, request.meta_index).await?;
         let format = async || {
-            Some(self.shards.format(request.shard).await).filter(|it| *it <= known_to(minor))
+            Some(self.shards.format(request.shard).await)
+                .filter(|format| *format <= known_to(minor))
         };
         let none = Ok((ImageDescribed { image: None }, Bytes::new()));
         // This spares the verification. Only the second look counts, because the format may rise meanwhile.
@@ -218,7 +219,7 @@ impl Core {
         }
         let mut metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
         // An earlier client could not read these. Its backup is complete but for that choice.
-        metadata.definitions.retain(|it| minor >= growth::MINOR || !it.is_growth());
+        metadata.definitions.retain(|definition| minor >= growth::MINOR || !definition.is_growth());
         let payload = postcard::to_allocvec(&(
             &metadata,
             &map.not_whole,
@@ -233,7 +234,8 @@ impl Core {
     /// Reports an unfinished restore, which holds disk space and a name. Only the leader does, so that it shows once.
     pub(crate) fn restore_notice(&self) -> Option<Notice> {
         let map = self.cx.meta.map();
-        let detail = map.databases.iter().find_map(|it| unfinished_restore(&map, it.id))?;
+        let detail =
+            map.databases.iter().find_map(|database| unfinished_restore(&map, database.id))?;
         (self.cx.meta.role() == RaftRole::Leader).then(|| notice("restoring", false, detail))
     }
 }

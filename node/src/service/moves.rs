@@ -52,8 +52,8 @@ impl Core {
         for wish in self.cx.meta.inherited_drains(&map) {
             map = meta::with_wish(&map, wish).map_or(map, Arc::new);
         }
-        let (index, loads) =
-            (map.index, self.moves.loads(&map, half_of(request.deadline_ms)).await);
+        let index = map.index;
+        let loads = self.moves.loads(&map, half_of(request.deadline_ms)).await;
         let plan = self.moves.with_plan(map, loads, |plan| plan.report()).await?;
         Ok((MoveList { index }, self.cx.encoded(&plan)?))
     }
@@ -86,7 +86,9 @@ fn hides_copies(map: &ClusterMap, change: &Change) -> bool {
     let members = map.active_nodes().count();
     let on_all = || map.shards().filter(|place| place.shard.owners.len() >= members);
     match change {
-        Change::AddNode { .. } => on_all().any(|it| it.policy.missing_copies(it.shard) > 0),
+        Change::AddNode { .. } => {
+            on_all().any(|place| place.policy.missing_copies(place.shard) > 0)
+        }
         Change::LeaveNode { .. } | Change::Leave { .. } => on_all().count() < map.shards().count(),
         Change::AlterPolicy { database, name, change } => {
             let is_altered = |place: ShardPlace<'_>| {

@@ -85,10 +85,11 @@ impl Core {
         &self,
         shard: ShardId,
         index: MetaIndex,
-        wanted @ (_, from, to): Wanted<'_>,
+        wanted: Wanted<'_>,
         epoch: Option<Epoch>,
         minor: u16,
     ) -> Result<(), Failure> {
+        let (_, from, to) = wanted;
         let _waiting = self.cx.disk.begin(Call::Admission);
         self.readable_at(shard, index, epoch).await?;
         // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any level.
@@ -124,8 +125,9 @@ impl Core {
         &self,
         shard: ShardId,
         index: MetaIndex,
-        (measurement, from, to): Wanted<'_>,
+        wanted: Wanted<'_>,
     ) -> Result<(), Failure> {
+        let (measurement, from, to) = wanted;
         // A directory that was restored from a copy may have forgotten a deletion that counted on it.
         let newest = self.cx.snapshot_for(self.membership.forgotten_index()).await;
         let newest =
@@ -133,8 +135,11 @@ impl Core {
         let Some(place) = newest.shard(shard) else { return Ok(()) };
         let from = from.max(place.start);
         let to = to.min(place.end);
-        let mut later =
-            newest.map.deletions_in(place.database).rev().take_while(|it| it.index > index);
+        let mut later = newest
+            .map
+            .deletions_in(place.database)
+            .rev()
+            .take_while(|deletion| deletion.index > index);
         let is_wanted = |predicate: &Predicate| {
             let names = predicate.measurement.as_deref().zip(measurement);
             predicate.overlaps(place.policy, from, to)

@@ -34,19 +34,21 @@ impl Reports {
         let source = (reporter.to_owned(), report.source);
         let time = Duration::from_millis(report.for_ms.min(ReportLoss::MAX_MS).into());
         let detail = report.detail.chars().take(ReportLoss::MAX_DETAIL);
-        let detail = detail.map(|it| if is_command(it) { ' ' } else { it }).collect();
+        let detail =
+            detail.map(|character| if is_command(character) { ' ' } else { character }).collect();
         let mut all = self.0.locked();
-        all.retain(|it| it.source != source);
+        all.retain(|report| report.source != source);
         all.push(Report { source, until: Instant::now() + time, kind, detail });
-        all.cold_sort_by_key(|it| std::cmp::Reverse(it.until));
+        all.cold_sort_by_key(|report| std::cmp::Reverse(report.until));
         all.truncate(MOST);
     }
 
     pub(super) fn notices(&self) -> Vec<Notice> {
         let all = self.0.locked();
-        let present = all.iter().filter(|it| it.until > Instant::now());
-        let text = |it: &Report| format!("on the gateway {}, {}", it.source.0, it.detail);
-        present.map(|it| notice(it.kind, false, text(it))).collect()
+        let present = all.iter().filter(|report| report.until > Instant::now());
+        let text =
+            |report: &Report| format!("on the gateway {}, {}", report.source.0, report.detail);
+        present.map(|report| notice(report.kind, false, text(report))).collect()
     }
 }
 

@@ -63,7 +63,8 @@ impl Core {
 
     fn may_read_all(&self, asker: &Identity) -> bool {
         let snapshot = self.cx.routing.current();
-        asker.permits(Role::Read) && limits(&snapshot.map, asker).is_none_or(|it| it.all.read)
+        asker.permits(Role::Read)
+            && limits(&snapshot.map, asker).is_none_or(|limits| limits.all.read)
     }
 
     async fn report(&self) -> MemberReport {

@@ -60,8 +60,9 @@ impl Core {
         let doubt = self.cx.clocks.doubt()?;
         let map = self.cx.meta.map();
         let kept = |policy: &Policy| {
-            let over = policy.groups.iter().filter(|it| policy.is_over(it, doubt.median_ns, 0));
-            over.filter(|it| !policy.is_over(it, doubt.trusted_ns, 0)).count()
+            let over =
+                policy.groups.iter().filter(|group| policy.is_over(group, doubt.median_ns, 0));
+            over.filter(|group| !policy.is_over(group, doubt.trusted_ns, 0)).count()
         };
         let expires = map.policies().any(|policy| policy.duration > 0);
         let groups = map.policies().map(kept).sum();

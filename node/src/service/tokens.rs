@@ -72,7 +72,11 @@ impl Core {
             }
             Change::RevokeToken { .. } => {
                 let map = self.cx.meta.map();
-                if map.definitions.iter().filter_map(|it| it.as_user()).all(|user| user.is_locked())
+                if map
+                    .definitions
+                    .iter()
+                    .filter_map(|definition| definition.as_user())
+                    .all(|user| user.is_locked())
                 {
                     return Ok(());
                 }
@@ -135,14 +139,15 @@ mod tests {
         let learns = |who: &Identity| -> Vec<(String, bool, [Access; 2])> {
             let list = concerning(&map, who);
             let access = |token: &Token| [1, 2].map(|id| token.access(DatabaseId(id)));
-            list.iter().map(|it| (it.name.clone(), it.admin, access(it))).collect()
+            list.iter().map(|token| (token.name.clone(), token.admin, access(token))).collect()
         };
         let none = Access::NONE;
         let write = Access::WRITE;
         let expected = [("created@3", [write, none]), ("created@4", [write, none])];
         let expected = expected.map(|(name, access)| (name.to_owned(), false, access));
         assert_eq!(learns(&client("gate", Role::Write)), expected);
-        let names = |who: &Identity| learns(who).into_iter().map(|it| it.0).collect::<Vec<_>>();
+        let names =
+            |who: &Identity| learns(who).into_iter().map(|(name, ..)| name).collect::<Vec<_>>();
         assert_eq!(names(&client("free", Role::Write)), ["created@3", "created@4", "created@6"]);
         let both = |name| Identity::client("c", name, Roles::from_iter([Role::Read, Role::Write]));
         assert_eq!(names(&both("free").unwrap()), ["boss", "dash", "tel", "theirs"]);

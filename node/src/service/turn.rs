@@ -63,7 +63,7 @@ impl Renewals {
         if let Some(Err(error)) = file.as_ref().map(|_| data.remove(FILE)) {
             tracing::warn!(%error, "the position of forwarding could not be removed");
         }
-        let parts = file.as_ref().and_then(|it| it.split_first_chunk());
+        let parts = file.as_ref().and_then(|bytes| bytes.split_first_chunk());
         let saved = parts.filter(|(sum, rest)| u64::from_le_bytes(**sum) == xxh3_64(rest));
         let saved = saved.map(|(_, rest)| Bytes::copy_from_slice(rest)).unwrap_or_default();
         let at = Instant::now();
@@ -144,7 +144,9 @@ impl Core {
     pub(crate) async fn save_handover(&self) {
         let handover = self.read_handover().1;
         let map = self.cx.meta.map();
-        if handover.is_empty() || !map.definitions.iter().any(|it| it.as_subscription().is_some()) {
+        if handover.is_empty()
+            || !map.definitions.iter().any(|definition| definition.as_subscription().is_some())
+        {
             return;
         }
         let file = [&xxh3_64(&handover).to_le_bytes(), &handover[..]].concat();
@@ -216,7 +218,8 @@ fn joined(mut all: Vec<ArrivedTimes>) -> Vec<ArrivedTimes> {
         list.dedup_by(|next, known| {
             let is_near = next.from.saturating_sub(known.to) <= gap;
             if is_near {
-                (known.to, known.age_ms) = (known.to.max(next.to), known.age_ms.min(next.age_ms));
+                known.to = known.to.max(next.to);
+                known.age_ms = known.age_ms.min(next.age_ms);
             }
             is_near
         });
@@ -226,7 +229,7 @@ fn joined(mut all: Vec<ArrivedTimes>) -> Vec<ArrivedTimes> {
         let mut list = list.to_vec();
         join_within(&mut list, 0);
         let mut gaps: Vec<_> =
-            list.windows(2).map(|it| it[1].from.saturating_sub(it[0].to)).collect();
+            list.windows(2).map(|pair| pair[1].from.saturating_sub(pair[0].to)).collect();
         gaps.cold_sort();
         if let Some(surplus) = gaps.len().checked_sub(RANGES) {
             join_within(&mut list, gaps[surplus]);
@@ -252,10 +255,10 @@ mod tests {
                 ArrivedTimes { policy: PolicyId(policy), from, to: from + length, age_ms }
             }).collect();
             let list = joined(all.clone());
-            prop_assert!(list.chunk_by(|a, b| a.policy == b.policy).all(|it| it.len() <= RANGES));
+            prop_assert!(list.chunk_by(|a, b| a.policy == b.policy).all(|ranges| ranges.len() <= RANGES));
             for one in all {
-                let covers = |it: &ArrivedTimes| {
-                    it.policy == one.policy && it.from <= one.from && one.to <= it.to && it.age_ms <= one.age_ms
+                let covers = |range: &ArrivedTimes| {
+                    range.policy == one.policy && range.from <= one.from && one.to <= range.to && range.age_ms <= one.age_ms
                 };
                 prop_assert!(list.iter().any(covers));
             }

@@ -76,10 +76,12 @@ impl Core {
             return Err(self.cx.failure(Code::Unavailable, why));
         }
         let core = Arc::clone(self);
-        let sender = (peer.session, peer.minor);
+        let session = peer.session;
+        let minor = peer.minor;
         let gone = CancellationToken::new();
         let _waiting = gone.clone().drop_guard();
-        let write = async move { core.write(sender, request, is_ahead, payload, &gone).await };
+        let write =
+            async move { core.write(session, minor, request, is_ahead, payload, &gone).await };
         // The state of a write is large, and spawning would copy it several times.
         let task = self.cx.tasks.spawn(write.boxed());
         finish(self, task).await.map(|(answer, _)| answer)
@@ -87,7 +89,8 @@ impl Core {
 
     async fn write(
         &self,
-        (session, minor): (u64, u16),
+        session: u64,
+        minor: u16,
         request: Write,
         is_ahead: Option<bool>,
         payload: Bytes,
@@ -110,7 +113,8 @@ impl Core {
         let snapshot = self.cx.snapshot_for(index).await;
         let snapshot = snapshot.map_err(|code| self.cx.failure(code, ""))?;
         let database = snapshot.shard(request.shard).map(|place| place.database);
-        if let Some(why) = database.and_then(|it| unfinished_restore(&snapshot.map, it)) {
+        if let Some(why) = database.and_then(|database| unfinished_restore(&snapshot.map, database))
+        {
             return Err(self.cx.failure(Code::Invalid, why));
         }
         self.learn_versions_of_owners(&snapshot, request.shard).await;
@@ -397,6 +401,6 @@ impl Core {
         if !place.owners.contains(&target) {
             return Err(Code::NotOwner.into());
         }
-        fits(place, (batch.header().min_time, batch.header().max_time))
+        fits(place, batch.header().min_time, batch.header().max_time)
     }
 }

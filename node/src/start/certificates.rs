@@ -69,9 +69,11 @@ fn take(cx: &Context, server: &Server, credentials: Credentials) -> Result<(), r
 fn update(cx: &Context, server: &Server, new: Option<Credentials>) -> Result<(), rustls::Error> {
     let _guard = server.renewal.locked();
     let map = cx.meta.map();
+    let revoked = map.definitions.iter().filter_map(|definition| {
+        definition.as_certificate().filter(|certificate| certificate.is_revoked)
+    });
     let revoked =
-        map.definitions.iter().filter_map(|it| it.as_certificate().filter(|it| it.is_revoked));
-    let revoked = Revocations::from_iter(revoked.map(|it| Serial::new(&it.serial)));
+        Revocations::from_iter(revoked.map(|certificate| Serial::new(&certificate.serial)));
     let current = cx.pool.dialer().credentials();
     if new.is_none() && current.revocations().union(&revoked).len() == current.revocations().len() {
         return Ok(());

@@ -171,8 +171,13 @@ pub(super) async fn open(
         shards.shards().into_iter().for_each(|shard| losses.suspect(shard));
     }
     succession::complete(&data, &meta, identity).await?;
-    let member = (identity.cluster(), identity.node);
-    let freshness = Freshness::open(&data, member, remembered.as_ref(), recovery.highest);
+    let freshness = Freshness::open(
+        &data,
+        identity.cluster(),
+        identity.node,
+        remembered.as_ref(),
+        recovery.highest,
+    );
     // Comparisons do not wait for an owner that is down, so a known loss needs a mark to keep reads at quorum away.
     if freshness.was_old {
         losses.note(Owner::Here, None, None);

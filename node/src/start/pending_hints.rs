@@ -27,7 +27,8 @@ struct Record {
 /// Writes the record after the queues were closed. This call blocks.
 pub(super) fn save(data: &DataDir, cluster: ClusterId, handoff: &Handoff) -> Result<(), DataError> {
     let waiting = handoff.stats().into_iter().filter(|(_, queue)| queue.pending > 0);
-    let accepted = BTreeMap::from_iter(waiting.map(|(target, queue)| (target, queue.accepted)));
+    let accepted: BTreeMap<_, _> =
+        waiting.map(|(target, queue)| (target, queue.accepted)).collect();
     if !accepted.is_empty() {
         data.write_json(FILE, &Record { cluster: format!("{:032x}", cluster.0), accepted })
     } else if data.read(&data.join(FILE))?.is_some() {
@@ -43,7 +44,9 @@ pub(super) fn check(data: &DataDir, cluster: ClusterId, handoff: &Handoff, losse
     let is_own = record.cluster == format!("{:032x}", cluster.0);
     let mut lost = record.accepted;
     let found = handoff.stats();
-    lost.retain(|target, had| is_own && found.get(target).is_none_or(|it| it.accepted < *had));
+    lost.retain(|target, had| {
+        is_own && found.get(target).is_none_or(|queue| queue.accepted < *had)
+    });
     for target in lost.keys() {
         tracing::error!(target_node = %target, "a hint queue is gone; repair marks say what its target may lack");
         losses.note(Owner::At(*target), None, None);

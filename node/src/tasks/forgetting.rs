@@ -70,7 +70,7 @@ pub(crate) async fn run(forgetting: Arc<Forgetting>) {
             // An earlier attempt has left its round open. After a failure, the next look closes it.
             let _ = forgetting.finish_round(map.forgetting.round, Vec::new()).await;
         }
-        let live = BTreeSet::from_iter(map.policies().map(|policy| policy.id));
+        let live: BTreeSet<_> = map.policies().map(|policy| policy.id).collect();
         searched.retain(|policy, _| live.contains(policy));
         let due = policies_to_search(&map, &searched);
         if !due.is_empty() {
@@ -80,7 +80,11 @@ pub(crate) async fn run(forgetting: Arc<Forgetting>) {
         for (policy, expired) in due {
             let Some(database) = may_forget(&map, policy) else { continue };
             match forgetting.forget_unused(policy, candidates(&map, database, policy)).await {
-                Ok(has_marked) => searched.extend((!has_marked).then_some((policy, expired))),
+                Ok(has_marked) => {
+                    if !has_marked {
+                        searched.insert(policy, expired);
+                    }
+                }
                 Err(Failure { detail, .. }) => {
                     if logged.get(&policy) != Some(&detail) {
                         tracing::info!(database = %database.name, why = %detail, "expired names stay for now");
@@ -98,8 +102,8 @@ fn policies_to_search(
     searched: &BTreeMap<PolicyId, Option<GroupId>>,
 ) -> Vec<(PolicyId, Option<GroupId>)> {
     let if_due = |policy: &Policy| {
-        let last = policy.deleted.iter().rfind(|it| it.reason == DeleteReason::Expired);
-        let last = last.map(|it| it.group);
+        let last = policy.deleted.iter().rfind(|deleted| deleted.reason == DeleteReason::Expired);
+        let last = last.map(|deleted| deleted.group);
         let expires = policy.duration > 0 || last.is_some();
         (expires && searched.get(&policy.id) != Some(&last)).then_some((policy.id, last))
     };
@@ -108,11 +112,13 @@ fn policies_to_search(
 
 /// The fields of a policy, and those of its database that no policy lists, as after an inventory or a dropped policy.
 fn candidates(map: &ClusterMap, database: &Database, policy: PolicyId) -> Vec<FieldId> {
-    let lists: Vec<_> = database.policies.iter().map(|it| map.schema(database, it.id)).collect();
-    let mut listed: Vec<_> = lists.iter().flat_map(|it| it.fields()).map(|(_, it)| it.id).collect();
+    let lists: Vec<_> =
+        database.policies.iter().map(|policy| map.schema(database, policy.id)).collect();
+    let mut listed: Vec<_> =
+        lists.iter().flat_map(|schema| schema.fields()).map(|(_, field)| field.id).collect();
     listed.cold_sort();
     let unlisted =
-        database.schema().fields().filter(|(_, it)| listed.binary_search(&it.id).is_err());
+        database.schema().fields().filter(|(_, field)| listed.binary_search(&field.id).is_err());
     map.schema(database, policy).fields().chain(unlisted).map(|(_, field)| field.id).collect()
 }
 
@@ -177,7 +183,8 @@ impl Forgetting {
         mut fields: Vec<FieldId>,
     ) -> Result<Vec<FieldId>, Failure> {
         let map = self.cx.meta.map();
-        for node in Vec::from_iter(map.active_nodes().filter(|node| node.id != self.cx.node)) {
+        let others: Vec<_> = map.active_nodes().filter(|node| node.id != self.cx.node).collect();
+        for node in others {
             if fields.is_empty() {
                 break;
             }

@@ -50,7 +50,11 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
         let mut wanted = reporters(&cx);
         let own = wanted.remove(&cx.node).map_or_else(Weights::new, |own| {
             let sizes = shards.sizes().into_iter();
-            weights(&cx, own, sizes.map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series)))
+            weights(
+                &cx,
+                own,
+                sizes.map(|state| (state.shard, state.bytes + state.fresh_bytes, state.series)),
+            )
         });
         let publish = |remote: &Weights| {
             cx.reported.replace(remote.clone().into_iter().chain(own.clone()).collect())
@@ -96,7 +100,9 @@ async fn report(cx: &Context, node: NodeId, shards: Vec<ShardId>) -> Option<Weig
     let connection = cx.connection(node)?;
     let (_, states) = connection.exchange(&Shards {}, Bytes::new(), deadline, most).await.ok()?;
     let states: Vec<ShardState> = postcard::from_bytes(&states).ok()?;
-    let sizes = states.into_iter().map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series));
+    let sizes = states
+        .into_iter()
+        .map(|state| (state.shard, state.bytes + state.fresh_bytes, state.series));
     Some(weights(cx, shards, sizes))
 }
 
@@ -155,18 +161,20 @@ fn wanted_ends(map: &ClusterMap, now_ns: u64) -> Vec<(GroupId, i64)> {
     let now = i64::try_from(now_ns).unwrap_or(i64::MAX);
     let mut ends = Vec::new();
     // The groups of a restore must keep the bounds of the backup.
-    let databases = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
+    let databases = map.databases.iter().filter(|database| Unfinished::of(database).is_none());
     for policy in databases.flat_map(|database| &database.policies) {
         let grows = map.growth(policy) == Some(true);
         let open = policy.groups.iter().rev().take_while(|group| group.end > now);
-        for group in open.filter(|it| is_grown(policy, it)) {
+        for group in open.filter(|group| is_grown(policy, group)) {
             let mut at = allowed_end(policy, grows, group, now);
             // A weekly group would have kept its owners until then too.
             let next_week = group_bounds(now.saturating_add(MARGIN), WEEK).1.max(first_end(group));
             if next_week < at && has_outdated_owners(map, policy, group) {
                 at = next_week;
             }
-            ends.extend((at < group.end).then_some((group.id, at)));
+            if at < group.end {
+                ends.push((group.id, at));
+            }
         }
     }
     ends

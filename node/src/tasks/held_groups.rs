@@ -42,7 +42,9 @@ fn kept(group: &Group) -> Option<&Truncation> {
 fn last_deletion(map: &ClusterMap, shard: ShardId, from: i64) -> Option<u64> {
     let ShardPlace { database, policy, group, .. } = map.shard(shard)?;
     let mut deletions = map.deletions_in(database.id);
-    deletions.rfind(|it| it.predicate().overlaps(policy.id, from, group.end)).map(|it| it.at_ns)
+    deletions
+        .rfind(|deletion| deletion.predicate().overlaps(policy.id, from, group.end))
+        .map(|deletion| deletion.at_ns)
 }
 
 /// Folds the fresh rows at or after `from` if some may be deleted, because they count for the end of a group until then.
@@ -121,7 +123,8 @@ impl Watch {
                 }
                 let deleted = last_deletion(&map, shard, from);
                 let is_current = |last: &Search| {
-                    let are_ahead = last.found.as_ref().is_none_or(|it| *it.times.start() >= from);
+                    let are_ahead =
+                        last.found.as_ref().is_none_or(|found| *found.times.start() >= from);
                     last.deleted == deleted
                         && (last.latest == latest && are_ahead || last.at.elapsed() < SEARCH_PAUSE)
                 };

@@ -101,7 +101,10 @@ impl Large {
         }
         let latest = Latest { time, seen: Instant::now() };
         // The latest time falls when points are deleted.
-        let Some(earlier) = self.latest.replace(latest).filter(|it| it.time < time) else { return };
+        let Some(earlier) = self.latest.replace(latest).filter(|earlier| earlier.time < time)
+        else {
+            return;
+        };
         let map = cx.meta.map();
         let Some(group) = map.shard(size.shard).map(|place| place.group) else { return };
         let margin = margin(earlier, latest, longest_truncation(cx));

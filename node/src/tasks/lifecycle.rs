@@ -34,7 +34,8 @@ pub(crate) async fn expire(cx: Arc<Context>) {
                 ask(&cx, Change::ExpireGroups { grace_ns }).await;
             }
         }
-        let has_queries = cx.meta.map().definitions.iter().any(|it| it.as_query().is_some());
+        let has_queries =
+            cx.meta.map().definitions.iter().any(|definition| definition.as_query().is_some());
         let least_ns = if has_queries { KEPT_FOR_QUERIES_NS } else { 0 };
         let keep_ns = cx.config.tombstone_keep_ns().max(least_ns);
         let is_old = |now| has_old(&cx.meta.map(), now, keep_ns);

@@ -67,11 +67,15 @@ pub(crate) async fn run(schemas: Arc<Schemas>) {
 
 /// The databases that have several policies, of which some lack their own list.
 fn unseparated(map: &ClusterMap) -> impl Iterator<Item = DatabaseId> {
-    let several =
-        map.databases.iter().filter(|it| it.policies.len() > 1 && Unfinished::of(it).is_none());
+    let several = map
+        .databases
+        .iter()
+        .filter(|database| database.policies.len() > 1 && Unfinished::of(database).is_none());
     several
-        .filter(|it| it.policies.iter().any(|policy| map.policy_schema(policy.id).is_none()))
-        .map(|it| it.id)
+        .filter(|database| {
+            database.policies.iter().any(|policy| map.policy_schema(policy.id).is_none())
+        })
+        .map(|database| database.id)
 }
 
 fn inventories(map: &ClusterMap) -> impl Iterator<Item = (&PolicySchema, &FieldInventory)> {
@@ -91,22 +95,27 @@ impl Schemas {
         let cx = &self.cx;
         let node = self.cx.node;
         if cx.meta.role() == RaftRole::Leader && cx.meta.all_speak(map, SCHEMAS_MINOR) {
-            for database in Vec::from_iter(unseparated(map)) {
+            let databases: Vec<_> = unseparated(map).collect();
+            for database in databases {
                 propose(cx, Change::SeparateSchemas { database }).await?;
             }
         }
-        for (schema, inventory) in Vec::from_iter(inventories(map).filter(|_| !cx.has_left(node))) {
+        let under_way: Vec<_> = inventories(map).filter(|_| !cx.has_left(node)).collect();
+        for (schema, inventory) in under_way {
             let policy = schema.policy;
             let epochs = map.searched_epochs(schema.policy, inventory);
             let has_searched = |node| inventory.searched.contains(&(node, epochs));
             // If the last missing member has left, another report must end the inventory.
-            let is_due = !has_searched(node) || map.active_nodes().all(|it| has_searched(it.id));
+            let is_due =
+                !has_searched(node) || map.active_nodes().all(|member| has_searched(member.id));
             if !inventory.settled.contains(&node) {
                 self.repairs.fence(inventory.index).await?;
                 if self.handoff.all_pending() == 0 {
                     propose(cx, Change::ReportInventory { node, policy, searched: None }).await?;
                 }
-            } else if is_due && map.active_nodes().all(|it| inventory.settled.contains(&it.id)) {
+            } else if is_due
+                && map.active_nodes().all(|member| inventory.settled.contains(&member.id))
+            {
                 self.register_stored(map, schema, inventory, found).await?;
                 propose(cx, Change::ReportInventory { node, policy, searched: Some(epochs) })
                     .await?;
@@ -125,10 +134,10 @@ impl Schemas {
     ) -> Result<(), Failure> {
         let held = BTreeSet::from_iter(self.replicas.shards.shards());
         let mut stored = BTreeSet::new();
-        let older = map
-            .shards()
-            .filter(|it| it.policy.id == schema.policy && it.group.id < inventory.next_group);
-        let older = Vec::from_iter(older.map(|it| (it.shard.id, it.shard.epoch)));
+        let older = map.shards().filter(|place| {
+            place.policy.id == schema.policy && place.group.id < inventory.next_group
+        });
+        let older: Vec<_> = older.map(|place| (place.shard.id, place.shard.epoch)).collect();
         for key in older.into_iter().filter(|(shard, _)| held.contains(shard)) {
             if let Entry::Vacant(entry) = found.entry(key) {
                 let fields = self.replicas.shards.stored_fields(key.0).await;
@@ -151,7 +160,7 @@ impl Schemas {
             field: field.name.clone(),
             kind: field.kind,
         });
-        let fields = Vec::from_iter(fields);
+        let fields: Vec<_> = fields.collect();
         self.replicas.register_fields(schema.database, schema.policy, fields).await.map(drop)
     }
 
@@ -162,15 +171,16 @@ impl Schemas {
         let (schema, inventory) = inventories(&map)
             .find(|(_, inventory)| now.saturating_sub(inventory.at_ns) > SLOW_NS)?;
         let epochs = map.searched_epochs(schema.policy, inventory);
-        let unsettled = map.active_nodes().find(|it| !inventory.settled.contains(&it.id));
+        let unsettled = map.active_nodes().find(|node| !inventory.settled.contains(&node.id));
         let waits = match unsettled {
             Some(node) => format!(
                 "node {} to run and to deliver its hints; 'quorate hints ls' shows them",
                 node.name
             ),
             None => {
-                let node =
-                    map.active_nodes().find(|it| !inventory.searched.contains(&(it.id, epochs)))?;
+                let node = map
+                    .active_nodes()
+                    .find(|node| !inventory.searched.contains(&(node.id, epochs)))?;
                 format!("node {} to read its shards once; start it if it is down", node.name)
             }
         };

@@ -39,8 +39,9 @@ pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
     let mut examined: BTreeMap<ShardId, i64> = BTreeMap::new();
     loop {
         maps.borrow_and_update();
-        let (snapshot, mut has_failed) = (routing.current(), false);
-        examined.retain(|shard, end| snapshot.shard(*shard).is_some_and(|it| it.end == *end));
+        let snapshot = routing.current();
+        let mut has_failed = false;
+        examined.retain(|shard, end| snapshot.shard(*shard).is_some_and(|place| place.end == *end));
         for shard in shards.shards() {
             let route = snapshot.shard(shard).filter(|_| !examined.contains_key(&shard));
             let Some(end) = route.map(|route| route.end) else { continue };

@@ -78,7 +78,9 @@ pub(crate) async fn reopen(cx: Arc<Context>) {
         let map = cx.meta.map();
         let now = cx.clocks.now();
         let is_old = |group: &&Arc<Group>| {
-            group.closing().is_some_and(|it| it.since_ns.saturating_add(older_ns) <= now)
+            group
+                .closing()
+                .is_some_and(|truncation| truncation.since_ns.saturating_add(older_ns) <= now)
         };
         let mut silent: BTreeSet<NodeId> = BTreeSet::new();
         let mut groups = 0;
@@ -147,8 +149,9 @@ fn unanswered(map: &ClusterMap, node: NodeId) -> Vec<Arc<Group>> {
         return Vec::new();
     }
     let groups = map.policies().flat_map(|policy| &policy.groups);
-    let open =
-        groups.filter(|group| group.closing().is_some_and(|it| !it.consents.contains(&node)));
+    let open = groups.filter(|group| {
+        group.closing().is_some_and(|truncation| !truncation.consents.contains(&node))
+    });
     open.map(Arc::clone).collect()
 }
 

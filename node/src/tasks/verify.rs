@@ -35,7 +35,7 @@ pub(crate) async fn run(cx: Arc<Context>, shards: ShardStore) {
             pass.began_ns = cx.clocks.now();
         }
         let mut from = pass.checkpoint.unwrap_or(Checkpoint::start_of(ShardId(0)));
-        while let Some(shard) = shards.shards().into_iter().find(|it| *it >= from.shard) {
+        while let Some(shard) = shards.shards().into_iter().find(|shard| *shard >= from.shard) {
             let checkpoint = if shard == from.shard { from } else { Checkpoint::start_of(shard) };
             match verify(&cx, &shards, pass, checkpoint).await {
                 Err(ShardError::Closed) => return,

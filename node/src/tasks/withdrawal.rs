@@ -202,8 +202,9 @@ impl Withdrawal {
         let map = self.cx.meta.map();
         let is_spared = symptoms.cause().is_some() && is_majority(&cx, &well);
         let resigns = is_spared || stays_resigned;
-        let with_room = well.iter().copied().filter(|it| !map.is_nearly_full(*it)).collect();
-        let mut own = map.shards().map(|it| it.shard).filter(|it| it.owners.contains(&cx.node));
+        let with_room = well.iter().copied().filter(|node| !map.is_nearly_full(*node)).collect();
+        let mut own =
+            map.shards().map(|place| place.shard).filter(|shard| shard.owners.contains(&cx.node));
         let is_withdrawn =
             is_spared && own.all(|shard| meets_every_quorum(&map, shard, &with_room));
         *self.verdict.locked() = Verdict { symptoms, is_withdrawn };
@@ -239,8 +240,8 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
             withdrawal.cx.ticks().next(HEALTHY_INTERVAL).await;
             continue;
         }
-        let (answers, mut well) =
-            (vitals_of_others(&withdrawal.cx, VITALS_TIMEOUT).await, BTreeSet::new());
+        let answers = vitals_of_others(&withdrawal.cx, VITALS_TIMEOUT).await;
+        let mut well = BTreeSet::new();
         let now = Instant::now();
         let others = answers.len();
         let needs_reads = symptoms.reads_stall || is_calming;
@@ -249,7 +250,9 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
             if !vitals.is_some_and(|vitals| can_stand_in(&vitals, needs_reads)) {
                 *from = now + PROBATION_AFTER_FAULT;
             }
-            well.extend((*from <= now).then_some(node));
+            if *from <= now {
+                well.insert(node);
+            }
         }
         // A fault of any other member ends the calm time. Otherwise, disks that stall in turn could leave no node that may lead.
         let stays_resigned = is_calming && well.len() == others;
@@ -292,7 +295,8 @@ fn is_majority(cx: &Context, nodes: &BTreeSet<NodeId>) -> bool {
 async fn vitals_of_others(cx: &Context, limit: Duration) -> Vec<(NodeId, Option<Vitals>)> {
     let map = cx.meta.map();
     let deadline = Instant::now() + limit;
-    let others = Vec::from_iter(map.active_nodes().map(|it| it.id).filter(|it| *it != cx.node));
+    let others: Vec<_> =
+        map.active_nodes().map(|node| node.id).filter(|id| *id != cx.node).collect();
     let ask = |node| async move { (node, cx.read_vitals(node, deadline).await) };
     join_all(others.into_iter().map(ask)).await
 }

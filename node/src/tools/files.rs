@@ -56,7 +56,9 @@ impl Files {
                 Owner::Mixed(rule) if path.is_dir() => match Self::sort(&path, &rule)? {
                     inner if inner.others.is_empty() && !path.is_symlink() => files.own.push(path),
                     inner => {
-                        files.others.extend(path.is_symlink().then_some(path));
+                        if path.is_symlink() {
+                            files.others.push(path);
+                        }
                         files.append(inner);
                     }
                 },
@@ -94,7 +96,7 @@ impl Files {
 fn check_deletable(path: &Path) -> io::Result<()> {
     const STICKY: u32 = 0o1000;
     let parent = path.parent().unwrap_or(path);
-    access(parent, Access::WRITE_OK | Access::EXEC_OK).map_err(|it| at(parent)(it.into()))?;
+    access(parent, Access::WRITE_OK | Access::EXEC_OK).map_err(|errno| at(parent)(errno.into()))?;
     let around = fs::metadata(parent).map_err(at(parent))?;
     let found = fs::symlink_metadata(path).map_err(at(path))?;
     let me = geteuid().as_raw();

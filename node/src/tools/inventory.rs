@@ -58,12 +58,14 @@ impl Inventory {
         let lock = match File::open(data.join(LOCK)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             file => {
-                let lock = file.and_then(|it| Lock::of(it, Sharing::Exclusive)).map_err(failed)?;
+                let lock =
+                    file.and_then(|file| Lock::of(file, Sharing::Exclusive)).map_err(failed)?;
                 Some(lock.ok_or_else(|| DataError::Locked(data.to_owned()))?)
             }
         };
         // Names such as `version` say nothing in a directory that no node has opened.
-        let was_used = [LOCK, IDENTITY, "meta/data.mdb"].iter().any(|it| data.join(it).exists());
+        let was_used =
+            [LOCK, IDENTITY, "meta/data.mdb"].iter().any(|name| data.join(name).exists());
         let rule = |path: &Path| match owner(path) {
             Owner::Quorate if !was_used => Owner::Other,
             owner => owner,
@@ -115,21 +117,21 @@ fn owner(path: &Path) -> Owner {
         | "members.json" | "time" | "bounds" | "queues.json" | "handover" | PLACE_FILE
         | TWIN_FILE => Owner::Quorate,
         "meta" | "meta.damaged" => Owner::Mixed(of_environment),
-        "former" => Owner::Mixed(|it| match final_name(it).split_once('-') {
+        "former" => Owner::Mixed(|path| match final_name(path).split_once('-') {
             Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {
                 Owner::Mixed(of_environment)
             }
             _ => Owner::Other,
         }),
         "journal" => Owner::Mixed(of_segments),
-        "handoff" => Owner::Mixed(|it| match final_name(it) {
+        "handoff" => Owner::Mixed(|path| match final_name(path) {
             target if target.parse::<u64>().is_ok() => Owner::Mixed(of_segments),
             file => Owner::own_if(file == marks::FILE),
         }),
-        "shards" => Owner::Mixed(|it| match is_of_a_shard(it) {
-            true if it.is_file() => Owner::Quorate,
+        "shards" => Owner::Mixed(|path| match is_of_a_shard(path) {
+            true if path.is_file() => Owner::Quorate,
             true => Owner::Mixed(of_shard),
-            false if final_name(it) == RESERVE => Owner::Mixed(of_reserve),
+            false if final_name(path) == RESERVE => Owner::Mixed(of_reserve),
             false => Owner::Other,
         }),
         "stored" => Owner::Mixed(|entry| match final_name(entry) {
@@ -171,10 +173,10 @@ fn of_shard(path: &Path) -> Owner {
         "format" | "summary" => Owner::Quorate,
         "dense" => Owner::Mixed(of_shard),
         // The reason for each copy is written before it.
-        QUARANTINE => Owner::Mixed(|it| {
-            let file = final_name(it);
-            let is_reason = Path::new(file).extension().is_some_and(|it| it == "why");
-            Owner::own_if(is_reason || it.with_file_name(format!("{file}.why")).exists())
+        QUARANTINE => Owner::Mixed(|path| {
+            let file = final_name(path);
+            let is_reason = Path::new(file).extension().is_some_and(|extension| extension == "why");
+            Owner::own_if(is_reason || path.with_file_name(format!("{file}.why")).exists())
         }),
         _ => of_environment(path),
     }
@@ -185,7 +187,7 @@ fn is_of_a_shard(path: &Path) -> bool {
     let mut parts = final_name(path).split('.');
     let has_id = parts.next().is_some_and(|id| id.parse::<u64>().is_ok());
     let kinds = ["stored", "lacking", "damaged", "dropped", "incoming"];
-    has_id && parts.next_back().is_none_or(|kind| kinds.iter().any(|it| kind.starts_with(it)))
+    has_id && parts.next_back().is_none_or(|kind| kinds.iter().any(|known| kind.starts_with(known)))
 }
 
 fn dangles(path: &Path) -> bool {
@@ -206,12 +208,12 @@ fn may_have_hints(data: &Path) -> bool {
 
 /// The markers outlive the shards' directories, which may be on a disk that is missing.
 fn names_stored_rows(directory: &Path) -> io::Result<bool> {
-    Ok(entries(directory)?.iter().any(|it| is_of_a_shard(it)))
+    Ok(entries(directory)?.iter().any(|path| is_of_a_shard(path)))
 }
 
 fn shards_have_rows(directory: &Path) -> io::Result<bool> {
-    for shard in entries(directory)?.iter().filter(|it| is_of_a_shard(it)) {
-        let is_dropped = shard.extension().is_some_and(|it| it == "dropped");
+    for shard in entries(directory)?.iter().filter(|path| is_of_a_shard(path)) {
+        let is_dropped = shard.extension().is_some_and(|extension| extension == "dropped");
         if !is_dropped && entries(shard)?.iter().any(|file| final_name(file) != "format") {
             return Ok(true);
         }
@@ -220,7 +222,7 @@ fn shards_have_rows(directory: &Path) -> io::Result<bool> {
 }
 
 fn journal_has_records(directory: &Path) -> io::Result<bool> {
-    for path in entries(directory)?.iter().filter(|it| name::parse(final_name(it)).is_some()) {
+    for path in entries(directory)?.iter().filter(|path| name::parse(final_name(path)).is_some()) {
         let file = SystemDisk.open(path, Open::Read)?;
         let is_empty = match Header::read(&*file)? {
             Parsed::Header(header) => {
@@ -239,5 +241,5 @@ fn journal_has_records(directory: &Path) -> io::Result<bool> {
 fn has_hints(directory: &Path) -> io::Result<bool> {
     let queues = Stopped::read(directory.to_owned(), Arc::new(SystemDisk))?;
     let mut reports = queues.targets().into_iter().map(|target| queues.verify(target));
-    Ok(reports.any(|it| it.pending > 0 || it.aside > 0 || it.found > 0))
+    Ok(reports.any(|report| report.pending > 0 || report.aside > 0 || report.found > 0))
 }

@@ -211,8 +211,8 @@ mod tests {
                 (1..=SMALL_BYTES).map(|size| Layout::from_size_align(size, align).unwrap());
             // SAFETY: no size is zero, and each block is freed once, with its layout.
             unsafe {
-                let blocks =
-                    Vec::from_iter(layouts.map(|layout| (Allocator.alloc(layout), layout)));
+                let blocks: Vec<_> =
+                    layouts.map(|layout| (Allocator.alloc(layout), layout)).collect();
                 for (block, layout) in blocks {
                     assert_eq!((block.is_null(), block.addr() % align), (false, 0), "{layout:?}");
                     Allocator.dealloc(block, layout);

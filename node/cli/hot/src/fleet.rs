@@ -248,7 +248,8 @@ impl Rows {
         let values = self.walks[host].step();
         self.host += 1;
         if self.host == self.shape.hosts {
-            (self.host, self.step) = (0, self.step + 1);
+            self.host = 0;
+            self.step += 1;
         }
         Row { host, time, values }
     }

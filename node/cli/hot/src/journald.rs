@@ -23,8 +23,8 @@ pub(crate) fn reads_stderr() -> bool {
     static READS: LazyLock<bool> = LazyLock::new(|| {
         let names_stderr = |stream: String| {
             let own = io::stderr().as_fd().try_clone_to_owned();
-            let own = own.and_then(|it| File::from(it).metadata());
-            own.is_ok_and(|it| stream == format!("{}:{}", it.dev(), it.ino()))
+            let own = own.and_then(|descriptor| File::from(descriptor).metadata());
+            own.is_ok_and(|metadata| stream == format!("{}:{}", metadata.dev(), metadata.ino()))
         };
         env::var("JOURNAL_STREAM").is_ok_and(names_stderr)
     });

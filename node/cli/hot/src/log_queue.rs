@@ -72,13 +72,14 @@ impl LogQueue {
         limit: Duration,
     ) -> MutexGuard<'a, State> {
         let last = state.queued;
-        let waited = self.changed.wait_timeout_while(state, limit, |it| it.written < last);
+        let waited = self.changed.wait_timeout_while(state, limit, |state| state.written < last);
         ignore_poison(waited).0
     }
 
     fn drain(&self, mut out: impl Write) {
         loop {
-            let state = self.changed.wait_while(self.state.locked(), |it| it.written == it.queued);
+            let state =
+                self.changed.wait_while(self.state.locked(), |state| state.written == state.queued);
             let mut state = ignore_poison(state);
             let bytes = take(&mut state.bytes);
             let dropped = take(&mut state.dropped);
@@ -101,11 +102,13 @@ impl LogQueue {
 /// Each call of `write` must bring whole lines.
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let (mut state, now) = (self.state.locked(), Instant::now());
+        let mut state = self.state.locked();
+        let now = Instant::now();
         match state.period {
             None => return io::stderr().write_all(line).map(|()| line.len()),
             Some(begun) if now >= begun + PERIOD => {
-                (state.period, state.waited) = (Some(now), Duration::ZERO)
+                state.period = Some(now);
+                state.waited = Duration::ZERO;
             }
             Some(_) => {}
         }

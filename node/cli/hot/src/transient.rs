@@ -68,8 +68,9 @@ impl Transient {
                 let help = sanitize_description(meaning(name));
                 page += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
             }
-            let pair =
-                |it: &Label| format!("{}=\"{}\"", it.key(), sanitize_label_value(it.value()));
+            let pair = |label: &Label| {
+                format!("{}=\"{}\"", label.key(), sanitize_label_value(label.value()))
+            };
             page += &format!(
                 "{name}{{{}}} {value}\n",
                 labels.iter().map(pair).collect::<Vec<_>>().join(",")

@@ -76,7 +76,8 @@ fn list(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
         }
         let names = first_few(&snapshot.databases, 3);
         let mut names = if snapshot.is_whole_cluster { names } else { format!("only {names}") };
-        let affected: BTreeSet<_> = snapshot.lost.iter().map(|it| it.database.clone()).collect();
+        let affected: BTreeSet<_> =
+            snapshot.lost.iter().map(|loss| loss.database.clone()).collect();
         if !affected.is_empty() {
             names = format!("{names}; incomplete: {}", first_few(&Vec::from_iter(affected), 3));
         }
@@ -125,7 +126,7 @@ fn verify(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
 }
 
 fn verdict(verified: &Verified) -> Value {
-    let damage = |it: &Damage| json!({ "file": it.path.to_string_lossy(), "problem": it.problem });
+    let damage = |damage: &Damage| json!({ "file": damage.path.to_string_lossy(), "problem": damage.problem });
     json!({
         "files": verified.files,
         "bytes": verified.bytes,

@@ -81,18 +81,21 @@ fn in_list(args: &Revoke, dir: &Path, now: UnixTime) -> Result<(), Fail> {
 }
 
 async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fail> {
-    let (known, pki, now) =
-        (client.admin().definitions().await?, Host::from_env()?.pki(), env.unix_time());
+    let known = client.admin().definitions().await?;
+    let pki = Host::from_env()?.pki();
+    let now = env.unix_time();
     let mut wanted: BTreeMap<_, _> =
         args.serial.iter().map(|serial| (serial.clone(), "")).collect();
     for name in &args.name {
-        let recorded =
-            known.certificates().filter(|it| it.name == *name).map(|it| Serial::new(&it.serial));
+        let recorded = known
+            .certificates()
+            .filter(|record| record.name == *name)
+            .map(|record| Serial::new(&record.serial));
         // 'certs renew' tells the cluster nothing, so the CA's directory may have a later one.
         let renewed = show(&pki.join(name).join(LEAF_CERT), now).unwrap_or_default();
-        let serials = Vec::from_iter(
-            recorded.chain(renewed.first().and_then(|it| Serial::parse(&it.serial))),
-        );
+        let serials: Vec<_> = recorded
+            .chain(renewed.first().and_then(|certificate| Serial::parse(&certificate.serial)))
+            .collect();
         if serials.is_empty() && known.is_admin {
             return Err(Fail::failed(format!(
                 "the cluster knows no certificate of {name:?}; give the --serial that 'quorate certs show' prints"

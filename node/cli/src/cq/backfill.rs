@@ -68,10 +68,10 @@ pub(crate) struct Backfill {
 }
 
 pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
-    let (map, known) =
-        (map_with(client, &args.database).await?, client.admin().definitions().await?);
+    let map = map_with(client, &args.database).await?;
+    let known = client.admin().definitions().await?;
     let id = database(&map, &args.database)?.id;
-    let query = known.queries().find(|it| it.database == id && it.name == args.name);
+    let query = known.queries().find(|query| query.database == id && query.name == args.name);
     let query = query.ok_or_else(|| args.missing())?;
     let times = args.times(&known, query, &map)?;
     let (tally, failure) = match args.overwrite {
@@ -80,18 +80,18 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     };
     let mut out = Output::new();
     if args.connect.json {
-        let counts = tally.map(|it| {
+        let counts = tally.map(|tally| {
             let left_out = json!({
-                "incomplete": it.incomplete, "deleted": it.deleted, "foreign": it.foreign, "unrepeatable": it.unrepeatable,
+                "incomplete": tally.incomplete, "deleted": tally.deleted, "foreign": tally.foreign, "unrepeatable": tally.unrepeatable,
             });
-            json!({"added": it.added, "replaced": it.replaced, "left_out": left_out})
+            json!({"added": tally.added, "replaced": tally.replaced, "left_out": left_out})
         });
         let database = &args.database;
         let name = &args.name;
         out.json(&json!({"database": database, "name": name, "from": times.start, "to": times.end, "results": counts}))?;
     } else {
-        let counts =
-            tally.map(|it| format!(": {} added, {} replaced", results(it.added), it.replaced));
+        let counts = tally
+            .map(|tally| format!(": {} added, {} replaced", results(tally.added), tally.replaced));
         let name = shell_word(&args.name);
         out.line(&format!("computed the past windows of {name}{}", counts.unwrap_or_default()))?;
     }
@@ -152,10 +152,11 @@ impl Backfill {
         // An unfinished backfill that covers these times goes on, because times such as "now" have moved since it began.
         let unfinished = query
             .backfill
-            .filter(|it| !self.overwrite && known.runs.backfilled(query) < Some(it.to));
-        let covering = unfinished
-            .filter(|it| it.from <= from && to.map_or(it.to >= query.from, |to| to <= it.to));
-        Ok(covering.map_or(from..end, |it| it.from..it.to))
+            .filter(|backfill| !self.overwrite && known.runs.backfilled(query) < Some(backfill.to));
+        let covering = unfinished.filter(|backfill| {
+            backfill.from <= from && to.map_or(backfill.to >= query.from, |to| to <= backfill.to)
+        });
+        Ok(covering.map_or(from..end, |backfill| backfill.from..backfill.to))
     }
 
     /// Says what was left out, and how to get it.
@@ -236,16 +237,20 @@ fn results(count: u64) -> String {
 /// Prints the same command for each query that reads the results of this one, directly or through others. A deletion in all
 /// policies has made their sources incomplete too, so they may not follow by themselves.
 fn name_followers(known: &Definitions, id: u64, times: Range<i64>, selection: &Selection) {
-    let parsed = known.queries().filter_map(|it| Some((it, Query::parse(&it.text).ok()?)));
-    let (mut reached, mut others): (Vec<_>, Vec<_>) = parsed.partition(|it| it.0.id == id);
-    while let Some(at) = others.iter().position(|it| reached.iter().any(|by| by.1.feeds(&it.1))) {
+    let parsed = known.queries().filter_map(|query| Some((query, Query::parse(&query.text).ok()?)));
+    let (mut reached, mut others): (Vec<_>, Vec<_>) =
+        parsed.partition(|(definition, _)| definition.id == id);
+    while let Some(at) =
+        others.iter().position(|(_, query)| reached.iter().any(|(_, source)| source.feeds(query)))
+    {
         reached.push(others.remove(at));
     }
     let mut named = Vec::<Corrected>::new();
     while !reached.is_empty() {
         // Each query comes after those that feed it, unless they form a circle.
-        let is_ready =
-            |it: &(_, Query)| named.is_empty() || !reached.iter().any(|by| by.1.feeds(&it.1));
+        let is_ready = |(_, query): &(_, Query)| {
+            named.is_empty() || !reached.iter().any(|(_, source)| source.feeds(query))
+        };
         let at = reached.iter().position(is_ready).unwrap_or(0);
         let (definition, query) = reached.remove(at);
         if definition.id == id {
@@ -264,7 +269,8 @@ fn name_followers(known: &Definitions, id: u64, times: Range<i64>, selection: &S
 /// Warns if the source has points from `from` on whose results the target would not keep.
 fn warn_of_retention(query: &ContinuousQuery, map: &ClusterMap, from: i64, now_ns: u64) {
     let Ok(query) = Query::parse(&query.text) else { return };
-    let Some((_, policy)) = find(map, query.target()).filter(|(_, it)| it.duration > 0) else {
+    let Some((_, policy)) = find(map, query.target()).filter(|(_, policy)| policy.duration > 0)
+    else {
         return;
     };
     if query.first_window(map, from) < now_ns.cast_signed().saturating_sub_unsigned(policy.duration)
@@ -333,11 +339,12 @@ async fn have_computed(
     let database = args.database.clone();
     let name = args.name.clone();
     admin.define(Edit::Backfill { database, name, from, to }).await?;
-    let (mut known, bar) = (admin.definitions().await?, args.bar("computing {wide_bar} {pos}%"));
+    let mut known = admin.definitions().await?;
+    let bar = args.bar("computing {wide_bar} {pos}%");
     let [lines, warnings] = [(); 2].map(|()| Throttle::new(LINE_GAP, LINE_GAP));
     loop {
-        let query = known.queries().find(|it| it.id == id).ok_or_else(|| args.missing())?;
-        let asked = query.backfill.filter(|it| (it.from, it.to) == (from, to));
+        let query = known.queries().find(|query| query.id == id).ok_or_else(|| args.missing())?;
+        let asked = query.backfill.filter(|backfill| (backfill.from, backfill.to) == (from, to));
         let (asked, done) = asked.zip(known.runs.backfilled(query)).ok_or_else(|| {
             Fail::failed("another backfill of this query has taken the place of this one")
         })?;
@@ -345,16 +352,16 @@ async fn have_computed(
         if done >= to {
             bar.finish_and_clear();
             let state = final_state(client, id, (asked.id, done)).await;
-            let has_failed = state
-                .as_ref()
-                .is_some_and(|it| it.failed.iter().any(|it| it.1.overlaps(&(from..to))));
+            let has_failed = state.as_ref().is_some_and(|state| {
+                state.failed.iter().any(|(_, windows)| windows.overlaps(&(from..to)))
+            });
             let failure = has_failed.then(|| {
                 format!(
                     "some windows have failed, and the gateway keeps trying them: {}",
                     error.unwrap_or("see 'quorate cq ls'")
                 )
             });
-            return Ok((state.map(|it| it.backfill.1), failure));
+            return Ok((state.map(|state| state.backfill.1), failure));
         }
         bar.set_position(
             (100 * u128::from(done.abs_diff(from)) / u128::from(to.abs_diff(from))) as u64,
@@ -379,8 +386,8 @@ async fn have_computed(
 async fn final_state(client: &Client, id: u64, backfilled: (u64, i64)) -> Option<QueryState> {
     let mut answers = client.admin().checkpoints(LINE_GAP);
     while let Some((runs, checkpoint)) = answers.next().await {
-        if runs.of(id).is_some_and(|it| it.backfilled == Some(backfilled)) {
-            return checkpoint.of(id).filter(|it| it.backfill.0 == backfilled.0).cloned();
+        if runs.of(id).is_some_and(|progress| progress.backfilled == Some(backfilled)) {
+            return checkpoint.of(id).filter(|state| state.backfill.0 == backfilled.0).cloned();
         }
     }
     None

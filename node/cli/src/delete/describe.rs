@@ -28,7 +28,8 @@ pub(crate) fn dropped(query: &DeleteQuery) -> String {
     let Some(measurement) = query.measurement.as_deref().map(quoted) else {
         return format!("{}, with their types", values(query));
     };
-    let place = query.policy.as_ref().map(|it| format!(" in policy {it:?}")).unwrap_or_default();
+    let place =
+        query.policy.as_ref().map(|policy| format!(" in policy {policy:?}")).unwrap_or_default();
     match &query.field {
         Some(field) => format!("field {} of {measurement}{place} with its type", quoted(field)),
         None => format!("measurement {measurement}{place} with the types of its fields"),
@@ -37,7 +38,8 @@ pub(crate) fn dropped(query: &DeleteQuery) -> String {
 
 /// The same for the record of a lost shard, whose query has the shard's policy and times.
 pub(super) fn accepted_loss(shard: ShardId, query: &DeleteQuery) -> String {
-    let place = query.policy.as_ref().map(|it| format!(" in policy {it:?}")).unwrap_or_default();
+    let place =
+        query.policy.as_ref().map(|policy| format!(" in policy {policy:?}")).unwrap_or_default();
     let from = format_time(query.from);
     let to = format_time(query.to);
     format!("nothing: the loss of shard {shard} was accepted,{place} from {from} before {to}")

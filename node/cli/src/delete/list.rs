@@ -49,7 +49,7 @@ pub(crate) async fn list(args: Deletions, env: Env) -> Result<(), Fail> {
     let database = database(&map, &args.database)?;
     let mut out = Output::new();
     if args.connect.json {
-        deletions.iter().try_for_each(|it| out.json(&described(database, it)))?;
+        deletions.iter().try_for_each(|deletion| out.json(&described(database, deletion)))?;
         return out.flush();
     }
     // A condition that was cut would misstate what is deleted.
@@ -74,8 +74,9 @@ fn in_words(deletion: &Deletion, query: &DeleteQuery) -> String {
 /// The query that a deletion was made with. A policy that is gone is named by its id.
 fn query(database: &Database, deletion: &Deletion) -> DeleteQuery {
     let Predicate { policy, measurement, field, tags, from, to } = deletion.predicate().clone();
-    let name =
-        |id: PolicyId| database.policy(id).map_or_else(|| id.to_string(), |it| it.name.clone());
+    let name = |id: PolicyId| {
+        database.policy(id).map_or_else(|| id.to_string(), |policy| policy.name.clone())
+    };
     let mut query = DeleteQuery::all(&database.name).condition(tags).range(from..to);
     query.policy = policy.map(name);
     query.measurement = measurement;

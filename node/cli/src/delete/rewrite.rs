@@ -100,7 +100,7 @@ fn parse_tag(text: &str) -> Result<(String, String), &'static str> {
 
 fn parse_type(text: &str) -> Result<FieldType, &'static str> {
     let mut all = (0..=u8::MAX).filter_map(FieldType::from_u8);
-    all.find(|it| it.name() == text)
+    all.find(|field_type| field_type.name() == text)
         .ok_or("the types are float, integer, unsigned, boolean and string")
 }
 

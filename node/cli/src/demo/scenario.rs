@@ -98,17 +98,16 @@ impl Story<'_> {
             progress: Arc::clone(&progress),
             stop: stop.clone(),
         };
-        let (live_client, fleet_client) = (
-            connect(self.cluster, "live", &self.env).await?,
-            connect(self.cluster, "fleet", &self.env).await?,
-        );
+        let live_client = connect(self.cluster, "live", &self.env).await?;
+        let fleet_client = connect(self.cluster, "fleet", &self.env).await?;
         let live = tokio::spawn(writers::live(desk(&live_client), self.env.clone()));
         let generated = tokio::spawn(writers::fleet(desk(&fleet_client), fleet));
         self.screen.say("writing the metrics of this machine and of 1,000 generated hosts");
 
         let act = self.disaster(&admin, &progress).await;
         stop.cancel();
-        let (live, fleet) = (live.await, generated.await);
+        let live = live.await;
+        let fleet = generated.await;
         let drama = act?;
         let (live, live_acks) = live.map_err(Fail::failed)??;
         let (fleet, fleet_acks) = fleet.map_err(Fail::failed)??;

@@ -33,7 +33,8 @@ impl Banner<'_> {
     /// The object of `--json`.
     pub(super) fn json(&self) -> Value {
         let nodes = self.cluster.members.iter();
-        let nodes = nodes.map(|it| json!({"name": it.name, "addr": it.addr, "pid": it.pid()}));
+        let nodes =
+            nodes.map(|node| json!({"name": node.name, "addr": node.addr, "pid": node.pid()}));
         json!({
             "ready": true,
             "addr": self.gateway.to_string(),

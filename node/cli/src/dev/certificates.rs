@@ -23,7 +23,7 @@ const RENEW_BEFORE: Duration = Duration::from_secs(90 * 86_400);
 /// Makes sure that the CA, the first `nodes` nodes and the client have valid certificates.
 pub(super) fn ensure(pki: &Path, nodes: usize, now: UnixTime) -> Result<(), Fail> {
     let names = (0..nodes).map(node_name).chain([ADMIN.to_owned()]);
-    let holders = Vec::from_iter(names.map(|name| (name.clone(), pki.join(name))));
+    let holders: Vec<_> = names.map(|name| (name.clone(), pki.join(name))).collect();
     // Without the CA's key, the certificates work until they end.
     let extend =
         || drop(Authority::open(pki, Config::default()).and_then(|ca| ca.extend(pki, &holders)));

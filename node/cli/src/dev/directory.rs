@@ -61,7 +61,8 @@ impl DevDir {
         };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(unusable)?;
         let real = path.canonicalize().map_err(unusable)?;
-        let is_default = default.iter().any(|it| it.canonicalize().is_ok_and(|it| it == real));
+        let is_default =
+            default.iter().any(|path| path.canonicalize().is_ok_and(|resolved| resolved == real));
         if is_default {
             check_private(path)?;
         }

@@ -68,8 +68,9 @@ pub(super) async fn start(
     order.sort_by_key(|index| !has_identity(&data(*index)));
     // If all members have lost their data, n1 would wait for those that start only after it.
     let remembered = dir.pki().join(node_name(0)).join(CLUSTER_FILE);
-    let is_ours =
-        |member: &String| member.parse::<SocketAddr>().is_ok_and(|it| addresses.contains(&it));
+    let is_ours = |member: &String| {
+        member.parse::<SocketAddr>().is_ok_and(|address| addresses.contains(&address))
+    };
     if !order.iter().any(|index| has_identity(&data(*index)))
         && members_in(&remembered).iter().all(is_ours)
     {

@@ -31,7 +31,8 @@ pub(crate) struct Grants {
 
 pub(super) async fn run(args: Grants, env: Env) -> Result<(), Fail> {
     let client = args.connect.open(&env).await?;
-    let (map, grants) = (client.map(), client.admin().grants(TIMEOUT).await);
+    let map = client.map();
+    let grants = client.admin().grants(TIMEOUT).await;
     client.close().await;
     let mut grants = grants?;
     grants.retain(|entry| args.client.as_ref().is_none_or(|client| *client == entry.client));

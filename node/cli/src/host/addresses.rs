@@ -58,7 +58,7 @@ impl Advertised {
 
     /// The addresses of the host. There are none if its name does not resolve.
     pub(super) fn resolve(&self) -> Vec<IpAddr> {
-        self.address().to_socket_addrs().into_iter().flatten().map(|it| it.ip()).collect()
+        self.address().to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect()
     }
 
     /// Whether the host is given as a loopback address. Other names may mean something else on other machines.
@@ -104,7 +104,7 @@ pub(super) fn is_own(ip: IpAddr) -> bool {
 
 /// Whether the system keeps IPv4 from a socket that listens on the wildcard of IPv6.
 pub(super) fn are_families_apart() -> bool {
-    std::fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|it| it.starts_with(b"1"))
+    std::fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|setting| setting.starts_with(b"1"))
 }
 
 /// The flags that `init` and `join` share.
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn an_advertised_address_needs_no_port() {
-        let read = |text| Advertised::parse(text).map(|it| it.address());
+        let read = |text| Advertised::parse(text).map(|advertised| advertised.address());
         for (text, address) in [
             ("n1.lan", "n1.lan:7100"),
             ("10.0.0.1:1", "10.0.0.1:1"),

@@ -143,7 +143,8 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
         read => read?,
     };
     // Installing it again would take back the CAs that were added since.
-    let invited = invited.filter(|it| !host.cluster_file().exists() || !it.is_installed(host, env));
+    let invited =
+        invited.filter(|invited| !host.cluster_file().exists() || !invited.is_installed(host, env));
     let (record, advertised) = if let Some(mut invited) = invited {
         invited.listen = Some(listen_address(host, &invited.advertised));
         (invited.accept(host, earlier, args.replace, env).await?, invited.advertised)
@@ -161,7 +162,7 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
                 (record, advertised)
             }
             (None, earlier) => {
-                return found(args, (host, earlier), (&variables, &advertised), env).await;
+                return found(args, host, earlier, &variables, &advertised, env).await;
             }
         }
     };
@@ -193,8 +194,10 @@ fn advertised(args: &Container, host: &Host) -> Result<Advertised, Fail> {
 /// Prepares the node that founds the cluster, or has founded it.
 async fn found(
     args: &Container,
-    (host, earlier): (&Host, Option<Record>),
-    (variables, advertised): (&Variables, &Advertised),
+    host: &Host,
+    earlier: Option<Record>,
+    variables: &Variables,
+    advertised: &Advertised,
     env: &Env,
 ) -> Result<Record, Fail> {
     // Once the node has a certificate, the commands beside it may be the ones that dial.
@@ -240,14 +243,8 @@ async fn start_first(
     // An unreadable file stops a first start before it founds a cluster.
     let setup = if record.is_finished { None } else { Some(Setup::read()?) };
     certify()?;
-    first_start::run(
-        (host, &mut record),
-        (node, &hosted.gateway_settings),
-        (variables, &scripts),
-        setup.as_ref(),
-        env,
-    )
-    .await?;
+    let inputs = first_start::Inputs { variables, scripts: &scripts, setup: setup.as_ref() };
+    first_start::run(host, &mut record, node, &hosted.gateway_settings, inputs, env).await?;
     if is_open || record.is_closed { Ok(record) } else { Err(variables::nobody_can_log_in()) }
 }
 
@@ -264,7 +261,7 @@ fn configure(host: &Host, advertised: &Advertised, variables: &Variables) -> Res
 
 /// Where the node will listen.
 fn listen_address(host: &Host, advertised: &Advertised) -> SocketAddr {
-    let set = host.setting("listen").and_then(|it| it.parse().ok());
+    let set = host.setting("listen").and_then(|address| address.parse().ok());
     set.unwrap_or_else(|| wildcards(advertised).0)
 }
 

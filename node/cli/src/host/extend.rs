@@ -87,7 +87,7 @@ impl Host {
         }
         // A node that is about to join has no members yet.
         let Some(record) =
-            self.record()?.filter(|it| it.seeds.is_empty() || self.cluster_file().exists())
+            self.record()?.filter(|record| record.seeds.is_empty() || self.cluster_file().exists())
         else {
             return Ok(None);
         };

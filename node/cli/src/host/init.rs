@@ -105,8 +105,8 @@ pub(crate) async fn run(args: Init, env: Env) -> Result<(), Fail> {
 
 /// The record of the founder of this name. A host that has been anything else, or has lost its data, is refused.
 pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Result<Record, Fail> {
-    match earlier.filter(|it| {
-        host.has_run() || it.is_finished || (!it.seeds.is_empty() && host.certs().exists())
+    match earlier.filter(|record| {
+        host.has_run() || record.is_finished || (!record.seeds.is_empty() && host.certs().exists())
     }) {
         Some(Record { name, .. }) if !host.has_run() => Err(Fail::failed(format!(
             "this host was set up as node {name}, whose data is gone; to return to its cluster, invite it again and run 'quorate \

@@ -72,15 +72,16 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
         };
         let map = client.map();
         let advertise = args.advertise.as_ref().map(Advertised::address);
-        if let Some(other) =
-            map.active_nodes().find(|it| Some(&it.addr) == advertise.as_ref() && it.name != *name)
+        if let Some(other) = map
+            .active_nodes()
+            .find(|node| Some(&node.addr) == advertise.as_ref() && node.name != *name)
         {
             return Err(Fail::failed(format!(
                 "{} is the address of {}; advertise that of the new host",
                 other.addr, other.name
             )));
         }
-        let seeds = Vec::from_iter(map.active_nodes().map(|node| node.addr.clone()));
+        let seeds: Vec<_> = map.active_nodes().map(|node| node.addr.clone()).collect();
         loopback::check(&seeds, args.advertise.as_ref())?;
         let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::failed)?;
         invitation.seeds = seeds;
@@ -102,7 +103,7 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
     };
     let line = args.connect.with(&env, invite).await?;
     // The shell has created the file of a redirection for everybody to read.
-    if fstat(stdout()).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_file()) {
+    if fstat(stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file()) {
         let _ = fchmod(stdout(), Mode::RUSR | Mode::WUSR);
     }
     let mut out = Output::new();
@@ -127,7 +128,8 @@ pub(super) async fn record_certificate(
     client: &Client,
     credentials: &Credentials,
 ) -> Result<(), Error> {
-    let serial = credentials.chain().first().and_then(Serial::of).map(|it| it.bytes().to_vec());
+    let serial =
+        credentials.chain().first().and_then(Serial::of).map(|serial| serial.bytes().to_vec());
     let name = credentials.identity().name().to_owned();
     let certificate = Certificate { serial: serial.unwrap_or_default(), name, is_revoked: false };
     client.admin().define(Edit::RecordCertificate(certificate)).await

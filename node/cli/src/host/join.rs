@@ -82,7 +82,7 @@ impl Invited {
             .name()
             .to_owned();
         let Some(advertised) =
-            invitation.advertise.as_deref().and_then(|it| Advertised::parse(it).ok())
+            invitation.advertise.as_deref().and_then(|address| Advertised::parse(address).ok())
         else {
             return Err(Fail::failed(format!(
                 "this invitation is for the client {name}; make one for a host with 'quorate invite NAME --advertise HOST'"
@@ -155,8 +155,8 @@ impl Invited {
             let checked = async {
                 self.check_name(host, &client, replace).await?;
                 let Some(listen) = self.listen else { return Ok(()) };
-                let addresses = (listen, &self.advertised.address()[..]);
-                reach::before_joining(&client, &self.invitation, addresses, env).await
+                let advertised = self.advertised.address();
+                reach::before_joining(&client, &self.invitation, listen, &advertised, env).await
             };
             let checked = checked.await;
             client.close().await;

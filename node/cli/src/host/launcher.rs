@@ -87,11 +87,12 @@ fn launcher_command() -> Option<String> {
         return unit_command();
     }
     let line = read("cmdline")?;
-    Some(match Vec::from_iter(line.split_terminator('\0'))[..] {
+    let arguments: Vec<_> = line.split_terminator('\0').collect();
+    Some(match arguments[..] {
         [.., flags, command] if flags.starts_with('-') && flags.ends_with('c') => {
             command.to_owned()
         }
-        ref words => words.iter().map(|it| shell_word(it)).collect::<Vec<_>>().join(" "),
+        ref words => words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" "),
     })
 }
 
@@ -103,7 +104,7 @@ fn unit_command() -> Option<String> {
     ask.args([manager, "show", "--property=ExecStart", "--", unit]).stdin(Stdio::null());
     let shown = String::from_utf8(ask.output().ok()?.stdout).ok()?;
     // systemd is also the parent of the processes whose own parent has ended.
-    let own = shown.lines().find(|it| it.contains(&format!(" ; pid={} ; ", process::id())))?;
+    let own = shown.lines().find(|line| line.contains(&format!(" ; pid={} ; ", process::id())))?;
     let (program, rest) = own.split_once("path=")?.1.split_once(" ; argv[]=")?;
     let words = rest.split_once(" ; ignore_errors=")?.0;
     Some(words.replacen(program, &quoted(Path::new(program)), 1))

@@ -9,7 +9,9 @@ use crate::{fail::Fail, tell};
 
 /// Says what to do if all of these addresses of members are loopback addresses.
 fn advice(members: &[String]) -> Option<String> {
-    let is_loopback = |it: &String| Advertised::parse(it).is_ok_and(|it| it.is_loopback());
+    let is_loopback = |address: &String| {
+        Advertised::parse(address).is_ok_and(|advertised| advertised.is_loopback())
+    };
     let first = members.first().filter(|_| members.iter().all(is_loopback))?;
     Some(format!(
         "the cluster has only the loopback address {first}, which no other host or container reaches; give the node an \

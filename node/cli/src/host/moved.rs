@@ -103,7 +103,7 @@ impl<'h> Move<'h> {
     }
 
     fn path(&self, setting: &str) -> Option<&Path> {
-        self.paths.iter().find(|it| it.setting == setting).map(|it| &*it.path)
+        self.paths.iter().find(|written| written.setting == setting).map(|written| &*written.path)
     }
 
     /// The directory for which `cluster_file` has its default, unless the user has chosen that path.
@@ -163,12 +163,12 @@ impl Host {
     /// The path that a setting means in this directory, whether or not the file has been rewritten.
     pub(super) fn own_path(&self, setting: &str, path: PathBuf) -> PathBuf {
         let variable = env::var_os(format!("QUORATE__{}", setting.to_uppercase()));
-        if variable.is_some_and(|it| !it.is_empty()) {
+        if variable.is_some_and(|value| !value.is_empty()) {
             return path;
         }
         let found = Move::of(self);
-        let written = found.paths.iter().find(|it| it.setting == setting);
-        written.and_then(|it| found.own(it)).unwrap_or(path)
+        let written = found.paths.iter().find(|written| written.setting == setting);
+        written.and_then(|written| found.own(written)).unwrap_or(path)
     }
 
     /// The original of a copy whose node has never started. A directory with only settings and certificates is no such copy.
@@ -232,8 +232,11 @@ impl Host {
         if let Some(original) = found.origins.iter().find_map(|origin| data_of(origin)) {
             copies::note_original(data, &original).map_err(unusable(data))?;
         }
-        let mut edits: Vec<_> =
-            found.paths.iter().filter_map(|it| Some((it.place.clone(), found.own(it)?))).collect();
+        let mut edits: Vec<_> = found
+            .paths
+            .iter()
+            .filter_map(|written| Some((written.place.clone(), found.own(written)?)))
+            .collect();
         edits.sort_by_key(|(place, _)| place.start);
         let mut text = found.text.clone();
         for (place, own) in edits.into_iter().rev() {

@@ -48,7 +48,8 @@ pub(super) fn listen_address(host: &Host, configuration: Option<&str>) -> Option
 pub(super) async fn before_joining(
     client: &Client,
     invitation: &Invitation,
-    (listen, advertised): (SocketAddr, &str),
+    listen: SocketAddr,
+    advertised: &str,
     env: &Env,
 ) -> Result<(), Fail> {
     let credentials = invitation.credentials(env.unix_time()).map_err(Fail::failed)?;
@@ -68,7 +69,8 @@ pub(super) async fn before_joining(
     })?;
     let map = client.map();
     let admin = client.admin();
-    let is_old = |node: &&Node| admin.minor_version(node.id).is_some_and(|it| it < Relay::MINOR);
+    let is_old =
+        |node: &&Node| admin.minor_version(node.id).is_some_and(|minor| minor < Relay::MINOR);
     for Node { name: old, .. } in map.active_nodes().filter(is_old) {
         tell(&format!(
             "warning: {old} runs an earlier version, and cannot check that it reaches {name} at {advertised}; a firewall on \
@@ -82,7 +84,7 @@ pub(super) async fn before_joining(
 async fn rehearse(client: &Client, name: &str, addr: &str) -> Vec<String> {
     let survey = Survey::take(client).await;
     let is_living = |node: &&Node| node.name != name && survey.answer(node.id).is_some();
-    let living = Vec::from_iter(survey.map.active_nodes().filter(is_living));
+    let living: Vec<_> = survey.map.active_nodes().filter(is_living).collect();
     let asked = living.iter().map(|node| client.admin().dial_back(node.id, addr, DIAL_BACK));
     let mut failures = Vec::new();
     let mut by_reason = BTreeMap::<_, Vec<String>>::new();

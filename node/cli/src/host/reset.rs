@@ -76,10 +76,10 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
     };
     let mut files = std::mem::take(&mut inventory.files);
     files.append(host.files(record.is_some())?);
-    let name = record.as_ref().map_or("NAME", |it| &it.name);
+    let name = record.as_ref().map_or("NAME", |record| &record.name);
     let losses = host.losses(&inventory, &files, record.as_ref(), name);
     if !losses.is_empty() && !args.accept_loss {
-        let lines: String = losses.iter().map(|it| format!("\n  {it}")).collect();
+        let lines: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
         return Err(Fail::failed(format!(
             "nothing was deleted; do as follows, or add --accept-loss to go on anyway:{lines}"
         )));
@@ -94,14 +94,14 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
     // The directories may lie inside each other.
     let own = files.own.clone();
     files.others.retain(|other| {
-        let is_entered = *other == data || own.iter().any(|it| it.starts_with(other));
+        let is_entered = *other == data || own.iter().any(|path| path.starts_with(other));
         !is_entered || (other.is_symlink() && !own.contains(other))
     });
-    files.others.extend([&data, &host.dir].into_iter().filter(|it| it.is_symlink()).cloned());
+    files.others.extend([&data, &host.dir].into_iter().filter(|path| path.is_symlink()).cloned());
     files.others.sort();
     files.others.dedup();
     for (title, paths) in [("This deletes:", &files.own), ("These stay:", &files.others)] {
-        let lines: String = paths.iter().map(|it| format!("\n  {}", it.display())).collect();
+        let lines: String = paths.iter().map(|path| format!("\n  {}", path.display())).collect();
         if !paths.is_empty() {
             out.line(&format!("{title}{lines}"))?;
         }
@@ -214,7 +214,8 @@ impl Host {
             format!("start the node and run 'quorate node-ctl leave {}'", shell::operand(name));
         // The cluster file may be on the missing disk too.
         let certificate = self.certs().join(LEAF_CERT);
-        let was_started = record.is_some_and(|it| it.is_finished || !it.seeds.is_empty())
+        let was_started = record
+            .is_some_and(|record| record.is_finished || !record.seeds.is_empty())
             && certificate.exists()
             && files.own.iter().any(|own| certificate.starts_with(own));
         if !inventory.was_used && (was_started || self.cluster_file().exists()) {
@@ -256,14 +257,16 @@ impl Host {
             let mut ask = Command::new("systemctl");
             let state = ask.args(["is-active", "quorate"]).stdin(Stdio::null()).output();
             // A node that waits for its restart is "activating".
-            state.is_ok_and(|it| it.stdout.starts_with(b"activ"))
+            state.is_ok_and(|output| output.stdout.starts_with(b"activ"))
         };
         self.has_process() || (self.is_system() && is_started())
     }
 
     /// The files outside the data directory. `was_set_up` says that `init`, `join` or `container` has made the directory.
     fn files(&self, was_set_up: bool) -> Result<Files, Fail> {
-        let has = |path: &Path, text| fs::read_to_string(path).is_ok_and(|it| it.contains(text));
+        let has = |path: &Path, text| {
+            fs::read_to_string(path).is_ok_and(|content| content.contains(text))
+        };
         let rule = |path: &Path| match final_name(path) {
             // A link may lead to the only copy of a CA.
             _ if path.is_symlink() => Owner::Other,
@@ -278,7 +281,7 @@ impl Host {
         };
         let mut files = Files::sort(&self.dir, &rule).map_err(Fail::failed)?;
         let outside = [Some(self.cluster_file()), self.is_system().then(|| PUBLIC_CA.into())];
-        for file in outside.into_iter().flatten().filter(|it| it.is_file()) {
+        for file in outside.into_iter().flatten().filter(|path| path.is_file()) {
             if !files.own.iter().any(|own| file.starts_with(own)) {
                 files.own.push(file);
             }

@@ -23,7 +23,11 @@ struct Running {
 
 impl Running {
     fn all() -> impl Iterator<Item = Self> {
-        fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|it| Self::of(it.path()))
+        fs::read_dir("/proc")
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|entry| Self::of(entry.path()))
     }
 
     fn of(process: PathBuf) -> Option<Self> {

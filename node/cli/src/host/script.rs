@@ -24,7 +24,7 @@ pub(super) fn quoted(path: &Path) -> String {
 
 /// The text of a new script.
 pub(super) fn text(program: &Path, dir: &Path, flags: &[String]) -> String {
-    let flags = flags.iter().map(|it| shell_word(it)).collect::<Vec<_>>().join(" ");
+    let flags = flags.iter().map(|flag| shell_word(flag)).collect::<Vec<_>>().join(" ");
     let program = quoted(program);
     let dir = quoted(dir);
     format!(

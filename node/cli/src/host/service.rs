@@ -90,7 +90,11 @@ impl Host {
             false => self.dir.join("node.log").display().to_string(),
         };
         let has_failed = async {
-            while child.as_mut().and_then(|it| it.try_wait().ok()?).is_none_or(|it| it.success()) {
+            while child
+                .as_mut()
+                .and_then(|child| child.try_wait().ok()?)
+                .is_none_or(|status| status.success())
+            {
                 // The node that has the port may be stopping, so this is tried again.
                 if child.is_none() {
                     child = self.spawn()?;
@@ -101,7 +105,8 @@ impl Host {
         };
         let serves = async {
             wait_for_member(client, record).await?;
-            let gateway = self.gateway().and_then(|it| it.resolve().ok()?.pop()).map(local_address);
+            let gateway =
+                self.gateway().and_then(|gateway| gateway.resolve().ok()?.pop()).map(local_address);
             let opened = async {
                 while gateway.is_some_and(|addr| TcpStream::connect_timeout(&addr, POLL).is_err()) {
                     sleep(POLL / 4).await;
@@ -132,7 +137,7 @@ impl Host {
             write(&start, &format!("QUORATE_START={}\n", flags.join(" ")))?;
         }
         let [dir, certs, config] =
-            [&self.dir, &self.certs(), &self.config()].map(|it| it.display().to_string());
+            [&self.dir, &self.certs(), &self.config()].map(|path| path.display().to_string());
         tool("chown", &["root:quorate", &dir, &config])?;
         tool("chmod", &["u=rwX,g=rX,o=", &dir, &config])?;
         tool("chown", &["-R", "quorate:", &certs])?;
@@ -156,9 +161,9 @@ impl Host {
     fn spawn(&self) -> Result<Option<Child>, Fail> {
         let script = self.dir.join("run");
         let log = self.dir.join("node.log");
-        let listen = self.setting("listen").and_then(|it| it.parse::<SocketAddr>().ok());
+        let listen = self.setting("listen").and_then(|address| address.parse::<SocketAddr>().ok());
         if listen.is_some_and(|addr| {
-            UdpSocket::bind(addr).is_err_and(|it| it.kind() == std::io::ErrorKind::AddrInUse)
+            UdpSocket::bind(addr).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
         }) {
             return Ok(None);
         }
@@ -188,7 +193,8 @@ impl Host {
     /// The lines that say where the page is, and how to reach and control the node.
     pub(super) fn summary(&self, advertised: &Advertised) -> String {
         let port = self.gateway();
-        let page = port.map(|it| format!("  web page  https://{}/\n", advertised.at(it.port())));
+        let page =
+            port.map(|address| format!("  web page  https://{}/\n", advertised.at(address.port())));
         let ca = self.trusted_ca();
         let mut text = format!(
             "{}  CA file   {} (senders and browsers must trust it)",
@@ -228,7 +234,11 @@ pub(super) async fn wait_for_member(client: &Client, record: &Record) -> Result<
             }
             Some(_) if survey.joining.contains(name) => "it is catching up with the metadata",
             Some(_) => {
-                match notices.into_iter().flatten().find(|it| it.stops || it.kind == "address") {
+                match notices
+                    .into_iter()
+                    .flatten()
+                    .find(|notice| notice.stops || notice.kind == "address")
+                {
                     Some(notice) => &notice.detail,
                     None => return Ok(()),
                 }

@@ -38,9 +38,11 @@ pub(super) fn answer(source: &Source, method: &Method, path: &str) -> Answer {
     }
 }
 
-fn health((is_ok, told): (bool, String)) -> Answer {
+/// Builds the answer to `/health` or `/ready` from the result of the check and its JSON body.
+fn health(report: (bool, String)) -> Answer {
+    let (is_ok, body) = report;
     let status = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut answer = text(status, JSON, told + "\n");
+    let mut answer = text(status, JSON, body + "\n");
     answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     answer
 }

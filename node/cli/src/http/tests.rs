@@ -22,7 +22,7 @@ async fn server_with(
 ) -> (Http, metrics_exporter_prometheus::PrometheusRecorder) {
     let recorder = PrometheusBuilder::new().build_recorder();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    (Http::serve(Some(listener), (recorder.handle(), Default::default()), config), recorder)
+    (Http::serve(Some(listener), recorder.handle(), Default::default(), config), recorder)
 }
 
 /// What comes back for these bytes until the server closes.

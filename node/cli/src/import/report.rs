@@ -171,7 +171,8 @@ pub(super) fn failure(error: Error, json: bool, next: Option<&str>) -> Fail {
 /// Prints the problems of each kind, followed by their remedy.
 fn list(problems: &[Problem], json: bool) {
     if json {
-        let describe = |it: &Problem| json!({ "problem": it.text, "remedy": it.remedy });
+        let describe =
+            |problem: &Problem| json!({ "problem": problem.text, "remedy": problem.remedy });
         let problems: Vec<Value> = problems.iter().map(describe).collect();
         let mut out = Output::new();
         // The command fails anyway, and says why on standard error.

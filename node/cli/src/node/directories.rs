@@ -109,7 +109,7 @@ impl<'m> Mount<'m> {
             path.starts_with(&at).then_some((at.len(), Self { root, kind, is_protected }))
         };
         // The longest mount point wins; among equal ones, the last mount hides the earlier ones.
-        mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length).map(|(_, it)| it)
+        mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length).map(|(_, mount)| mount)
     }
 }
 

@@ -108,7 +108,8 @@ pub(crate) fn print_gateway(
     all: bool,
 ) -> Result<String, Fail> {
     let table = |config: &GatewayConfig| Table::try_from(config).map_err(Fail::failed);
-    let (mut values, defaults) = (table(config)?, table(&memory.for_gateway(false))?);
+    let mut values = table(config)?;
+    let defaults = table(&memory.for_gateway(false))?;
     values.extend(Table::try_from(memory.setting).map_err(Fail::failed)?);
     let name_of: NameOf =
         |full| full.strip_prefix("gateway_settings.").or((full == "memory").then_some(full));
@@ -119,7 +120,8 @@ pub(crate) fn print_gateway(
 pub(super) fn print(settings: &Settings, all: bool) -> Result<String, Fail> {
     let table = |settings: &Settings| settings.table().map_err(Fail::failed);
     let derived = Settings::derived(settings.memory, settings.hosted.gateway.is_some());
-    let (values, mut defaults) = (table(settings)?, table(&derived)?);
+    let values = table(settings)?;
+    let mut defaults = table(&derived)?;
     defaults.remove("memory");
     Ok(File { values, defaults, name_of: |full| Some(full) }.print(HEAD, all))
 }
@@ -141,7 +143,9 @@ impl File {
         for common in COMMON {
             let settings = sections.iter().flat_map(|section| &section.settings);
             out.extend(
-                settings.filter(|(name, _)| name == common).map(|it| self.setting(it, true)),
+                settings
+                    .filter(|(name, _)| name == common)
+                    .map(|setting| self.setting(setting, true)),
             );
         }
         if all {
@@ -162,7 +166,8 @@ impl File {
     }
 
     /// A setting with its meaning. One that has its default is a comment, or is left out.
-    fn setting(&self, (full, meaning): &(String, String), shows_default: bool) -> String {
+    fn setting(&self, setting: &(String, String), shows_default: bool) -> String {
+        let (full, meaning) = setting;
         let mut out = String::new();
         let Some(name) = (self.name_of)(full) else { return out };
         let value = at(&self.values, name);

@@ -33,7 +33,7 @@ pub(super) fn advice(settings: &Settings, certs: Option<&Path>) -> Option<String
     let mut blocked = Vec::new();
     let mut lines = BTreeSet::<String>::new();
     for (path, is_written) in paths {
-        let Some(path) = path.and_then(|it| std::path::absolute(it).ok()) else { continue };
+        let Some(path) = path.and_then(|path| std::path::absolute(path).ok()) else { continue };
         let Some(mount) = Mount::of(&existing(&path), &mounts) else { continue };
         let needed = drop_in(&mount, &path, is_written);
         if !needed.is_empty() {

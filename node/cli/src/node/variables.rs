@@ -15,7 +15,7 @@ const PREFIX: &str = "QUORATE__";
 
 /// The variables of this process that are settings. An empty one counts as unset.
 pub(super) fn all() -> Vec<(String, String)> {
-    let text = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
+    let text = |raw: std::ffi::OsString| raw.to_string_lossy().into_owned();
     let all = env::vars_os().map(|(name, value)| (text(name), text(value)));
     all.filter(|(name, value)| name.starts_with(PREFIX) && !value.is_empty()).collect()
 }
@@ -32,9 +32,10 @@ pub(super) fn apply(
         let name = variable.trim_start_matches(PREFIX).to_lowercase().replace("__", ".");
         // A value needs no quotes, so its meaning depends on the setting: TOML, text, or a list of texts.
         let texts: Vec<_> = value.split(',').map(str::trim).collect();
-        let toml = format!("value = {value}").parse::<Table>().ok().filter(|it| it.len() == 1);
+        let toml =
+            format!("value = {value}").parse::<Table>().ok().filter(|table| table.len() == 1);
         let meanings =
-            toml.map(|it| json!(it["value"])).into_iter().chain([json!(value), json!(texts)]);
+            toml.map(|table| json!(table["value"])).into_iter().chain([json!(value), json!(texts)]);
         let mut errors = Vec::new();
         let mut is_valid = |value: &serde_json::Value| {
             check(&line(&name, value)).map_err(|why| errors.push(why)).is_ok()

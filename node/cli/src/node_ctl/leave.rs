@@ -128,7 +128,10 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
     let map = client.map();
     let begun = Instant::now();
     let members = map.active_nodes().count();
-    if !map.shards().any(|it| it.shard.owners.contains(&node) && it.shard.owners.len() < members) {
+    if !map
+        .shards()
+        .any(|place| place.shard.owners.contains(&node) && place.shard.owners.len() < members)
+    {
         return Ok(());
     }
     let wish = Wish::Drain { node, leave: false };
@@ -143,7 +146,8 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
         if let (0, Some(obstacle)) = (plan.count, plan.obstacles.first()) {
             break Some(obstacle.clone());
         }
-        let obstacle = plan.obstacles.first().map(|it| format!("; {it}")).unwrap_or_default();
+        let obstacle =
+            plan.obstacles.first().map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
         let state = plan::summary(&plan) + &obstacle;
         if begun.elapsed() >= timeout {
             break Some(format!("--timeout has passed, and there are still {state}"));

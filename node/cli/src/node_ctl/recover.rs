@@ -119,7 +119,8 @@ fn picture(map: &ClusterMap, standings: &[Standing], newest: NodeId) -> String {
         let note = if standing.node == newest { "continues" } else { why };
         table.row([&name(map, standing.node)[..], state, &index, note]);
     }
-    let up = |node: &NodeId| standings.iter().any(|it| it.alive && it.node == *node);
+    let up =
+        |node: &NodeId| standings.iter().any(|standing| standing.alive && standing.node == *node);
     let silent = map.shards().filter(|place| !place.shard.owners.iter().any(up)).count();
     let newest = name(map, newest);
     let mut text = table.render();

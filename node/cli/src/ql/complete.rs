@@ -39,9 +39,10 @@ impl Validator for Words {}
 impl Helper for Words {}
 
 fn names(map: &ClusterMap, database: Option<&str>) -> BTreeSet<String> {
-    let mut names: BTreeSet<_> = map.databases.iter().map(|it| it.name.clone()).collect();
+    let mut names: BTreeSet<_> =
+        map.databases.iter().map(|database| database.name.clone()).collect();
     if let Some(database) = database.and_then(|name| map.database_named(name)) {
-        names.extend(database.policies.iter().map(|it| it.name.clone()));
+        names.extend(database.policies.iter().map(|policy| policy.name.clone()));
         let keys =
             database.schema().fields().flat_map(|(measurement, field)| [measurement, &field.name]);
         names.extend(keys.filter_map(|name| String::from_utf8(name.to_vec()).ok()));

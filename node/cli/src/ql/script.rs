@@ -39,13 +39,13 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
 
 pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
     let commands = |text: &str| {
-        let step = |it: Command| Step::Command(it.into());
+        let step = |command: Command| Step::Command(command.into());
         parse_commands(text, bound).map(|all| all.into_iter().map(step).collect::<Vec<_>>())
     };
     // The error of a text that has this many lines before it.
     let error = |text: &str, before: usize| {
         let error = commands(&("\n".repeat(before) + text)).err();
-        error.map(|it| it.to_string()).unwrap_or_default()
+        error.map(|error| error.to_string()).unwrap_or_default()
     };
     let whole_or_by_line = |text: &str, before: usize| {
         commands(text).or_else(|_| {
@@ -56,7 +56,7 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
                     let whole = error(text, before);
                     let alone = error(line, at);
                     let reached = position(&alone).unwrap_or((at + 1, usize::MAX));
-                    let is_by_line = position(&whole).is_some_and(|it| it < reached);
+                    let is_by_line = position(&whole).is_some_and(|error_at| error_at < reached);
                     let error = if is_by_line { alone } else { whole };
                     Fail::usage(format!("error parsing query: {error}"))
                 })?);
@@ -93,7 +93,7 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
 /// The line and the character that an error of the parser names.
 fn position(error: &str) -> Option<(usize, usize)> {
     let (line, rest) = error.rsplit_once(" at line ")?.1.split_once(", char ")?;
-    let character = rest.split(|it: char| !it.is_ascii_digit()).next()?;
+    let character = rest.split(|character: char| !character.is_ascii_digit()).next()?;
     Some((line.parse().ok()?, character.parse().ok()?))
 }
 
@@ -166,7 +166,9 @@ mod tests {
         let shown = steps.iter().map(|step| match step {
             Step::Command(command) => command.to_string(),
             Step::Use(name) => format!("use {name}"),
-            Step::Insert(it) => format!("{:?} {:?} {}", it.database, it.policy, it.line),
+            Step::Insert(insert) => {
+                format!("{:?} {:?} {}", insert.database, insert.policy, insert.line)
+            }
         });
         let expected = [
             "SHOW DATABASES",
@@ -177,7 +179,7 @@ mod tests {
             "CREATE DATABASE b",
             "use b",
         ];
-        assert_eq!(Vec::from_iter(shown), expected);
+        assert_eq!(shown.collect::<Vec<_>>(), expected);
         assert!(read("SHOW USERS\nDELETE FROM m\nWHERE host = 'a'", &Bound::default()).is_err());
         assert!(
             matches!(read("INSERT m", &Bound::default()), Err(Fail::Usage(text)) if text.contains("line protocol"))

@@ -105,8 +105,9 @@ impl Filter {
         db: &str,
         name: &str,
     ) -> Result<&'m Measurement, Fail> {
-        let own =
-            map.schema_named(db, self.rp.as_deref()).and_then(|it| it.measurement(name.as_bytes()));
+        let own = map
+            .schema_named(db, self.rp.as_deref())
+            .and_then(|schema| schema.measurement(name.as_bytes()));
         own.map_or_else(|| measurement(database(map, db)?.schema(), db, name), Ok)
     }
 

@@ -111,7 +111,9 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
     let is_auto = args.shard_duration == Some(0);
     let work = async {
         // This comes first, so that its refusal leaves the policy as it was. So does the refusal of the retention.
-        let is_valid = args.retention.is_none_or(|it| it == 0 || RETENTIONS.contains(&it));
+        let is_valid = args
+            .retention
+            .is_none_or(|retention| retention == 0 || RETENTIONS.contains(&retention));
         if is_auto && is_valid && !client.admin().let_groups_grow(old.id).await? {
             return Err(Fail::failed(
                 "groups can grow only when every node runs 0.1.6 or later; 'quorate status' shows the versions",

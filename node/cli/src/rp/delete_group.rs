@@ -50,7 +50,8 @@ async fn delete(args: &DeleteGroup, client: &Client) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let group = GroupId(args.group);
     let policies = &database(&map, &args.database)?.policies;
-    let Some(found) = policies.iter().flat_map(|it| &it.groups).find(|live| live.id == group)
+    let Some(found) =
+        policies.iter().flat_map(|policy| &policy.groups).find(|live| live.id == group)
     else {
         return Err(Fail::failed(format!(
             "database {:?} has no shard group {group}; 'quorate rp groups {}' lists them",

@@ -58,9 +58,14 @@ impl Followers {
                 )]);
             }
         };
-        let queries = known.queries().filter_map(|it| change.query(&it.text));
-        let subscriptions = known.subscriptions().filter(|it| it.policy == change.old.id);
-        Self(queries.chain(subscriptions.map(|it| change.subscription(it, &known))).collect())
+        let queries = known.queries().filter_map(|query| change.query(&query.text));
+        let subscriptions =
+            known.subscriptions().filter(|subscription| subscription.policy == change.old.id);
+        Self(
+            queries
+                .chain(subscriptions.map(|subscription| change.subscription(subscription, &known)))
+                .collect(),
+        )
     }
 
     pub(super) fn tell(self) {
@@ -104,7 +109,7 @@ impl Move<'_> {
         };
         let subject = format!("the continuous query '{name}' of '{database}' {state}");
         let drop = Admin::DropQuery { name: name.clone(), database: database.clone() };
-        let reads_itself = |text: &str| Query::parse(text).is_ok_and(|it| it.feeds(&it));
+        let reads_itself = |text: &str| Query::parse(text).is_ok_and(|query| query.feeds(&query));
         if reads_itself(&moved.to_string()) && !reads_itself(text) {
             let advice = match self.event {
                 Event::Replaced => format!("so senders that it should follow must name '{old}'"),
@@ -112,8 +117,8 @@ impl Move<'_> {
             };
             return Some(format!("{subject}; in '{new}' it would read its own results, {advice}"));
         }
-        let owner = Owner::split(text).0.map(|it| {
-            format!(", where it has your rights instead of those of user '{}'", it.name())
+        let owner = Owner::split(text).0.map(|owner| {
+            format!(", where it has your rights instead of those of user '{}'", owner.name())
         });
         let command = self.command(&format!("{drop}; {moved}"));
         let backfill = shell::arguments(&[database, name], "--overwrite --from TIME --to TIME");
@@ -134,8 +139,11 @@ impl Move<'_> {
             Event::Replaced => format!("the subscription '{name}' forwards the writes of '{old}'"),
             Event::Dropped => format!("the subscription '{name}' is removed with '{old}'"),
         };
-        let policy = self.database.policy_named(Some(new)).map(|it| it.id);
-        if known.subscriptions().any(|it| Some(it.policy) == policy && it.name == *name) {
+        let policy = self.database.policy_named(Some(new)).map(|policy| policy.id);
+        if known
+            .subscriptions()
+            .any(|subscription| Some(subscription.policy) == policy && subscription.name == *name)
+        {
             return format!("{subject}; '{new}' has its own subscription of that name");
         }
         let place = SubscriptionName {

@@ -107,7 +107,7 @@ fn nodes(group: &Group) -> BTreeSet<NodeId> {
 
 /// The state of the last truncation, if that truncation has not changed the group.
 fn state(group: &Group) -> Option<&'static str> {
-    group.truncation.as_ref().map(|it| match it.state {
+    group.truncation.as_ref().map(|truncation| match truncation.state {
         TruncationState::Closing => "under way",
         TruncationState::Kept => "kept",
         TruncationState::Reopened => "given up",

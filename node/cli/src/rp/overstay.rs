@@ -70,7 +70,9 @@ pub(super) async fn end_groups(
         }
     }
     let up = client.admin().connected_nodes();
-    if let Some(down) = client.map().active_nodes().find(|it| is_any_cut && !up.contains(&it.id)) {
+    if let Some(down) =
+        client.map().active_nodes().find(|node| is_any_cut && !up.contains(&node.id))
+    {
         said +=
             &format!("; groups end early only when all nodes are up, so check node {}", down.name);
     }

@@ -93,7 +93,7 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
         policy.groups.iter().filter(|group| group.end > at).cloned().collect();
     let is_open = |map: &Arc<ClusterMap>| {
         let open = |policy: &Policy| policy.groups.iter().any(|group| group.closing().is_some());
-        map.policies().any(|it| it.id == policy.id && open(it))
+        map.policies().any(|candidate| candidate.id == policy.id && open(candidate))
     };
     let deadline = Instant::now() + Duration::from_nanos(args.timeout);
     let mut watch = client.watch();
@@ -145,8 +145,8 @@ fn ending(before: &Group, map: &ClusterMap) -> Ending {
         // If the first answer was lost, a repeated request may have left a later state on a group that is cut already.
         _ if group.end < before.end => Ending::Cut(group.end),
         None => Ending::Cut(group.end),
-        Some(it) => match it.state {
-            TruncationState::Kept => Ending::Kept(it.highest),
+        Some(truncation) => match truncation.state {
+            TruncationState::Kept => Ending::Kept(truncation.highest),
             TruncationState::Reopened => Ending::Reopened(group.unanswered(map)),
             TruncationState::Closing => Ending::Waiting(group.unanswered(map)),
         },

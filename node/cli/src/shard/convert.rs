@@ -104,7 +104,7 @@ async fn convert_copies(
     // Moves go on during a long run, so the owners are those of the newest map.
     let map = client.map();
     let place = client.admin().find_shard(&map, shard.id);
-    for owner in place.iter().flat_map(|it| &it.shard.owners).copied() {
+    for owner in place.iter().flat_map(|place| &place.shard.owners).copied() {
         let client = client.clone();
         let shard = shard.id;
         asked.spawn(async move { (owner, convert_copy(&client, shard, owner).await) });
@@ -145,7 +145,8 @@ impl Tally {
         line["outcome"] = json!(match result {
             Ok(Conversion::Done { before, after }) => {
                 self.done += 1;
-                (self.before, self.after) = (self.before + before, self.after + after);
+                self.before += before;
+                self.after += after;
                 line["bytes_before"] = json!(before);
                 line["bytes_after"] = json!(after);
                 "converted"

@@ -117,8 +117,8 @@ async fn compare(client: &Client, args: &DigestArgs, mut range: DigestRange) -> 
     match report.finish()? {
         0 => Ok(()),
         buckets => {
-            let (buckets, advice) =
-                (count(buckets, "bucket", "buckets"), advice(client, &unequal, args).await);
+            let buckets = count(buckets, "bucket", "buckets");
+            let advice = advice(client, &unequal, args).await;
             Err(Fail::failed(format!("owners differ in {buckets}; {advice}")))
         }
     }

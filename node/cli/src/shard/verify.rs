@@ -150,11 +150,12 @@ fn add(
             return findings.unread(&location, &why, &line);
         }
     };
-    let texts = report.problems.iter().map(|it| format!("{}: {}", it.kind, it.detail));
+    let texts =
+        report.problems.iter().map(|problem| format!("{}: {}", problem.kind, problem.detail));
     findings.problems(&location, report.found, texts, ADVICE);
     let problems = report.problems.iter();
     let problems: Vec<_> =
-        problems.map(|it| json!({ "kind": it.kind, "detail": it.detail })).collect();
+        problems.map(|problem| json!({ "kind": problem.kind, "detail": problem.detail })).collect();
     let line = json!({
         "shard": shard, "node": node, "series": report.series, "runs": report.runs,
         "blocks": report.blocks, "bytes": report.bytes, "rows": report.rows,

@@ -174,7 +174,7 @@ fn information_section(status: &Snapshot, columns: usize) -> Section {
 }
 
 fn node_section(status: &Snapshot) -> Section {
-    let works = |node: &&Node| status.survey.answer(node.id).is_some_and(|it| !it.poisoned);
+    let works = |node: &&Node| status.survey.answer(node.id).is_some_and(|answer| !answer.poisoned);
     let mut nodes: Vec<&Node> = status.survey.map.active_nodes().collect();
     nodes.sort_by_key(works);
     let styles = nodes.iter().map(|node| if works(node) { PLAIN } else { ERROR });
@@ -183,7 +183,9 @@ fn node_section(status: &Snapshot) -> Section {
 
 fn policy_section(status: &Snapshot) -> Section {
     let mut policies = status.policy_totals();
-    policies.sort_by_key(|(_, it)| Reverse((it.without_quorum, it.replicas - it.sound)));
+    policies.sort_by_key(|(_, totals)| {
+        Reverse((totals.without_quorum, totals.replicas - totals.sound))
+    });
     let styles = policies.iter().map(|(_, totals)| match totals {
         PolicyTotals { without_quorum: 1.., .. } => ERROR,
         _ if totals.sound < totals.replicas => WARNING,
@@ -210,15 +212,16 @@ fn queue_section(status: &Snapshot) -> Section {
 fn footer(status: &Snapshot, columns: usize) -> Vec<Line> {
     let survey = &status.survey;
     let policies = status.policy_totals();
-    let sum = |of: fn(&PolicyTotals) -> u64| policies.iter().map(|(_, it)| of(it)).sum::<u64>();
+    let sum =
+        |of: fn(&PolicyTotals) -> u64| policies.iter().map(|(_, totals)| of(totals)).sum::<u64>();
     let totals = format!(
         "{} of {} up; {}, {}; {} of {} sound",
         survey.answers().count(),
         count(survey.nodes.len(), "node", "nodes"),
         count(survey.map.databases.len(), "database", "databases"),
-        count(sum(|it| it.shards) as usize, "shard", "shards"),
-        grouped(sum(|it| it.sound)),
-        count(sum(|it| it.replicas) as usize, "replica", "replicas"),
+        count(sum(|totals| totals.shards) as usize, "shard", "shards"),
+        grouped(sum(|totals| totals.sound)),
+        count(sum(|totals| totals.replicas) as usize, "replica", "replicas"),
     );
     let hints = if !survey.complete() {
         hints_line(status) + ", on nodes that are up"

@@ -37,7 +37,7 @@ fn nodes(status: &Snapshot) -> String {
     text.extend(down.map(|(node, why)| paragraph(&format!("  {}: {why}", survey.name(*node)))));
     text.extend(survey.unreached().iter().map(|line| paragraph(line)));
     let information = status.information();
-    let notices = status.notices().into_iter().filter(|(it, _)| !information.contains(it));
+    let notices = status.notices().into_iter().filter(|(notice, _)| !information.contains(notice));
     text.extend(notices.map(|(notice, _)| paragraph(&notice)));
     text.extend(information.iter().map(|line| paragraph(&format!("note: {line}"))));
     text.extend(survey.joining.iter().map(|name| format!("  {name} is joining\n")));

@@ -124,8 +124,9 @@ pub(super) fn expiry_line(status: &Snapshot) -> Option<String> {
 /// Names the node that uses the largest share of its memory.
 pub(super) fn memory_line(status: &Snapshot) -> Option<String> {
     let all = &status.survey.memory;
-    let (node, memory) =
-        all.iter().max_by_key(|(_, it)| it.used.saturating_mul(1_000) / it.limit.max(1))?;
+    let (node, memory) = all
+        .iter()
+        .max_by_key(|(_, memory)| memory.used.saturating_mul(1_000) / memory.limit.max(1))?;
     let [used, limit] = [memory.used, memory.limit].map(format_size);
     let others = if all.len() > 1 { "; no node uses a larger share" } else { "" };
     Some(format!("memory: {} uses {used} of {limit}{others}", status.survey.name(*node)))

@@ -280,7 +280,8 @@ fn problems_come_first_and_200_databases_fit_on_one_screen() {
     assert_eq!(lines[0], "cluster 'production-east', leader storage-1: 2 problems");
     assert_eq!(lines[2], "  error: storage-3 sees no leader");
     assert!(lines[3].starts_with("  error: storage-5 is down: node 5 at"), "{text}");
-    let after = |header: &str| &lines[1 + lines.iter().position(|it| it.contains(header)).unwrap()];
+    let after =
+        |header: &str| &lines[1 + lines.iter().position(|line| line.contains(header)).unwrap()];
     assert!(after("address").contains("storage-5") && after("policy").starts_with("db200"));
     for part in [
         " more policies\n",
@@ -393,7 +394,7 @@ fn moves_are_shown_with_what_they_wait_for_and_a_rebalance_is_suggested_when_it_
     let mut status = example();
     let shard = status.survey.map.shards().next().unwrap().shard.clone();
     let from = shard.owners[0];
-    let to = (1..).map(NodeId).find(|it| !shard.owners.contains(it)).unwrap();
+    let to = (1..).map(NodeId).find(|node| !shard.owners.contains(node)).unwrap();
     let bytes = 2 << 30;
     let damaged = false;
     let poisoned = false;

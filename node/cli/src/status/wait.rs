@@ -45,7 +45,8 @@ impl Wait {
         };
         unmet.extend(unknown);
         // No wait ends a loss of copies, so that comes first, with its remedy.
-        let lost = status.survey.notices.values().flatten().find(|it| it.kind == "copies_lost");
+        let lost =
+            status.survey.notices.values().flatten().find(|notice| notice.kind == "copies_lost");
         if let Some(lost) = lost.filter(|_| !unmet.is_empty()) {
             unmet.insert(0, lost.detail.clone());
         }

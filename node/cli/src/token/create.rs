@@ -62,7 +62,7 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
         };
         // The cluster does not say which database it lacks.
         let map = client.map();
-        match rights.databases.iter().find(|it| map.database_named(&it.0).is_none()) {
+        match rights.databases.iter().find(|(name, _)| map.database_named(name).is_none()) {
             Some((absent, _)) if error.code() == Code::DatabaseNotFound => {
                 Err(Fail::failed(format!(
                     "database {absent:?} not found; 'quorate db ls' lists databases, and 'quorate db create' makes one"

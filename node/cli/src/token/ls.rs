@@ -73,7 +73,9 @@ fn rows(map: &ClusterMap, token: &Token) -> Vec<(String, String)> {
         rows.push(("(all)".to_owned(), all.join(", ")));
     }
     let single = token.databases.iter();
-    rows.extend(single.map(|it| (database(map, it.database), roles(it.access).join(", "))));
+    rows.extend(
+        single.map(|grant| (database(map, grant.database), roles(grant.access).join(", "))),
+    );
     if rows.is_empty() {
         rows.push(("(none)".to_owned(), "nothing".to_owned()));
     }

@@ -101,8 +101,8 @@ const fn unit_name(precision: Precision) -> &'static str {
 pub(super) fn warnings(report: &Report) -> Vec<String> {
     let tally = &report.tally;
     let mut warnings = Vec::new();
-    if let Some((unit, times)) = report.suggested_precision.zip(tally.times) {
-        warnings.push(wrong_unit(unit, times));
+    if let Some((unit, (first, last))) = report.suggested_precision.zip(tally.times) {
+        warnings.push(wrong_unit(unit, first, last));
     } else if report.times_near_epoch {
         warnings.push(
             "warning: all times lie within a year of 1970-01-01; if the column has durations or \
@@ -118,7 +118,7 @@ pub(super) fn warnings(report: &Report) -> Vec<String> {
              --tags names the columns that tell them apart"
         ));
     }
-    warnings.extend(report.type_conflicts.iter().map(|it| format!("warning: {it}")));
+    warnings.extend(report.type_conflicts.iter().map(|conflict| format!("warning: {conflict}")));
     warnings
 }
 
@@ -133,7 +133,7 @@ pub(super) fn check_types(report: &Report) -> Result<(), Fail> {
     )))
 }
 
-fn wrong_unit(unit: Precision, (first, last): (i64, i64)) -> String {
+fn wrong_unit(unit: Precision, first: i64, last: i64) -> String {
     let first = format_time(first);
     let last = format_time(last);
     let name = unit_name(unit);
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn the_warning_about_a_wrong_unit_shows_the_times_and_the_flag() {
-        let warning = wrong_unit(Precision::Seconds, (1_533_441_720, 1_533_441_780));
+        let warning = wrong_unit(Precision::Seconds, 1_533_441_720, 1_533_441_780);
         assert!(warning.contains("1970-01-01") && warning.contains("--precision s?"), "{warning}");
     }
 }

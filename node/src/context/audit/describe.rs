@@ -199,12 +199,12 @@ fn definition(edit: &Edit) -> Option<String> {
         Edit::DropSubscription { database, policy, name } => {
             format!("drop subscription {name} on {database}.{policy}")
         }
-        Edit::RecordCertificate(it) => {
-            let verb = if it.is_revoked { "revoke" } else { "record" };
+        Edit::RecordCertificate(certificate) => {
+            let verb = if certificate.is_revoked { "revoke" } else { "record" };
             format!(
                 "{verb} certificate {} of {:?}",
-                quorate_certs::Serial::new(&it.serial),
-                it.name
+                quorate_certs::Serial::new(&certificate.serial),
+                certificate.name
             )
         }
         _ => return None,
@@ -217,7 +217,12 @@ fn restore(map: &ClusterMap, step: &RestoreStep) -> Option<String> {
         RestoreStep::Finish { databases, grants, tokens, .. } => Some(format!(
             "finish the restore of {}, with the backup's tokens [{}] and grants of clients [{}]",
             list(databases.iter().map(|id| database(map, *id))),
-            list(tokens.iter().filter(|it| !it.is_lock()).map(|it| token(&it.name))),
+            list(
+                tokens
+                    .iter()
+                    .filter(|restored| !restored.is_lock())
+                    .map(|restored| token(&restored.name))
+            ),
             list(grants.iter().map(|entry| &entry.client)),
         )),
         _ => None,
@@ -276,7 +281,8 @@ fn database(map: &ClusterMap, id: DatabaseId) -> String {
 
 fn policy(map: &ClusterMap, id: PolicyId) -> String {
     let mut databases = map.databases.iter();
-    let name = databases.find_map(|it| Some(format!("{}.{}", it.name, it.policy(id)?.name)));
+    let name = databases
+        .find_map(|database| Some(format!("{}.{}", database.name, database.policy(id)?.name)));
     name.unwrap_or_else(|| id.to_string())
 }
 

@@ -147,7 +147,8 @@ async fn what_short_series_have_in_common_does_not_come_with_each() {
 #[test]
 fn rows_ahead_of_the_clock_are_left_and_hold_up_no_others() {
     let rows = |versions: &[u64]| {
-        let values = Values::Integer(versions.iter().map(|it| it.cast_signed()).collect());
+        let values =
+            Values::Integer(versions.iter().map(|version| version.cast_signed()).collect());
         let name = Bytes::from_static(b"v");
         let present = Presence::all(versions.len());
         SeriesRows {

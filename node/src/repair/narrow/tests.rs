@@ -21,7 +21,8 @@ fn digests(copy: &Copy, grid: &Grid) -> Vec<BucketDigest> {
     cells.into_iter().map(digest).collect()
 }
 
-fn is_in(region: &Region, (hash, time): &(u64, i64)) -> bool {
+fn is_in(region: &Region, value: &(u64, i64)) -> bool {
+    let (hash, time) = value;
     region.slice.contains(*hash) && region.from <= *time && *time < region.to
 }
 

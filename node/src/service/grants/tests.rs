@@ -19,7 +19,7 @@ fn requests() -> Vec<Frame> {
     let frames: Vec<Frame> = frames.collect();
     let propose = frames.iter().find(|frame| frame.op == Propose::OP).unwrap().clone();
     let changes = vectors("change").into_iter();
-    let changes = changes.map(|it| Frame { payload: it.bytes.into(), ..propose.clone() });
+    let changes = changes.map(|change| Frame { payload: change.bytes.into(), ..propose.clone() });
     frames.iter().cloned().chain(changes).collect()
 }
 

@@ -52,9 +52,11 @@ impl Core {
     }
 
     pub(crate) fn strays_notice(&self) -> Option<Notice> {
-        let (snapshot, mut shards) = (self.cx.routing.current(), self.shards.shards());
-        shards
-            .retain(|it| snapshot.shard(*it).is_some_and(|at| self.shards.has_strays(*it, at.end)));
+        let snapshot = self.cx.routing.current();
+        let mut shards = self.shards.shards();
+        shards.retain(|shard| {
+            snapshot.shard(*shard).is_some_and(|at| self.shards.has_strays(*shard, at.end))
+        });
         let shard = shards.first()?;
         let others = others(shards.len());
         let detail = format!(

@@ -37,7 +37,8 @@ impl Rises {
     fn measure(&mut self, map: &ClusterMap) {
         // The first map that a node gets is no rise.
         if map.index.0 > 0 {
-            let certificates = map.definitions.iter().filter_map(|it| it.as_certificate());
+            let certificates =
+                map.definitions.iter().filter_map(|definition| definition.as_certificate());
             self.note("limit_certificates", certificates.count());
             self.note("limit_field_ids", map.next.field as usize);
         }
@@ -97,8 +98,8 @@ impl Core {
                 policy.groups.iter().rev().take_while(move |group| i128::from(group.end) > now)
             });
             for group in open {
-                let own = group.shards.iter().filter(|it| it.owners.contains(&self.cx.node));
-                let series = size(own.map(|it| self.shards.series(it.id)).sum());
+                let own = group.shards.iter().filter(|shard| shard.owners.contains(&self.cx.node));
+                let series = size(own.map(|shard| self.shards.series(shard.id)).sum());
                 found.check("limit_series", series, limit, || {
                     format!("series in a shard group of database {:?}", database.name)
                 });

@@ -114,7 +114,8 @@ impl Core {
         };
         // Outlines come from memory, so they are not worth dividing.
         let together = if let Form::Pages(_) = asked.form { TOGETHER } else { usize::MAX };
-        let frames: Vec<_> = shards.chunks(together).map(|it| self.sections(&asked, it)).collect();
+        let frames: Vec<_> =
+            shards.chunks(together).map(|chunk| self.sections(&asked, chunk)).collect();
         let mut left = frames.len();
         let mut frames = stream::iter(frames).buffered(THREADS);
         while let Some((mut payload, _lease)) = frames.next().await {
@@ -177,8 +178,9 @@ impl Core {
         shards: &[(ShardId, Option<Epoch>)],
     ) -> (Bytes, Option<Lease>) {
         let firsts = self.first_keys(asked, shards).await;
-        let with_rows = shards.iter().zip(&firsts).filter(|(_, it)| matches!(it, Some(Some(_))));
-        let with_rows = Vec::from_iter(with_rows.map(|((shard, _), _)| *shard));
+        let with_rows =
+            shards.iter().zip(&firsts).filter(|(_, first)| matches!(first, Some(Some(_))));
+        let with_rows: Vec<_> = with_rows.map(|((shard, _), _)| *shard).collect();
         let mut pages = Vec::new().into_iter();
         let mut digests = Vec::new().into_iter();
         let mut lease = None;
@@ -199,14 +201,15 @@ impl Core {
         let mut out = BytesMut::new();
         let newest = self.cx.routing.current();
         for ((shard, _), first) in shards.iter().zip(firsts) {
-            let is_owned = newest.shard(*shard).is_some_and(|it| it.owners.contains(&self.cx.node));
+            let is_owned =
+                newest.shard(*shard).is_some_and(|place| place.owners.contains(&self.cx.node));
             let whole = |entries| FirstPage { entries, is_complete: true };
             let page = first.and_then(|first| match (first, &asked.form) {
                 (None, _) => Some(whole(Vec::new())),
                 (Some(_), Form::Pages(_)) => pages.next().flatten(),
                 (Some(key), Form::Outlines { .. }) => {
                     let digest =
-                        digests.next().flatten().map(|it| it.to_le_bytes().to_vec().into());
+                        digests.next().flatten().map(|digest| digest.to_le_bytes().to_vec().into());
                     Some(whole([key].into_iter().chain(digest).collect()))
                 }
             });

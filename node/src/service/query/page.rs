@@ -269,7 +269,8 @@ mod tests {
     #[test]
     fn a_scan_that_begins_again_repeats_no_row() {
         let rows = |key: &'static str, times: &[i64]| {
-            let (times, versions) = (times.to_vec(), vec![Version(1); times.len()]);
+            let times = times.to_vec();
+            let versions = vec![Version(1); times.len()];
             Ok(SeriesParts {
                 key: key.into(),
                 parts: vec![Rows { times, versions, columns: Vec::new() }],

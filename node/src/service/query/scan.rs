@@ -46,7 +46,8 @@ impl PageEntry for SeriesParts {
     }
 
     fn cut(&mut self, most: usize) -> usize {
-        let mut times: Vec<_> = self.parts.iter().flat_map(|it| it.times.iter().copied()).collect();
+        let mut times: Vec<_> =
+            self.parts.iter().flat_map(|part| part.times.iter().copied()).collect();
         times.sort_unstable();
         times.dedup();
         if let Some(end) = times.get(most) {

@@ -45,7 +45,9 @@ impl PageEntry for Answer {
 
     fn series(answer: &Bytes) -> Bytes {
         // This node has encoded the answer.
-        EncodedAnswer::parse(answer).map(|it| Bytes::copy_from_slice(&it.key)).unwrap_or_default()
+        EncodedAnswer::parse(answer)
+            .map(|parsed| Bytes::copy_from_slice(&parsed.key))
+            .unwrap_or_default()
     }
 
     fn put(&self, page: &mut Page) {

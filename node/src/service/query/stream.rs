@@ -138,8 +138,9 @@ impl Core {
                 (work, end)
             });
             let end;
-            (work, end) =
-                time_slice.await.map_err(|it| Ended::Failed(self.replicas.shard_failure(&it)))?;
+            (work, end) = time_slice
+                .await
+                .map_err(|error| Ended::Failed(self.replicas.shard_failure(&error)))?;
             let end = end.map_err(|failed| match failed {
                 Failed::Invalid(why) => self.ended(Code::Invalid, why),
                 Failed::Scan(error) => Ended::Failed(self.replicas.scan_failure(&error)),
@@ -149,7 +150,8 @@ impl Core {
             // The reader of joined entries can work on them at once.
             let frames =
                 work.page.frames::<R::Entry>(end.is_none() && (R::Entry::IS_JOINED || must_leave));
-            let bytes = work.page.bytes() + frames.iter().map(|it| it.1.len()).sum::<usize>();
+            let bytes =
+                work.page.bytes() + frames.iter().map(|(_, payload)| payload.len()).sum::<usize>();
             let bytes = bytes.saturating_sub(FREE_BYTES);
             if must_leave && unsent.cover(bytes) {
                 work.leave(seat);

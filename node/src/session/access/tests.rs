@@ -59,7 +59,7 @@ fn the_table_of_ops_is_the_one_of_the_specification() {
         spec.remove(at.unwrap_or_else(|| panic!("{name}")));
     }
     assert_eq!(spec.pop().map(|row| row.0), Some(0xffff));
-    let code = OPS.iter().map(|it| (it.number, it.name, who_text(it.who), grant_text(it.grant)));
+    let code = OPS.iter().map(|op| (op.number, op.name, who_text(op.who), grant_text(op.grant)));
     assert_eq!(code.collect::<Vec<_>>(), spec);
 }
 
@@ -74,9 +74,9 @@ fn the_table_of_changes_is_the_one_of_the_specification() {
         .iter()
         .map(|cells| (numbered(&cells[0]).unwrap(), &cells[2][..], &cells[3][..]))
         .collect();
-    let code = CHANGES
-        .iter()
-        .map(|it| ((it.number, it.name.to_owned()), who_text(it.who), grant_text(it.grant)));
+    let code = CHANGES.iter().map(|change| {
+        ((change.number, change.name.to_owned()), who_text(change.who), grant_text(change.grant))
+    });
     assert_eq!(code.collect::<Vec<_>>(), spec);
     // And every change that there is has its row: each has a vector, named after it.
     for vector in vectors("change").iter().filter(|vector| vector.name != "change-unknown") {

@@ -60,11 +60,13 @@ impl Forgetting {
 
         let mut sightings = self.sightings.lock().await;
         let snapshot = self.cx.routing.current();
-        let policies = BTreeMap::from_iter(snapshot.map.policies().map(|it| (it.id, it)));
+        let policies: BTreeMap<_, _> =
+            snapshot.map.policies().map(|policy| (policy.id, policy)).collect();
         sightings.retain(|id, _| policies.contains_key(id));
         let Some(&policy) = policies.get(&policy) else { return Ok(Vec::new()) };
         let seen = sightings.entry(policy.id).or_default();
-        seen.fields.retain(|_, start| policy.groups.first().is_some_and(|it| it.start <= *start));
+        seen.fields
+            .retain(|_, start| policy.groups.first().is_some_and(|group| group.start <= *start));
         seen.shards.retain(|shard, _| snapshot.shard(*shard).is_some());
         fields.retain(|field| !seen.fields.contains_key(field));
         self.check_complete(policy)?;
@@ -96,10 +98,12 @@ impl Forgetting {
         // After a failed sync, a refused write may still appear at the next start.
         let journal = self.replicas.journal.poison().check();
         journal.map_err(|why| self.cx.failure(Code::Poisoned, why.to_string()))?;
-        let shards = || policy.groups.iter().flat_map(|group| &group.shards).map(|it| it.id);
+        let shards = || policy.groups.iter().flat_map(|group| &group.shards).map(|shard| shard.id);
         for target in self.handoff.targets() {
             let (bytes, hinted) = self.handoff.remaining(target);
-            if bytes > 0 && hinted.is_none_or(|hinted| shards().any(|it| hinted.contains(&it))) {
+            if bytes > 0
+                && hinted.is_none_or(|hinted| shards().any(|shard| hinted.contains(&shard)))
+            {
                 let detail = format!("hints for node {} are pending", self.cx.name_of(target));
                 return Err(self.cx.failure(Code::NotReady, detail));
             }

@@ -43,7 +43,8 @@ async fn ask(cx: &Context, membership: &Membership) -> Result<(), Failure> {
     let map = cx.meta.map();
     for wish in cx.meta.inherited_drains(&map) {
         let Wish::Drain { node, .. } = wish else { continue };
-        let (node, asked) = (map.name_of(node), propose(cx, Change::Wish { wish }).await);
+        let node = map.name_of(node);
+        let asked = propose(cx, Change::Wish { wish }).await;
         let index = asked.inspect_err(|failure| {
             tracing::warn!(node, why = failure.detail, "a drain does not go on under a new id");
         })?;

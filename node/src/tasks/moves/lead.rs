@@ -72,7 +72,8 @@ fn differs(a: &ClusterMap, b: &ClusterMap) -> bool {
 }
 
 async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result<(), Failure> {
-    let (loads, left) = (shared.loads(map, Instant::now() + ANSWER).await, memory.foreseen);
+    let loads = shared.loads(map, Instant::now() + ANSWER).await;
+    let left = memory.foreseen;
     let decide = move |mut plan: Plan<'_>| {
         (plan.limit_rebalance(left), plan.next_moves(), plan.stuck_moves(), plan.has_balanced())
     };
@@ -86,7 +87,9 @@ async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Res
     let mut cancelled = admit::unwanted_moves(map);
     stuck_since.retain(|shard, since| {
         let is_overdue = since.elapsed() >= PATIENCE;
-        cancelled.extend(is_overdue.then_some(*shard));
+        if is_overdue {
+            cancelled.push(*shard);
+        }
         !is_overdue
     });
     for shards in cancelled.chunks(MOVES) {
@@ -108,7 +111,8 @@ async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Res
     }
     // A node whose vote is still needed must not keep the others from leaving.
     let mut result = Ok(());
-    for node in Vec::from_iter(admit::emptied_nodes(map)) {
+    let emptied: Vec<_> = admit::emptied_nodes(map).collect();
+    for node in emptied {
         result = propose(&shared.cx, Change::Leave { node }).await.map(drop);
         if result.is_ok() {
             tracing::info!(node = map.name_of(node), "a drained node leaves the cluster");

@@ -103,11 +103,12 @@ async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
         vitals_of_others(cx, ANSWER).await;
         sleep(SLOW_SYNC).await;
     }
-    let others: Vec<_> = cx.meta.members().into_iter().filter(|it| *it != cx.node).collect();
+    let others: Vec<_> =
+        cx.meta.members().into_iter().filter(|member| *member != cx.node).collect();
     let reaches = join_all(others.iter().map(|node| quickly_reached(cx, *node, &others)));
     let (vitals, reaches) = tokio::join!(biased; vitals_of_others(cx, ANSWER), reaches);
     let quick = vitals.into_iter().filter_map(|(node, vitals)| {
-        vitals.filter(|it| !it.is_withdrawn && it.sync_ms <= QUICK_MS).map(|_| node)
+        vitals.filter(|vitals| !vitals.is_withdrawn && vitals.sync_ms <= QUICK_MS).map(|_| node)
     });
     let quick: BTreeSet<NodeId> = quick.collect();
     let able = others.iter().zip(reaches).filter_map(|(node, reached)| {
@@ -122,6 +123,8 @@ async fn quickly_reached(cx: &Context, from: NodeId, to: &[NodeId]) -> Option<BT
     let connection = cx.connection(from)?;
     let deadline = Instant::now() + ANSWER;
     let (probed, _) = connection.exchange(&request, Bytes::new(), deadline, 0).await.ok()?;
-    let is_missed = |node| probed.unreached.iter().any(|it| it.node == node && !it.by_gateway);
+    let is_missed = |node| {
+        probed.unreached.iter().any(|unreached| unreached.node == node && !unreached.by_gateway)
+    };
     Some(to.iter().copied().filter(|node| !is_missed(*node)).collect())
 }

@@ -163,7 +163,8 @@ impl Printer {
             Values::String(texts) => &texts[..],
             _ => &[],
         });
-        let mut texts = names.map(Cow::from).chain(values.map(|it| String::from_utf8_lossy(it)));
+        let mut texts =
+            names.map(Cow::from).chain(values.map(|bytes| String::from_utf8_lossy(bytes)));
         if let Some(text) = texts.find(|text| is_formula(text)) {
             self.has_warned = true;
             let text = cut(&text, 40);

@@ -61,14 +61,17 @@ impl SeriesTable {
         let mut text = String::new();
         if self.shown != self.widths {
             self.shown.clone_from(&self.widths);
-            self.write_row(&mut text, self.widths.keys().map(|it| heading(it.as_ref())));
+            self.write_row(&mut text, self.widths.keys().map(|field| heading(field.as_ref())));
         }
         self.waiting_rows = 0;
         for (rows, columns) in take(&mut self.waiting) {
             let cells_of = |column| columns.get(column).map_or("", String::as_str).lines();
             let mut cells: Vec<_> = self.widths.keys().map(cells_of).collect();
             for _ in 0..rows {
-                self.write_row(&mut text, cells.iter_mut().map(|it| it.next().unwrap_or_default()));
+                self.write_row(
+                    &mut text,
+                    cells.iter_mut().map(|column| column.next().unwrap_or_default()),
+                );
             }
         }
         text
@@ -99,11 +102,11 @@ fn in_columns(part: &Series, zone: Zone) -> Option<(ByColumn<usize>, ByColumn<St
     let mut widths = ByColumn::new();
     let mut columns = ByColumn::new();
     for column in [None].into_iter().chain(part.columns.iter().map(Some)) {
-        let field = column.map(|it| it.name.clone());
+        let field = column.map(|column| column.name.clone());
         let mut width = heading(field.as_ref()).chars().count();
         let mut cells = String::new();
         for (row, time) in part.times.iter().enumerate() {
-            let value = |it: &Column| it.get(row).map(plain).unwrap_or_default();
+            let value = |column: &Column| column.get(row).map(plain).unwrap_or_default();
             let cell = column.map_or_else(|| zone.format(*time), value);
             // A printable cell has no line break.
             let cell = printable(&cell);
@@ -147,12 +150,12 @@ mod tests {
             }
             let part = Series { times: vec![0; rows], columns: vec![column], ..Series::default() };
             text += &table.add(&part, parse_zone("UTC").unwrap());
-            assert!(table.waiting.iter().map(|it| it.0).sum::<usize>() < WAITING_ROWS);
+            assert!(table.waiting.iter().map(|(rows, _)| *rows).sum::<usize>() < WAITING_ROWS);
         }
         text += &table.flush();
         assert!(text.lines().all(|line| line.len() <= WIDTH), "{text}");
         let headers = text.lines().filter_map(|line| line.strip_prefix("time"));
-        (headers.map(|it| it.replace(' ', "")).collect(), text.lines().count())
+        (headers.map(|header| header.replace(' ', "")).collect(), text.lines().count())
     }
 
     #[test]

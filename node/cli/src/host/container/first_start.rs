@@ -40,9 +40,9 @@ pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail>
         .map_err(unusable(dir))?
         .flatten()
         .map(|entry| entry.path())
-        .filter(|it| it.is_file());
+        .filter(|path| path.is_file());
     let (mut scripts, others): (Vec<_>, _) =
-        files.partition(|it| it.extension().is_some_and(|it| it == "iql"));
+        files.partition(|path| path.extension().is_some_and(|extension| extension == "iql"));
     for file in others {
         tell(&format!("warning: {} does not run, because only *.iql files do", file.display()));
     }
@@ -51,14 +51,25 @@ pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail>
     Ok(scripts)
 }
 
-/// `setup` is `None` once the first start is over. It is then read only if no user or token exists.
+/// The variables and scripts that the user has given to the container.
+pub(super) struct Inputs<'a> {
+    pub(super) variables: &'a Variables,
+    /// The scripts that have still to run.
+    pub(super) scripts: &'a [PathBuf],
+    /// `None` once the first start is over. The setup is then read only if no user or token exists.
+    pub(super) setup: Option<&'a Setup>,
+}
+
+/// Starts the node, creates the database and the users, runs the scripts, and stops the node again.
 pub(super) async fn run(
-    (host, record): (&Host, &mut Record),
-    (config, gateway): (NodeConfig, &GatewayConfig),
-    (variables, scripts): (&Variables, &[PathBuf]),
-    setup: Option<&Setup>,
+    host: &Host,
+    record: &mut Record,
+    config: NodeConfig,
+    gateway: &GatewayConfig,
+    inputs: Inputs<'_>,
     env: &Env,
 ) -> Result<(), Fail> {
+    let Inputs { variables, scripts, setup } = inputs;
     let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::failed)?;
     let shared = env.clone().with_local_delivery();
     let world = NodeEnv { env: shared.clone(), ..NodeEnv::system() };
@@ -97,7 +108,8 @@ pub(super) async fn run(
         for note in &generated {
             tell(note);
         }
-        (record.is_finished, record.is_closed) = (true, is_closed().await?);
+        record.is_closed = is_closed().await?;
+        record.is_finished = true;
         host.save(record)
     };
     let ended = work.await;
@@ -130,7 +142,7 @@ async fn create_place(
     let exists = client
         .map()
         .database_named(database)
-        .is_some_and(|it| it.policy_named(Some(name)).is_some());
+        .is_some_and(|database| database.policy_named(Some(name)).is_some());
     if !exists {
         admin
             .change_metadata(Change::CreatePolicy {

@@ -39,7 +39,8 @@ fn translate(line: Vec<OsString>) -> Result<Vec<OsString>, Fail> {
     };
     let mut words = line.into_iter().skip(start).peekable();
     let first = words.peek();
-    if let Some((theirs, ours)) = OTHERS.iter().find(|(it, _)| first.is_some_and(|word| word == it))
+    if let Some((theirs, ours)) =
+        OTHERS.iter().find(|(command, _)| first.is_some_and(|word| word == command))
     {
         return Err(Fail::usage(format!("there is no 'influxd {theirs}'; use 'quorate {ours}'")));
     }

@@ -41,7 +41,8 @@ impl Listeners {
             let address = address.parse::<ListenAddress>();
             let address = address.map_err(|why| Fail::usage(format!("{name}: {why}")))?;
             all.set(section, &json!(address));
-            let database = all.get(section, "database")?.map_or(section.to_owned(), |it| it.1);
+            let database =
+                all.get(section, "database")?.map_or(section.to_owned(), |(_, value)| value);
             all.set(&format!("{section}_database"), &json!(database));
             for key in texts.iter().chain(&["retention_policy"]) {
                 if let Some((_, value)) = all.get(section, key)? {
@@ -94,7 +95,7 @@ impl Listeners {
     fn list(&mut self, section: &str, key: &str) -> Result<Vec<String>, Fail> {
         let whole = self.get(section, key)?;
         let mut items: Vec<String> = Vec::new();
-        for piece in whole.iter().flat_map(|it| it.1.split(',')) {
+        for piece in whole.iter().flat_map(|(_, value)| value.split(',')) {
             // Commas also separate the tags of a template, and no template begins with a tag.
             let is_tag = piece.split_whitespace().next().is_some_and(|word| word.contains('='));
             match items.last_mut() {

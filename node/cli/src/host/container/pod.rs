@@ -141,7 +141,7 @@ async fn try_to_join(
     }
     let answers = all.ask_others(env).await?;
     let members = answers.iter().filter(|(_, answer)| *answer == Answer::Member);
-    let members = Vec::from_iter(members.map(|(address, _)| address.clone()));
+    let members: Vec<_> = members.map(|(address, _)| address.clone()).collect();
     if members.is_empty() {
         let silence = answers.iter().find_map(|(_, answer)| answer.silence());
         return Err(Fail::failed(format!(

@@ -89,7 +89,7 @@ impl Variables {
         let listeners = Listeners::read()?;
         let known = USERS.iter().flat_map(|(name, password, _)| [*name, *password]);
         let known = known.chain([DATABASE, AUTHENTICATION]);
-        let known = Vec::from_iter(known.chain(listeners.known.iter().map(String::as_str)));
+        let known: Vec<_> = known.chain(listeners.known.iter().map(String::as_str)).collect();
         let is_ignored = |name: &String| {
             name.starts_with("INFLUXDB_") && !known.contains(&name.trim_end_matches("_FILE"))
         };

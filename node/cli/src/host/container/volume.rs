@@ -110,7 +110,7 @@ pub(super) fn check(host: &Host) -> Result<(), Fail> {
             }
         }
     };
-    let nearest = dir.ancestors().find(|it| it.exists()).unwrap_or(dir);
+    let nearest = dir.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(dir);
     let all = Access::READ_OK | Access::WRITE_OK;
     let read = |name: &&str| walk(&dir.join(name), &needs(Access::READ_OK));
     let checked = access(nearest, all | Access::EXEC_OK)
@@ -150,9 +150,10 @@ pub(super) fn warn_of_influxdb(dir: &Path) {
     }
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let points: Vec<_> =
-        mounts.lines().filter_map(|it| it.split(' ').nth(4)).map(Path::new).collect();
+        mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new).collect();
     let is_mounted = |path: &Path| points.contains(&path);
-    if ["data", "meta", "wal"].iter().any(|it| is_mounted(&volume.join(it))) && !is_mounted(dir) {
+    if ["data", "meta", "wal"].iter().any(|name| is_mounted(&volume.join(name))) && !is_mounted(dir)
+    {
         tell(&format!(
             "warning: InfluxDB's directories are mounted one by one, but {}",
             place(dir)

@@ -63,7 +63,7 @@ fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
     assert!(script::directory(&host.script()).is_none_or(|dir| dir == host.dir));
     let place = host.record().unwrap().unwrap().place.unwrap();
     assert!(is_same(Path::new(&place), &host.dir), "{place}");
-    let shown = |it: Written| it.path.strip_prefix(root).unwrap().display().to_string();
+    let shown = |written: Written| written.path.strip_prefix(root).unwrap().display().to_string();
     Ok(absolute_paths(&text).into_iter().map(shown).collect())
 }
 
@@ -96,8 +96,10 @@ fn paths_follow_the_directory_unless_the_user_has_chosen_them() {
     {
         let root = machine(form);
         sh(&root, &format!("{choice}\n{change}"));
-        let mut expected: Vec<_> = expected.iter().map(|it| (*it).to_owned()).collect();
-        expected.extend(form.has_script.then(|| format!("{name}/certs")));
+        let mut expected: Vec<_> = expected.iter().map(|path| (*path).to_owned()).collect();
+        if form.has_script {
+            expected.push(format!("{name}/certs"));
+        }
         assert_eq!(
             paths_after_start(&root, name).unwrap(),
             expected,

@@ -33,7 +33,7 @@ pub(in crate::host) fn in_directory(dir: &Path) -> Result<Vec<Invitation>, Fail>
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(unusable(dir))?,
     };
-    let files = entries.flatten().map(|entry| entry.path()).filter(|it| it.is_file());
+    let files = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file());
     let read = files.filter_map(|file| match Invitation::read(&file) {
         Err(InvitationError::Foreign) => None,
         read => Some(read.map_err(|error| Fail::failed(format!("{}: {error}", file.display())))),
@@ -80,13 +80,21 @@ impl Invitations {
         let host = fs::read_to_string(HOST_NAME).map_err(unusable(Path::new(HOST_NAME)))?;
         let pod = host.trim().split('.').next().unwrap_or_default().to_owned();
         let all = in_directory(dir)?;
-        let certificates =
-            all.iter().filter_map(|it| it.credentials(env.unix_time()).ok()).collect();
-        let nodes = all.into_iter().filter(|it| it.advertise.is_some());
-        let mut nodes = nodes.map(|it| Invited::of(it, env)).collect::<Result<Vec<_>, _>>()?;
+        let certificates = all
+            .iter()
+            .filter_map(|invitation| invitation.credentials(env.unix_time()).ok())
+            .collect();
+        let nodes = all.into_iter().filter(|invitation| invitation.advertise.is_some());
+        let mut nodes =
+            nodes.map(|invitation| Invited::of(invitation, env)).collect::<Result<Vec<_>, _>>()?;
         // Of two numbers, the shorter is the lower.
-        nodes.sort_by_key(|it| {
-            (pod_of(it).len(), pod_of(it).to_owned(), it.name.len(), it.name.clone())
+        nodes.sort_by_key(|invited| {
+            (
+                pod_of(invited).len(),
+                pod_of(invited).to_owned(),
+                invited.name.len(),
+                invited.name.clone(),
+            )
         });
         let read = Self { pod, nodes, certificates };
         read.oldest()?;
@@ -95,7 +103,7 @@ impl Invitations {
     }
 
     fn own(&self) -> impl Iterator<Item = &Invited> {
-        self.nodes.iter().filter(|it| pod_of(it) == self.pod)
+        self.nodes.iter().filter(|invited| pod_of(invited) == self.pod)
     }
 
     fn invite_it(&self, why: &str) -> Fail {
@@ -119,13 +127,14 @@ impl Invitations {
     pub(in crate::host) fn choose(&self, map: &ClusterMap) -> Result<&Invited, Fail> {
         let address = self.oldest()?.advertised.address();
         let Some(member) = map.active_nodes().find(|node| node.addr == address) else {
-            let unused = self.own().find(|it| map.nodes.iter().all(|node| node.name != it.name));
+            let unused =
+                self.own().find(|invited| map.nodes.iter().all(|node| node.name != invited.name));
             return unused.ok_or_else(|| {
                 self.invite_it("the node of this pod has left, and its name cannot return")
             });
         };
         let name = &member.name;
-        self.own().find(|it| it.name == *name).ok_or_else(|| {
+        self.own().find(|invited| invited.name == *name).ok_or_else(|| {
             Fail::failed(format!(
                 "the member {name} has the address of this pod, but its invitation is missing; put it back into the Secret, or \
                  run 'quorate node-ctl remove {name} --yes'"
@@ -178,7 +187,8 @@ impl Invitations {
 
     /// The addresses of all pods.
     pub(in crate::host) fn addresses(&self) -> Vec<String> {
-        let mut all: Vec<_> = self.nodes.iter().map(|it| it.advertised.address()).collect();
+        let mut all: Vec<_> =
+            self.nodes.iter().map(|invited| invited.advertised.address()).collect();
         all.dedup();
         all
     }

@@ -61,7 +61,9 @@ pub(crate) struct Invite {
 }
 
 fn label(text: &str) -> Result<String, &'static str> {
-    let is_allowed = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-';
+    let is_allowed = |character: char| {
+        character.is_ascii_lowercase() || character.is_ascii_digit() || character == '-'
+    };
     let is_label = (1..=63).contains(&text.len())
         && text.chars().all(is_allowed)
         && text.trim_matches('-') == text;
