@@ -64,7 +64,9 @@ impl Author {
     ) -> Result<(), MetaError> {
         let is_refused = |serial: &&Serial| {
             let known = map.definition(&DefinitionKey::Certificate(serial.bytes().to_vec()));
-            known.and_then(Definition::as_certificate).is_some_and(|it| it.is_revoked)
+            known
+                .and_then(Definition::as_certificate)
+                .is_some_and(|certificate| certificate.is_revoked)
                 || is_revoked(serial)
         };
         let refused = self.0.iter().find(is_refused);
@@ -88,8 +90,8 @@ struct Lead {
 /// The certificate that a change revokes.
 pub fn revoked_by(change: &Change) -> Option<Serial> {
     match change {
-        Change::Define { edit: Edit::RecordCertificate(it) } if it.is_revoked => {
-            Some(Serial::new(&it.serial))
+        Change::Define { edit: Edit::RecordCertificate(certificate) } if certificate.is_revoked => {
+            Some(Serial::new(&certificate.serial))
         }
         _ => None,
     }
@@ -123,7 +125,8 @@ impl Meta {
                 return Ok(Proposed { index, outcome });
             }
         }
-        let (author, revoked) = (Author::current(), revoked_by(&command.change));
+        let author = Author::current();
+        let revoked = revoked_by(&command.change);
         let (answer, is_first) = if author.is_none() && revoked.is_none() {
             (raft.client_write_ff(command).await, false)
         } else {

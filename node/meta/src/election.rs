@@ -61,7 +61,7 @@ impl Heard {
     pub(super) fn is_held(&self) -> bool {
         [&self.is_held, &self.is_isolated, &self.has_resigned]
             .iter()
-            .any(|it| it.load(Ordering::Relaxed))
+            .any(|flag| flag.load(Ordering::Relaxed))
     }
 
     pub(super) fn resign(&self, has_resigned: bool) {

@@ -156,7 +156,8 @@ fn go_on(
             level = level.max(command.change.required_minor());
             state::apply(&mut map, entry.log_id.index, command);
         }
-        (last, end) = (last.max(entry.log_id.index), last_entry(entry.log_id));
+        last = last.max(entry.log_id.index);
+        end = last_entry(entry.log_id);
         term = term.max(entry.log_id.leader_id.term);
     }
     last = last.max(applied.map_or(0, |id| id.index));
@@ -165,12 +166,13 @@ fn go_on(
     let node = node.0;
     let lost = map.cluster;
     let from = map.next;
-    (map.cluster, map.next) = (cluster, beyond(from, cluster));
+    map.cluster = cluster;
+    map.next = beyond(from, cluster);
     map.index = MetaIndex(last.saturating_add(stride(cluster)));
     let mut gaps: Vec<Gap> = store.get_in(txn, GAPS)?.unwrap_or_default();
     gaps.push(Gap { cluster: lost, from, to: map.next });
     // The lost nodes may have had databases and revocations.
-    map.definitions.retain(|it| **it != Definition::StillNew);
+    map.definitions.retain(|definition| **definition != Definition::StillNew);
     // A member of an earlier version could not read the record. Returning nodes then leave their revocations to an operator.
     if level >= LostAccess::MINOR || gate.check_minor(&map, LostAccess::MINOR, None).is_ok() {
         let index = map.index.0;

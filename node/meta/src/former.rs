@@ -48,7 +48,10 @@ impl Former {
         };
         let tables = Audit::begin(dir)?.read_all()?;
         let records = |name: &'static str| {
-            tables.iter().filter(move |(it, _)| it == name.as_bytes()).flat_map(|(_, all)| all)
+            tables
+                .iter()
+                .filter(move |(table_name, _)| table_name == name.as_bytes())
+                .flat_map(|(_, all)| all)
         };
         let [log, state, _] = TABLES;
         let applied = records(state).find(|(key, _)| key == APPLIED.as_bytes());
@@ -76,9 +79,9 @@ impl Former {
         let empty = LostAccess {
             cluster: map.cluster,
             end: self.end,
-            databases: map.databases.iter().map(|it| it.id).collect(),
+            databases: map.databases.iter().map(|database| database.id).collect(),
             is_closed: !map.tokens.is_empty(),
-            others: map.grants_of(OTHERS).map(|it| ClientGrants::clone(it)),
+            others: map.grants_of(OTHERS).map(|grants| ClientGrants::clone(grants)),
             ..LostAccess::default()
         };
         let mut ranges = Vec::new();
@@ -104,27 +107,28 @@ impl Former {
     /// All holders, ascending.
     fn holders(&self) -> impl Iterator<Item = Allowed> {
         let map = &self.map;
-        let clients = map.grants.iter().map(|it| Allowed::client(it));
-        let tokens = map.tokens.iter().filter(|it| !it.is_lock()).map(|token| Allowed {
+        let clients = map.grants.iter().map(|grants| Allowed::client(grants));
+        let tokens = map.tokens.iter().filter(|token| !token.is_lock()).map(|token| Allowed {
             holder: Holder::Token(token.name.clone()),
             rights: (**token).clone(),
             password: None,
             password_set: None,
         });
-        let users = map.definitions.iter().filter_map(|it| it.as_user()).map(move |user| {
-            let holder = Holder::User(user.rights.name.clone());
-            let marks = map.marks(&holder).iter();
-            let set = marks.filter(|(part, _)| matches!(part, Part::Whole | Part::Password));
-            // In a cluster that keeps marks, a password without one is older than every password that has one.
-            let set = set.map(|(_, at)| *at).max().unwrap_or(SetAt::default());
-            let password_set = map.has_recoveries().then_some(set);
-            Allowed {
-                holder,
-                rights: user.rights.clone(),
-                password: user.password.clone(),
-                password_set,
-            }
-        });
+        let users =
+            map.definitions.iter().filter_map(|definition| definition.as_user()).map(move |user| {
+                let holder = Holder::User(user.rights.name.clone());
+                let marks = map.marks(&holder).iter();
+                let set = marks.filter(|(part, _)| matches!(part, Part::Whole | Part::Password));
+                // In a cluster that keeps marks, a password without one is older than every password that has one.
+                let set = set.map(|(_, at)| *at).max().unwrap_or(SetAt::default());
+                let password_set = map.has_recoveries().then_some(set);
+                Allowed {
+                    holder,
+                    rights: user.rights.clone(),
+                    password: user.password.clone(),
+                    password_set,
+                }
+            });
         clients.chain(tokens).chain(users)
     }
 }

@@ -35,16 +35,18 @@ pub(super) struct Inherited {
 /// Notes what a command, which has turned the map `before` into `after`, means for the inherited drains.
 pub(super) fn note(
     all: &mut Vec<Inherited>,
-    (before, after): (&ClusterMap, &ClusterMap),
+    before: &ClusterMap,
+    after: &ClusterMap,
     command: &Command,
 ) {
     let mut end = |is_meant: &dyn Fn(&Inherited) -> bool| {
-        let open = all.iter_mut().filter(|it| it.until.is_none() && is_meant(it));
-        open.for_each(|it| it.until = Some(after.index));
+        let open =
+            all.iter_mut().filter(|inherited| inherited.until.is_none() && is_meant(inherited));
+        open.for_each(|inherited| inherited.until = Some(after.index));
     };
     match &command.change {
         Change::Wish { wish: Wish::Drain { node, .. } | Wish::StopDrain { node } } => {
-            end(&|it| it.drain.node == *node);
+            end(&|inherited| inherited.drain.node == *node);
         }
         Change::Wish { wish: Wish::StopAll } => end(&|_| true),
         Change::Replace { old, name, .. } => {
@@ -53,7 +55,7 @@ pub(super) fn note(
             let Some(heir) = heir else { return };
             let at_ns = command.at_ns;
             let drains = [before.wishes.draining.clone(), pending(all, before, at_ns)].concat();
-            all.retain(|it| at_ns.saturating_sub(it.at_ns) < REMEMBERED_NS);
+            all.retain(|inherited| at_ns.saturating_sub(inherited.at_ns) < REMEMBERED_NS);
             if let Some(drain) = drains.into_iter().find(|drain| drain.node == *old) {
                 all.push(Inherited {
                     drain: Draining { node: heir.id, ..drain },
@@ -67,12 +69,12 @@ pub(super) fn note(
 }
 
 fn pending(all: &[Inherited], map: &ClusterMap, now_ns: u64) -> Vec<Draining> {
-    let is_pending = |it: &&Inherited| {
-        it.until.is_none_or(|until| map.index < until)
-            && now_ns.saturating_sub(it.at_ns) < REMEMBERED_NS
-            && map.node(it.drain.node).is_some_and(Node::is_member)
+    let is_pending = |inherited: &&Inherited| {
+        inherited.until.is_none_or(|until| map.index < until)
+            && now_ns.saturating_sub(inherited.at_ns) < REMEMBERED_NS
+            && map.node(inherited.drain.node).is_some_and(Node::is_member)
     };
-    all.iter().filter(is_pending).map(|it| it.drain).collect()
+    all.iter().filter(is_pending).map(|inherited| inherited.drain).collect()
 }
 
 impl Meta {
@@ -114,7 +116,7 @@ mod tests {
             let before = self.map.clone();
             let command = Command { at_ns: 0, change };
             state::apply(&mut self.map, before.index.0 + 1, &command);
-            note(&mut self.all, (&before, &self.map), &command);
+            note(&mut self.all, &before, &self.map, &command);
         }
 
         fn replace(&mut self, old: u64, name: &str, instance: u128) {

@@ -99,7 +99,8 @@ impl Links {
     /// [`Self::note_relayed`] confirms it.
     pub(super) fn relay_to(&self, to: NodeId, is_able: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let mut state = self.0.locked();
-        let reaches = |via: &NodeId| state.reaches.get(via).is_some_and(|it| it.contains(&to));
+        let reaches =
+            |via: &NodeId| state.reaches.get(via).is_some_and(|reachable| reachable.contains(&to));
         let able = state.followers().filter(|via| state.may_relay && reaches(via) && is_able(*via));
         let able: Vec<NodeId> = able.collect();
         let (last, has_worked) = state.relays.get(&to).copied().unwrap_or((NodeId(0), false));

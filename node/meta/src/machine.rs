@@ -160,11 +160,13 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
     map.grants = next_part(rest)?;
     let level = next_part(rest)?;
     let gaps = next_part(rest)?;
-    (map.not_whole, map.tokens) = (next_part(rest)?, next_part(rest)?);
+    map.not_whole = next_part(rest)?;
+    map.tokens = next_part(rest)?;
     for deletion in next_part::<Vec<Deletion>>(rest)? {
         map.insert_deletion(deletion).map_err(|_| StoreError::Corrupt { what: "snapshot" })?;
     }
-    (map.moves, map.wishes) = (next_part(rest)?, next_part(rest)?);
+    map.moves = next_part(rest)?;
+    map.wishes = next_part(rest)?;
     (map.schemas, map.definitions, map.runs, map.allows_all_names) = next_part(rest)?;
     map.checkpoint = next_part(rest)?;
     map.allows_many_fields = next_part(rest)?;
@@ -259,7 +261,7 @@ impl RaftStateMachine<Types> for Machine {
                     next.level = next.level.max(command.change.required_minor());
                     let before = Arc::clone(&next.map);
                     let outcome = state::apply(Arc::make_mut(&mut next.map), index, &command);
-                    inherited_drains::note(&mut next.inherited, (&before, &next.map), &command);
+                    inherited_drains::note(&mut next.inherited, &before, &next.map, &command);
                     steps.push(MapDelta::between(&before, &next.map));
                     // The proposer waits for a map with this index, and some commands leave the index as it is.
                     index = next.map.index.0;

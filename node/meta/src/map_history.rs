@@ -95,8 +95,12 @@ impl Step {
 
 /// The least minor version of a watcher that gets these changes as a step.
 fn minor_for(changes: &[MapChange]) -> u16 {
-    let shared = changes.iter().filter(|it| matches!(it, MapChange::FieldsGone { .. })).count();
-    let own = changes.iter().filter(|it| matches!(it, MapChange::PolicyFieldsGone { .. })).count();
+    let shared =
+        changes.iter().filter(|change| matches!(change, MapChange::FieldsGone { .. })).count();
+    let own = changes
+        .iter()
+        .filter(|change| matches!(change, MapChange::PolicyFieldsGone { .. }))
+        .count();
     match shared {
         _ if shared.max(own) > MOST_FIELDS_GONE => QUICK_REMOVAL_MINOR,
         0 => 0,
@@ -170,13 +174,14 @@ impl Recent {
             self.whole = [None, None];
             let from = delta.from;
             let index = delta.index;
-            let regranted = delta.changes.iter().filter_map(|it| it.client().map(str::to_owned));
+            let regranted =
+                delta.changes.iter().filter_map(|change| change.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
             let minor = minor_for(&delta.changes);
             let without_schemas = delta.changes.iter().any(MapChange::is_of_schema).then(|| {
                 let changes =
-                    delta.changes.iter().filter(|it| !it.is_of_schema()).cloned().collect();
+                    delta.changes.iter().filter(|change| !change.is_of_schema()).cloned().collect();
                 encode(&MapUpdate::Delta(MapDelta { changes, ..delta }))
             });
             let encoded = encode(&MapUpdate::Delta(delta));

@@ -49,7 +49,7 @@ impl Lanes {
         }
         let able = |via| {
             let connection = self.pool.peer(via)?.connection();
-            connection.filter(|it| it.welcome().minor >= Relay::MINOR)
+            connection.filter(|connection| connection.welcome().minor >= Relay::MINOR)
         };
         able(self.links.relay_to(to, |via| able(via).is_some())?)
     }
@@ -144,7 +144,7 @@ impl RaftTransport for Lanes {
 
     fn lacks_leader(&self, node: NodeId, ttl: Duration) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            let Some(connection) = self.pool.peer(node).and_then(|it| it.connection()) else {
+            let Some(connection) = self.pool.peer(node).and_then(|peer| peer.connection()) else {
                 return false;
             };
             let answer = connection.request(&Status {}, Bytes::new(), Instant::now() + ttl).await;

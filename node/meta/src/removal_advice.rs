@@ -44,7 +44,8 @@ pub fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
     };
     commands.truncate(NAMED_COMMANDS);
     // Writers create a deleted group again at once, and the node must get no shard of that one.
-    let has_taker = map.active_nodes().any(|it| it.id != node && !map.is_draining(it.id));
+    let has_taker =
+        map.active_nodes().any(|member| member.id != node && !map.is_draining(member.id));
     let keep_off = if has_taker && !map.is_draining(node) {
         format!("keep new shards off it with 'quorate node-ctl drain {}', ", shell::operand(&name))
     } else {
@@ -65,8 +66,8 @@ pub(super) fn last_taker(map: &ClusterMap, change: &Change) -> Option<String> {
     else {
         return None;
     };
-    let mut takers = map.active_nodes().filter(|it| !map.is_draining(it.id));
-    let drained = map.wishes.draining.first().filter(|_| takers.all(|it| it.id == *node))?;
+    let mut takers = map.active_nodes().filter(|member| !map.is_draining(member.id));
+    let drained = map.wishes.draining.first().filter(|_| takers.all(|taker| taker.id == *node))?;
     Some(format!(
         "all members but {} are being drained, so none could take shards: add a node, or end a drain with 'quorate \
          node-ctl drain {}'",

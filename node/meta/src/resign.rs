@@ -53,19 +53,20 @@ impl Meta {
             false => times.metadata >= HUNG,
         };
         self.stall.is_on()
-            || self.has_resigned() && self.store().is_ok_and(|it| hangs(it.disk.times()))
+            || self.has_resigned() && self.store().is_ok_and(|store| hangs(store.disk.times()))
     }
 
     /// Whether Raft's messages would only queue up. Between two slow commits a node still takes them, because the others may
     /// need it with a current map at any moment.
     pub(super) fn refuses_messages(&self) -> bool {
-        let commits = || self.store().is_ok_and(|it| it.disk.times().metadata >= SUSPECT);
+        let commits = || self.store().is_ok_and(|store| store.disk.times().metadata >= SUSPECT);
         self.stall.is_on() || self.is_stuck() && commits()
     }
 
     /// For how long no majority has answered this leader within a heartbeat.
     pub fn unconfirmed_for(&self) -> Duration {
-        let ms = self.raft.get().and_then(|(_, it)| it.metrics().borrow().millis_since_quorum_ack);
+        let ms =
+            self.raft.get().and_then(|(_, raft)| raft.metrics().borrow().millis_since_quorum_ack);
         ms.map_or_else(|| self.heard.silence(), Duration::from_millis)
     }
 
@@ -84,7 +85,8 @@ impl Meta {
     pub async fn succeeded(&self, old: NodeId) {
         if let Some((_, raft)) = self.raft.get() {
             let mut metrics = raft.metrics();
-            let other = metrics.wait_for(|now| now.current_leader.is_some_and(|it| it != old.0));
+            let other =
+                metrics.wait_for(|now| now.current_leader.is_some_and(|leader| leader != old.0));
             if other.await.is_ok() {
                 return;
             }

@@ -21,7 +21,8 @@ pub fn unfinished_restore(map: &ClusterMap, database: DatabaseId) -> Option<Stri
 
 /// The database whose points, fields or policies a change alters. Dropping it and the steps of a restore do not count.
 fn altered(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
-    let of_policy = |policy| map.databases.iter().find(|it| it.policy(policy).is_some());
+    let of_policy =
+        |policy| map.databases.iter().find(|database| database.policy(policy).is_some());
     let database: &Database = match change {
         Change::RegisterFields { database, .. }
         | Change::RegisterPolicyFields { database, .. }

@@ -98,7 +98,8 @@ impl Stall {
         let began = waiting.is_none();
         self.state.send_modify(|state| {
             state.waiting += usize::from(began);
-            (state.full, state.cause) = (full, error.to_string());
+            state.full = full;
+            state.cause = error.to_string();
         });
         waiting.get_or_insert_with(|| Waiting(self));
         tokio::select! {

@@ -150,7 +150,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::SetRoom { node, has_room } => Ok(wishes::set_room(map, *node, *has_room)),
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
         Change::StayNew => still_new::begin(map),
-        Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
+        Change::Restore { step } => restore::apply(map, index, *at_ns, step),
         Change::Delete { request, version } => {
             deletions::delete(map, index, *at_ns, request, *version, Rules::First)
         }
@@ -163,36 +163,37 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         }
         Change::SeparateSchemas { database } => schemas::separate(map, index, *at_ns, *database),
         Change::RegisterPolicyFields { database, policy, fields } => {
-            schemas::register(map, (*database, *policy), fields)
+            schemas::register(map, *database, *policy, fields)
         }
         Change::ReportInventory { node, policy, searched } => {
             Ok(schemas::report(map, *node, *policy, *searched))
         }
         Change::RestoreSchema { database, policy, fields } => {
-            schemas::restore(map, (*database, *policy), fields)
+            schemas::restore(map, *database, *policy, fields)
         }
         Change::AllowAllNames => {
             map.allows_all_names = true;
             Ok(Outcome::Done)
         }
         Change::Define { edit } => {
-            definitions::edit(map, (index, *at_ns), edit).map(|()| Outcome::Done)
+            definitions::edit(map, index, *at_ns, edit).map(|()| Outcome::Done)
         }
         Change::RestoreDefinitions { definitions } => {
-            definitions::restore(map, (index, *at_ns), definitions)
+            definitions::restore(map, index, *at_ns, definitions)
         }
         Change::Run { runner, name, for_ns, progress } => {
-            turn::run(map, *at_ns, (*runner, name, *for_ns), progress)
+            let request = turn::Request { runner: *runner, name, for_ns: *for_ns };
+            turn::run(map, *at_ns, request, progress)
         }
         Change::Checkpoint { runner, name, for_ns, progress, queries, cursors } => {
-            let records = (&progress[..], &queries[..], cursors.as_deref());
-            turn::checkpoint(map, *at_ns, (*runner, name, *for_ns), records)
+            let request = turn::Request { runner: *runner, name, for_ns: *for_ns };
+            turn::checkpoint(map, *at_ns, request, progress, queries, cursors.as_deref())
         }
         Change::RestoreQueryStates { states } => turn::restore_states(map, *at_ns, *at_ns, states),
         Change::RestoreQueryStatesAt { states, version } => {
             turn::restore_states(map, *at_ns, version.0, states)
         }
-        Change::DefineAt { edit, version } => turn::create(map, (index, *at_ns), edit, version.0),
+        Change::DefineAt { edit, version } => turn::create(map, index, *at_ns, edit, version.0),
         Change::Forget { step } => Ok(forgetting::apply(map, MetaIndex(index), step)),
         Change::Withdraw { lost } => withdraw::apply(map, lost),
         Change::AllowManyFields => {

@@ -62,7 +62,8 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    fn of([log, state, map]: &[Table; 3]) -> Self {
+    fn of(tables: &[Table; 3]) -> Self {
+        let [log, state, map] = tables;
         Self { log: log.remap_key_type(), state: state.remap_key_type(), map: *map }
     }
 

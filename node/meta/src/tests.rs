@@ -253,7 +253,8 @@ impl Cluster {
 }
 
 fn id_of(meta: &Meta) -> u64 {
-    meta.raft.get().unwrap().0.0
+    let (node, _) = meta.raft.get().unwrap();
+    node.0
 }
 
 #[tokio::test(start_paused = true)]

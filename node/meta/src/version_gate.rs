@@ -106,9 +106,9 @@ impl Gate {
             }
             Change::CreatePolicy { database, policy, default }
                 if is_left_to_grow(policy)
-                    && map
-                        .database_named(database)
-                        .is_some_and(|it| it.policy_named(Some(&policy.name)).is_none()) =>
+                    && map.database_named(database).is_some_and(|database| {
+                        database.policy_named(Some(&policy.name)).is_none()
+                    }) =>
             {
                 let database = database.clone();
                 let policy = policy.clone();

@@ -41,9 +41,9 @@ pub fn visible(mut news: News, identity: &Identity) -> News {
                 if update.first() == Some(&0) {
                     *update = whole(map, Some(limits), news.has_schemas);
                 } else if let Ok(MapUpdate::Delta(mut delta)) = postcard::from_bytes(update) {
-                    delta
-                        .changes
-                        .retain(|change| change.database().is_none_or(|it| sees(limits, it)));
+                    delta.changes.retain(|change| {
+                        change.database().is_none_or(|database| sees(limits, database))
+                    });
                     *update = encode(&MapUpdate::Delta(delta));
                 }
             }

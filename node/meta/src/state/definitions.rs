@@ -30,12 +30,13 @@ pub(super) const MAX_CERTIFICATES: usize = 10_000;
 
 pub(super) fn edit(
     map: &mut ClusterMap,
-    (index, at_ns): (u64, u64),
+    index: u64,
+    at_ns: u64,
     edit: &Edit,
 ) -> Result<(), Refusal> {
     match edit {
         Edit::CreateUser { name, password, admin } => {
-            users::create(map, at_ns, (name, *admin), password.as_ref())?
+            users::create(map, at_ns, name, *admin, password.as_ref())?
         }
         Edit::SetPassword { name, password } => {
             users::change(map, name, |user| user.password = Some(password.clone()))?
@@ -62,7 +63,7 @@ pub(super) fn edit(
                 from: *from,
                 ..Default::default()
             };
-            add(map, (index, at_ns), Definition::Query(query))?;
+            add(map, index, at_ns, Definition::Query(query))?;
         }
         Edit::Backfill { database, name, from, to } => {
             let query = query_named(map, database_id(map, database)?, name);
@@ -75,15 +76,21 @@ pub(super) fn edit(
                 ));
             }
             let is_running = map.runs.backfilled(&query).is_some_and(|done| done < *to);
-            if !is_running || query.backfill.is_none_or(|it| (it.from, it.to) != (*from, *to)) {
+            if !is_running
+                || query
+                    .backfill
+                    .is_none_or(|backfill| (backfill.from, backfill.to) != (*from, *to))
+            {
                 query.backfill = Some(Backfill { id: index, from: *from, to: *to });
                 map.define(Definition::Query(query));
             }
         }
         Edit::DropQuery { database, name } => {
             let id = database_id(map, database).ok();
-            retain(map, |it| {
-                it.as_query().is_none_or(|it| Some(it.database) != id || it.name != *name)
+            retain(map, |definition| {
+                definition
+                    .as_query()
+                    .is_none_or(|query| Some(query.database) != id || query.name != *name)
             });
         }
         Edit::CreateSubscription { database, policy, name, to_all, destinations } => {
@@ -93,12 +100,14 @@ pub(super) fn edit(
             let destinations = destinations.clone();
             let new =
                 Subscription { database, policy, name, to_all, destinations, ..Default::default() };
-            add(map, (index, at_ns), Definition::Subscription(new))?;
+            add(map, index, at_ns, Definition::Subscription(new))?;
         }
         Edit::DropSubscription { database, policy, name } => {
             let (_, id) = policy_id(map, database, policy)?;
-            retain(map, |it| {
-                it.as_subscription().is_none_or(|it| it.policy != id || it.name != *name)
+            retain(map, |definition| {
+                definition.as_subscription().is_none_or(|subscription| {
+                    subscription.policy != id || subscription.name != *name
+                })
             });
         }
         Edit::StateCopies { database, policy } => {
@@ -120,7 +129,7 @@ fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), Refusal> {
         ));
     }
     let known = map.definition(&DefinitionKey::Certificate(new.serial.clone()));
-    let recorded = map.definitions.iter().filter_map(|it| it.as_certificate());
+    let recorded = map.definitions.iter().filter_map(|definition| definition.as_certificate());
     if let Some(known) = known.and_then(Definition::as_certificate) {
         new.is_revoked |= known.is_revoked;
         if !known.name.is_empty() {
@@ -156,24 +165,24 @@ pub(super) fn query_named<'m>(
     database: DatabaseId,
     name: &str,
 ) -> Option<&'m ContinuousQuery> {
-    let mut queries = map.definitions.iter().filter_map(|it| it.as_query());
-    queries.find(|it| it.database == database && it.name == name)
+    let mut queries = map.definitions.iter().filter_map(|definition| definition.as_query());
+    queries.find(|query| query.database == database && query.name == name)
 }
 
 /// The id and the bytes of a query or a subscription.
 pub(super) fn job(definition: &Definition) -> Option<(u64, usize)> {
     match definition {
         Definition::Query(query) => Some((query.id, query.text.len())),
-        Definition::Subscription(it) => {
-            Some((it.id, it.destinations.iter().map(String::len).sum()))
+        Definition::Subscription(subscription) => {
+            Some((subscription.id, subscription.destinations.iter().map(String::len).sum()))
         }
         _ => None,
     }
 }
 
 /// Adds a query or a subscription under a new id, unless the same exists.
-fn add(map: &mut ClusterMap, (index, now): (u64, u64), mut new: Definition) -> Result<(), Refusal> {
-    let jobs: Vec<_> = map.definitions.iter().filter_map(|it| job(it)).collect();
+fn add(map: &mut ClusterMap, index: u64, now: u64, mut new: Definition) -> Result<(), Refusal> {
+    let jobs: Vec<_> = map.definitions.iter().filter_map(|definition| job(definition)).collect();
     let bytes = job(&new).map_or(0, |(_, bytes)| bytes);
     let (name, id, at_ns) = match &mut new {
         Definition::Query(new) => match query_named(map, new.database, &new.name) {
@@ -182,9 +191,14 @@ fn add(map: &mut ClusterMap, (index, now): (u64, u64), mut new: Definition) -> R
             None => (&new.name, &mut new.id, &mut new.at_ns),
         },
         Definition::Subscription(new) => {
-            let mut known = map.definitions.iter().filter_map(|it| it.as_subscription());
-            match known.find(|it| it.policy == new.policy && it.name == new.name) {
-                Some(it) if (it.to_all, &it.destinations) == (new.to_all, &new.destinations) => {
+            let mut known =
+                map.definitions.iter().filter_map(|definition| definition.as_subscription());
+            match known.find(|existing| existing.policy == new.policy && existing.name == new.name)
+            {
+                Some(existing)
+                    if (existing.to_all, &existing.destinations)
+                        == (new.to_all, &new.destinations) =>
+                {
                     return Ok(());
                 }
                 Some(_) => return Err(refuse(Code::AlreadyExists, "subscription already exists")),
@@ -221,7 +235,7 @@ fn add(map: &mut ClusterMap, (index, now): (u64, u64), mut new: Definition) -> R
 
 /// Keeps some definitions, and their progress.
 fn retain(map: &mut ClusterMap, stays: impl Fn(&Definition) -> bool) {
-    map.definitions.retain(|it| stays(it));
+    map.definitions.retain(|definition| stays(definition));
     turn::forget_gone(map);
 }
 
@@ -239,7 +253,7 @@ fn has_place(map: &ClusterMap, definition: &Definition) -> bool {
 /// Forgets what belongs to a database or a policy that is gone.
 pub(super) fn forget_gone(map: &mut ClusterMap) {
     let known = map.clone();
-    retain(map, |it| has_place(&known, it));
+    retain(map, |definition| has_place(&known, definition));
     for definition in &mut map.definitions {
         let Some(user) = definition.as_user() else { continue };
         let mut user = user.clone();
@@ -250,7 +264,8 @@ pub(super) fn forget_gone(map: &mut ClusterMap) {
 
 pub(super) fn restore(
     map: &mut ClusterMap,
-    command: (u64, u64),
+    index: u64,
+    at_ns: u64,
     wanted: &[Definition],
 ) -> Result<Outcome, Refusal> {
     // The command works on a copy, so that a refusal half-way changes nothing.
@@ -264,7 +279,7 @@ pub(super) fn restore(
         match definition {
             Definition::User(user) => restore_user(&mut next, user)?,
             Definition::StatedCopies { .. } => next.define(definition.clone()),
-            _ => add(&mut next, command, definition.clone())?,
+            _ => add(&mut next, index, at_ns, definition.clone())?,
         }
     }
     *map = next;
@@ -282,7 +297,7 @@ fn restore_user(map: &mut ClusterMap, wanted: &User) -> Result<(), Refusal> {
         }
         _ => return Ok(()),
     };
-    for grant in wanted.rights.databases.iter().filter(|it| is_restoring(map, it.database)) {
+    for grant in wanted.rights.databases.iter().filter(|grant| is_restoring(map, grant.database)) {
         user.rights.set(grant.database, grant.access);
     }
     users::store(map, user)

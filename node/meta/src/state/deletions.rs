@@ -56,7 +56,8 @@ pub(super) fn delete(
     let mut included =
         map.deletions_of(id).map(|set| set.included_in(predicate)).unwrap_or_default();
     // A new leader may propose the first command once more, which must not take a bound for a list.
-    let is_short = rules == Rules::Shared || included.iter().any(|it| it.retired_bound().is_some());
+    let is_short = rules == Rules::Shared
+        || included.iter().any(|deletion| deletion.retired_bound().is_some());
     // A record takes over the retired ids of those that it replaces. Other policies may still use the ids of a drop in one
     // policy, and other names those below a bound, so only a wider drop can take these over.
     let needs_drop = |known: &Deletion| {
@@ -107,8 +108,10 @@ pub(super) fn restore(
     if !is_restoring(map, database) {
         return Err(super::restore::ended());
     }
-    let new: Vec<_> =
-        deletions.iter().filter(|it| !is_recorded(map, database, it.request.nonce)).collect();
+    let new: Vec<_> = deletions
+        .iter()
+        .filter(|deletion| !is_recorded(map, database, deletion.request.nonce))
+        .collect();
     new.iter().copied().try_for_each(check_size)?;
     change_records(map, database, rules, |map| {
         for Deletion { request, version, retired, at_ns, .. } in new {
@@ -128,9 +131,11 @@ pub(super) fn forget_spent(map: &mut ClusterMap, now_ns: u64) {
         let Some(database) = map.database(set.database()) else { continue };
         let is_spent = |deletion: &&Deletion| {
             let mut policies = database.policies.iter();
-            deletion.id != set.newest() && !policies.any(|it| is_needed(deletion, it, now_ns))
+            deletion.id != set.newest()
+                && !policies.any(|policy| is_needed(deletion, policy, now_ns))
         };
-        let spent: Vec<DeletionId> = set.iter().filter(is_spent).map(|it| it.id).collect();
+        let spent: Vec<DeletionId> =
+            set.iter().filter(is_spent).map(|deletion| deletion.id).collect();
         map.remove_deletions(set.database(), &spent);
     }
 }
@@ -173,13 +178,16 @@ fn dropped_fields(
     let names = request.predicate.measurements_in_policy().filter(|_| request.drops);
     let lists = match request.predicate.policy {
         Some(policy) => vec![map.schema(database, policy)],
-        None => Vec::from_iter(map.schemas_of(database)),
+        None => map.schemas_of(database).collect(),
     };
-    let named = |name| lists.iter().filter_map(move |it| it.measurement(name));
+    let named = |name| lists.iter().filter_map(move |schema| schema.measurement(name));
     let known = names.into_iter().flatten().flat_map(|name| named(&name[..]));
     let fields = known.flat_map(|known| &known.fields);
     let only = request.predicate.field.as_ref();
-    fields.filter(|it| only.is_none_or(|name| *name == it.name)).map(|it| it.id).collect()
+    fields
+        .filter(|field| only.is_none_or(|name| *name == field.name))
+        .map(|field| field.id)
+        .collect()
 }
 
 fn check_size(deletion: &Deletion) -> Result<(), Refusal> {
@@ -232,8 +240,9 @@ pub(super) fn cluster_weight(map: &ClusterMap, rules: Rules) -> (usize, usize) {
 /// Says how to make room in the database whose records weigh the most.
 pub(super) fn way_out(map: &ClusterMap) -> String {
     let heaviest = map.deletions.iter().max_by_key(|set| set.shared_weight());
-    let name =
-        heaviest.and_then(|set| map.database(set.database())).map_or("DATABASE", |it| &it.name);
+    let name = heaviest
+        .and_then(|set| map.database(set.database()))
+        .map_or("DATABASE", |database| &database.name);
     format!(
         "'quorate deletions {}' lists them, and a wider deletion, such as of a job's condition for all its past times, \
          replaces those that it includes",

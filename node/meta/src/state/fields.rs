@@ -56,8 +56,8 @@ impl Room {
             room.bytes = RESERVE.saturating_sub(own);
             // A small database does not pay for counting the large ones.
             if room.bytes < wanted.iter().map(|new| 2 * growth(None, new)).sum::<usize>() {
-                let others = map.databases.iter().filter(|it| it.id != database.id);
-                let others: usize = others.map(|it| map.name_bytes_of(it)).sum();
+                let others = map.databases.iter().filter(|candidate| candidate.id != database.id);
+                let others: usize = others.map(|database| map.name_bytes_of(database)).sum();
                 room.bytes = room.bytes.max(MAX_NAME_BYTES.saturating_sub(own + others));
             }
         }
@@ -141,7 +141,7 @@ pub(super) fn register_one(
     room: &mut Room,
 ) -> Result<(), Refusal> {
     let measurement = database.measurement(&new.measurement);
-    if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
+    if measurement.is_some_and(|measurement| measurement.field(&new.field).is_some()) {
         return Ok(());
     }
     room.take(database, new, &[measurement])?;

@@ -49,8 +49,8 @@ impl NearlyFull {
             found.check_database(map, database, measurements, fields);
         }
         found.check("limit_names", map.name_bytes(), (MAX_NAME_BYTES, DROP_NAMES), || {
-            let largest = map.databases.iter().max_by_key(|it| map.name_bytes_of(it));
-            let largest = largest.map_or("", |it| &it.name);
+            let largest = map.databases.iter().max_by_key(|database| map.name_bytes_of(database));
+            let largest = largest.map_or("", |database| &database.name);
             format!("bytes of names in the cluster, where database {largest:?} has the most")
         });
         for (kind, what, used, limit) in of_cluster(map) {
@@ -68,10 +68,15 @@ impl NearlyFull {
         what: impl FnOnce() -> String,
     ) {
         let percent = used as u128 * 100 / most.max(1) as u128;
-        if percent >= PERCENT && !self.0.iter().any(|it| it.0 == kind && it.1 >= percent) {
+        if percent >= PERCENT
+            && !self
+                .0
+                .iter()
+                .any(|&(noted, noted_percent, _)| noted == kind && noted_percent >= percent)
+        {
             let text =
                 format!("a limit is {percent} % full, with {used} of {most} {}; {way_out}", what());
-            self.0.retain(|it| it.0 != kind);
+            self.0.retain(|&(noted, ..)| noted != kind);
             self.0.push((kind, percent, text));
         }
     }
@@ -105,9 +110,11 @@ impl NearlyFull {
         self.check("limit_measurements", database.measurements.len(), measurements, || {
             within("measurements")
         });
-        let listed =
-            database.policies.iter().flat_map(|it| map.schema(database, it.id).measurements);
-        if let Some(widest) = listed.max_by_key(|it| it.fields.len()) {
+        let listed = database
+            .policies
+            .iter()
+            .flat_map(|policy| map.schema(database, policy.id).measurements);
+        if let Some(widest) = listed.max_by_key(|measurement| measurement.fields.len()) {
             self.check("limit_fields", widest.fields.len(), fields, || {
                 within(&format!(
                     "fields of measurement {:?}",
@@ -122,12 +129,13 @@ impl NearlyFull {
 type Row = (&'static str, &'static str, usize, (usize, &'static str));
 
 fn of_cluster(map: &ClusterMap) -> [Row; 10] {
-    let users = || map.definitions.iter().filter_map(|it| it.as_user());
-    let jobs = || map.definitions.iter().filter_map(|it| definitions::job(it));
-    let certificates = map.definitions.iter().filter_map(|it| it.as_certificate()).count();
-    let of_tokens = map.tokens.iter().map(|it| it.databases.len()).sum();
-    let of_clients = map.grants.iter().map(|it| it.databases.len()).sum();
-    let of_users = users().map(|it| it.rights.databases.len()).sum();
+    let users = || map.definitions.iter().filter_map(|definition| definition.as_user());
+    let jobs = || map.definitions.iter().filter_map(|definition| definitions::job(definition));
+    let certificates =
+        map.definitions.iter().filter_map(|definition| definition.as_certificate()).count();
+    let of_tokens = map.tokens.iter().map(|token| token.databases.len()).sum();
+    let of_clients = map.grants.iter().map(|grants| grants.databases.len()).sum();
+    let of_users = users().map(|user| user.rights.databases.len()).sum();
     let texts = jobs().map(|(_, bytes)| bytes).sum();
     let ids = map.next.field as usize;
     let revoke = "remove some tokens with 'quorate token revoke'";

@@ -32,9 +32,9 @@ pub(super) fn apply(map: &mut ClusterMap, index: MetaIndex, step: &ForgetStep) -
         ForgetStep::Finish { round, fields } if *round == state.round => {
             let policy = state.policy;
             let marked = std::mem::take(&mut state.marked);
-            let unused = fields.iter().copied().filter(|it| marked.binary_search(it).is_ok());
-            let unused = BTreeSet::from_iter(unused);
-            if let Some(database) = may_forget(map, policy).map(|it| it.id)
+            let unused = fields.iter().copied().filter(|field| marked.binary_search(field).is_ok());
+            let unused: BTreeSet<_> = unused.collect();
+            if let Some(database) = may_forget(map, policy).map(|database| database.id)
                 && !unused.is_empty()
             {
                 schemas::drop_fields(map, database, Some(policy), &unused);
@@ -49,7 +49,8 @@ pub(super) fn apply(map: &mut ClusterMap, index: MetaIndex, step: &ForgetStep) -
 /// The database of a policy, if a search of the policy's shards shows which fields it needs. That is not so while a restore
 /// or a lost disk may bring more values, or while policies share their list.
 pub fn may_forget(map: &ClusterMap, policy: PolicyId) -> Option<&Database> {
-    let database: &Database = map.databases.iter().find(|it| it.policy(policy).is_some())?;
+    let database: &Database =
+        map.databases.iter().find(|database| database.policy(policy).is_some())?;
     let mut shards = database.policy(policy)?.groups.iter().flat_map(|group| &group.shards);
     let is_known = Unfinished::of(database).is_none()
         && schemas::check_separate(map, database).is_ok()

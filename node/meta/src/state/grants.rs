@@ -25,7 +25,8 @@ pub(super) fn grant(
     check(client, access)?;
     let database = database.map(|name| database_id(map, name)).transpose()?;
     let known = map.grants_of(client);
-    let mut grants = known.map_or_else(|| ClientGrants::nothing(client), |it| it.as_ref().clone());
+    let mut grants =
+        known.map_or_else(|| ClientGrants::nothing(client), |grants| grants.as_ref().clone());
     match database {
         None => grants.all = grants.all.with(access),
         Some(database) => {
@@ -42,7 +43,7 @@ pub(super) fn revoke(
     access: Access,
 ) -> Result<Outcome, Refusal> {
     check(client, access)?;
-    let known = map.grants_of(client).map(|it| it.as_ref().clone());
+    let known = map.grants_of(client).map(|grants| grants.as_ref().clone());
     let none = || {
         let detail = format!(
             "client {client} has no grants of its own, so its certificate decides: grant it what it \
@@ -126,8 +127,8 @@ pub(super) fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome,
         let detail = format!("{MAX_CLIENTS} clients have grants: forget some");
         return Err(refuse(Code::LimitExceeded, detail));
     }
-    let before = known.map_or(0, |it| it.databases.len());
-    let all: usize = map.grants.iter().map(|it| it.databases.len()).sum();
+    let before = known.map_or(0, |grants| grants.databases.len());
+    let all: usize = map.grants.iter().map(|grants| grants.databases.len()).sum();
     if grants.databases.len() > before && all - before + grants.databases.len() > MAX_GRANTS {
         let detail = format!("{MAX_GRANTS} databases are granted: grant all, or revoke some");
         return Err(refuse(Code::LimitExceeded, detail));

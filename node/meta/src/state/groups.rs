@@ -53,8 +53,9 @@ pub(super) fn create_within(
     if missing.is_empty() {
         return Ok(Outcome::Done);
     }
-    let is_restored =
-        |it: &Arc<Database>| it.policy(policy).is_some() && Unfinished::of(it).is_some();
+    let is_restored = |database: &Arc<Database>| {
+        database.policy(policy).is_some() && Unfinished::of(database).is_some()
+    };
     if map.databases.iter().any(is_restored) {
         return Err(refuse(Code::NotReady, "the database is being restored"));
     }

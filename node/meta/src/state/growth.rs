@@ -19,7 +19,7 @@ pub(super) fn record(
     policy: PolicyId,
     is_wanted: bool,
 ) -> Result<Outcome, Refusal> {
-    let database = map.databases.iter().find(|it| it.policy(policy).is_some());
+    let database = map.databases.iter().find(|database| database.policy(policy).is_some());
     let database = database.ok_or_else(policies::no_policy)?.id;
     map.define(Definition::Growth { database, policy, is_wanted });
     Ok(Outcome::Done)
@@ -54,6 +54,6 @@ pub(super) fn create_groups(
     wanted: &[GrownGroup],
 ) -> Result<Outcome, Refusal> {
     let Some(known) = map.growing_policy(policy) else { return Ok(Outcome::Done) };
-    let wanted: Vec<_> = wanted.iter().map(|it| (it.time, it.bounds(known))).collect();
+    let wanted: Vec<_> = wanted.iter().map(|group| (group.time, group.bounds(known))).collect();
     groups::create_within(map, index, policy, &wanted)
 }

@@ -50,7 +50,7 @@ pub(super) fn count(
     for &(shard, epoch, node) in filled {
         let Some(known) = shards.get(&shard).filter(|known| known.epoch == epoch) else { continue };
         if let Some(&filled) =
-            map.move_at(shard, MoveStep::Filling).filter(|it| it.to == Some(node))
+            map.move_at(shard, MoveStep::Filling).filter(|filling| filling.to == Some(node))
         {
             changes.extend(add_owner(map, at_ns, known, filled));
         }

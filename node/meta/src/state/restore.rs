@@ -26,22 +26,24 @@ use super::{
 /// A restore leaves at least half of all field ids to the cluster.
 pub(super) const MAX_NEXT_FIELD: u32 = u32::MAX / 2;
 
-/// Takes a step. `command` is the index and the time of its command.
+/// Applies one step of a restore. `index` and `at_ns` are the log index and the time of its command.
 pub(super) fn apply(
     map: &mut ClusterMap,
-    command: (u64, u64),
+    index: u64,
+    at_ns: u64,
     step: &RestoreStep,
 ) -> Result<Outcome, Refusal> {
     // The step works on a copy, so that a refusal half-way changes nothing.
     let mut next = map.clone();
-    let outcome = take(&mut next, command, step)?;
+    let outcome = take(&mut next, index, at_ns, step)?;
     *map = next;
     Ok(outcome)
 }
 
 fn take(
     map: &mut ClusterMap,
-    (index, at_ns): (u64, u64),
+    index: u64,
+    at_ns: u64,
     step: &RestoreStep,
 ) -> Result<Outcome, Refusal> {
     match step {
@@ -182,9 +184,12 @@ fn add_group(
     let known = restoring(map, database)?.policy_mut(policy).ok_or_else(policies::no_policy)?;
     let at = known.groups.partition_point(|group| group.end <= start);
     match known.groups.get_mut(at).filter(|group| group.start < end) {
-        Some(it) if (it.start, it.end, it.shards.len()) == (start, end, owners.len()) => {
+        Some(existing)
+            if (existing.start, existing.end, existing.shards.len())
+                == (start, end, owners.len()) =>
+        {
             // The rows of a shard that is not loaded can be sent to any member, so no lost node stops a restore.
-            for (shard, owner) in Arc::make_mut(it).shards.iter_mut().zip(owners) {
+            for (shard, owner) in Arc::make_mut(existing).shards.iter_mut().zip(owners) {
                 if !is_loaded(shard) || lost.contains(&shard.id) {
                     shard.owners = vec![*owner];
                     shard.epoch = groups::FIRST_EPOCH;
@@ -212,7 +217,12 @@ fn lost_shards(map: &ClusterMap, wanted: &RestoredGroup) -> Vec<ShardId> {
     let group = policy.and_then(|policy| policy.group_at(wanted.start));
     let is_lost =
         |shard: &&Shard| matches!(shard.owners[..], [only] if map.is_lacking(shard.id, only));
-    group.into_iter().flat_map(|group| &group.shards).filter(is_lost).map(|it| it.id).collect()
+    group
+        .into_iter()
+        .flat_map(|group| &group.shards)
+        .filter(is_lost)
+        .map(|shard| shard.id)
+        .collect()
 }
 
 /// The leader moves a shard of a restore only after its first epoch is over.
@@ -239,7 +249,7 @@ fn finish(
     let due: BTreeSet<_> = databases.iter().copied().filter(|id| is_restoring(map, *id)).collect();
     let has_rows = |shard: &Shard| is_loaded(shard) && map.trusted(shard).next().is_some();
     if let Some(place) =
-        map.shards().find(|it| due.contains(&it.database.id) && !has_rows(it.shard))
+        map.shards().find(|place| due.contains(&place.database.id) && !has_rows(place.shard))
     {
         return Err(refuse(Code::Invalid, format!("{} is not loaded", whole::name(&place))));
     }

@@ -59,13 +59,14 @@ pub(super) fn add_policy(map: &mut ClusterMap, database: DatabaseId, policy: Pol
 
 /// Forgets the lists of policies that are gone.
 pub(super) fn forget_gone(map: &mut ClusterMap) {
-    let live = BTreeSet::from_iter(map.policies().map(|policy| policy.id));
+    let live: BTreeSet<_> = map.policies().map(|policy| policy.id).collect();
     map.schemas.retain(|schema| live.contains(&schema.policy));
 }
 
 pub(super) fn register(
     map: &mut ClusterMap,
-    (id, policy): (DatabaseId, PolicyId),
+    id: DatabaseId,
+    policy: PolicyId,
     wanted: &[NewField],
 ) -> Result<Outcome, Refusal> {
     database(map, id)?.policy(policy).ok_or_else(policies::no_policy)?;
@@ -89,20 +90,21 @@ fn register_one(
     let database = database(map, id)?;
     let own = map.policy_schema(policy).ok_or_else(policies::no_policy)?;
     let measurement = own.schema().measurement(&new.measurement);
-    if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
+    if measurement.is_some_and(|measurement| measurement.field(&new.field).is_some()) {
         return Ok(());
     }
     room.take(database, new, &[measurement, database.measurement(&new.measurement)])?;
     let namesakes =
-        map.schemas_of(database).filter_map(|it| it.field(&new.measurement, &new.field));
+        map.schemas_of(database).filter_map(|schema| schema.field(&new.measurement, &new.field));
     let is_retired = |field| {
-        map.deletions_of(id)
-            .is_some_and(|it| it.retires(policy, &new.measurement, (field, &new.field[..])))
+        map.deletions_of(id).is_some_and(|deletions| {
+            deletions.retires(policy, &new.measurement, (field, &new.field[..]))
+        })
     };
-    let namesakes = Vec::from_iter(namesakes.filter(|it| !is_retired(it.id)));
+    let namesakes: Vec<_> = namesakes.filter(|field| !is_retired(field.id)).collect();
     // Until its inventory ends, the policy may store the name under its first id.
     let is_bound = own.inventory.is_some();
-    let field = match namesakes.iter().find(|it| is_bound || it.kind == new.kind) {
+    let field = match namesakes.iter().find(|namesake| is_bound || namesake.kind == new.kind) {
         Some(known) => Field::clone(known),
         None => Field {
             id: FieldId(take_id!(map.next.field)?),
@@ -116,7 +118,10 @@ fn register_one(
 
 /// Adds a field to a policy, and to its database if that lacks the name.
 fn add(map: &mut ClusterMap, id: DatabaseId, policy: PolicyId, measurement: &Bytes, field: &Field) {
-    let first = map.database(id).and_then(|it| it.field(measurement, &field.name)).map(|it| it.id);
+    let first = map
+        .database(id)
+        .and_then(|database| database.field(measurement, &field.name))
+        .map(|field| field.id);
     if first.is_none()
         && let Some(database) = map.database_mut(id)
     {
@@ -149,17 +154,19 @@ pub(super) fn drop_fields(
     policy: Option<PolicyId>,
     dropped: &BTreeSet<FieldId>,
 ) {
-    let Some(database) = map.databases.iter_mut().find(|it| it.id == id).map(Arc::make_mut) else {
+    let Some(database) =
+        map.databases.iter_mut().find(|database| database.id == id).map(Arc::make_mut)
+    else {
         return;
     };
-    let lists = map.schemas.iter_mut().filter(|it| it.database == id).map(Arc::make_mut);
+    let lists = map.schemas.iter_mut().filter(|schema| schema.database == id).map(Arc::make_mut);
     let (mut affected, mut spared): (Vec<_>, Vec<_>) =
-        lists.partition(|it| policy.is_none_or(|only| only == it.policy));
+        lists.partition(|schema| policy.is_none_or(|only| only == schema.policy));
     affected.iter_mut().for_each(|own| remove(&mut own.measurements, dropped));
 
     // The database keeps an id that a spared policy uses, and otherwise lists the name as such a policy does.
     let kept = || spared.iter().flat_map(|own| own.schema().fields());
-    let used = BTreeSet::from_iter(kept().map(|(_, field)| field.id));
+    let used: BTreeSet<_> = kept().map(|(_, field)| field.id).collect();
     remove(&mut database.measurements, &(dropped - &used));
     for (measurement, field) in kept() {
         if database.field(measurement, &field.name).is_none() {
@@ -188,7 +195,8 @@ pub(super) fn report(
     policy: PolicyId,
     searched: Option<u64>,
 ) -> Outcome {
-    let Some(mut inventory) = map.policy_schema(policy).and_then(|it| it.inventory.clone()) else {
+    let Some(mut inventory) = map.policy_schema(policy).and_then(|schema| schema.inventory.clone())
+    else {
         return Outcome::Done;
     };
     if !inventory.settled.contains(&node) {
@@ -208,7 +216,8 @@ pub(super) fn report(
 
 pub(super) fn restore(
     map: &mut ClusterMap,
-    (id, policy): (DatabaseId, PolicyId),
+    id: DatabaseId,
+    policy: PolicyId,
     wanted: &[(Bytes, Field)],
 ) -> Result<Outcome, Refusal> {
     if !is_restoring(map, id) || database(map, id)?.policy(policy).is_none() {

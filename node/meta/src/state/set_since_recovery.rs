@@ -25,7 +25,7 @@ pub(super) fn note(map: &mut ClusterMap, index: u64, change: &Change) {
     let user = |name: &String| Holder::User(name.clone());
     let (holder, parts) = match change {
         Change::Grant { client, database, access } => {
-            let parts = database.as_ref().map_or(parts(None, *access), |it| named(it, *access));
+            let parts = database.as_ref().map_or(parts(None, *access), |name| named(name, *access));
             (Holder::Client(client.clone()), parts)
         }
         Change::ForgetGrants { client } => (Holder::Client(client.clone()), vec![Part::Whole]),

@@ -42,6 +42,6 @@ pub(super) fn note(map: &mut ClusterMap, change: &Change) {
         _ => false,
     };
     if ends {
-        map.definitions.retain(|it| **it != Definition::StillNew);
+        map.definitions.retain(|definition| **definition != Definition::StillNew);
     }
 }

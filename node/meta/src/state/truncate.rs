@@ -45,7 +45,8 @@ pub(super) fn begin_one(
     at: i64,
 ) -> Outcome {
     let place = map.shards().find(|place| place.group.id == id);
-    let policy = place.filter(|it| Unfinished::of(it.database).is_none()).map(|it| it.policy.id);
+    let policy =
+        place.filter(|place| Unfinished::of(place.database).is_none()).map(|place| place.policy.id);
     if let Some(policy) = policy.and_then(|policy| map.policy_mut(policy))
         && let Some(group) = policy.groups.iter_mut().find(|group| group.id == id)
     {
@@ -82,12 +83,15 @@ pub(super) fn consent(
     }
     let answered = |policy: &Policy, group: &Group| {
         let answer = answers.iter().find(|answer| answer.group == group.id)?;
-        let open = group.closing().is_some_and(|it| it.index == answer.truncation);
+        let open = group.closing().is_some_and(|closing| closing.index == answer.truncation);
         open.then_some((policy.id, answer))
     };
     let of = |policy: &'_ Policy| -> Vec<(PolicyId, Consent)> {
         let groups = policy.groups.iter().filter(|group| group.closing().is_some());
-        groups.filter_map(|group| answered(policy, group)).map(|(id, it)| (id, *it)).collect()
+        groups
+            .filter_map(|group| answered(policy, group))
+            .map(|(id, answer)| (id, *answer))
+            .collect()
     };
     let due: Vec<(PolicyId, Consent)> = map.policies().flat_map(of).collect();
     for (id, answer) in due {
@@ -128,13 +132,13 @@ fn take(policy: &mut Policy, node: NodeId, answer: &Consent, members: &[NodeId],
 
 /// Gives up what has been under way for so long.
 pub(super) fn reopen(map: &mut ClusterMap, now_ns: u64, older_ns: u64) -> Result<Outcome, Refusal> {
-    give_up(map, |it| it.since_ns.saturating_add(older_ns) <= now_ns);
+    give_up(map, |closing| closing.since_ns.saturating_add(older_ns) <= now_ns);
     Ok(Outcome::Done)
 }
 
 /// A node is no member any more: what it has not answered for is given up.
 pub(super) fn gone(map: &mut ClusterMap, node: NodeId) {
-    give_up(map, |it| !it.consents.contains(&node));
+    give_up(map, |closing| !closing.consents.contains(&node));
 }
 
 fn give_up(map: &mut ClusterMap, is_over: impl Fn(&Truncation) -> bool) {

@@ -21,7 +21,16 @@ use super::{
     refuse, restore,
 };
 
-type Request<'a> = (u128, &'a str, u64);
+/// A gateway's request to take, keep or give up the turn.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    /// The random number that identifies the gateway.
+    pub(super) runner: u128,
+    /// The name of the gateway, for messages.
+    pub(super) name: &'a str,
+    /// The length of the turn in nanoseconds. With 0, the gateway gives the turn up.
+    pub(super) for_ns: u64,
+}
 
 pub(super) fn run(
     map: &mut ClusterMap,
@@ -29,7 +38,7 @@ pub(super) fn run(
     request: Request<'_>,
     progress: &[Progress],
 ) -> Result<Outcome, Refusal> {
-    check_free(map.runs.turn_at(at_ns), request)?;
+    check_free(map.runs.turn_at(at_ns), request.runner)?;
     take(map, at_ns, request, progress)
 }
 
@@ -37,19 +46,24 @@ pub(super) fn run(
 pub(super) fn checkpoint(
     map: &mut ClusterMap,
     at_ns: u64,
-    request @ (runner, _, for_ns): Request<'_>,
-    (progress, queries, cursors): (&[Progress], &[QueryState], Option<&[Cursor]>),
+    request: Request<'_>,
+    progress: &[Progress],
+    queries: &[QueryState],
+    cursors: Option<&[Cursor]>,
 ) -> Result<Outcome, Refusal> {
-    check_free(map.runs.turn_at(at_ns).filter(|turn| turn.is_credible(at_ns)), request)?;
+    check_free(map.runs.turn_at(at_ns).filter(|turn| turn.is_credible(at_ns)), request.runner)?;
     take(map, at_ns, request, progress)?;
     let mut stored = Arc::clone(&map.checkpoint);
     let changed = Arc::make_mut(&mut stored);
-    changed.runner = if for_ns == 0 { 0 } else { runner };
+    changed.runner = if request.for_ns == 0 { 0 } else { request.runner };
     changed.at_ns = at_ns;
     if let Some(cursors) = cursors {
         changed.cursors = cursors.to_vec();
     }
-    queries.iter().filter(|it| is_defined(map, it.id)).for_each(|it| changed.put(it.clone()));
+    queries
+        .iter()
+        .filter(|state| is_defined(map, state.id))
+        .for_each(|state| changed.put(state.clone()));
     map.checkpoint = stored;
     Ok(Outcome::Done)
 }
@@ -57,7 +71,8 @@ pub(super) fn checkpoint(
 /// Creates a query, with a state that has the version of its creation. A query that exists keeps its own.
 pub(super) fn create(
     map: &mut ClusterMap,
-    command: (u64, u64),
+    index: u64,
+    at_ns: u64,
     edit: &Edit,
     version: u64,
 ) -> Result<Outcome, Refusal> {
@@ -66,7 +81,7 @@ pub(super) fn create(
     };
     let id = |map: &ClusterMap| Some(query_named(map, map.database_named(database)?.id, name)?.id);
     let is_new = id(map).is_none();
-    definitions::edit(map, command, edit)?;
+    definitions::edit(map, index, at_ns, edit)?;
     if let Some(id) = id(map).filter(|_| is_new) {
         let mut state = QueryState { id, ..QueryState::default() };
         state.history.set_created(Version(version));
@@ -88,8 +103,10 @@ pub(super) fn restore_states(
         let History { policies, mut incomplete, erased, rolled_back, .. } = state.history.clone();
         let now = i64::try_from(at_ns).unwrap_or(i64::MAX);
         // For a target that has outlived its source, the source was dropped like any other.
-        let mut others = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
-        if policies.first().is_some_and(|(target, _)| others.any(|it| it.policy(*target).is_some()))
+        let mut others = map.databases.iter().filter(|database| Unfinished::of(database).is_none());
+        if policies
+            .first()
+            .is_some_and(|(target, _)| others.any(|database| database.policy(*target).is_some()))
         {
             incomplete.add(i64::MIN..now);
         }
@@ -105,14 +122,14 @@ pub(super) fn restore_states(
 
 /// Forgets the records of definitions that are gone.
 pub(super) fn forget_gone(map: &mut ClusterMap) {
-    if !map.runs.progress.iter().all(|it| is_defined(map, it.id)) {
+    if !map.runs.progress.iter().all(|record| is_defined(map, record.id)) {
         let mut runs = Arc::clone(&map.runs);
-        Arc::make_mut(&mut runs).progress.retain(|it| is_defined(map, it.id));
+        Arc::make_mut(&mut runs).progress.retain(|record| is_defined(map, record.id));
         map.runs = runs;
     }
-    if !map.checkpoint.queries.iter().all(|it| is_defined(map, it.id)) {
+    if !map.checkpoint.queries.iter().all(|state| is_defined(map, state.id)) {
         let mut checkpoint = Arc::clone(&map.checkpoint);
-        Arc::make_mut(&mut checkpoint).queries.retain(|it| is_defined(map, it.id));
+        Arc::make_mut(&mut checkpoint).queries.retain(|state| is_defined(map, state.id));
         map.checkpoint = checkpoint;
     }
 }
@@ -121,7 +138,7 @@ fn is_defined(map: &ClusterMap, id: u64) -> bool {
     map.definition(&DefinitionKey::Job(id)).is_some()
 }
 
-fn check_free(turn: Option<&Turn>, (runner, ..): Request<'_>) -> Result<(), Refusal> {
+fn check_free(turn: Option<&Turn>, runner: u128) -> Result<(), Refusal> {
     turn.filter(|turn| turn.runner != runner).map_or(Ok(()), |other| {
         Err(refuse(Code::AlreadyExists, format!("gateway {} has the turn", other.name)))
     })
@@ -130,11 +147,13 @@ fn check_free(turn: Option<&Turn>, (runner, ..): Request<'_>) -> Result<(), Refu
 fn take(
     map: &mut ClusterMap,
     at_ns: u64,
-    (runner, name, for_ns): Request<'_>,
+    request: Request<'_>,
     progress: &[Progress],
 ) -> Result<Outcome, Refusal> {
-    let is_long =
-        |it: &Progress| it.error.as_ref().is_some_and(|text| text.len() > Progress::MAX_ERROR);
+    let Request { runner, name, for_ns } = request;
+    let is_long = |record: &Progress| {
+        record.error.as_ref().is_some_and(|text| text.len() > Progress::MAX_ERROR)
+    };
     if !name::is_label(name) || for_ns > Turn::MAX_NS || progress.iter().any(is_long) {
         return Err(refuse(Code::Invalid, "the name, the turn or an error is too long"));
     }
@@ -142,7 +161,10 @@ fn take(
     let changed = Arc::make_mut(&mut runs);
     changed.turn =
         Some(Turn { runner, name: name.to_owned(), until_ns: at_ns.saturating_add(for_ns) });
-    progress.iter().filter(|it| is_defined(map, it.id)).for_each(|it| changed.put(it.clone()));
+    progress
+        .iter()
+        .filter(|record| is_defined(map, record.id))
+        .for_each(|record| changed.put(record.clone()));
     map.runs = runs;
     Ok(Outcome::Done)
 }

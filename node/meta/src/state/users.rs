@@ -23,7 +23,8 @@ fn not_found() -> Refusal {
 pub(super) fn create(
     map: &mut ClusterMap,
     at_ns: u64,
-    (name, admin): (&str, bool),
+    name: &str,
+    admin: bool,
     password: Option<&PasswordHash>,
 ) -> Result<(), Refusal> {
     match map.user(name) {
@@ -60,18 +61,21 @@ pub(super) fn store(map: &mut ClusterMap, mut user: User) -> Result<(), Refusal>
             "a user's name must be 1 to 255 bytes of printable text",
         ));
     }
-    if user.password.as_ref().is_some_and(|it| !(1..=PasswordHash::MAX_ROUNDS).contains(&it.rounds))
+    if user
+        .password
+        .as_ref()
+        .is_some_and(|hash| !(1..=PasswordHash::MAX_ROUNDS).contains(&hash.rounds))
     {
         return Err(refuse(
             Code::Invalid,
             "the hash of the password has too few or too many rounds",
         ));
     }
-    let others = map.definitions.iter().filter_map(|it| it.as_user());
-    let others = others.filter(|it| it.rights.name != user.rights.name);
+    let others = map.definitions.iter().filter_map(|definition| definition.as_user());
+    let others = others.filter(|existing| existing.rights.name != user.rights.name);
     let (users, grants) = others
         .chain([&user])
-        .fold((0, 0), |(users, grants), it| (users + 1, grants + it.rights.databases.len()));
+        .fold((0, 0), |(users, grants), user| (users + 1, grants + user.rights.databases.len()));
     if users > MAX_TOKENS || grants > MAX_GRANTS {
         let detail =
             format!("a cluster may have {MAX_TOKENS} users with {MAX_GRANTS} grants: drop some");

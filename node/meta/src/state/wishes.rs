@@ -30,7 +30,10 @@ pub(super) fn wish(map: &mut ClusterMap, wish: Wish) -> Result<Outcome, Refusal>
         Wish::StopDrain { node } => wishes.draining.retain(|known| known.node != node),
         Wish::Rebalance => wishes.rebalance = true,
         Wish::StopRebalance => wishes.rebalance = false,
-        Wish::StopAll => (wishes.draining, wishes.rebalance) = (Vec::new(), false),
+        Wish::StopAll => {
+            wishes.draining = Vec::new();
+            wishes.rebalance = false;
+        }
         Wish::Copies { policy, copies } => {
             wishes.copies.iter_mut().for_each(|all| all.retain(|entry| entry.policy != policy));
             map.policy_mut(policy).ok_or_else(policies::no_policy)?.replication = copies;
@@ -69,7 +72,9 @@ pub(super) fn set_room(map: &mut ClusterMap, node: NodeId, has_room: bool) -> Ou
     if is_member(map, node) && map.is_nearly_full(node) == has_room {
         let full = &mut Arc::make_mut(&mut map.wishes).nearly_full;
         full.retain(|known| *known != node);
-        full.extend((!has_room).then_some(node));
+        if !has_room {
+            full.push(node);
+        }
         full.cold_sort();
     }
     Outcome::Done

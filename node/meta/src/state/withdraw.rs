@@ -57,14 +57,19 @@ pub fn withdraw(
     }
     let before = map.clone();
     let mut step = Step { before: &before, recovery, lost, map, done };
-    let lost_clients = lost.holders.iter().filter_map(|it| match &it.holder {
+    let lost_clients = lost.holders.iter().filter_map(|allowed| match &allowed.holder {
         Holder::Client(name) => Some(name),
         _ => None,
     });
-    let clients = before.grants.iter().map(|it| &it.client).chain(lost_clients);
-    BTreeSet::from_iter(clients).into_iter().for_each(|client| step.client(client));
-    before.tokens.iter().filter(|it| !it.is_lock()).for_each(|token| step.token(token));
-    before.definitions.iter().filter_map(|it| it.as_user()).for_each(|user| step.user(user));
+    let clients = before.grants.iter().map(|grants| &grants.client).chain(lost_clients);
+    let clients: BTreeSet<_> = clients.collect();
+    clients.into_iter().for_each(|client| step.client(client));
+    before.tokens.iter().filter(|token| !token.is_lock()).for_each(|token| step.token(token));
+    before
+        .definitions
+        .iter()
+        .filter_map(|definition| definition.as_user())
+        .for_each(|user| step.user(user));
     step.close_gateways();
 }
 
@@ -104,7 +109,7 @@ impl<'a> Step<'a> {
 
     fn allowed(&self, holder: &Holder) -> Option<&'a Allowed> {
         let holders = &self.lost.holders;
-        holders.get(holders.binary_search_by(|it| it.holder.cmp(holder)).ok()?)
+        holders.get(holders.binary_search_by(|allowed| allowed.holder.cmp(holder)).ok()?)
     }
 
     /// The rights in a database, or in all of them, that were granted after the recovery.
@@ -116,21 +121,21 @@ impl<'a> Step<'a> {
     /// The rights that a holder keeps of `now`, if the lost cluster allowed it `most`.
     fn narrow(&mut self, holder: &Holder, now: &Token, most: Option<&Token>) -> Token {
         let is_user = matches!(holder, Holder::User(_));
-        let most_all = most.map_or(Access::NONE, |it| it.all);
+        let most_all = most.map_or(Access::NONE, |rights| rights.all);
         let all = now.all.and(most_all.with(self.regranted(holder, None)));
-        let admin =
-            now.admin && if is_user { all == Access::ALL } else { most.is_some_and(|it| it.admin) };
+        let admin = now.admin
+            && if is_user { all == Access::ALL } else { most.is_some_and(|rights| rights.admin) };
         let mut left = Token { admin, all, databases: Vec::new(), ..now.clone() };
         // A right in all databases that is lost may live on in single ones.
         let spread = now.all.without(all);
         let ids: Vec<DatabaseId> = if spread.is_none() {
-            now.databases.iter().map(|it| it.database).collect()
+            now.databases.iter().map(|grant| grant.database).collect()
         } else {
-            self.before.databases.iter().map(|it| it.id).collect()
+            self.before.databases.iter().map(|database| database.id).collect()
         };
         for id in ids {
             let single = granted(&now.databases, id);
-            let named = most.map_or(Access::NONE, |it| granted(&it.databases, id));
+            let named = most.map_or(Access::NONE, |rights| granted(&rights.databases, id));
             let named = named.with(self.regranted(holder, Some(id)));
             // A user's rights in single databases outlast its role, so the role does not vouch for them.
             let mut kept = single.and(if is_user { named } else { named.with(most_all) });
@@ -140,7 +145,7 @@ impl<'a> Step<'a> {
                 && most.is_some()
                 && self.lost.databases.binary_search(&id).is_err()
             {
-                let name = self.before.database(id).map_or("", |it| &it.name);
+                let name = self.before.database(id).map_or("", |database| &database.name);
                 self.done.doubts.insert(format!(
                     "{holder} keeps its rights in database {name:?}, which the lost nodes had dropped"
                 ));
@@ -173,7 +178,10 @@ impl<'a> Step<'a> {
             return;
         }
         // Another secret under the same name is another token.
-        let most = self.allowed(&holder).map(|it| &it.rights).filter(|it| it.hash == now.hash);
+        let most = self
+            .allowed(&holder)
+            .map(|allowed| &allowed.rights)
+            .filter(|rights| rights.hash == now.hash);
         let Ok(at) = self.map.tokens.binary_search_by(|known| known.name.cmp(&now.name)) else {
             return;
         };
@@ -201,7 +209,7 @@ impl<'a> Step<'a> {
             return;
         }
         let most = self.allowed(&holder);
-        let was_dropped = most.is_none_or(|it| it.rights.at_ns != now.rights.at_ns);
+        let was_dropped = most.is_none_or(|allowed| allowed.rights.at_ns != now.rights.at_ns);
         if was_dropped && self.has_later_parts(&holder) {
             self.done.doubts.insert(format!(
                 "{holder} was dropped on the lost nodes, but got a password or a right after the recovery, and keeps that"
@@ -211,9 +219,9 @@ impl<'a> Step<'a> {
             set_since_recovery::forget(self.map, holder.clone());
             return self.note(holder, Ok(()));
         }
-        let rights = self.narrow(&holder, &now.rights, most.map(|it| &it.rights));
+        let rights = self.narrow(&holder, &now.rights, most.map(|allowed| &allowed.rights));
         let mut left = User { rights, password: now.password.clone() };
-        if let Some(most) = most.filter(|it| it.password != now.password) {
+        if let Some(most) = most.filter(|allowed| allowed.password != now.password) {
             let set = most.password_set.unwrap_or(self.end());
             if self.set_at(&holder, Part::Password) < Some(set) {
                 left.password = most.password.clone();

@@ -41,7 +41,8 @@ pub(super) fn restore_grants(
             }
             None => continue,
         };
-        rights(&wanted.databases, restored).for_each(|it| entry.set(it.database, it.access));
+        rights(&wanted.databases, restored)
+            .for_each(|grant| entry.set(grant.database, grant.access));
         grants::put(map, entry)?;
     }
     Ok(())

@@ -84,8 +84,9 @@ fn a_drop_of_several_measurements_replaces_their_records_and_spares_the_others()
     assert_eq!(cluster.apply(drop), Outcome::Done);
     assert_eq!(nonces(&cluster), [2, 3]);
     assert_eq!(newest(&cluster).retired, [1, 2].map(FieldId));
-    let left = cluster.map.databases[0].measurements.iter().map(|it| &it.name[..]);
-    assert_eq!(Vec::from_iter(left), [b"o"]);
+    let left =
+        cluster.map.databases[0].measurements.iter().map(|measurement| &measurement.name[..]);
+    assert_eq!(left.collect::<Vec<_>>(), [b"o"]);
 }
 
 #[test]

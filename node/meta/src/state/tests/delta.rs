@@ -153,10 +153,10 @@ proptest! {
         // A map that shares no parts with the other is compared by what it holds.
         let mut other: ClusterMap =
             postcard::from_bytes(&postcard::to_allocvec(last.as_ref()).unwrap()).unwrap();
-        other.grants = last.grants.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
-        other.not_whole = last.not_whole.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
-        other.tokens = last.tokens.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
-        other.moves = last.moves.iter().map(|it| Arc::new(**it)).collect();
+        other.grants = last.grants.iter().map(|grants| Arc::new(grants.as_ref().clone())).collect();
+        other.not_whole = last.not_whole.iter().map(|record| Arc::new(record.as_ref().clone())).collect();
+        other.tokens = last.tokens.iter().map(|token| Arc::new(token.as_ref().clone())).collect();
+        other.moves = last.moves.iter().map(|shard_move| Arc::new(**shard_move)).collect();
         other.wishes = Arc::new(last.wishes.as_ref().clone());
         for deletion in last.deletions.iter().flat_map(|set| set.iter()) {
             other.insert_deletion(deletion.clone()).unwrap();

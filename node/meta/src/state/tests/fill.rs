@@ -14,7 +14,7 @@ use super::*;
 const DB: DatabaseId = DatabaseId(1);
 
 fn kinds(cluster: &Cluster) -> Vec<&'static str> {
-    NearlyFull::of(&cluster.map, |_| true).0.iter().map(|it| it.0).collect()
+    NearlyFull::of(&cluster.map, |_| true).0.iter().map(|&(kind, ..)| kind).collect()
 }
 
 fn name(n: u32) -> String {
@@ -39,8 +39,12 @@ fn tokens_clients_and_users_are_reported_by_their_number_and_by_their_grants() {
         let revoke = Change::RevokeToken { name: name(0) };
         check("limit_tokens", |map| map.tokens.extend(tokens().map(Arc::new)), revoke);
 
-        let client = |it: Token| {
-            Arc::new(ClientGrants { client: it.name, all: Access::NONE, databases: it.databases })
+        let client = |token: Token| {
+            Arc::new(ClientGrants {
+                client: token.name,
+                all: Access::NONE,
+                databases: token.databases,
+            })
         };
         let forget = Change::ForgetGrants { client: name(0) };
         check("limit_grants", |map| map.grants.extend(tokens().map(client)), forget);

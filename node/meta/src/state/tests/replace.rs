@@ -61,7 +61,7 @@ impl Cluster {
 
     pub(super) fn lacking(&self) -> Vec<u64> {
         let known = self.map.not_whole_of(self.shard().id);
-        known.map(|it| it.lacking.iter().map(|node| node.0).collect()).unwrap_or_default()
+        known.map(|record| record.lacking.iter().map(|node| node.0).collect()).unwrap_or_default()
     }
 
     /// Of the one shard, in its present epoch.

@@ -164,7 +164,9 @@ fn a_shard_without_its_rows_can_move_and_a_loaded_one_stays() {
     let mut cluster = Cluster::new();
     let ids = cluster.begin("copy");
     let owners = |map: &ClusterMap| {
-        Vec::from_iter(map.shards().map(|it| (it.shard.owners[0].0, is_loaded(it.shard))))
+        map.shards()
+            .map(|place| (place.shard.owners[0].0, is_loaded(place.shard)))
+            .collect::<Vec<_>>()
     };
     cluster.twice(ids.groups(&[(0, 1)], 3));
     cluster.twice(step(RestoreStep::Loaded { shards: vec![ShardId(1)] }));

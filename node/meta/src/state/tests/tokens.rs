@@ -45,7 +45,7 @@ fn a_token_allows_what_it_was_made_for_until_it_is_revoked() {
     // Asked for again it is the same one, from the same time.
     cluster.at_ns = 8;
     assert_eq!(cluster.apply(tel.clone()), Outcome::Done);
-    assert_eq!(cluster.map.tokens.iter().map(|it| it.at_ns).collect::<Vec<_>>(), [7, 7]);
+    assert_eq!(cluster.map.tokens.iter().map(|token| token.at_ns).collect::<Vec<_>>(), [7, 7]);
     assert_eq!(cluster.apply(revoke("tel")), Outcome::Done);
     assert_eq!(cluster.names(), ["dash"]);
     assert_eq!(cluster.refused(revoke("tel")), Code::Invalid);

@@ -61,11 +61,11 @@ struct Member {
 impl Member {
     fn answers(&self) -> Vec<Consent> {
         let closing = policy_of(&self.map).groups.iter().filter_map(|group| {
-            let it = group.closing()?;
+            let truncation = group.closing()?;
             let kept = self.hints.iter().map(|(_, point)| point).chain(&self.stored);
-            let of = kept.filter(|point| point.group == group.id && point.time >= it.at);
+            let of = kept.filter(|point| point.group == group.id && point.time >= truncation.at);
             let highest = of.map(|point| point.time).max();
-            Some(Consent { group: group.id, truncation: it.index, highest })
+            Some(Consent { group: group.id, truncation: truncation.index, highest })
         });
         closing.collect()
     }
@@ -313,7 +313,7 @@ fn two_closing() -> (Cluster, u64) {
 fn the_last_answer_decides_where_a_group_ends() {
     let (mut cluster, index) = two_closing();
     let at = |cluster: &mut Cluster, group: usize| {
-        cluster.policy().groups[group].closing().map(|it| it.at)
+        cluster.policy().groups[group].closing().map(|closing| closing.at)
     };
     assert_eq!((at(&mut cluster, 0), at(&mut cluster, 1)), (Some(12 * HOUR), Some(DAY as i64)));
     // A time inside a closing group gets that group.
@@ -392,7 +392,7 @@ fn a_truncation_that_somebody_does_not_answer_is_given_up() {
     for node in 1..=2 {
         answer(&mut cluster, node, 2, index, None);
     }
-    assert_eq!(cluster.policy().groups[1].closing().map(|it| it.index.0), Some(again));
+    assert_eq!(cluster.policy().groups[1].closing().map(|closing| closing.index.0), Some(again));
     answer(&mut cluster, 3, 2, again, None);
     assert_eq!(cluster.apply(Change::LeaveNode { node: NodeId(3) }), Outcome::Done);
     assert_eq!(of(&mut cluster).state, TruncationState::Reopened);

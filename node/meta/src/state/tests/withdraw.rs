@@ -42,11 +42,11 @@ impl Cluster {
 
     /// What a client, a token or a user may do in a database.
     fn may(&self, kind: u8, name: &str, database: DatabaseId) -> Access {
-        let token = self.map.tokens.iter().find(|it| it.name == name);
+        let token = self.map.tokens.iter().find(|token| token.name == name);
         match kind {
-            0 => self.map.limits(name).map_or(Access::ALL, |it| it.access(database)),
-            1 => token.map_or(Access::NONE, |it| it.access(database)),
-            _ => self.map.user(name).map_or(Access::NONE, |it| it.rights.access(database)),
+            0 => self.map.limits(name).map_or(Access::ALL, |grants| grants.access(database)),
+            1 => token.map_or(Access::NONE, |token| token.access(database)),
+            _ => self.map.user(name).map_or(Access::NONE, |user| user.rights.access(database)),
         }
     }
 }
@@ -70,7 +70,8 @@ fn with_user() -> Cluster {
 const NAMES: [&str; 3] = ["u0", "u1", "*"];
 
 /// A change of access. Tokens with different numbers have different secrets.
-fn access_change(number: u8, (kind, name, database, access): (u8, usize, usize, usize)) -> Change {
+fn access_change(number: u8, step: (u8, usize, usize, usize)) -> Change {
+    let (kind, name, database, access) = step;
     let name = NAMES[name].to_owned();
     let database = ["db", "other"][database].to_owned();
     let access = [Access::READ, Access::WRITE, Access::ALL][access];
