@@ -246,7 +246,8 @@ impl DiskWatch {
             let Some((activity, progress)) = thread.inspect() else { continue };
             let mut state = self.0.state.locked();
             let Some(entry) = state.running.get_mut(&key) else { continue };
-            let has_advanced = entry.progress.replace(progress).is_some_and(|it| it != progress);
+            let has_advanced =
+                entry.progress.replace(progress).is_some_and(|previous| previous != progress);
             let is_behind = activity == Activity::WaitsForThread;
             if has_advanced || std::mem::replace(&mut entry.is_behind, is_behind) != is_behind {
                 entry.waited = Duration::ZERO;

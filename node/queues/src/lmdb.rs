@@ -349,7 +349,8 @@ impl<const N: usize> Environment<N> {
     pub fn reserve(&self, bytes: u64) -> Result<(), EnvError> {
         self.with(|opened| {
             let used = opened.used_bytes();
-            let (from, to) = (self.reserved.load(Ordering::Relaxed).max(used), used + bytes);
+            let from = self.reserved.load(Ordering::Relaxed).max(used);
+            let to = used + bytes;
             if from >= used + bytes / 2 {
                 return Ok(());
             }

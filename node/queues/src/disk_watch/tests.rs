@@ -30,7 +30,7 @@ fn a_read_that_sleeps_in_the_kernel_is_blocked() {
     let times = thread::scope(|scope| {
         let _answer = answer;
         scope.spawn(|| watch.time(Call::Read, || disk.read(&mut [0])));
-        look_until(&watch, 2_000, |it| it.read >= SUSPECT)
+        look_until(&watch, 2_000, |times| times.read >= SUSPECT)
     });
     assert!(times.read >= SUSPECT && times.blocked_read == times.read, "{times:?}");
     assert_eq!(watch.times(), Times::default());
@@ -54,7 +54,7 @@ fn reads_that_compute_or_wait_for_a_lock_are_blocked_only_behind_the_disk() {
         let busy = look_until(watch, 20, |_| false);
         is_over.store(true, Relaxed);
         scope.spawn(|| watch.time(Call::Bulk, || disk.read(&mut [0])));
-        (busy, look_until(watch, 2_000, |it| it.blocked_read >= SUSPECT))
+        (busy, look_until(watch, 2_000, |times| times.blocked_read >= SUSPECT))
     });
     assert!(busy.blocked_read < SUSPECT, "{busy:?}");
     assert!(behind.blocked_read >= SUSPECT, "{behind:?}");

@@ -27,7 +27,7 @@ impl Thread {
         thread_local! {
             static OWN: Thread = {
                 let link = fs::read_link("/proc/thread-self").ok();
-                Thread(link.map(|it| Path::new("/proc").join(it).into()))
+                Thread(link.map(|task_path| Path::new("/proc").join(task_path).into()))
             };
         }
         OWN.with(Self::clone)
@@ -38,7 +38,7 @@ impl Thread {
         let read = |name| fs::read_to_string(self.0.as_ref()?.join(name)).ok();
         let number = |text: &str, at| text.split(' ').nth(at)?.parse::<u64>().ok();
         // The channel is read on both sides of the state, because the thread may wake up or fall asleep meanwhile.
-        let is_locked = || read("wchan").is_some_and(|it| it.contains("futex"));
+        let is_locked = || read("wchan").is_some_and(|wchan| wchan.contains("futex"));
         let was_locked = is_locked();
         let stat = read("stat")?;
         let (_, fields) = stat.rsplit_once(") ")?;
@@ -49,7 +49,8 @@ impl Thread {
         };
         let faults = number(fields, 9)?;
         let ticks = number(fields, 11)? + number(fields, 12)?;
-        let computed_ns = read("schedstat").and_then(|it| number(&it, 0)).unwrap_or(0);
+        let computed_ns =
+            read("schedstat").and_then(|schedstat| number(&schedstat, 0)).unwrap_or(0);
         Some((activity, faults + ticks + computed_ns / WORK_NS))
     }
 }

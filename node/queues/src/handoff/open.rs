@@ -212,7 +212,8 @@ fn scan(
     // Its hints count as accepted from now on.
     let directory = &directory.join(QUARANTINE);
     let intact = tail.settle(&*file, Quarantine { disk, directory, max_bytes: u64::MAX })?;
-    (segment.end, segment.bytes) = (tail.end, file.length()?);
+    segment.bytes = file.length()?;
+    segment.end = tail.end;
     let writer = can_resume.then(|| Writer::resume(file, segment.header, tail.end));
     Ok(LastSegment { writer, next_sequence: tail.next_sequence, intact })
 }

@@ -98,7 +98,7 @@ impl Queue {
         let found: Vec<(u64, RecordLocation)> = {
             let state = self.state();
             let returned = state.returned.range(from..);
-            let others = returned.filter(|(_, it)| !kept.contains(&ShardId(it.shard)));
+            let others = returned.filter(|(_, location)| !kept.contains(&ShardId(location.shard)));
             others.map(|(sequence, place)| (*sequence, *place)).collect()
         };
         let mut bytes = 0;
@@ -156,8 +156,8 @@ impl Queue {
                 let sequence = reader.next_sequence();
                 return Ok(Some(Cursor { number, offset, sequence }));
             }
-            let header = reader.header()?.filter(|it| it.meta.sequence < sequences_end);
-            if header.is_some_and(|it| self.is_passed(kept, &it.meta)) && reader.skip()? {
+            let header = reader.header()?.filter(|header| header.meta.sequence < sequences_end);
+            if header.is_some_and(|header| self.is_passed(kept, &header.meta)) && reader.skip()? {
                 continue;
             }
             let offset = reader.position();
@@ -247,14 +247,15 @@ mod tests {
         handoff.put_back(TARGET, &[Sequence(4), Sequence(5), Sequence(6)]);
         let picked = pick_all(&handoff, &[0, 2]).await;
         // Shard 1 has sequences 2, 5, 8, ...; 2 and 8 are in flight.
-        let wanted: Vec<u64> = (2..=90).step_by(3).filter(|it| *it != 2 && *it != 8).collect();
+        let wanted: Vec<u64> =
+            (2..=90).step_by(3).filter(|sequence| *sequence != 2 && *sequence != 8).collect();
         assert_eq!(picked, wanted);
         assert!(pick_all(&handoff, &[0, 2]).await.is_empty(), "picked twice");
         assert_eq!(handoff.pending(TARGET), 90);
 
         // One is put back and is handed out again, in its place; the rest is not.
         handoff.put_back(TARGET, &[Sequence(50)]);
-        let others = |it: &u64| it % 3 != 2 || *it == 50;
+        let others = |sequence: &u64| sequence % 3 != 2 || *sequence == 50;
         let mut rest: Vec<u64> = [4, 6].into_iter().chain((10..=90).filter(others)).collect();
         let found = peek_all(&handoff).await;
         rest.sort_unstable();
@@ -262,11 +263,13 @@ mod tests {
         sorted.sort_unstable();
         assert_eq!(sorted, rest);
         // Picked ones can end; a restart finds the others in order.
-        let ends = wanted.iter().map(|it| (Sequence(*it), crate::handoff::Terminal::Delivered));
+        let ends = wanted
+            .iter()
+            .map(|sequence| (Sequence(*sequence), crate::handoff::Terminal::Delivered));
         handoff.complete_all(TARGET, ends.collect()).await.unwrap();
         handoff.close().await;
         let handoff = open(&disk);
-        let left: Vec<u64> = (1..=90).filter(|it| !wanted.contains(it)).collect();
+        let left: Vec<u64> = (1..=90).filter(|sequence| !wanted.contains(sequence)).collect();
         assert_eq!(peek_all(&handoff).await, left);
     }
 

@@ -299,7 +299,8 @@ impl QueueState {
     /// The next record to hand out again: one that was handed back, or, if `before` is given, an older one that is set
     /// aside.
     pub(super) fn again(&self, before: Option<u64>) -> Option<(u64, RecordLocation)> {
-        let old = before.and_then(|before| self.aside.iter().find(|(_, it)| it.stamp < before));
+        let old = before
+            .and_then(|before| self.aside.iter().find(|(_, location)| location.stamp < before));
         let next = old.or_else(|| self.returned.first_key_value());
         next.map(|(sequence, place)| (*sequence, *place))
     }

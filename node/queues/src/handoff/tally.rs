@@ -24,8 +24,11 @@ pub(crate) type Tally = BTreeMap<(NodeId, ShardId), u64>;
 impl Handoff {
     /// Counts all pending hints for shard 0, without the disk.
     pub fn rough_tally(&self) -> Tally {
-        let all =
-            self.shared.all().into_iter().map(|it| ((it.target, ShardId(0)), it.with_pending().0));
+        let all = self
+            .shared
+            .all()
+            .into_iter()
+            .map(|queue| ((queue.target, ShardId(0)), queue.with_pending().0));
         all.filter(|(_, hints)| *hints > 0).collect()
     }
 

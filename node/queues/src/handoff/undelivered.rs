@@ -142,7 +142,7 @@ mod tests {
                     prop_assert_eq!(all.of(sequence as u64), Some(end));
                 }
             }
-            let back = all.encode().map_or(Some(Exceptions::default()), |it| Exceptions::decode(&it));
+            let back = all.encode().map_or(Some(Exceptions::default()), |bytes| Exceptions::decode(&bytes));
             prop_assert_eq!(back, Some(all));
         }
 

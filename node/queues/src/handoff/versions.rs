@@ -17,7 +17,7 @@ impl Handoff {
     /// higher versions, because `known` covered all hints when it was saved. Versions beyond `limit` do not count.
     pub fn highest_version(&self, known: Version, limit: Version) -> Version {
         let highest = self.shared.all().into_iter().map(|queue| {
-            queue.highest_version(&*self.disk, (known, limit)).unwrap_or_else(|error| {
+            queue.highest_version(&*self.disk, known, limit).unwrap_or_else(|error| {
                 tracing::warn!(%error, target_node = %queue.target, "versions of hints are not known");
                 known
             })
@@ -30,7 +30,8 @@ impl Queue {
     fn highest_version(
         &self,
         disk: &dyn Disk,
-        (known, limit): (Version, Version),
+        known: Version,
+        limit: Version,
     ) -> io::Result<Version> {
         let segments: Vec<Segment> = self.state().segments.iter().cloned().collect();
         let mut highest = known;
@@ -46,7 +47,8 @@ impl Queue {
                     Found::Record(record) => {
                         let batch = EncodedBatch::parse_verified(record.payload);
                         let version = batch.map(|batch| batch.header().part.version);
-                        found = found.max(version.ok().filter(|it| *it <= limit).unwrap_or(known));
+                        found = found
+                            .max(version.ok().filter(|version| *version <= limit).unwrap_or(known));
                     }
                     Found::Damaged(_) => {}
                     Found::End { .. } => break,

@@ -135,13 +135,17 @@ impl JournalLog {
     fn expected(&mut self, newest: Option<&Header>) -> Expected {
         let found = self.bounds_file.as_ref().and_then(|file| file.read(&*self.disk));
         self.bounds = found.unwrap_or_default();
-        let current = found.filter(|it| newest.is_some_and(|header| header.salt == it.salt));
+        let current =
+            found.filter(|bounds| newest.is_some_and(|header| header.salt == bounds.salt));
         let was_buffered =
-            current.map_or(self.home.durability != Durability::Commit, |it| it.is_buffered);
+            current.map_or(self.home.durability != Durability::Commit, |bounds| bounds.is_buffered);
         // A fold proves that its records were synced, unless the journal has shown them to the shards before the sync.
         let is_proof = newest.is_some_and(|header| !was_buffered || !proof::is_in(header));
         let folded = if is_proof { self.home.applied.0 } else { 0 };
-        Expected { released: current.map(|it| it.released), synced: self.bounds.synced.max(folded) }
+        Expected {
+            released: current.map(|bounds| bounds.released),
+            synced: self.bounds.synced.max(folded),
+        }
     }
 
     /// Finds the next sequence, and accounts for the records between the journal's end and that one.
@@ -385,7 +389,10 @@ impl JournalLog {
     /// to preserve the sequence until the new one exists.
     fn start(&mut self, first: &[Record]) -> Result<(), JournalOpenError> {
         let directory = self.home.directory.clone();
-        let bytes = first.iter().map(|it| record::total(it.payload.len() as u64) as usize).sum();
+        let bytes = first
+            .iter()
+            .map(|first_record| record::total(first_record.payload.len() as u64) as usize)
+            .sum();
         match self.rotate(bytes) {
             // The next append tries again.
             Err(JournalError::DiskFull) => return Ok(()),

@@ -225,7 +225,7 @@ async fn a_tail_torn_at_any_byte_costs_only_what_is_torn() {
     // The records of the last segment come back one by one as the cut moves on.
     kept.dedup();
     assert!((15..29).contains(&kept[0]), "{kept:?}");
-    assert_eq!(kept, Vec::from_iter(kept[0]..=30));
+    assert_eq!(kept, (kept[0]..=30).collect::<Vec<_>>());
 }
 
 #[tokio::test]

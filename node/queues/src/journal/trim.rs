@@ -22,7 +22,8 @@ impl JournalLog {
         if !idle || self.poison.is_set() || self.sync().is_err() {
             return;
         }
-        let has_records = self.active.as_ref().is_some_and(|it| it.position() > header::LENGTH);
+        let has_records =
+            self.active.as_ref().is_some_and(|writer| writer.position() > header::LENGTH);
         if has_records && !self.announce_release(upto.0) {
             return;
         }

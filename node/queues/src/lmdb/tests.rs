@@ -157,7 +157,8 @@ fn a_file_to_which_nothing_was_committed_and_a_damaged_lock_file_are_recreated()
 fn create_with_pages_of(dir: &Path, page_bytes: usize) {
     drop(open(dir, 1 << 20, 1, 1).unwrap());
     let file = dir.join(files::DATA);
-    let (own, mut other) = (fs::read(&file).unwrap(), vec![0; 2 * page_bytes]);
+    let own = fs::read(&file).unwrap();
+    let mut other = vec![0; 2 * page_bytes];
     for (from, to) in own.chunks(own.len() / 2).zip(other.chunks_mut(page_bytes)) {
         to[..page::META_BYTES].copy_from_slice(&from[..page::META_BYTES]);
         to[page::TREES..][..4].copy_from_slice(&u32::try_from(page_bytes).unwrap().to_ne_bytes());

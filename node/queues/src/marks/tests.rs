@@ -108,7 +108,7 @@ async fn marks_are_durable_behind_one_that_could_not_be_ended() {
         for keep in [Keep::All, Keep::Synced] {
             let found = open(memory.crash(keep)).list();
             assert!(
-                found.iter().any(|it| it.shard == added.shard),
+                found.iter().any(|mark| mark.shard == added.shard),
                 "{added:?} {keep:?}: {found:?}"
             );
         }

@@ -12,7 +12,7 @@ async fn what_is_set_aside_grows_too_old_and_what_is_under_way_does_not() {
     handoff.append(TARGET, ShardId(2), batch(6), true, 6 * SECOND).await.unwrap();
     fill(&handoff, 7..=20).await;
     assert_eq!(take_all(&handoff).await, up_to(20));
-    let aside: Vec<Sequence> = (1..=20).filter(|it| *it != 4).map(Sequence).collect();
+    let aside: Vec<Sequence> = (1..=20).filter(|sequence| *sequence != 4).map(Sequence).collect();
     handoff.set_aside(TARGET, &aside);
     assert!(take_all(&handoff).await.is_empty(), "what is set aside was handed out");
     let age = config().max_age_seconds * SECOND;

@@ -32,8 +32,13 @@ async fn pending_hints_are_counted_by_shard_also_those_that_nobody_has_read() {
     assert_eq!(counts(&handoff).await, expected);
     let again = open(&disk);
     assert_eq!(counts(&again).await, expected, "after a restart");
-    let all: Vec<u64> =
-        again.peek(TARGET, 9, usize::MAX).await.unwrap().iter().map(|it| it.sequence.0).collect();
+    let all: Vec<u64> = again
+        .peek(TARGET, 9, usize::MAX)
+        .await
+        .unwrap()
+        .iter()
+        .map(|hint| hint.sequence.0)
+        .collect();
     deliver(&again, &all).await;
     assert_eq!(counts(&again).await, [(4, 7, 1)]);
 }

@@ -143,7 +143,7 @@ async fn the_last_hints_are_missed_after_a_stop_unless_they_were_delivered() {
             Handoff::open_noting(config(), path, 6, disk, Executor::Inline, noted).unwrap();
         assert_eq!(losses.waiting().is_empty(), delivered == 4);
         fill(&handoff, 5..=5).await;
-        let left = Vec::from_iter((delivered + 1..=kept as u64).chain([5]));
+        let left: Vec<_> = (delivered + 1..=kept as u64).chain([5]).collect();
         assert_eq!(take_all(&handoff).await, left);
         assert_eq!(stats(&handoff).quarantined, 4 - delivered.max(kept as u64));
     }

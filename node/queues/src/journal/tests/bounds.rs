@@ -40,14 +40,16 @@ async fn every_record_that_is_gone_after_a_stop_counts_at_this_start_and_the_nex
         let mut damaged = Vec::new();
         for at in (128..6_000).step_by(262) {
             damaged.push(changed(&disk, &segment(3), |bytes| bytes.truncate(at)));
-            damaged.extend([0, 0xff].map(|to| changed(&disk, &segment(3), |it| it[at..].fill(to))));
+            damaged.extend(
+                [0, 0xff].map(|to| changed(&disk, &segment(3), |bytes| bytes[at..].fill(to))),
+            );
         }
         for numbers in [1..2, 3..4, 1..4] {
             let copy = disk.crash(Keep::All);
             numbers.for_each(|number| copy.remove(&segment(number)).unwrap());
             damaged.push(copy);
         }
-        for (case, disk) in damaged.iter().enumerate().flat_map(|it| [it; 2]) {
+        for (case, disk) in damaged.iter().enumerate().flat_map(|case| [case; 2]) {
             let Recovery { records, damaged_records, highest, torn, .. } =
                 start(disk.clone(), durability, 0).unwrap().recovery;
             assert!(records < 20, "{durability}, {case}");
@@ -62,7 +64,7 @@ async fn after_a_kill_the_bounds_cover_the_newest_segment_and_all_that_is_a_minu
     for durability in MODES {
         let disk = MemoryDisk::new();
         let journal = filled(&disk, durability).await;
-        let cut = |at| lost(changed(&disk, &segment(3), |it| it.truncate(at)), durability, 0);
+        let cut = |at| lost(changed(&disk, &segment(3), |bytes| bytes.truncate(at)), durability, 0);
         assert_eq!([cut(0), cut(2_000)], [1, 0]);
         sleep(Duration::from_secs(60)).await;
         journal.release(Sequence(0)).await.unwrap();
@@ -75,7 +77,10 @@ async fn the_run_that_wrote_a_record_decides_whether_its_fold_is_a_proof() {
     for (wrote, reads, expected) in [(MODES[0], MODES[1], 5), (MODES[1], MODES[0], 0)] {
         let disk = MemoryDisk::new();
         let _running = filled(&disk, wrote).await;
-        assert_eq!(lost(changed(&disk, &segment(3), |it| it.truncate(2_000)), reads, 20), expected);
+        assert_eq!(
+            lost(changed(&disk, &segment(3), |bytes| bytes.truncate(2_000)), reads, 20),
+            expected
+        );
     }
 }
 
@@ -106,7 +111,10 @@ async fn bounds_that_are_torn_or_of_another_directory_prove_nothing() {
     let path = Path::new(BOUNDS);
     filled(&disk, MODES[0]).await.close().await;
     let read = |instance, disk: &MemoryDisk| BoundsFile::new(path.into(), instance).read(disk);
-    assert_eq!([1, 2].map(|it| read(it, &disk).map(|bounds| bounds.synced)), [Some(20), None]);
+    assert_eq!(
+        [1, 2].map(|instance| read(instance, &disk).map(|bounds| bounds.synced)),
+        [Some(20), None]
+    );
     for at in 0..disk.content(path).unwrap().len() {
         assert_eq!(read(1, &changed(&disk, path, |bytes| bytes[at] ^= 0x10)), None);
         assert_eq!(lost(changed(&disk, path, |bytes| bytes.truncate(at)), MODES[0], 0), 0);

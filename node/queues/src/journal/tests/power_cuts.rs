@@ -99,7 +99,10 @@ async fn no_power_cut_loses_what_was_synced_or_counts_as_damage() {
                 }
                 let first = start(cut.clone(), durability, told.applied).unwrap();
                 let found = indexes(&first.records);
-                assert!((told.released + 1..=told.synced).all(|it| found.contains(&it)), "{at}");
+                assert!(
+                    (told.released + 1..=told.synced).all(|index| found.contains(&index)),
+                    "{at}"
+                );
                 unfinished += u64::from(first.recovery.torn);
                 let later = start(cut.crash(Keep::Synced), durability, told.applied).unwrap();
                 assert!(indexes(&later.records) == found && !later.recovery.torn, "{at}");
@@ -128,7 +131,8 @@ fn place(disk: &MemoryDisk, index: u64) -> (PathBuf, usize) {
     disk.paths().into_iter().find_map(find).unwrap()
 }
 
-fn flipped(disk: &MemoryDisk, (path, at): (PathBuf, usize)) -> MemoryDisk {
+fn flipped(disk: &MemoryDisk, location: (PathBuf, usize)) -> MemoryDisk {
+    let (path, at) = location;
     let flipped = disk.crash(Keep::All);
     let mut bytes = disk.content(&path).unwrap();
     bytes[at] ^= 4;
@@ -138,7 +142,7 @@ fn flipped(disk: &MemoryDisk, (path, at): (PathBuf, usize)) -> MemoryDisk {
 
 #[tokio::test]
 async fn a_flipped_bit_in_any_synced_record_is_damage_after_a_stop_or_a_kill() {
-    for (durability, end) in MODES.into_iter().flat_map(|it| [0, 1, 2].map(|end| (it, end))) {
+    for (durability, end) in MODES.into_iter().flat_map(|mode| [0, 1, 2].map(|end| (mode, end))) {
         let mut disk = MemoryDisk::new();
         let journal = start(disk.clone(), durability, 0).unwrap().journal;
         for index in 1..=20 {
