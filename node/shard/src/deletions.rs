@@ -70,7 +70,7 @@ impl ShardDeletions {
         self.set
             .within(self.reach(purged))
             .map(|(deletion, _)| deletion)
-            .filter(|it| self.is_reached_by(it))
+            .filter(|deletion| self.is_reached_by(deletion))
     }
 
     /// The mark of a shard that is purged of all these deletions up to `id`.
@@ -115,7 +115,8 @@ impl HeldPurgeMark {
     fn purged(&mut self, deletions: &ShardDeletions) -> DeletionId {
         let PurgeMark { id, at_ns } = self.mark;
         // A confirmed deletion may be forgotten later, but the newest one never is.
-        self.is_confirmed = deletions.set.get(id).map_or(self.is_confirmed, |it| it.at_ns == at_ns);
+        self.is_confirmed =
+            deletions.set.get(id).map_or(self.is_confirmed, |deletion| deletion.at_ns == at_ns);
         if self.is_confirmed && id <= deletions.set.newest() { id } else { DeletionId(0) }
     }
 }
@@ -214,7 +215,9 @@ impl Inner {
         // The lock comes first, so that no read confirms the mark by a newer map than this one.
         let mut marks = self.open.marks.0.locked();
         let deletions = self.deletions(shard).ok().flatten();
-        let mark = deletions.as_ref().and_then(|it| it.mark_at(purged(&mut marks, shard, it)));
+        let mark = deletions
+            .as_ref()
+            .and_then(|deletions| deletions.mark_at(purged(&mut marks, shard, deletions)));
         put(&mut marks, shard, mark.map(HeldPurgeMark::new));
         deletions
     }

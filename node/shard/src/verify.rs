@@ -245,7 +245,8 @@ impl ShardStore {
         &self,
         mut verification: Verification,
     ) -> Result<(Verification, Option<VerifyReport>), ShardError> {
-        let (store, permit) = (self.clone(), self.verification_permit().await);
+        let store = self.clone();
+        let permit = self.verification_permit().await;
         let next = self.inner.executor.run(move || {
             let _permit = permit;
             let done = verification.step_and_act(&store);

@@ -245,7 +245,8 @@ impl<S: Sink> Assembler<S> {
         if let Some(sparse) = &mut self.sparse {
             for times in time_spans(&parts, sparse::limit(self.limits)) {
                 for part in &parts {
-                    let before = |time: i64| part.times.partition_point(|it| *it < time);
+                    let before =
+                        |time: i64| part.times.partition_point(|row_time| *row_time < time);
                     sparse.add(part.borrowed(), before(times.start)..before(times.end));
                 }
                 sparse.put(self.series, self.limits, false, &mut self.sink)?;
@@ -271,7 +272,8 @@ impl<S: Sink> Assembler<S> {
                 count(&mut heads, source);
             }
         }
-        let values = || self.current.iter().map(|it| sources.get(it.source).values(&it.rows)).sum();
+        let values =
+            || self.current.iter().map(|piece| sources.get(piece.source).values(&piece.rows)).sum();
         let turns = heads.len() > FEW_FIELDS
             && self.sink.takes_bundles()
             && is_sparse(self.current_rows, heads.len(), values());
@@ -339,7 +341,8 @@ impl<S: Sink> Assembler<S> {
 
     /// The number of waiting rows up to the first end of a week that has enough rows on both sides.
     fn rows_to_end_of_week(&self, sources: &Sources) -> Option<usize> {
-        let pieces = || self.current.iter().map(|it| (sources.get(it.source), it.rows.clone()));
+        let pieces =
+            || self.current.iter().map(|piece| (sources.get(piece.source), piece.rows.clone()));
         let mut times =
             pieces().flat_map(|(of, rows)| &of.times[rows.start as usize..rows.end as usize]);
         let (_, end) = group_bounds(*times.nth(WEEKLY_ROWS - 1)?, WEEK);
@@ -380,7 +383,9 @@ impl<S: Sink> Assembler<S> {
                 cut = Some(taken.end);
                 break;
             }
-            (rows, text, whole) = (rows + taken.len(), text + source.text(&taken), whole + 1);
+            rows += taken.len();
+            text += source.text(&taken);
+            whole += 1;
         }
         let mut pieces: Vec<Piece> = self.current.drain(..whole).collect();
         if let (Some(end), Some(rest)) = (cut, self.current.first_mut()) {

@@ -62,7 +62,10 @@ impl SparseSeries {
         }
         let bundles = std::mem::take(self).fields.into_bundles();
         for Range { start, end } in time_spans(&bundles, limit) {
-            let within = bundles.iter().map(|it| it.slice(start, end)).filter(|it| !it.is_empty());
+            let within = bundles
+                .iter()
+                .map(|bundle| bundle.slice(start, end))
+                .filter(|bundle| !bundle.is_empty());
             if end == i64::MAX && start > i64::MIN && !are_last {
                 within.for_each(|rows| self.add(rows.borrowed(), 0..rows.len()));
             } else if !bundles.is_empty() {

@@ -97,14 +97,14 @@ impl RunVersions<'_> {
         };
         let (env, mut key, mut found) =
             (&self.shard.env, BlockKey::before_blocks(self.run), Vec::new());
-        while let Some((next, block)) =
-            env.read(|txn, [runs, ..]| run::block_after(txn, runs, key).map_err(|it| env.wrap(it)))?
-        {
+        while let Some((next, block)) = env.read(|txn, [runs, ..]| {
+            run::block_after(txn, runs, key).map_err(|error| env.wrap(error))
+        })? {
             self.work.check_cancelled()?;
             self.work.yield_cpu();
             key = next;
             let mut versions =
-                View::parse(&block).and_then(|it| it.versions(None)).unwrap_or_default();
+                View::parse(&block).and_then(|view| view.versions(None)).unwrap_or_default();
             versions.dedup();
             found.extend(versions.into_iter().filter(|version| Some(*version) > after));
             if found.len() >= 2 * most {
@@ -127,7 +127,8 @@ impl<'a> AllVersions<'a> {
     /// For a new run of format 1, there are none if one of the runs has no table, because they would be too many.
     pub(crate) fn of(
         work: Work<'a>,
-        (shard, runs): (&'a OpenShard, &[Run]),
+        shard: &'a OpenShard,
+        runs: &[Run],
         is_format_2: bool,
     ) -> Result<Self, ShardError> {
         let none = || Self { runs: Vec::new(), next: BinaryHeap::new() };
@@ -148,9 +149,13 @@ impl<'a> AllVersions<'a> {
 
     fn lowest(&mut self) -> Result<Option<Version>, ShardError> {
         let lowest = self.next.peek().map(|Reverse((version, _))| *version);
-        while let Some(mut first) = self.next.peek_mut().filter(|it| Some(it.0.0) <= lowest) {
-            match self.runs[first.0.1].next()? {
-                Some(next) => first.0.0 = next,
+        while let Some(mut first) = self.next.peek_mut() {
+            let Reverse((version, position)) = *first;
+            if Some(version) > lowest {
+                break;
+            }
+            match self.runs[position].next()? {
+                Some(next) => *first = Reverse((next, position)),
                 None => drop(PeekMut::pop(first)),
             }
         }

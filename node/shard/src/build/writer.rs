@@ -87,7 +87,11 @@ impl Encoder<'_> {
         let options = Options {
             density: self.density,
             is_format_2: self.is_format_2,
-            versions: self.versions.as_deref().filter(|_| shares).map(|it| it as &dyn Places),
+            versions: self
+                .versions
+                .as_deref()
+                .filter(|_| shares)
+                .map(|versions| versions as &dyn Places),
             lists: self.lists.as_deref().filter(|_| shares),
         };
         let mut bytes = Vec::new();
@@ -153,10 +157,11 @@ impl<'a> Writer<'a> {
     pub(crate) fn for_runs(
         work: Work<'a>,
         density: Density,
-        runs: (&OpenShard, &[Run]),
+        shard: &OpenShard,
+        runs: &[Run],
     ) -> Result<Self, ShardError> {
         let is_format_2 = work.raise_format()?;
-        Self::new(work, density, is_format_2, AllVersions::of(work, runs, is_format_2)?)
+        Self::new(work, density, is_format_2, AllVersions::of(work, shard, runs, is_format_2)?)
     }
 
     /// Starts a run for what remains of a run, in its format and with the same places of its versions.
@@ -166,7 +171,7 @@ impl<'a> Writer<'a> {
         run: &Run,
     ) -> Result<Self, ShardError> {
         let density = if run.dense { Density::Dense } else { work.density() };
-        let versions = AllVersions::of(work, (shard, &[*run]), run.is_format_2)?;
+        let versions = AllVersions::of(work, shard, &[*run], run.is_format_2)?;
         Self::new(work, density, run.is_format_2, versions)
     }
 
@@ -371,7 +376,7 @@ impl Sink for Writer<'_> {
             return self.put_bundles(vec![group]);
         }
         let strings: usize =
-            group.columns.iter().map(|it| string_bytes(it, 0..group.times.len())).sum();
+            group.columns.iter().map(|column| string_bytes(column, 0..group.times.len())).sum();
         self.waiting_cells += group.times.len() * group.columns.len() + strings / 8;
         self.waiting.push(group);
         if self.waiting_cells >= threads * THREAD_CELLS

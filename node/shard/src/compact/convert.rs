@@ -76,7 +76,8 @@ impl ShardStore {
 
 impl Inner {
     fn convert(&self, slot: &Slot) -> Result<Conversion, ShardError> {
-        let state = || self.open.pin(slot.id)?.map_or(Ok(StateRecord::default()), |it| it.state());
+        let state =
+            || self.open.pin(slot.id)?.map_or(Ok(StateRecord::default()), |shard| shard.state());
         let file = self.open.path(slot.id).join("data.mdb");
         let old = state()?;
         if !is_due(&old) {
@@ -84,7 +85,8 @@ impl Inner {
                 && old.runs.iter().all(|run| !run.dense);
             return Ok(if is_unfinished { Conversion::Unfinished } else { Conversion::NotNeeded });
         }
-        let bytes = || file.metadata().map(|it| it.len()).map_err(io_error("read", &file));
+        let bytes =
+            || file.metadata().map(|metadata| metadata.len()).map_err(io_error("read", &file));
         let before = bytes()?;
         Ok(match self.densify_to_convert(slot)? && !is_due(&state()?) {
             true => Conversion::Done { before, after: bytes()? },
@@ -134,9 +136,9 @@ fn digests(
     for run in runs {
         let table = shard.versions(run.id)?;
         let mut after = BlockKey::before_blocks(run.id);
-        while let Some((key, bytes)) = env
-            .read(|txn, [runs, ..]| run::block_after(txn, runs, after).map_err(|it| env.wrap(it)))?
-        {
+        while let Some((key, bytes)) = env.read(|txn, [runs, ..]| {
+            run::block_after(txn, runs, after).map_err(|error| env.wrap(error))
+        })? {
             work.check_cancelled()?;
             work.yield_cpu();
             after = key;
@@ -144,11 +146,11 @@ fn digests(
                 return Err(CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes })));
             };
             for (group, span) in
-                groups.iter().flat_map(|it| it.spans.iter().map(move |span| (it, span)))
+                groups.iter().flat_map(|group| group.spans.iter().map(move |span| (group, span)))
             {
                 let key = env.read(|txn, tables| {
                     let key = series::key_of(txn, tables, span.series);
-                    key.map(|key| key.map(|key| key.into_owned())).map_err(|it| env.wrap(it))
+                    key.map(|key| key.map(|key| key.into_owned())).map_err(|error| env.wrap(error))
                 })?;
                 let rows = group.rows_of(span.range());
                 if key.and_then(|key| buckets.replace(&key, &Rows::default(), &rows)).is_none() {

@@ -239,7 +239,9 @@ impl<'a> Cursor<'a> {
         sources: &mut Sources,
         series: SeriesId,
     ) -> Result<(), CursorError> {
-        (self.ahead, self.ended, self.end) = (None, true, series.saturating_add(1));
+        self.ahead = None;
+        self.ended = true;
+        self.end = series.saturating_add(1);
         let Ok(at) = self.places.binary_search_by_key(&series, |(series, _)| *series) else {
             return Ok(());
         };

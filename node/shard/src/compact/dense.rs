@@ -185,7 +185,7 @@ fn densify(
         return draft::remove(&shard.path).map(|()| false);
     }
     // The draft has the same values as the old file, and so the same mark.
-    let replaced = draft::install((store, slot), (shard, writer), store.open.marks.get(slot.id))?;
+    let replaced = draft::install(store, slot, shard, writer, store.open.marks.get(slot.id))?;
     match replaced {
         true => metrics::counter!("quorate_shard_dense_passes_total").increment(1),
         false => slot.restart_idle_count(),
@@ -209,7 +209,7 @@ fn write(
         cursors.push(Cursor::new(shard, run.id, false)?);
     }
     let limits = Limits::dense(&store.config);
-    let writer = Writer::for_runs(work, Density::Dense, (shard, &state.runs))?;
+    let writer = Writer::for_runs(work, Density::Dense, shard, &state.runs)?;
     let mut assembler =
         Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits)
             .by_weeks(state.runs.iter().map(|run| run.rows).sum::<u64>() >= ROWS_FOR_WEEKS);

@@ -105,8 +105,10 @@ pub(super) fn sync(work: Work<'_>) -> Result<(), ShardError> {
 /// Makes a synced draft the file of its shard, with this purge mark, and then frees the old file. `writer` is the shard's
 /// write lock. Returns false, and removes the draft, if the shard stays pinned for too long.
 pub(super) fn install(
-    (store, slot): (&Inner, &Slot),
-    (shard, writer): (Pin<'_>, MutexGuard<'_, ()>),
+    store: &Inner,
+    slot: &Slot,
+    shard: Pin<'_>,
+    writer: MutexGuard<'_, ()>,
     mark: Option<HeldPurgeMark>,
 ) -> Result<bool, ShardError> {
     let path = shard.path.clone();

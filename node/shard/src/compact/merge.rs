@@ -244,7 +244,7 @@ fn replace(
 
 /// Writes all rows of some runs as one new run, which is not live yet.
 fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorError> {
-    let writer = Writer::for_runs(work, work.density(), (work.shard, picked))?;
+    let writer = Writer::for_runs(work, work.density(), work.shard, picked)?;
     Ok(ranges::merge(work, picked, writer)?.finish()?)
 }
 

@@ -201,7 +201,7 @@ pub(super) fn write<'a>(work: Work<'a>, old: &Run) -> Result<FinishedRun<'a>, Cu
         run::block_after(txn, runs, after).map_err(|error| shard.env.wrap(error))
     })? {
         after = key;
-        blocks = blocks + 1;
+        blocks += 1;
         let Some(groups) = shard.decode(key, &bytes, versions.as_ref())? else {
             return Err(CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes })));
         };
@@ -251,7 +251,9 @@ impl Remainder<'_> {
         for alike in replaced.chunk_by(|a, b| a == b) {
             let rows = end..end + alike.len() as u32;
             end = rows.end;
-            kept.extend((!alike[0]).then_some(rows));
+            if !alike[0] {
+                kept.push(rows);
+            }
         }
         if kept.is_empty() {
             return Ok(());

@@ -64,7 +64,7 @@ impl Inner {
         let was_open = self.open.is_open(slot.id);
         let purged = purge(self, slot, &deletions);
         self.refill_reserve();
-        let failure = purged.as_ref().err().filter(|it| !matches!(it, ShardError::Closed));
+        let failure = purged.as_ref().err().filter(|error| !matches!(error, ShardError::Closed));
         *slot.purge_failure() = failure.map(ToString::to_string);
         let is_rewritten = purged?;
         if is_rewritten {
@@ -95,7 +95,8 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
         store.open.marks.set(slot.id, mark);
         return Ok(false);
     };
-    let (runs, next) = (shard.state()?.runs, next_series(&shard)?);
+    let runs = shard.state()?.runs;
+    let next = next_series(&shard)?;
     drop(writer);
 
     let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
@@ -115,7 +116,7 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
         write(work, slot, &sieve).map(Some)
     });
     match written {
-        Ok(Some(writer)) => draft::install((store, slot), (shard, writer), mark),
+        Ok(Some(writer)) => draft::install(store, slot, shard, writer, mark),
         Ok(None) => {
             store.open.marks.set(slot.id, mark);
             Ok(false)
@@ -132,11 +133,12 @@ pub(crate) fn rewrite_without(
 ) -> Result<bool, ShardError> {
     let _right = slot.begin_merge()?;
     let Some(shard) = store.open.pin(slot.id)? else { return Ok(true) };
-    let (runs, next) = (shard.state()?.runs, next_series(&shard)?);
+    let runs = shard.state()?.runs;
+    let next = next_series(&shard)?;
     let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
     let sieve = Sieve::new(work, unwanted, next)?;
     match write(work, slot, &sieve) {
-        Ok(writer) => draft::install((store, slot), (shard, writer), store.open.marks.get(slot.id)),
+        Ok(writer) => draft::install(store, slot, shard, writer, store.open.marks.get(slot.id)),
         Err(error) => draft::abandon(work, error).map(|()| false),
     }
 }
@@ -151,7 +153,8 @@ fn pending(store: &Inner, slot: &Slot, all: &ShardDeletions) -> ShardDeletions {
     let purged = store.open.marks.purged(slot.id, all);
     let outline = store.open.outline(slot.id);
     let may_cover = |deletion: &Deletion| {
-        all.is_reached_by(deletion) && outline.as_ref().is_none_or(|it| reaches(deletion, it))
+        all.is_reached_by(deletion)
+            && outline.as_ref().is_none_or(|outline| reaches(deletion, outline))
     };
     ShardDeletions { set: all.set.subset(purged, may_cover).into(), ..all.clone() }
 }

@@ -41,8 +41,9 @@ pub(super) fn merge<'a>(
     let mut read = vec![0; runs.len()];
     let mut count = |blocks: Vec<u64>| read.iter_mut().zip(blocks).for_each(|(sum, n)| *sum += n);
     let is_small = |(_, bytes): &(_, usize)| *bytes / 2 < size;
-    for together in
-        ranges.chunk_by(|a, b| is_small(a) && is_small(b)).flat_map(|it| it.chunks(threads))
+    for together in ranges
+        .chunk_by(|a, b| is_small(a) && is_small(b))
+        .flat_map(|adjacent| adjacent.chunks(threads))
     {
         if let [(series, _)] = together {
             let blocks;
@@ -128,5 +129,5 @@ fn merge_range<S: Sink>(
         assembler.begin(&mut sources, series)?;
         interleave(series, &mut cursors, &mut sources, &mut assembler)?;
     }
-    Ok((assembler.finish(&mut sources)?, cursors.iter().map(|it| it.blocks_read).collect()))
+    Ok((assembler.finish(&mut sources)?, cursors.iter().map(|cursor| cursor.blocks_read).collect()))
 }

@@ -32,6 +32,10 @@ impl ShardStore {
     /// The shards whose last merge or dense pass has made an unreadable block, each with the cause.
     pub fn failed_compactions(&self) -> Vec<(ShardId, String)> {
         let cause = |slot: &Slot| slot.refusals().iter().flatten().next().cloned();
-        self.inner.slots_snapshot().iter().filter_map(|it| Some((it.id, cause(it)?))).collect()
+        self.inner
+            .slots_snapshot()
+            .iter()
+            .filter_map(|slot| Some((slot.id, cause(slot)?)))
+            .collect()
     }
 }

@@ -106,7 +106,9 @@ impl Other {
     ) -> Result<(), EnvError> {
         let series = span.series;
         let rows = span.range();
-        let before = |time| rows.start + old.times[rows.clone()].partition_point(|it| *it < time);
+        let before = |time| {
+            rows.start + old.times[rows.clone()].partition_point(|row_time| *row_time < time)
+        };
         let mut from = before(self.run.min_time);
         let end = before(self.run.max_time.saturating_add(1));
         while from < end {
@@ -117,8 +119,8 @@ impl Other {
             let to = if self.until.0 == series { before(self.until.1) } else { end };
             // Damaged keys may be out of order, so this makes sure that the loop advances.
             let to = to.clamp(from + 1, end);
-            if let Some(new) = self.rows(shard, series, time) {
-                mark_rows((old, from..to), new, replaced);
+            if let Some((new, new_rows)) = self.rows(shard, series, time) {
+                mark_rows(old, from..to, new, new_rows, replaced);
             }
             from = to;
         }
@@ -128,8 +130,10 @@ impl Other {
     /// Moves to the block that would have a row of this series and time.
     fn seek(&mut self, shard: &OpenShard, series: SeriesId, start: i64) -> Result<(), EnvError> {
         let at = BlockKey { run: self.run.id, series, start };
-        let ours =
-            |key: &[u8]| BlockKey::decode(key).filter(|it| it.run == at.run && it.series > 0);
+        let ours = |key: &[u8]| {
+            BlockKey::decode(key)
+                .filter(|block_key| block_key.run == at.run && block_key.series > 0)
+        };
         let (found, next) = shard.env.read(|txn, [runs, ..]| {
             let wrap = |error| shard.env.wrap(error);
             let found = runs.get_lower_than_or_equal_to(txn, &at.encode()).map_err(wrap)?;
@@ -163,8 +167,10 @@ impl Other {
 
 /// Marks the old rows that one of the new rows replaces. All rows belong to one series.
 fn mark_rows(
-    (old, old_rows): (&RowGroup, Range<usize>),
-    (new, mut new_rows): (&RowGroup, Range<usize>),
+    old: &RowGroup,
+    old_rows: Range<usize>,
+    new: &RowGroup,
+    mut new_rows: Range<usize>,
     replaced: &mut [bool],
 ) {
     let in_new = |column: &Column| {
@@ -182,7 +188,9 @@ fn mark_rows(
         let mut same_time = new_rows.clone().take_while(|at| new.times[*at] == old.times[row]);
         replaced[row] |= same_time.any(|at| {
             new.versions[at] > old.versions[row]
-                && fields.iter().all(|(old, new)| !old.get(row) || new.is_some_and(|it| it.get(at)))
+                && fields
+                    .iter()
+                    .all(|(old, new)| !old.get(row) || new.is_some_and(|present| present.get(at)))
         });
     }
 }

@@ -229,8 +229,10 @@ impl Pool {
         let quiet = slots.iter().filter(|slot| slot.is_quiet(self.idle));
         let quiet: Vec<Arc<Slot>> = quiet.map(Arc::clone).collect();
         let unpurged = slots.iter().filter(|slot| self.store.needs_purge(slot));
-        let mut unpurged: BTreeMap<_, _> = unpurged.map(|it| (it.id, Arc::clone(it))).collect();
-        let (mut plan, now) = (self.plan.locked(), Instant::now());
+        let mut unpurged: BTreeMap<_, _> =
+            unpurged.map(|slot| (slot.id, Arc::clone(slot))).collect();
+        let mut plan = self.plan.locked();
+        let now = Instant::now();
         plan.resting.retain(|_, until| *until > now);
         plan.refused.retain(|_, until| *until > now);
         unpurged.retain(|id, _| !plan.resting.contains_key(id));

@@ -129,12 +129,14 @@ fn is_oversized(block: &[u8]) -> bool {
 
 /// The ids of the live runs that have an oversized block.
 fn oversized_runs(work: Work<'_>) -> Result<Vec<u32>, ShardError> {
-    let (env, runs, mut found) = (&work.shard.env, work.shard.state()?.runs, Vec::new());
+    let env = &work.shard.env;
+    let runs = work.shard.state()?.runs;
+    let mut found = Vec::new();
     for Run { id, .. } in &runs {
         let mut after = BlockKey::before_blocks(*id);
-        while let Some((key, block)) = env
-            .read(|txn, [runs, ..]| run::block_after(txn, runs, after).map_err(|it| env.wrap(it)))?
-        {
+        while let Some((key, block)) = env.read(|txn, [runs, ..]| {
+            run::block_after(txn, runs, after).map_err(|error| env.wrap(error))
+        })? {
             if is_oversized(&block) {
                 found.push(*id);
                 break;

@@ -44,7 +44,9 @@ pub(super) fn list(shard: &Path) -> Result<Vec<(PathBuf, Option<BlockKey>)>, Sha
         entries => entries.and_then(|all| all.map(|entry| Ok(entry?.path())).collect()),
     };
     let mut paths: Vec<PathBuf> = paths.map_err(directory::io_error("list", &dir))?;
-    paths.retain(|path| path.extension().is_some_and(|it| it == "block" || it == "batch"));
+    paths.retain(|path| {
+        path.extension().is_some_and(|extension| extension == "block" || extension == "batch")
+    });
     let key = |path: &Path| {
         let mut numbers = path.file_name()?.to_str()?.strip_suffix(".block")?.splitn(3, '-');
         let run = numbers.next()?.parse().ok()?;

@@ -74,7 +74,8 @@ impl Sum {
 }
 
 /// The stored checksum, if the transaction with this id wrote it.
-fn written_by(txn: &RoTxn<'_>, [.., states]: &Tables, id: usize) -> heed::Result<Option<Sum>> {
+fn written_by(txn: &RoTxn<'_>, tables: &Tables, id: usize) -> heed::Result<Option<Sum>> {
+    let [.., states] = tables;
     let parse = |mut record: &[u8]| {
         let writer = record.try_get_u64_le().ok()?;
         let sum = record.try_get_u64_le().ok()?;
@@ -83,7 +84,8 @@ fn written_by(txn: &RoTxn<'_>, [.., states]: &Tables, id: usize) -> heed::Result
     Ok(states.get(txn, KEY)?.and_then(parse))
 }
 
-fn put(txn: &mut RwTxn<'_>, [.., states]: &Tables, sum: Sum) -> heed::Result<()> {
+fn put(txn: &mut RwTxn<'_>, tables: &Tables, sum: Sum) -> heed::Result<()> {
+    let [.., states] = tables;
     let record = [(txn.id() as u64).to_le_bytes(), sum.0.to_le_bytes()].concat();
     states.put(txn, KEY, &record)
 }

@@ -23,7 +23,8 @@ thread_local! {
 /// Appends the compressed bytes and their padding. Returns false, and appends nothing, if there are too many, or if zstd
 /// has no memory.
 pub(super) fn put(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
-    let compress = |it: &mut Option<Compressor<'_>>| it.as_mut()?.compress(bytes).ok();
+    let compress =
+        |compressor: &mut Option<Compressor<'_>>| compressor.as_mut()?.compress(bytes).ok();
     let frame = (bytes.len() <= MAX_BYTES).then(|| COMPRESSOR.with_borrow_mut(compress));
     let Some(frame) = frame.flatten() else { return false };
     put_bytes(out, &frame);
@@ -39,7 +40,9 @@ pub(super) fn take(reader: &mut Reader<'_>, len: usize) -> Option<Vec<u8>> {
         return None;
     }
     let mut bytes = Vec::with_capacity(len);
-    DECOMPRESSOR.with_borrow_mut(|it| it.decompress_to_buffer(frame, &mut bytes)).ok()?;
+    DECOMPRESSOR
+        .with_borrow_mut(|decompressor| decompressor.decompress_to_buffer(frame, &mut bytes))
+        .ok()?;
     (bytes.len() == len).then_some(bytes)
 }
 

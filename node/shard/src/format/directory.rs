@@ -96,7 +96,8 @@ pub(crate) fn format(path: &Path) -> Result<Option<u32>, ShardError> {
         .strip_prefix(MAGIC)
         .and_then(|rest| rest.first_chunk())
         .map(|format| u32::from_le_bytes(*format));
-    let has_known_note = || (1..=FORMAT).any(|it| bytes[NOTE_AT..].starts_with(&filled_note(it)));
+    let has_known_note =
+        || (1..=FORMAT).any(|format| bytes[NOTE_AT..].starts_with(&filled_note(format)));
     match format {
         Some(known @ 1..=FORMAT) => Ok(Some(known)),
         // If the checksum of a known format follows, the different number is a flipped bit and not a newer format.

@@ -52,7 +52,10 @@ impl Page {
     pub(crate) fn read(key: &[u8], value: &[u8]) -> heed::Result<Rc<Self>> {
         let hash = xxh3_128_with_seed(value, xxh3_64(key));
         RECENT.with_borrow_mut(|recent| {
-            let known = recent.iter().position(|it| it.0 == hash).and_then(|at| recent.remove(at));
+            let known = recent
+                .iter()
+                .position(|(page_hash, _)| *page_hash == hash)
+                .and_then(|at| recent.remove(at));
             let page = match known {
                 Some((_, page)) => page,
                 None => Rc::new(Self::decode(key, value).ok_or(MdbError::Corrupted)?),
@@ -84,8 +87,9 @@ impl Page {
         let mut reader = Reader::new(&content);
         let mut last = 0..0;
         while reader.remaining() > 0 {
-            let common =
-                usize::try_from(reader.varint().ok()?).ok().filter(|it| *it <= last.len())?;
+            let common = usize::try_from(reader.varint().ok()?)
+                .ok()
+                .filter(|common| *common <= last.len())?;
             let rest = reader.bytes().ok()?;
             let value = reader.bytes().ok()?;
             let start = page.bytes.len();
@@ -181,9 +185,12 @@ impl<'txn> PackedEntries<'txn> {
         if let Some((key, page, at)) = &self.at
             && *at >= page.entries.len()
         {
-            let next = self.table.get_greater_than(self.txn, key)?.filter(|it| is_page(it.0));
+            let next = self
+                .table
+                .get_greater_than(self.txn, key)?
+                .filter(|&(next_key, _)| is_page(next_key));
             self.at = next
-                .map(|(key, value)| Page::read(key, value).map(|it| (key, it, 0)))
+                .map(|(key, value)| Page::read(key, value).map(|page| (key, page, 0)))
                 .transpose()?;
         }
         Ok(self.at.as_ref().and_then(|(_, page, at)| page.get(*at)))
@@ -281,11 +288,12 @@ impl Packer {
         let first = &self.entries.first().filter(|_| is_full || is_over)?.0;
         let key = [&PREFIX, &first[..]].concat();
         let mut sum = 0;
-        let fitting =
-            self.entries.iter().take(self.guess.unwrap_or(MAX_ENTRIES)).take_while(|it| {
-                sum += it.0.len() + it.1.len();
+        let fitting = self.entries.iter().take(self.guess.unwrap_or(MAX_ENTRIES)).take_while(
+            |(key, value)| {
+                sum += key.len() + value.len();
                 sum <= PAGE_BYTES
-            });
+            },
+        );
         let mut count = fitting.count().max(1);
         let value = loop {
             let value = encode(&key, &self.entries[..count]);
@@ -297,8 +305,8 @@ impl Packer {
             }
             count = guess;
         };
-        let entries = Vec::from_iter(self.entries.drain(..count));
-        self.bytes -= entries.iter().map(|it| it.0.len() + it.1.len()).sum::<usize>();
+        let entries: Vec<_> = self.entries.drain(..count).collect();
+        self.bytes -= entries.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
         Some(NewPage { key, value, entries })
     }
 }
@@ -360,14 +368,16 @@ mod tests {
             let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 8 };
             let env = Environment::open(dir.path(), limits, ["table"]).unwrap();
             let some = |is_packed| {
-                all.iter().filter(move |it| it.1.1 == is_packed).map(|it| (it.0.clone(), it.1.0.clone()))
+                all.iter()
+                    .filter(move |(_, (_, packed))| *packed == is_packed)
+                    .map(|(key, (value, _))| (key.clone(), value.clone()))
             };
             let pages = pages(some(true));
             env.write(|txn, [table]| {
                 pages.iter().try_for_each(|page| table.put(txn, &page.key, &page.value))?;
                 some(false).try_for_each(|(key, value)| table.put(txn, &key, &value))
             }).unwrap();
-            let model = BTreeMap::from_iter(some(true).chain(some(false)));
+            let model: BTreeMap<_, _> = some(true).chain(some(false)).collect();
             env.read(|txn, [table]| {
                 for from in [Bound::Unbounded, Bound::Included(&from[..]), Bound::Excluded(&from[..])] {
                     let found = AllEntries::new(txn, table, from).unwrap().map(Result::unwrap);

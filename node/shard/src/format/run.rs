@@ -211,7 +211,8 @@ mod tests {
             a: (u32, u64, i64), b: (u32, u64, i64), same: bool,
         ) {
             let key = |(run, series, start)| BlockKey { run, series, start };
-            let (a, b) = (key(a), key(if same { (a.0, a.1, b.2) } else { b }));
+            let b = key(if same { (a.0, a.1, b.2) } else { b });
+            let a = key(a);
             prop_assert_eq!(a.encode().cmp(&b.encode()), a.cmp(&b));
             prop_assert_eq!(BlockKey::decode(&a.encode()), Some(a));
         }

@@ -61,9 +61,10 @@ pub(crate) struct NewSeries {
 /// Finds the ids of series. This is fastest if the lookups ascend by hash.
 pub(crate) fn find(
     txn: &RoTxn<'_>,
-    tables @ [_, series, ..]: &Tables,
+    tables: &Tables,
     lookups: &mut [Lookup<'_>],
 ) -> heed::Result<()> {
+    let [_, series, ..] = tables;
     // First collect the ids with a matching hash. Then compare their keys in the order of ids, which reads the table in
     // order.
     let mut candidates: Vec<(SeriesId, usize)> = Vec::with_capacity(lookups.len());
@@ -90,10 +91,11 @@ pub(crate) fn find(
 /// Each entry has the id of a series that may have this hash.
 pub(crate) fn of_slice<'txn>(
     txn: &'txn RoTxn<'_>,
-    [_, series, ..]: &Tables,
+    tables: &Tables,
     slice: Slice,
     behind: Option<[u8; 12]>,
 ) -> heed::Result<impl Iterator<Item = heed::Result<([u8; 12], SeriesId)>> + use<'txn>> {
+    let [_, series, ..] = tables;
     let first = series_key(slice.first, 0);
     let last = series_key(slice.last, u32::MAX);
     let from = match &behind {
@@ -110,9 +112,10 @@ pub(crate) fn of_slice<'txn>(
 /// The key of a series.
 pub(crate) fn key_of<'txn>(
     txn: &'txn RoTxn<'_>,
-    [_, _, ids, ..]: &Tables,
+    tables: &Tables,
     id: SeriesId,
 ) -> heed::Result<Option<Cow<'txn, [u8]>>> {
+    let [_, _, ids, ..] = tables;
     match ids.get(txn, &id.to_be_bytes())? {
         Some(key) => Ok(Some(key.into())),
         None => Ok(packed::get(txn, ids, &id.to_be_bytes())?.map(Cow::Owned)),
@@ -122,9 +125,10 @@ pub(crate) fn key_of<'txn>(
 /// Iterates over the series after an id, in the order of their ids.
 pub(crate) fn after<'txn>(
     txn: &'txn RoTxn<'txn>,
-    [_, _, ids, ..]: &Tables,
+    tables: &Tables,
     id: SeriesId,
 ) -> heed::Result<impl Iterator<Item = heed::Result<(SeriesId, Cow<'txn, [u8]>)>> + use<'txn>> {
+    let [_, _, ids, ..] = tables;
     let entries = AllEntries::new(txn, ids, Bound::Excluded(&id.to_be_bytes()))?;
     Ok(entries.map(|entry| entry.and_then(|(id, key)| Ok((id_in(&id)?, key)))))
 }
@@ -134,7 +138,8 @@ fn id_in(bytes: &[u8]) -> heed::Result<SeriesId> {
 }
 
 /// The number of series.
-pub(crate) fn count(txn: &RoTxn<'_>, [_, _, ids, keys, ..]: &Tables) -> heed::Result<u64> {
+pub(crate) fn count(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<u64> {
+    let [_, _, ids, keys, ..] = tables;
     let last_page = keys.get_lower_than(txn, &FIRST_PLAIN)?;
     let further = last_page.and_then(|(_, value)| value.try_into().ok()).map(u64::from_le_bytes);
     Ok(ids.len(txn)?.saturating_add(further.unwrap_or(0)))
@@ -154,10 +159,11 @@ impl<'txn> Confirmer<'txn> {
     pub(crate) fn confirm(
         &mut self,
         txn: &'txn RoTxn<'txn>,
-        tables @ [_, _, ids, ..]: &Tables,
+        tables: &Tables,
         key: &[u8],
         id: SeriesId,
     ) -> heed::Result<()> {
+        let [_, _, ids, ..] = tables;
         let following = self.following.take();
         let encoded = id.to_be_bytes();
         let is_same = if std::mem::replace(&mut self.next, id.wrapping_add(1)) == id {
@@ -194,7 +200,8 @@ pub(crate) fn confirm_absent(txn: &RoTxn<'_>, tables: &Tables, key: &[u8]) -> he
 }
 
 /// The id of the next new series.
-pub(crate) fn next_id(txn: &RoTxn<'_>, [.., states]: &Tables) -> heed::Result<SeriesId> {
+pub(crate) fn next_id(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<SeriesId> {
+    let [.., states] = tables;
     let stored = states.get(txn, state::NEXT_SERIES)?;
     Ok(stored.and_then(|id| id.try_into().ok()).map_or(1, SeriesId::from_le_bytes))
 }
@@ -202,9 +209,10 @@ pub(crate) fn next_id(txn: &RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Se
 /// Adds the hashes of new series, which must ascend by hash. They must be committed no later than their keys.
 pub(crate) fn insert_hashes(
     txn: &mut RwTxn<'_>,
-    tables @ [_, series, ..]: &Tables,
+    tables: &Tables,
     new: impl Iterator<Item = (u64, SeriesId)>,
 ) -> heed::Result<()> {
+    let [_, series, ..] = tables;
     let mut change = Sum::default();
     for (hash, id) in new {
         let mut ordinal = 0;
@@ -234,7 +242,7 @@ pub(crate) fn insert_keys(
         change.add(TableId::Ids, &new.id.to_be_bytes(), &new.key);
     }
     for new in new {
-        order::insert(txn, tables, (&new.key, new.id), is_format_2, &mut change)?;
+        order::insert(txn, tables, &new.key, new.id, is_format_2, &mut change)?;
     }
     change.record(txn, tables)?;
     new.last().map_or(Ok(()), |last| take_ids(txn, tables, last.id))

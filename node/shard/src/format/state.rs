@@ -139,7 +139,8 @@ impl StateRecord {
 }
 
 /// Reads the state record. Returns `None` if it is damaged.
-pub(crate) fn read(txn: &RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Option<StateRecord>> {
+pub(crate) fn read(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<StateRecord>> {
+    let [.., states] = tables;
     if let Some(record) = states.get(txn, KEY)? {
         return Ok(StateRecord::decode(record));
     }

@@ -111,7 +111,9 @@ fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
         out.extend(id.0.to_le_bytes());
         out.extend(at_ns.to_le_bytes());
     }
-    out.extend(summary.stored.has_checksum.then_some(1));
+    if summary.stored.has_checksum {
+        out.push(1);
+    }
     let crc = crc32fast::hash(&out[4..]);
     out[..4].copy_from_slice(&crc.to_le_bytes());
     out

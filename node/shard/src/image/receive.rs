@@ -185,8 +185,9 @@ impl Inner {
             return Err(incoming.refuse("it does not match its checksum"));
         }
         let (env, state) = open_received(directory, &|| self.cancel.is_cancelled())?;
-        let has_format_2 =
-            env.read(|txn, tables| series::has_format_2(txn, tables).map_err(|it| env.wrap(it)))?;
+        let has_format_2 = env.read(|txn, tables| {
+            series::has_format_2(txn, tables).map_err(|error| env.wrap(error))
+        })?;
         let format = state.format().max(1 + u32::from(has_format_2));
         if format > self.format.load(Ordering::Relaxed) {
             return Err(
@@ -220,7 +221,8 @@ impl Inner {
         if self.recover_unread(&slot)? {
             self.publish_released();
         }
-        let (_compaction, _writer) = (slot.begin_merge()?, slot.lock_writes()?);
+        let _compaction = slot.begin_merge()?;
+        let _writer = slot.lock_writes()?;
         if !self.open.pin_or_create(shard)?.state()?.runs.is_empty() {
             return Err(ShardError::NotEmpty(shard));
         }
@@ -249,9 +251,10 @@ impl ImageHome {
     fn find_foreign(
         &self,
         txn: &RoTxn<'_>,
-        tables @ [runs, ..]: &Tables,
+        tables: &Tables,
         state: &StateRecord,
     ) -> heed::Result<Option<String>> {
+        let [runs, ..] = tables;
         for entry in series::after(txn, tables, 0)? {
             let (_, key) = &entry?;
             let position = series_hash(key) % self.shards.max(1) as u64;

@@ -217,7 +217,8 @@ impl Seat {
 
     /// Counts time in which the read has kept its seat and waited for its reader.
     pub fn waited(&mut self, time: Duration) {
-        (self.work, self.idle) = (self.work + time, self.idle + time);
+        self.work += time;
+        self.idle += time;
         self.time_slices = self.time_slices.max(QUICK_TIME_SLICES);
     }
 
@@ -238,7 +239,8 @@ impl Seat {
             (result, time_slice.work(), time_slice.overdraft(), held)
         };
         let (result, work, overdraft, _) = self.store.run_read(time_slice).await?;
-        (self.work, self.time_slices) = (self.work + work, self.time_slices.saturating_add(1));
+        self.work += work;
+        self.time_slices = self.time_slices.saturating_add(1);
         self.idle = Duration::ZERO;
         if overdraft > self.need.1 {
             // The slack keeps a read that grows from beginning again and again.

@@ -139,7 +139,9 @@ impl Rounds {
         // Long strings divide the round further, at the same times for all fields.
         let mut ends = BTreeSet::from([i64::MAX]);
         for field in &mut fields {
-            if let Some((_, partial)) = field.windows.pop_if(|it| !is_last && Some(it.0) == open) {
+            if let Some((_, partial)) =
+                field.windows.pop_if(|(start, _)| !is_last && Some(*start) == open)
+            {
                 series.push_summary(field.field, &field.name, partial);
             }
             let mut cutter = Cutter::new(Size::FRAME);
@@ -149,11 +151,12 @@ impl Rounds {
         for end in ends {
             for field in &mut fields {
                 let count = field.windows.partition_point(|(start, _)| *start < end);
-                let windows = Vec::from_iter(field.windows.drain(..count));
+                let windows: Vec<_> = field.windows.drain(..count).collect();
                 if !windows.is_empty() {
                     let key = field.key.clone();
                     let name = field.name.clone();
-                    let bytes = key.len() + windows.iter().map(|it| size(it).bytes).sum::<usize>();
+                    let bytes =
+                        key.len() + windows.iter().map(|window| size(window).bytes).sum::<usize>();
                     ready.push(bytes, Ok(FieldWindows { key, name, windows, ..*field }));
                 }
             }
@@ -163,7 +166,8 @@ impl Rounds {
 
 fn size(window: &(i64, Partial)) -> Size {
     let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
-    let bytes = size_of_val(window) + text(&window.1.first.1) + text(&window.1.last.1);
+    let (_, Partial { first: (_, first), last: (_, last), .. }) = window;
+    let bytes = size_of_val(window) + text(first) + text(last);
     Size { bytes, ..Size::default() }
 }
 

@@ -177,9 +177,9 @@ impl Evaluating {
             match piece {
                 Piece::Rows(rows) => reducer.push(rows),
                 Piece::Summary(fields) => {
-                    fields
-                        .iter()
-                        .for_each(|it| reducer.push_summary(it.field, &it.name, &it.partial));
+                    fields.iter().for_each(|summary| {
+                        reducer.push_summary(summary.field, &summary.name, &summary.partial)
+                    });
                 }
             }
             return reducer.wants_rows();
@@ -320,7 +320,8 @@ impl Consumer for Encoding {
             match next {
                 Deferred::Begin(key) => _ = self.evaluating.begin(key),
                 Deferred::Portions(mut portions) => {
-                    let pushed = portions.next().map(|it| self.evaluating.push(Piece::Rows(it)));
+                    let pushed =
+                        portions.next().map(|rows| self.evaluating.push(Piece::Rows(rows)));
                     if pushed == Some(true) && portions.peek().is_some() {
                         self.backlog.push_front(Deferred::Portions(portions));
                     }

@@ -36,8 +36,11 @@ impl ShardStore {
 
     /// Whether a read of the shard may miss rows that it has accepted.
     pub fn is_impaired(&self, shard: ShardId) -> bool {
-        self.inner.slot(shard).is_some_and(|it| {
-            it.is_unread() || it.is_lacking() || it.has_damaged_blocks() || it.poisoned().is_some()
+        self.inner.slot(shard).is_some_and(|slot| {
+            slot.is_unread()
+                || slot.is_lacking()
+                || slot.has_damaged_blocks()
+                || slot.poisoned().is_some()
         })
     }
 

@@ -315,7 +315,8 @@ impl Measurement {
         for series in &mut self.series {
             Arc::make_mut(&mut series.pieces).renumber(&numbers);
         }
-        2 * self.series.iter().filter(|it| it.pieces.is_empty()).count() <= self.series.len()
+        2 * self.series.iter().filter(|series| series.pieces.is_empty()).count()
+            <= self.series.len()
     }
 
     /// The number of a series, which is added if it is new. Returns `None` if another key has its hash.
@@ -371,7 +372,10 @@ impl Measurement {
     fn candidates(&self, condition: &Matcher) -> Option<(usize, Vec<&[u32]>)> {
         let lists: Vec<&[u32]> = match condition {
             Matcher::All(parts) => {
-                return parts.iter().filter_map(|part| self.candidates(part)).min_by_key(|it| it.0);
+                return parts
+                    .iter()
+                    .filter_map(|part| self.candidates(part))
+                    .min_by_key(|(length, _)| *length);
             }
             Matcher::Any(parts) => parts.iter().try_fold(Vec::new(), |mut lists, part| {
                 lists.extend(self.candidates(part)?.1);

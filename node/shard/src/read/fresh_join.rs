@@ -73,8 +73,8 @@ pub(super) fn is_sparse<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone
     let mut least = u32::MAX;
     let mut greatest = 0;
     for (source, rows) in pieces.clone() {
-        len = len + rows.len();
-        cells = cells + rows.len() * source.columns.len();
+        len += rows.len();
+        cells += rows.len() * source.columns.len();
         least = source.columns.first().map_or(least, |first| least.min(first.field.0));
         greatest = source.columns.last().map_or(greatest, |last| greatest.max(last.field.0));
     }
@@ -231,7 +231,10 @@ mod tests {
         let rows = [0..1, 1..2];
         let pieces = sources.iter().zip(rows.iter().cycle());
         assert!(is_sparse(pieces.clone()) && !is_sparse(pieces.clone().take(sparse::FEW_FIELDS)));
-        assert_eq!(bundles(pieces).iter().map(|it| it.len() * it.columns.len()).sum::<usize>(), 40);
+        assert_eq!(
+            bundles(pieces).iter().map(|bundle| bundle.len() * bundle.columns.len()).sum::<usize>(),
+            40
+        );
     }
 
     #[test]

@@ -47,7 +47,8 @@ impl Pieces {
         };
         self.list.insert(at, Piece { first, source, rows });
         self.longest = self.longest.max(last.abs_diff(first));
-        (self.first, self.last) = (self.first.min(first), self.last.max(last));
+        self.first = self.first.min(first);
+        self.last = self.last.max(last);
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -56,7 +57,9 @@ impl Pieces {
 
     /// Gives the batches new numbers, and removes the pieces of those that get none.
     pub(super) fn renumber(&mut self, numbers: &[Option<u32>]) {
-        self.list.retain_mut(|it| numbers[it.source as usize].map(|new| it.source = new).is_some());
+        self.list.retain_mut(|piece| {
+            numbers[piece.source as usize].map(|new| piece.source = new).is_some()
+        });
         self.list.shrink_to(self.list.len() * 3 / 2);
         let Some((first, last)) = self.list.first().zip(self.list.last()) else {
             return *self = Self::default();
@@ -156,8 +159,8 @@ mod tests {
             let times = from..from + length;
             let batches: Vec<_> = spans.iter().map(|(first, more)| [*first, first + more]).collect();
             (0..).zip(&batches).for_each(|(source, batch)| pieces.add(source, batch, 0..2));
-            let numbers = (0..batches.len()).map(|it| it.checked_sub(folded).map(|it| it as u32));
-            pieces.renumber(&Vec::from_iter(numbers));
+            let numbers = (0..batches.len()).map(|number| number.checked_sub(folded).map(|number| number as u32));
+            pieces.renumber(&numbers.collect::<Vec<_>>());
             for (source, batch) in (0..).zip(batches.iter().skip(folded)) {
                 for time in batch.iter().filter(|time| times.contains(time)) {
                     prop_assert!(pieces.near(&times).iter().any(|piece| piece.source == source));

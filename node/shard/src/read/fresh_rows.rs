@@ -74,7 +74,8 @@ impl FreshRows {
 
     /// Leaves the values that deletions cover out of all rows. Ordinary new batches are ruled out here, and cost no more.
     pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>, scope: &Scope) {
-        self.deletions = deletions.filter(|it| may_cover(it, &self.sources, scope)).cloned();
+        self.deletions =
+            deletions.filter(|deletions| may_cover(deletions, &self.sources, scope)).cloned();
     }
 
     /// Removes the series with the smallest key, if that key is wanted.
@@ -116,7 +117,7 @@ impl FreshRows {
 fn may_cover(deletions: &ShardDeletions, sources: &[Option<Source>], scope: &Scope) -> bool {
     sources.iter().flatten().any(|source| {
         let set = &deletions.set;
-        let fields = source.columns.iter().map(|it| (it.field, &it.name[..]));
+        let fields = source.columns.iter().map(|column| (column.field, &column.name[..]));
         match scope.measurement.as_deref() {
             Some(name) => set.may_cover_in((deletions.policy, name), source.version, fields),
             None => set.may_cover(source.version, fields.map(|(id, _)| id)),
@@ -222,7 +223,7 @@ impl Collector {
         let (mut entries, index) = entries(slot, &scope.times, self.last)?;
         let search = Search::new(scope).filter(|_| !entries.is_empty());
         let named = search.as_ref().zip(scope.measurement.as_deref());
-        let searched = named.map(|(search, name)| search.take((access, name), &mut entries));
+        let searched = named.map(|(search, name)| search.take(access, name, &mut entries));
         let mut lease = access.store.reads().lease();
         let bytes = self.round.most.saturating_mul(SERIES_BYTES).saturating_sub(CACHE_BYTES);
         let round =
@@ -282,15 +283,18 @@ impl Attempt {
         // Few rows need few parts, and the columns of the others need not be decoded.
         let newest = scope.newest_rows.map(|count| {
             let times_of = |source: u32| Some(&parts.get(source as usize)?.as_ref()?.times[..]);
-            let each = series.iter().map(|it| it.pieces.newest(count, &scope.times, times_of));
-            Vec::from_iter(each)
+            series
+                .iter()
+                .map(|series| series.pieces.newest(count, &scope.times, times_of))
+                .collect::<Vec<_>>()
         });
         let outside = others.len();
         let mut left = parts.iter().flatten().count();
         // Takes the parts of some pieces, and returns whether all of their rows will be seen.
         let mut take = |pieces: &mut dyn Iterator<Item = &Piece>| {
-            let unseen =
-                |it: &Piece| Some((it.source as usize, parts.get_mut(it.source as usize)?.take()?));
+            let unseen = |piece: &Piece| {
+                Some((piece.source as usize, parts.get_mut(piece.source as usize)?.take()?))
+            };
             for (number, part) in pieces.filter_map(unseen).take(left) {
                 let version = part.entry.batch.header().part.version;
                 let times = Arc::clone(&part.times);
@@ -303,7 +307,9 @@ impl Attempt {
                 left -= 1;
             }
             let deletions = access.deletions.as_ref();
-            deletions.is_none_or(|it| others.len() == outside && !may_cover(it, &sources, scope))
+            deletions.is_none_or(|deletions| {
+                others.len() == outside && !may_cover(deletions, &sources, scope)
+            })
         };
         if !newest.is_some_and(|newest| take(&mut newest.into_iter().flatten())) {
             take(&mut series.iter().flat_map(|series| series.pieces.near(&scope.times)));
@@ -331,7 +337,7 @@ impl Attempt {
         let large = Entry::large(&access.store.config);
         entry.count_decoded(entry.rows() / SKIPPED_ROWS);
         for measurement in entry.measurements(scope.measurement.as_deref(), large) {
-            self.add((access, scope), &entry, &measurement);
+            self.add(access, scope, &entry, &measurement);
         }
         true
     }
@@ -369,7 +375,8 @@ impl Attempt {
     /// Adds the wanted rows of a measurement. Returns `None` if there are none, or if the batch is invalid.
     fn add(
         &mut self,
-        (access, scope): (&Access, &Scope),
+        access: &Access,
+        scope: &Scope,
         entry: &Entry,
         measurement: &EncodedMeasurement,
     ) -> Option<()> {
@@ -383,12 +390,16 @@ impl Attempt {
         entry.count_decoded(times.len() as u64);
         let version = entry.batch.header().part.version;
         let columns = measurement.columns(|name| scope.has_field(name));
-        let source =
-            Source::new(version, times, columns.filter_map(|it| it.1.decode_rows(&rows).ok()));
+        let source = Source::new(
+            version,
+            times,
+            columns.filter_map(|(_, column)| column.decode_rows(&rows).ok()),
+        );
         let number = self.sources.len();
         let counts: Vec<_> = rows.iter().map(Range::len).collect();
         let number = u32::try_from(number).unwrap_or(u32::MAX);
-        for ((_, series), rows) in wanted.iter().zip(rows_of(&counts)).filter(|it| !it.1.is_empty())
+        for ((_, series), rows) in
+            wanted.iter().zip(rows_of(&counts)).filter(|(_, rows)| !rows.is_empty())
         {
             Arc::make_mut(&mut self.series[*series].pieces).add(number, &source.times, rows);
             self.bytes += Pieces::BYTES;
@@ -436,8 +447,12 @@ impl Attempt {
 
     fn position(&mut self, hash: u64, key: &Bytes) -> usize {
         if self.positions.is_empty() {
-            self.positions =
-                self.series.iter().map(|it| (it.hash, it.key.clone())).zip(0..).collect();
+            self.positions = self
+                .series
+                .iter()
+                .map(|series| (series.hash, series.key.clone()))
+                .zip(0..)
+                .collect();
         }
         if let Some(position) = self.positions.get(&(hash, key.clone())) {
             return *position;

@@ -31,7 +31,7 @@ impl Search {
     /// The search for a read, unless the read does not name its series, or has too many conditions.
     pub(super) fn new(scope: &Scope) -> Option<Self> {
         let keys = Some(&scope.series[..]).filter(|keys| keys.len() <= FEW).and_then(Self::of_keys);
-        keys.or_else(|| Self::of(&scope.condition)).filter(|it| it.cost() <= FEW)
+        keys.or_else(|| Self::of(&scope.condition)).filter(|search| search.cost() <= FEW)
     }
 
     /// Returns `None` if the condition names no values that its series must have.
@@ -54,18 +54,20 @@ impl Search {
     /// The test for a list of keys: each tag that they all have must have the value of one of them.
     fn of_keys(keys: &[Bytes]) -> Option<Self> {
         Self::all(tags_of(keys.first()?).filter_map(|(tag, _)| {
-            let value = |key: &[u8]| tags_of(key).find(|it| it.0 == tag).map(|it| it.1.to_vec());
+            let value = |key: &[u8]| {
+                tags_of(key).find(|&(name, _)| name == tag).map(|(_, value)| value.to_vec())
+            };
             Self::tag_in(tag.to_vec(), keys.iter().map(|key| value(key).unwrap_or_default()))
         }))
     }
 
     fn all(parts: impl Iterator<Item = Self>) -> Option<Self> {
-        Some(Vec::from_iter(parts)).filter(|parts| !parts.is_empty()).map(Self::All)
+        Some(parts.collect::<Vec<_>>()).filter(|parts| !parts.is_empty()).map(Self::All)
     }
 
     /// The empty value stands for series without the tag, which no dictionary lists.
     fn tag_in(tag: Vec<u8>, values: impl Iterator<Item = Vec<u8>>) -> Option<Self> {
-        let mut values = Vec::from_iter(values);
+        let mut values: Vec<_> = values.collect();
         values.sort_unstable();
         values.iter().all(|value| !value.is_empty()).then_some(Self::TagIn(tag, values))
     }
@@ -105,7 +107,8 @@ impl Search {
     /// Takes the large batches with few wanted series out of `entries`, and returns those that have any.
     pub(super) fn take(
         &self,
-        (access, name): (&Access, &[u8]),
+        access: &Access,
+        name: &[u8],
         entries: &mut Vec<Arc<Entry>>,
     ) -> Vec<Arc<Entry>> {
         let large = Entry::large(&access.store.config);
@@ -119,13 +122,17 @@ impl Search {
             let block = entry.batch.block(name).filter(|block| block.len() >= large);
             let measurement = block.and_then(|block| entry.measurement(block, large));
             // The index takes a few series as quickly as a search, and knows which batches have their newest rows.
-            let Some(measurement) = measurement.filter(|it| it.series_count() > FEW) else {
+            let Some(measurement) =
+                measurement.filter(|measurement| measurement.series_count() > FEW)
+            else {
                 return true;
             };
             let count = || self.positions(&measurement).map_or(0, |found| found.len());
             let count = *counts.entry(measurement.list()).or_insert_with(count);
             is_wide = count > FEW;
-            taken.extend((!is_wide && count > 0).then(|| Arc::clone(entry)));
+            if !is_wide && count > 0 {
+                taken.push(Arc::clone(entry));
+            }
             is_wide
         });
         taken

@@ -78,7 +78,7 @@ fn round_bytes(access: &Access, page_bytes: usize) -> usize {
 /// Whether a condition tests no tag except for this one.
 fn tests_only(condition: &Matcher, tag: Option<&Bytes>) -> bool {
     match condition {
-        Matcher::All(parts) | Matcher::Any(parts) => parts.iter().all(|it| tests_only(it, tag)),
+        Matcher::All(parts) | Matcher::Any(parts) => parts.iter().all(|part| tests_only(part, tag)),
         Matcher::Not(inner) => tests_only(inner, tag),
         Matcher::TagIn(key, _) | Matcher::TagMatches(key, _) => Some(key) == tag,
         Matcher::TagsEqual(..) => false,
@@ -245,7 +245,7 @@ impl Lister {
         let [.., index, _] = at.tables;
         let should_pause = || at.time_slice.is_over();
         browser.advance(at.txn, index, should_pause, |chunk| {
-            postings::visit(chunk, (at, walk), scope, listed, names)
+            postings::visit(chunk, at, walk, scope, listed, names)
         })
     }
 

@@ -108,12 +108,15 @@ pub fn condition_bytes(condition: &Condition) -> usize {
     TERM + match condition {
         Condition::All(parts) | Condition::Any(parts) => parts.iter().map(condition_bytes).sum(),
         Condition::Not(inner) => condition_bytes(inner),
-        Condition::TagIn { values, .. } => values.iter().map(|it| TERM / 2 + 2 * it.len()).sum(),
+        Condition::TagIn { values, .. } => {
+            values.iter().map(|value| TERM / 2 + 2 * value.len()).sum()
+        }
         Condition::TagMatches { pattern, .. } | Condition::FieldMatches { pattern, .. } => {
             // The automata of a pattern and their caches take at most 1 MiB. Even a short pattern reaches that if it has
             // repetitions or classes of Unicode.
-            let is_large =
-                ["{", r"\p", r"\P", r"\w", r"\W", "(?i"].iter().any(|it| pattern.contains(it));
+            let is_large = ["{", r"\p", r"\P", r"\w", r"\W", "(?i"]
+                .iter()
+                .any(|syntax| pattern.contains(syntax));
             if is_large { 1 << 20 } else { ((128 << 10) + 256 * pattern.len()).min(1 << 20) }
         }
         _ => 0,

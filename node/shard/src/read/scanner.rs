@@ -151,7 +151,7 @@ impl Start {
     pub(super) fn feed<C: Consumer>(self, consumer: C) -> Paged<Scanner<C>> {
         let Self { access, scope, last, fresh } = self;
         let page_bytes = scope.page_bytes;
-        let scanner = Scanner::new(&access, scope, (last, fresh), consumer);
+        let scanner = Scanner::new(&access, scope, last, fresh, consumer);
         Paged::new(access, scanner, page_bytes)
     }
 }
@@ -228,7 +228,8 @@ impl<C: Consumer> Scanner<C> {
     pub(super) fn new(
         access: &Access,
         scope: Scope,
-        (last, fresh): (Sequence, Option<FreshRows>),
+        last: Sequence,
+        fresh: Option<FreshRows>,
         consumer: C,
     ) -> Self {
         let config = &access.store.config;
@@ -363,7 +364,8 @@ impl<C: Consumer> Merger<C> {
 
     fn begin(&mut self, key: &[u8], scope: &Scope) -> OpenSeries {
         let fresh = self.fresh.pop_if(|first| first == key);
-        let key = fresh.as_ref().map_or_else(|| Bytes::copy_from_slice(key), |it| it.key.clone());
+        let key =
+            fresh.as_ref().map_or_else(|| Bytes::copy_from_slice(key), |fresh| fresh.key.clone());
         let takes_summaries = self.consumer.begin(key.clone());
         OpenSeries { key, left: scope.times.clone(), fresh, takes_summaries }
     }

@@ -23,11 +23,12 @@ pub(super) struct LocatedBlock<'txn> {
 /// or else the next one.
 pub(super) fn seek<'txn>(
     txn: &'txn RoTxn<'_>,
-    [runs, ..]: &Tables,
+    tables: &Tables,
     run: u32,
     series: SeriesId,
     from: i64,
 ) -> heed::Result<Option<LocatedBlock<'txn>>> {
+    let [runs, ..] = tables;
     let ours = |found: Option<(&[u8], &'txn [u8])>| {
         let (key, bytes) = found?;
         let key = BlockKey::decode(key)?;
@@ -65,7 +66,8 @@ pub(super) fn confirm_start(key: BlockKey, first: i64) -> heed::Result<()> {
 }
 
 /// Whether the previous block of the run begins with the same series.
-pub(super) fn follows(txn: &RoTxn<'_>, [runs, ..]: &Tables, key: BlockKey) -> heed::Result<bool> {
+pub(super) fn follows(txn: &RoTxn<'_>, tables: &Tables, key: BlockKey) -> heed::Result<bool> {
+    let [runs, ..] = tables;
     let before = runs.get_lower_than(txn, &key.encode())?;
     let before = before.and_then(|(key, _)| BlockKey::decode(key));
     Ok(before.is_some_and(|before| (before.run, before.series) == (key.run, key.series)))

@@ -88,7 +88,7 @@ impl Selections {
     /// The selection for a read of the series after `after`.
     pub(super) fn get(&self, question: &Question, after: Option<&Bytes>) -> Option<Arc<Selected>> {
         let mut entries = self.entries.locked();
-        let answers = |it: &Entry| it.question == *question && it.after.as_ref() <= after;
+        let answers = |entry: &Entry| entry.question == *question && entry.after.as_ref() <= after;
         let at = entries.iter().rposition(answers)?;
         let entry = entries.remove(at)?;
         let selected = Arc::clone(&entry.selected);
@@ -102,8 +102,8 @@ impl Selections {
             return;
         }
         let mut entries = self.entries.locked();
-        entries.retain(|it| {
-            it.question.shard.0 != question.shard.0 || it.question.runs == question.runs
+        entries.retain(|entry| {
+            entry.question.shard.0 != question.shard.0 || entry.question.runs == question.runs
         });
         let mut total = bytes + entries.iter().map(|entry| entry.bytes).sum::<usize>();
         while (total > self.most_bytes || entries.len() >= ENTRIES)

@@ -344,7 +344,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let RunPosition::Solo(Solo { key, bytes, view, .. }) = &self.runs[at].position else {
             return None;
         };
-        let times = clip(view.time_range(), within).filter(|it| *it == view.time_range())?;
+        let times =
+            clip(view.time_range(), within).filter(|clipped| *clipped == view.time_range())?;
         let block =
             Block { opening: self.shard.opening(), key: *key, checksum: *bytes.first_chunk()? };
         self.windows.look_up(block, view.rows(), times, reduction, grid)
@@ -362,8 +363,11 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             }
             self.locate(at, series, left)?;
             let position = &self.runs[at].position;
-            end = position.block(series).and_then(|(_, next)| next).map_or(end, |it| it.min(end));
-            first = position.range_in(left).map_or(first, |(it, _)| it.min(first));
+            end = position
+                .block(series)
+                .and_then(|(_, next)| next)
+                .map_or(end, |next_block| next_block.min(end));
+            first = position.range_in(left).map_or(first, |(run_first, _)| run_first.min(first));
         }
         Ok(end)
     }
@@ -376,7 +380,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         fresh: Option<(i64, i64)>,
     ) -> heed::Result<i64> {
         let fresh =
-            fresh.map(|(_, last)| last).filter(|it| self.scope.may_stop && left.contains(it));
+            fresh.map(|(_, last)| last).filter(|time| self.scope.may_stop && left.contains(time));
         let mut start = fresh.unwrap_or(left.start);
         let mut last = i64::MIN;
         for at in 0..self.runs.len() {
@@ -387,8 +391,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             self.locate(at, series, left)?;
             let position = &self.runs[at].position;
             let block = position.block(series).filter(|(begins, _)| *begins < left.end);
-            start = block.map_or(start, |(it, _)| it.max(start));
-            last = position.range_in(left).map_or(last, |(_, it)| it.max(last));
+            start = block.map_or(start, |(block_start, _)| block_start.max(start));
+            last = position.range_in(left).map_or(last, |(_, run_last)| run_last.max(last));
         }
         Ok(start)
     }
@@ -461,8 +465,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                 let entries = RunEntries { txn: self.txn, runs: &self.tables[0], run: of.run.id };
                 let rows = self.blocks.rows.as_ref();
                 let shared = Shared { table: versions.as_ref(), entries: &entries };
-                let group =
-                    view.and_then(|it| it.decode_for(&mut of.times, rows, shared, &wanted).ok());
+                let group = view
+                    .and_then(|view| view.decode_for(&mut of.times, rows, shared, &wanted).ok());
                 let packed = match group {
                     Some(group) => {
                         of.times.first().map_or(Ok(()), |first| confirm_start(key, first))?;
@@ -541,10 +545,12 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
         let rows = self.blocks.rows.as_ref();
         let groups = match solo.view.is_sparse() {
-            true => {
-                solo.view.bundles(shared, rows.is_none(), &|it| wanted(it) && may_reach(it, within))
+            true => solo
+                .view
+                .bundles(shared, rows.is_none(), &|head| wanted(head) && may_reach(head, within)),
+            false => {
+                solo.view.decode_for(&mut of.times, rows, shared, &wanted).map(|group| vec![group])
             }
-            false => solo.view.decode_for(&mut of.times, rows, shared, &wanted).map(|it| vec![it]),
         };
         let groups =
             groups.ok().filter(|_| solo.end.is_none_or(|end| solo.view.time_range().1 < end));
@@ -585,12 +591,14 @@ impl<'txn, 'a> Reader<'txn, 'a> {
 
 /// Whether a column may have a value within some times.
 fn may_reach(head: &ColumnHead, times: &Range<i64>) -> bool {
-    head.statistics.as_ref().is_none_or(|it| it.first.0 < times.end && it.last.0 >= times.start)
+    head.statistics
+        .as_ref()
+        .is_none_or(|statistics| statistics.first.0 < times.end && statistics.last.0 >= times.start)
 }
 
 /// Whether all rows of a group of one series lie within some times.
 fn is_within(group: &RowGroup, times: &Range<i64>) -> bool {
-    [group.times.first(), group.times.last()].into_iter().flatten().all(|it| times.contains(it))
+    [group.times.first(), group.times.last()].into_iter().flatten().all(|time| times.contains(time))
 }
 
 /// Narrows the rows of one series to those within some times.

@@ -71,7 +71,8 @@ impl TimeSlice {
 
     /// Like [`Self::is_over`], but never late.
     pub(super) fn is_over_now(&self) -> bool {
-        let is_over = self.is_abandoned() || self.0.begun.is_some_and(|it| it.elapsed() >= LENGTH);
+        let is_over =
+            self.is_abandoned() || self.0.begun.is_some_and(|begun| begun.elapsed() >= LENGTH);
         self.0.is_over.fetch_or(is_over, Relaxed) || is_over
     }
 

@@ -156,7 +156,8 @@ impl Measuring {
         };
         let names = batch.measurement_names().unwrap_or_default();
         let measurements: Vec<_> = names.into_iter().zip(batch.blocks()).filter_map(read).collect();
-        let values: Vec<u64> = measurements.iter().map(|(_, it)| values_of(it)).collect();
+        let values: Vec<u64> =
+            measurements.iter().map(|(_, measurement)| values_of(measurement)).collect();
         let total = values.iter().sum();
         for ((name, measurement), values) in measurements.iter().zip(values) {
             self.tally.add_fresh(name, values, scale(batch.bytes().len() as u64, values, total));

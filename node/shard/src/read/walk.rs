@@ -332,8 +332,9 @@ impl Source {
             return Ok((Slicing::new(scope.slice).map_or(Self::Keys, Self::Slicing), None));
         };
         let question = Question::new(at, scope);
-        let known =
-            question.as_ref().and_then(|it| memory.selections.get(it, scope.after.as_ref()));
+        let known = question
+            .as_ref()
+            .and_then(|question| memory.selections.get(question, scope.after.as_ref()));
         if let Some(known) = known {
             return Ok((Self::Selected(known), None));
         }

@@ -103,7 +103,8 @@ impl WindowCache {
         reduction: &Arc<Reduction>,
         grid: &Grid,
     ) -> Option<Lookup> {
-        let windows = times.1.abs_diff(times.0).checked_div(grid.every()).unwrap_or(0);
+        let (first, last) = times;
+        let windows = last.abs_diff(first).checked_div(grid.every()).unwrap_or(0);
         if rows as u64 / LEAST_ROWS[usize::from(block.checksum[0]) % LEAST_ROWS.len()] <= windows {
             return None;
         }

@@ -41,7 +41,8 @@ impl Inner {
     ) -> Result<bool, ShardError> {
         let Some(slot) = self.slot(shard) else { return Ok(false) };
         // A poisoned shard refuses the guard, but no compaction of it can begin either.
-        let (_compaction, _writer) = (slot.begin_merge(), slot.lock_writes_unchecked());
+        let _compaction = slot.begin_merge();
+        let _writer = slot.lock_writes_unchecked();
         let removed = self.open.remove_if(shard, || {
             let mut fresh = slot.fresh();
             let may = !fresh.is_gone() && fresh.last() <= last && is_unwanted();

@@ -111,7 +111,8 @@ impl OpenShard {
         config: Config,
         opening: u64,
         outline: Option<Arc<Outline>>,
-        (caches, version_cache): (&Caches, Arc<VersionCache>),
+        caches: &Caches,
+        version_cache: Arc<VersionCache>,
     ) -> Result<Self, ShardError> {
         draft::remove(&path)?;
         let stamp = FileStamp::of(&path).ok();
@@ -308,7 +309,7 @@ impl OpenShard {
     }
 
     fn is_kept(&self, state: &StateRecord, among: Option<&[Run]>, run: u32) -> bool {
-        let is_other = among.is_some_and(|among| among.iter().all(|it| it.id != run));
+        let is_other = among.is_some_and(|among| among.iter().all(|candidate| candidate.id != run));
         is_other || state.is_live(run) || self.is_building(run)
     }
 
@@ -345,9 +346,10 @@ impl OpenShard {
     pub(crate) fn versions_in(
         &self,
         txn: &RoTxn<'_>,
-        [runs, ..]: &Tables,
+        tables: &Tables,
         run: u32,
     ) -> heed::Result<Option<VersionTable>> {
+        let [runs, ..] = tables;
         match self.versions.locked().get(&run).map(|known| known.as_ref().map(Weak::upgrade)) {
             Some(None) => return Ok(None),
             Some(Some(Some(table))) => return Ok(Some(VersionTable::clone(&table))),

@@ -80,7 +80,8 @@ impl Inner {
         let is_over = || self.slot(unused.id).is_some_and(|slot| slot.is_over());
         let is_costly = unused.is_writable || unused.is_large;
         // Closing a shard between the folds of a trickle would write as much as they do.
-        let awaits_fold = || self.slot(unused.id).is_some_and(|it| it.fresh().first().is_some());
+        let awaits_fold =
+            || self.slot(unused.id).is_some_and(|slot| slot.fresh().first().is_some());
         is_costly && unused.sweeps >= UNUSED_SWEEPS && !awaits_fold()
             || unused.is_writable && is_over()
     }

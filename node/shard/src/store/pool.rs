@@ -143,7 +143,8 @@ impl OpenShards {
     ) -> Locked<'a> {
         if condition(&registry) {
             registry.waiting += 1;
-            let waited = self.released.wait_timeout_while(registry, limit, |it| condition(it));
+            let waited =
+                self.released.wait_timeout_while(registry, limit, |registry| condition(registry));
             registry = ignore_poison(waited).0;
             registry.waiting -= 1;
         }
@@ -226,7 +227,8 @@ impl OpenShards {
 
     fn pin_waiting(&self, id: ShardId, may_wait: bool) -> Result<Option<Pin<'_>>, ShardError> {
         loop {
-            let is_held = |it: &Registry| it.is_claimed(id) || it.draining.contains(&id);
+            let is_held =
+                |registry: &Registry| registry.is_claimed(id) || registry.draining.contains(&id);
             let mut registry = self.wait_while(self.lock(), Duration::MAX, is_held);
             if let Some(shard) = registry.pin(id)? {
                 return Ok(Some(Pin { shard: Some(shard), of: self }));
@@ -271,8 +273,16 @@ impl OpenShards {
                 Ok(None)
             };
         }
-        let caches = (&self.caches, Arc::clone(&self.versions));
-        let shard = OpenShard::open(path, is_stored, self.config, opening, outline, caches)?;
+        let versions = Arc::clone(&self.versions);
+        let shard = OpenShard::open(
+            path,
+            is_stored,
+            self.config,
+            opening,
+            outline,
+            &self.caches,
+            versions,
+        )?;
         metrics::counter!("quorate_shard_opened_total").increment(1);
         let shard = self.lock().insert(id, shard);
         Ok(Some(Pin { shard: Some(shard), of: self }))
@@ -282,7 +292,8 @@ impl OpenShards {
         let trusted = !registry.distrusted.contains(&id);
         let (_claim, shard) = self.claim(registry, id, false);
         let purged = self.marks.get(id).map(|held| held.mark);
-        let unchanged = shard.as_ref().filter(|it| !it.env.is_writable()).map(OpenShard::opening);
+        let unchanged =
+            shard.as_ref().filter(|shard| !shard.env.is_writable()).map(OpenShard::opening);
         if let Some(outline) = shard.and_then(|shard| shard.close(trusted, purged)) {
             self.lock().outlines.insert(id, (outline, unchanged));
         }

@@ -60,6 +60,15 @@ use crate::{
     write::{fresh::Budget, memory::FoldMemory, stall::Stalls},
 };
 
+/// The directories of a store.
+#[derive(Clone, Copy)]
+struct Directories<'a> {
+    /// The directory that holds the shards.
+    dir: &'a Path,
+    /// The directory that holds the shards' marker files. It may be the same as `dir`.
+    names: &'a Path,
+}
+
 impl ShardStore {
     /// Opens the store in `dir`, which is created if it is missing. It opens only the shards that were open when the
     /// store ended without [`Self::close`]. For each other shard it reads two small files.
@@ -84,7 +93,7 @@ impl ShardStore {
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
-            [dir, dir],
+            Directories { dir, names: dir },
             executor,
             DiskWatch::default(),
             Arc::new(NoProbe),
@@ -104,7 +113,15 @@ impl ShardStore {
         key: u64,
         after_crash: bool,
     ) -> Result<Self, ShardError> {
-        Self::open_as(config, [dir, names], executor, disk, Arc::new(NoProbe), key, after_crash)
+        Self::open_as(
+            config,
+            Directories { dir, names },
+            executor,
+            disk,
+            Arc::new(NoProbe),
+            key,
+            after_crash,
+        )
     }
 
     /// Like [`Self::open`], with a `probe` that observes every step, for tests.
@@ -117,18 +134,27 @@ impl ShardStore {
         executor: Executor,
         probe: Arc<dyn Probe>,
     ) -> Result<Self, ShardError> {
-        Self::open_as(config, [dir, dir], executor, DiskWatch::default(), probe, 0, false)
+        Self::open_as(
+            config,
+            Directories { dir, names: dir },
+            executor,
+            DiskWatch::default(),
+            probe,
+            0,
+            false,
+        )
     }
 
     fn open_as(
         config: Config,
-        [dir, names]: [&Path; 2],
+        directories: Directories<'_>,
         executor: Executor,
         disk: DiskWatch,
         probe: Arc<dyn Probe>,
         key: u64,
         after_crash: bool,
     ) -> Result<Self, ShardError> {
+        let Directories { dir, names } = directories;
         let mut ids = directory::list(dir)?;
         // Check all format markers first, so that no shard is changed if any has a newer format.
         for id in &ids {

@@ -111,7 +111,7 @@ impl Registry {
             return None;
         }
         self.get(id).map_or_else(
-            || self.outlines.get(&id).map(|it| Arc::clone(&it.0)),
+            || self.outlines.get(&id).map(|(outline, _)| Arc::clone(outline)),
             OpenShard::known_outline,
         )
     }

@@ -475,7 +475,8 @@ mod tests {
     fn who_waits_for_the_right_to_write_gets_it_before_its_holder_does_again() {
         let slot = Slot::new(ShardId(1), Budget::new(1));
         for _ in 0..50 {
-            let (fold, has_ingested) = (slot.lock_writes().unwrap(), AtomicBool::new(false));
+            let fold = slot.lock_writes().unwrap();
+            let has_ingested = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 scope.spawn(|| {
                     let _ingest = slot.lock_writes().unwrap();

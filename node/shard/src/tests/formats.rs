@@ -36,7 +36,7 @@ fn open_as(format: u32, config: Config, dir: &Path) -> ShardStore {
 fn table_bytes(store: &ShardStore, tables: std::ops::Range<usize>) -> usize {
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
     let sum = shard.env.read(|txn, all| {
-        let bytes = all[tables].iter().map(|it| it.stat(txn).unwrap().non_free_page_size());
+        let bytes = all[tables].iter().map(|table| table.stat(txn).unwrap().non_free_page_size());
         Ok::<_, ShardError>(bytes.sum())
     });
     sum.unwrap()
@@ -61,7 +61,8 @@ fn scan_bundles(store: &ShardStore) -> Content {
 fn series(
     key: String,
     field: u32,
-    (times, versions): (Vec<i64>, Vec<Version>),
+    times: Vec<i64>,
+    versions: Vec<Version>,
     values: Values,
 ) -> SeriesRows {
     let name = format!("f{}", field - 1).into();
@@ -75,7 +76,7 @@ fn converted(rows: Vec<SeriesRows>, tables: std::ops::Range<usize>) -> (usize, u
     let dir = scratch();
     let mut model = Content::new();
     let store = open_as(1, Config::default(), dir.path());
-    rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+    rows.iter().for_each(|series| add_rows(&mut model, &series.key, &series.rows));
     store.ingest_now(SHARD, rows).unwrap();
     store.allow_format(2);
     assert_eq!(now(store.convert(SHARD)).unwrap(), Conversion::Unfinished);
@@ -107,7 +108,8 @@ fn scraped(hosts: i64, metrics: i64, count: i64) -> Vec<SeriesRows> {
     let one = |n: i64| {
         let key = format!("m{},host=h{}", n / hosts, n % hosts);
         let zeros = vec![0; count as usize];
-        series(key, 1, scrapes(n % hosts, count), Values::Integer(zeros))
+        let (times, versions) = scrapes(n % hosts, count);
+        series(key, 1, times, versions, Values::Integer(zeros))
     };
     (0..hosts * metrics).map(one).collect()
 }
@@ -132,7 +134,7 @@ fn text_is_compressed() {
     };
     let lines = Values::String((0..3_000).map(|n| Bytes::from(line(n))).collect());
     let (before, after) = converted(
-        vec![series("log".into(), 3, ((0..3_000).collect(), vec![Version(1); 3_000]), lines)],
+        vec![series("log".into(), 3, (0..3_000).collect(), vec![Version(1); 3_000], lines)],
         0..1,
     );
     assert!(after < before / 4, "{before}, {after}");
@@ -144,7 +146,7 @@ fn container(n: i64) -> SeriesRows {
         "container_resource_{}_total,id=/pods/burstable/{pod:x},image=images.example/service,name={pod:x}",
         n % 20
     );
-    series(key, 1, (vec![n], vec![Version(1)]), Values::Integer(vec![n]))
+    series(key, 1, vec![n], vec![Version(1)], Values::Integer(vec![n]))
 }
 
 #[test]
@@ -161,9 +163,9 @@ fn an_open_shard_has_only_the_beginnings_of_long_keys_in_order() {
         let store = open_as(format, Config::default(), dir.path());
         for round in 0..4 {
             let mut rows: Vec<_> = (round..1_200).step_by(4).map(container).collect();
-            for it in &mut rows {
-                it.key = [&it.key[..], b",path=", &[b'p'; 300]].concat().into();
-                add_rows(&mut model, &it.key, &it.rows);
+            for series in &mut rows {
+                series.key = [&series.key[..], b",path=", &[b'p'; 300]].concat().into();
+                add_rows(&mut model, &series.key, &series.rows);
             }
             store.ingest_now(SHARD, rows).unwrap();
         }
@@ -186,7 +188,7 @@ fn tables_that_are_sorted_in_stretches_take_late_series() {
         let store = open_as(format, config, dir.path());
         for (round, count) in [(0, 600), (1, 1_200)] {
             let rows: Vec<_> = (0..1_200).skip(round).step_by(2).map(container).collect();
-            rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+            rows.iter().for_each(|series| add_rows(&mut model, &series.key, &series.rows));
             store.ingest_now(SHARD, rows).unwrap();
             for _ in 0..2 {
                 assert_content(&scan(&store, SHARD), &model);
@@ -242,7 +244,7 @@ fn a_purge_keeps_the_lists_and_pages_that_other_series_need() {
     let store = map.serve(open(Config::default(), dir.path()));
     let mut model = Content::new();
     let rows = scraped(2, 2, 33_000);
-    rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+    rows.iter().for_each(|series| add_rows(&mut model, &series.key, &series.rows));
     store.ingest_now(SHARD, rows).unwrap();
     now(store.densify(SHARD)).unwrap();
     for end in [3_000_000_000_000, 4_000_000_000_000] {
@@ -269,16 +271,19 @@ fn a_point_of_thousands_of_writes_costs_what_its_values_cost() {
         let mut model = Content::new();
         let store = open_as(format, Config::default(), dir.path());
         let write = |n: u32| {
-            series("m".into(), n, (vec![5], vec![Version(n.into())]), Values::Integer(vec![1]))
+            series("m".into(), n, vec![5], vec![Version(n.into())], Values::Integer(vec![1]))
         };
         for some in (1..=writes).map(write).collect::<Vec<_>>().chunks(1_100) {
-            some.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+            some.iter().for_each(|series| add_rows(&mut model, &series.key, &series.rows));
             store.ingest_now(SHARD, some.to_vec()).unwrap();
         }
         store.allow_format(2);
         for _ in 0..2 {
             assert_content(&scan_bundles(&store), &model);
-            assert_eq!(digest(&store).iter().map(|it| it.0).sum::<u64>(), u64::from(writes));
+            assert_eq!(
+                digest(&store).iter().map(|&(cells, _)| cells).sum::<u64>(),
+                u64::from(writes)
+            );
             now(store.densify(SHARD)).unwrap();
         }
         assert!(table_bytes(&store, 0..1) < 60 * writes as usize);
@@ -314,7 +319,7 @@ proptest! {
             store.allow_format(1 + u32::from(number >= upgrade));
             let field = |at| if kind == 0 { 7 } else { noise(at / i64::from(kind), 80) as u8 };
             let cells = (start..start + count).map(|at| cell((at % 5 / 4) as u16, at, field(at), at * count));
-            journal.append(&store, SHARD, batch(SHARD, version, &Vec::from_iter(cells)));
+            journal.append(&store, SHARD, batch(SHARD, version, &cells.collect::<Vec<_>>()));
             if kind != 1 {
                 fold(&store, SHARD).unwrap();
             }

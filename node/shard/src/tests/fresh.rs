@@ -47,7 +47,8 @@ fn reads_share_the_index_of_fresh_batches_instead_of_folding_them() {
 fn report(store: &ShardStore, journal: &mut Journal, hosts: Range<u16>, time: i64) {
     let version = journal.records.len() as i64 + 1;
     let rows = hosts.flat_map(|host| (time..time + 3).map(move |time| (2 * host, time)));
-    let row = |(host, time)| (0..5).map(move |it| cell(host, time, it, version + i64::from(host)));
+    let row =
+        |(host, time)| (0..5).map(move |field| cell(host, time, field, version + i64::from(host)));
     journal.append(
         store,
         SHARD,
@@ -75,7 +76,7 @@ fn a_read_of_few_series_does_not_index_large_batches() {
     }
     let hosts = |all: &[&str]| Condition::TagIn {
         key: "host".into(),
-        values: all.iter().map(|it| it.to_string().into()).collect(),
+        values: all.iter().map(|name| name.to_string().into()).collect(),
     };
     let all = of_cpu(Condition::default(), ROWS).selection().clone();
     let not = |condition| Condition::Not(Box::new(condition));
@@ -92,7 +93,7 @@ fn a_read_of_few_series_does_not_index_large_batches() {
         assert_eq!(indexed_by(&store, &journal, &Evaluator::new(selection).unwrap()), 0);
     }
     // The first batches have few of these hosts, and are searched. The last one has many.
-    let many: Vec<_> = (130..200).map(|it| host(2 * it)).collect();
+    let many: Vec<_> = (130..200).map(|number| host(2 * number)).collect();
     let many = of_cpu(hosts(&many.iter().map(String::as_str).collect::<Vec<_>>()), ROWS);
     let some = indexed_by(&store, &journal, &many);
     assert!(0 < some && some < indexed_by(&store, &journal, &of_cpu(hosts(&["", "4"]), ROWS)));
@@ -104,7 +105,7 @@ fn a_fold_removes_only_its_own_batches_from_the_index() {
     let config = Config { fold_limit_bytes: 1, merge_runs: 100, ..tiny() };
     let store = open(config, dir.path());
     let mut journal = Journal::default();
-    (0..6).for_each(|it| report(&store, &mut journal, 0..20 - it, 2 * i64::from(it)));
+    (0..6).for_each(|round| report(&store, &mut journal, 0..20 - round, 2 * i64::from(round)));
     let read = of_cpu(Condition::default(), ROWS);
     let mut before = indexed_by(&store, &journal, &read);
     for left in (0..6).rev() {
@@ -124,7 +125,7 @@ fn the_newest_rows_need_only_the_columns_of_the_newest_batches() {
     let store = map.serve(open(config, dir.path()));
     let mut journal = Journal::default();
     // Each row comes in two writes, and the rows do not come in order.
-    for (time, half) in (0..50).flat_map(|it| [(it * 7 % 50, 0), (it * 7 % 50, 100)]) {
+    for (time, half) in (0..50).flat_map(|step| [(step * 7 % 50, 0), (step * 7 % 50, 100)]) {
         let cells: Vec<_> = (half..half + 100).map(|field| cell(2, time, field, time)).collect();
         journal.append(&store, SHARD, batch(SHARD, 1, &cells));
     }

@@ -130,7 +130,8 @@ fn ruled_out_beside(count: usize) -> usize {
     let dir = scratch();
     let store = open(Config::default(), dir.path());
     // `m1+` sorts between `m1` and `m1,host=a`.
-    let names = (0..count).flat_map(|it| ["", "+", "-", ", "].map(|end| format!("m{it}{end}")));
+    let names =
+        (0..count).flat_map(|number| ["", "+", "-", ", "].map(|end| format!("m{number}{end}")));
     let mut rows = Batch::new();
     let mut firsts = Vec::new();
     for (at, name) in names.enumerate() {
@@ -154,7 +155,9 @@ fn ruled_out_beside(count: usize) -> usize {
     }
     let outline = store.inner.open.outline(SHARD).unwrap();
     assert!(outline.first_key(Some(b"m0")).is_some());
-    (0..100).filter(|it| outline.first_key(Some(format!("x{it}").as_bytes())) == Some(None)).count()
+    (0..100)
+        .filter(|number| outline.first_key(Some(format!("x{number}").as_bytes())) == Some(None))
+        .count()
 }
 
 #[test]

@@ -64,7 +64,8 @@ fn has_checksum(store: &ShardStore) -> bool {
 /// Replaces a text wherever a shard's file has it as part of `context`, also while the shard is open.
 pub(super) fn replace(root: &Path, context: &[u8], at: usize, byte: u8) {
     let path = root.join("7/data.mdb");
-    let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
+    let bytes = fs::read(&path).unwrap();
+    let file = fs::File::options().write(true).open(path);
     let places: Vec<usize> =
         (0..bytes.len()).filter(|place| bytes[*place..].starts_with(context)).collect();
     assert!(!places.is_empty());
@@ -172,7 +173,8 @@ fn no_flipped_transaction_id_brings_an_older_commit_back() {
         fold(&store, SHARD).unwrap();
         drop(store);
         let read = |name| fs::read(dir.path().join(name)).unwrap();
-        let (marker, model) = (read("7/format"), journal.content(SHARD));
+        let marker = read("7/format");
+        let model = journal.content(SHARD);
         for (page, bit) in (0..2).flat_map(|page| (0..8).map(move |bit| (page, bit))) {
             let mut file = read("7/data.mdb");
             file[page * PAGE + 144] ^= 1 << bit;
@@ -188,7 +190,8 @@ fn a_cut_file_or_a_changed_marker_is_reported_or_harmless() {
     let journal = filled(dir.path());
     let model = journal.content(SHARD);
     let read = |name| fs::read(dir.path().join(name)).unwrap();
-    let (marker, data) = (read("7/format"), read("7/data.mdb"));
+    let marker = read("7/format");
+    let data = read("7/data.mdb");
     for length in (0..data.len()).step_by(PAGE / 2) {
         let what = format!("a file of {length} bytes");
         let is_reported = is_reported(&what, [&marker, &data[..length]], &journal, &model);
@@ -426,8 +429,9 @@ fn a_flipped_bit_does_not_hide_a_series_that_is_read_by_key() {
         |key: &'static [u8]| Selection { series: vec![key.into()], ..Selection::default() };
     assert!(!selection_finds_damage(&intact, by_key(b"cpu,host=")), "no such series");
     let hash = series_hash(key).to_be_bytes();
-    let hashed = entries(&intact, "series").into_iter().find(|it| it.starts_with(&hash)).unwrap();
-    let named = entries(&intact, "ids").into_iter().find(|it| it.ends_with(key)).unwrap();
+    let hashed =
+        entries(&intact, "series").into_iter().find(|entry| entry.starts_with(&hash)).unwrap();
+    let named = entries(&intact, "ids").into_iter().find(|entry| entry.ends_with(key)).unwrap();
     for (what, entry, at) in [("hash", &hashed, 7), ("id", &hashed, 12), ("key", &named, 17)] {
         let (dir, store) = open_copy(original.path());
         replace(dir.path(), entry, at, entry[at] ^ 1);

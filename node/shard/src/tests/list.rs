@@ -37,9 +37,10 @@ fn list_in(
     after: Option<Bytes>,
     page_bytes: usize,
 ) -> (Vec<Bytes>, usize) {
+    let (measurement, matcher) = series;
     let mut listing = Listing::begin(
         store.access(SHARD).unwrap(),
-        (series.0, series.1, None),
+        (measurement, matcher, None),
         listed.clone(),
         after,
         page_bytes,
@@ -92,8 +93,9 @@ fn value() -> impl Strategy<Value = String> {
 
 pub(super) fn point() -> impl Strategy<Value = Point> {
     (measurement(), prop::collection::btree_map(tag(), value(), 0..3)).prop_map(|(name, tags)| {
-        let point =
-            tags.into_iter().fold(Point::builder(name), |it, (tag, value)| it.tag(tag, value));
+        let point = tags
+            .into_iter()
+            .fold(Point::builder(name), |builder, (tag, value)| builder.tag(tag, value));
         point.field("v", 1_i64).at(0).unwrap()
     })
 }
@@ -147,7 +149,7 @@ proptest! {
             let mut expected = BTreeSet::new();
             for key in writes.iter().flat_map(|(points, _)| points).map(Point::key) {
                 let name = SeriesName::parse(key).measurement;
-                if measurement.as_ref().is_none_or(|it| *it == name) && matcher.decide(key) == Some(true) {
+                if measurement.as_ref().is_none_or(|wanted| *wanted == name) && matcher.decide(key) == Some(true) {
                     listed.names(key, |name| expected.extend([Bytes::copy_from_slice(name)]));
                 }
             }

@@ -38,7 +38,9 @@ fn contacts(store: &ShardStore, shard: ShardId) -> usize {
 
 fn copies(shards: &Path, shard: ShardId) -> Vec<PathBuf> {
     let all = fs::read_dir(shards.join(format!("{shard}/quarantine"))).unwrap();
-    all.map(|it| it.unwrap().path()).filter(|it| it.extension().unwrap() == "block").collect()
+    all.map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().unwrap() == "block")
+        .collect()
 }
 
 #[test]
@@ -55,7 +57,9 @@ fn a_block_that_was_taken_for_damaged_is_read_and_rewritten_and_its_marks_are_cl
     let report = store.verify(MARKED).unwrap();
     assert_eq!((report.found, report.oversized, report.values), (0, 0, VALUES));
     assert_eq!((report.garbage_blocks, contacts(&store, MARKED)), (0, BURST));
-    assert!(store.with_damaged_blocks().is_empty() && store.sizes().iter().all(|it| !it.damaged));
+    assert!(
+        store.with_damaged_blocks().is_empty() && store.sizes().iter().all(|size| !size.damaged)
+    );
     assert!(copies(&shards, MARKED).is_empty() && store.removed_oversized().is_empty());
 }
 

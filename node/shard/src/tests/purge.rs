@@ -206,7 +206,7 @@ fn a_finished_shard_shrinks_and_keeps_stored_digests_that_are_right() {
     Journal::default().append(
         &store,
         SHARD,
-        batch(SHARD, 1, &Vec::from_iter(bulk.chain(cells.clone()))),
+        batch(SHARD, 1, &bulk.chain(cells.clone()).collect::<Vec<_>>()),
     );
     now(store.densify(SHARD)).unwrap();
     let stored = || now(store.stored_digests(vec![SHARD])).unwrap()[0];
@@ -334,7 +334,7 @@ fn a_dropped_field_takes_another_type_in_the_same_shard() {
     journal.append(&store, SHARD, text(3));
     let check = |store: &ShardStore| {
         let values: Vec<_> =
-            scan(store, SHARD).into_iter().map(|((.., id), (_, it))| (id, it)).collect();
+            scan(store, SHARD).into_iter().map(|((.., id), (_, value))| (id, value)).collect();
         assert_eq!(values, [(FieldId(9), Value::from("text"))]);
     };
     check(&store);
@@ -367,7 +367,7 @@ fn statistics_answer_for_other_series_at_once_and_for_all_after_the_purge() {
         assert_eq!(counts, [1_200, 1_100, 1_200]);
         let text = recorder.handle().render();
         let count =
-            text.lines().find_map(|it| it.strip_prefix("quorate_shard_decoded_blocks_total "));
+            text.lines().find_map(|line| line.strip_prefix("quorate_shard_decoded_blocks_total "));
         count.unwrap().parse::<u32>().unwrap()
     };
     map.delete(&Rule { times: 0..100, ..of_series(&[4]) });

@@ -17,7 +17,9 @@ fn refused(
     causes: impl Fn() -> usize,
 ) {
     let state = || store.inner.open.pin(SHARD).unwrap().unwrap().state().unwrap();
-    let (before, content, applied) = (state(), scan(store, SHARD), store.applied_through());
+    let before = state();
+    let content = scan(store, SHARD);
+    let applied = store.applied_through();
     store.inner.most_cells.store(10, Ordering::Relaxed);
     let error = work().unwrap_err();
     assert!(matches!(error, ShardError::UnreadableBlock(_)), "{error}");

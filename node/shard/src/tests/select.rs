@@ -156,7 +156,10 @@ fn fields() -> impl Strategy<Value = Vec<Bytes>> {
 }
 
 fn output() -> impl Strategy<Value = Output> {
-    let grid = || (prop_oneof![Just(0), 1_u64..12], 0_i64..5).prop_map(|it| Grid::new(it.0, it.1));
+    let grid = || {
+        (prop_oneof![Just(0), 1_u64..12], 0_i64..5)
+            .prop_map(|(every, offset)| Grid::new(every, offset))
+    };
     let selector = vec![Selector::Min, Selector::Max, Selector::First, Selector::Last];
     let rows = || (any::<bool>(), 0_u64..4);
     prop_oneof![
@@ -225,7 +228,7 @@ proptest! {
                 _ => None,
             };
             if let Some((grid, selectors)) = grouping {
-                let tags = ["rack", "host"][..cut % 3].iter().map(|it| Bytes::from(*it));
+                let tags = ["rack", "host"][..cut % 3].iter().map(|tag| Bytes::from(*tag));
                 let bytes = 30 * cut as u32;
                 let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes, only_digests: cut % 5 == 0, only_ends: cut % 4 > 0 };
                 let by_group = selection.clone().grouped(grouping);
@@ -243,7 +246,7 @@ proptest! {
             prop_assert_eq!(&answers(&store, &evaluator, None), &expected, "{:?}", evaluator);
             prop_assert_eq!(&in_spent_time_slices(&store, &evaluator).0, &expected, "{:?}", evaluator);
             if !expected.is_empty() {
-                let after = expected.drain(..=cut % expected.len()).next_back().map(|it| it.key);
+                let after = expected.drain(..=cut % expected.len()).next_back().map(|answer| answer.key);
                 prop_assert_eq!(answers(&store, &evaluator, after), expected);
             }
         }
@@ -307,7 +310,7 @@ fn a_selection_decodes_only_the_blocks_that_it_needs() {
         assert!(!found.is_empty() && found == expected(&model_of(journal), &evaluator));
         let text = recorder.handle().render();
         let count =
-            text.lines().find_map(|it| it.strip_prefix("quorate_shard_decoded_blocks_total "));
+            text.lines().find_map(|line| line.strip_prefix("quorate_shard_decoded_blocks_total "));
         count.unwrap().parse::<u32>().unwrap()
     };
     let all = Condition::default;
@@ -394,12 +397,14 @@ fn the_pages_of_a_read_select_from_the_index_once_until_a_fold_adds_series() {
         let mut pages = 0;
         loop {
             let access = store.access(SHARD).unwrap();
-            let after = found.last().map(|it| it.key.clone());
+            let after = found.last().map(|answer| answer.key.clone());
             let mut selecting =
                 Selecting::begin(access, (evaluator.clone(), Some("c".into())), after, 1000);
             let page =
                 metrics::with_local_recorder(&recorder, || selecting.page(TimeSlice::default()));
-            found.extend(page.into_iter().map(|it| SeriesAnswer::decode(&it.unwrap()).unwrap()));
+            found.extend(
+                page.into_iter().map(|encoded| SeriesAnswer::decode(&encoded.unwrap()).unwrap()),
+            );
             pages += 1;
             if selecting.is_over() {
                 break;

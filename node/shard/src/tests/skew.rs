@@ -61,16 +61,16 @@ impl Episode {
             Shape::Steady { rows, step, renamed } => {
                 one(rows, &|row| (time(row * step), vec![number((row >= renamed).into(), row)]))
             }
-            Shape::Burst { rows, fields } => {
-                one(rows, &|row| (time(row), (2..2 + fields).map(|it| number(it, row)).collect()))
-            }
+            Shape::Burst { rows, fields } => one(rows, &|row| {
+                (time(row), (2..2 + fields).map(|field| number(field, row)).collect())
+            }),
             Shape::Dumps { rows, huge, bytes } => one(rows, &|row| {
                 let is_huge = (rows / 3..rows / 3 + huge).contains(&row);
                 (time(row), vec![text(0, if is_huge { bytes } else { 2 })])
             }),
             Shape::Drift { rows, width, drift } => one(rows, &|row| {
                 let first = row * drift % 700;
-                (time(row), (first..first + width).map(|it| number(it, row)).collect())
+                (time(row), (first..first + width).map(|field| number(field, row)).collect())
             }),
             Shape::Scattered { writes, width, step } => (0..writes)
                 .map(|write| {

@@ -85,7 +85,7 @@ fn blocks_of_other_series_are_not_read() {
     let store = open(Config::default(), dir.path());
     let cells: Vec<_> = [2, 4, 6]
         .into_iter()
-        .flat_map(|it| (0..700).map(move |time| cell(it, time, 0, time)))
+        .flat_map(|host| (0..700).map(move |time| cell(host, time, 0, time)))
         .collect();
     Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
     fold(&store, SHARD).unwrap();
@@ -133,7 +133,8 @@ fn a_slice_of_very_many_series_is_read_to_its_end() {
     const SERIES: u16 = 20_000;
     let dir = scratch();
     let store = open(Config::default(), dir.path());
-    let cells: Vec<_> = (0..SERIES).filter(|it| it % 5 != 0).map(|it| cell(it, 1, 0, 1)).collect();
+    let cells: Vec<_> =
+        (0..SERIES).filter(|host| host % 5 != 0).map(|host| cell(host, 1, 0, 1)).collect();
     Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
     fold(&store, SHARD).unwrap();
     for slice in [Slice { first: 1, last: u64::MAX }, Slice { first: 0, last: u64::MAX / 8 * 5 }] {

@@ -228,7 +228,9 @@ fn a_file_that_does_not_belong_into_the_shard_is_refused() {
         other => panic!("{other:?}"),
     };
     assert!(refusal(&file, ImageHome { shards: 5, ..home() }).contains("no series of this shard"));
-    let [mut unknown, mut retyped, mut dropped] = [home(), home(), home()];
+    let mut unknown = home();
+    let mut retyped = home();
+    let mut dropped = home();
     unknown.fields.remove(&FieldId(2));
     assert!(refusal(&file, unknown).contains("'f1'"));
     retyped.fields.get_mut(&FieldId(1)).unwrap().kind = FieldType::Float;

@@ -52,17 +52,18 @@ fn assert_blocks_fit(store: &ShardStore) {
         let next = |after| {
             let env = &shard.env;
             env.read(|txn, [runs, ..]| {
-                run::block_after(txn, runs, after).map_err(|it| env.wrap(it))
+                run::block_after(txn, runs, after).map_err(|error| env.wrap(error))
             })
         };
         while let Some((key, bytes)) = next(after).unwrap() {
             after = key;
             let groups = shard.decode(key, &bytes, table.as_ref()).unwrap().unwrap();
-            let sizes = groups.iter().map(|it| it.borrowed().size(0..it.times.len()));
+            let sizes = groups.iter().map(|group| group.borrowed().size(0..group.times.len()));
             let size = sizes.fold(Size::default(), |sum, size| sum + size);
-            let is_point = groups.iter().flat_map(|it| &it.times).all(|time| *time == key.start);
+            let is_point =
+                groups.iter().flat_map(|group| &group.times).all(|time| *time == key.start);
             // The empty slot of a string is not known to be four times as large until the group is built.
-            let text = groups.iter().flat_map(|it| &it.columns).map(|column| {
+            let text = groups.iter().flat_map(|group| &group.columns).map(|column| {
                 let is_text = column.field.0 > skew::TEXT;
                 24 * usize::from(is_text) * (column.present.len() - column.present.count())
             });
@@ -113,7 +114,7 @@ fn check(store: &ShardStore, model: &Content, cost: &mut Cost) {
         if page.is_empty() {
             break;
         }
-        page.iter().for_each(|it| add_rows(&mut exported, &it.key, &it.rows));
+        page.iter().for_each(|series| add_rows(&mut exported, &series.key, &series.rows));
         cost.of(|| other.ingest_now(SHARD, page).unwrap());
     }
     assert_content(&exported, model);
@@ -177,9 +178,9 @@ proptest! {
             (Just(config), prop::collection::vec(group, 1..4))
         }),
     ) {
-        let batches = |group: &Vec<Episode>| group.iter().flat_map(|it| it.batches()).collect();
+        let batches = |group: &Vec<Episode>| group.iter().flat_map(|episode| episode.batches()).collect();
         let groups: Vec<Vec<EncodedBatch>> = groups.iter().map(batches).collect();
-        let written = groups.iter().flatten().flat_map(|it| it.decode().unwrap().into_rows());
+        let written = groups.iter().flatten().flat_map(|batch| batch.decode().unwrap().into_rows());
         let bytes: usize = written.map(|(.., rows)| value_bytes(&rows)).sum();
         let (cost, model) = whole_way(config, &groups);
         // All values of a point are in memory together, each with the head of its field.
@@ -195,7 +196,7 @@ fn value_bytes(rows: &Rows) -> usize {
     let empty = |column: &quorate_protocol::batch::Column| rows.len() - column.present.count();
     let slot = |id: FieldId| if id.0 > skew::TEXT { 32 } else { 8 };
     rows.approximate_bytes()
-        - rows.columns.iter().map(|it| empty(it) * slot(it.field)).sum::<usize>()
+        - rows.columns.iter().map(|column| empty(column) * slot(column.field)).sum::<usize>()
 }
 
 fn small() -> Config {
@@ -207,7 +208,7 @@ fn assert_linear(folds: usize, episodes: impl Fn(u32) -> Vec<Episode>) {
     let [little, much] = [1, 4].map(|scale| {
         let batches: Vec<_> = episodes(scale).into_iter().flat_map(Episode::batches).collect();
         let groups = batches.chunks(batches.len().div_ceil(folds)).map(<[_]>::to_vec);
-        whole_way(small(), &Vec::from_iter(groups)).0
+        whole_way(small(), &groups.collect::<Vec<_>>()).0
     });
     assert!(much.work <= 6 * little.work && much.peak <= 6 * little.peak, "{little:?}, {much:?}");
 }
@@ -244,10 +245,10 @@ fn writes_with_fields_of_their_own_cost_what_their_values_cost() {
 #[test]
 fn a_merge_of_rows_takes_little_memory_beside_its_result() {
     let write = Episode::of(Shape::Scattered { writes: 1_000, width: 4, step: 0 }).batches();
-    let parts = write.iter().flat_map(|it| it.decode().unwrap().into_rows());
+    let parts = write.iter().flat_map(|batch| batch.decode().unwrap().into_rows());
     // With one version, the parts make a single row.
     let parts = parts.map(|(.., rows)| Rows { versions: vec![Default::default()], ..rows });
-    let parts = Vec::from_iter(parts);
+    let parts: Vec<_> = parts.collect();
     let mut cost = Cost::default();
     let merged = cost.of(|| Rows::merge(parts));
     assert_eq!((merged.len(), merged.columns.len()), (1, 4_000));
@@ -262,7 +263,7 @@ fn a_batch_with_a_burst_is_folded_in_slices_that_fit_the_memory() {
     let store = open(Config { fold_cells: 1 << 16, ..small() }, dir.path());
     let burst = (0..400).flat_map(|time| (0..100).map(move |field| cell(0, time, field, 1)));
     let rest = (400..8_000).map(|time| cell(0, time, 0, 1));
-    journal.append(&store, SHARD, batch(SHARD, 1, &Vec::from_iter(burst.chain(rest))));
+    journal.append(&store, SHARD, batch(SHARD, 1, &burst.chain(rest).collect::<Vec<_>>()));
     cost.of(|| fold(&store, SHARD).unwrap());
     let state = store.inner.open.pin(SHARD).unwrap().unwrap().state().unwrap();
     assert!(state.runs.iter().filter(|run| run.min_time < 400).count() >= 3, "{state:?}");

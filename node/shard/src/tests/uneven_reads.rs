@@ -88,8 +88,9 @@ fn sparse_fields_are_reduced_alike_in_fresh_rows_and_in_runs() {
         let grouping = Grouping { sums: true, ..Grouping::new(grid, Vec::new()) };
         by_series.chain([Selection::default().grouped(grouping)])
     });
-    let evaluators =
-        Vec::from_iter(selections.map(|it| Evaluator::new(it).unwrap().with_digest(Some(5))));
+    let evaluators = selections
+        .map(|selection| Evaluator::new(selection).unwrap().with_digest(Some(5)))
+        .collect::<Vec<_>>();
     for version in 1..5_i64 {
         // Each write overlaps the earlier ones, shares some times with them, and replaces some of their values.
         let one =

@@ -10,11 +10,16 @@ use crate::{Config, ShardStore};
 /// The name, series, values and values of the tag `host` of each measurement. All figures must be exact.
 fn counts(footprint: &Footprint) -> Vec<(&str, u64, u64, u64)> {
     let mut rows = Vec::new();
-    for it in &footprint.measurements {
-        assert!(it.are_values_exact && !it.series.is_estimate());
-        assert_eq!((it.tags.len(), &it.tags[0].key[..]), (1, &b"host"[..]));
-        let name = std::str::from_utf8(&it.name).unwrap();
-        rows.push((name, it.series.count(), it.values, it.tags[0].values.count()));
+    for measurement in &footprint.measurements {
+        assert!(measurement.are_values_exact && !measurement.series.is_estimate());
+        assert_eq!((measurement.tags.len(), &measurement.tags[0].key[..]), (1, &b"host"[..]));
+        let name = std::str::from_utf8(&measurement.name).unwrap();
+        rows.push((
+            name,
+            measurement.series.count(),
+            measurement.values,
+            measurement.tags[0].values.count(),
+        ));
     }
     rows
 }
@@ -39,7 +44,7 @@ fn series_and_values_count_once_whether_they_are_fresh_folded_or_merged() {
     let check = |expected: [(&str, u64, u64, u64); 2]| {
         let footprint = now(store.footprint(SHARD)).unwrap();
         assert_eq!(counts(&footprint), expected);
-        let shares: u64 = footprint.measurements.iter().map(|it| it.bytes).sum();
+        let shares: u64 = footprint.measurements.iter().map(|measurement| measurement.bytes).sum();
         let whole = disk_bytes(&store) + store.sizes()[0].fresh_bytes;
         assert!(shares <= whole && whole - shares <= whole / 1000 + 4, "{shares} of {whole}");
     };
@@ -66,7 +71,7 @@ fn the_values_of_a_large_shard_are_estimated_from_a_sample() {
     let noise = (1..=4000)
         .map(|time: i64| cell(2, time, 0, time.pow(2).wrapping_mul(0x5851_f42d_4c95_7f2d)));
     let constants = (1..=4000).flat_map(|time| [cell(3, time, 0, 1), cell(3, time, 1, 1)]);
-    journal.append(&store, SHARD, batch(SHARD, 1, &Vec::from_iter(noise.chain(constants))));
+    journal.append(&store, SHARD, batch(SHARD, 1, &noise.chain(constants).collect::<Vec<_>>()));
     fold(&store, SHARD).unwrap();
     let Footprint { measurements, .. } = now(store.footprint(SHARD)).unwrap();
     assert!(measurements[0].bytes > measurements[1].bytes);

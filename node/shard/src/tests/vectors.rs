@@ -46,7 +46,7 @@ fn packed_pages() {
         let series = page.iter().map(|(id, key)| {
             format!("{} {}", u64::from_be_bytes(id.try_into().unwrap()), key.escape_ascii())
         });
-        assert_eq!(Vec::from_iter(series), vector.all("series"));
+        assert_eq!(series.collect::<Vec<_>>(), vector.all("series"));
     }
 }
 

@@ -23,8 +23,8 @@ fn ask(store: &ShardStore, evaluator: &Evaluator) -> (Vec<Bytes>, usize) {
         metrics::with_local_recorder(&recorder, || tables(store, evaluator, TimeSlice::default));
     let text = recorder.handle().render();
     let hits =
-        text.lines().find_map(|it| it.strip_prefix("quorate_shard_window_cache_hits_total "));
-    (entries, hits.map_or(0, |it| it.parse().unwrap()))
+        text.lines().find_map(|line| line.strip_prefix("quorate_shard_window_cache_hits_total "));
+    (entries, hits.map_or(0, |count| count.parse().unwrap()))
 }
 
 fn sums(every: u64, seed: u64) -> Evaluator {
@@ -213,8 +213,11 @@ fn a_remembered_block_is_still_checked() {
     let store = filled(dir.path());
     assert_eq!([(); 3].map(|()| ask(&store, &sums(20, 0)).1), [0, 0, BLOCKS]);
     let path = dir.path().join(SHARD.to_string()).join("data.mdb");
-    let at =
-        fs::read(&path).unwrap().windows(8).position(|it| it == noise(150).to_le_bytes()).unwrap();
+    let at = fs::read(&path)
+        .unwrap()
+        .windows(8)
+        .position(|bytes| bytes == noise(150).to_le_bytes())
+        .unwrap();
     fs::File::options().write(true).open(path).unwrap().write_all_at(&[0; 8], at as u64).unwrap();
     let mut read =
         Selecting::begin(store.access(SHARD).unwrap(), (sums(20, 0), None), None, 1 << 20);

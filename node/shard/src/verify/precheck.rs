@@ -150,15 +150,16 @@ fn tables_agree(
 }
 
 /// Whether each live run has as many blocks and bytes as the state record says.
-fn has_all_blocks(txn: &RoTxn<'_>, [runs, ..]: &Tables, state: &StateRecord) -> heed::Result<bool> {
+fn has_all_blocks(txn: &RoTxn<'_>, tables: &Tables, state: &StateRecord) -> heed::Result<bool> {
+    let [runs, ..] = tables;
     let mut found: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
     for entry in runs.iter(txn)? {
         let (key, block) = entry?;
         let Some(key) = BlockKey::decode(key) else { return Ok(false) };
         if key.series > 0 {
             let (blocks, bytes) = found.entry(key.run).or_default();
-            *blocks = *blocks + 1;
-            *bytes = *bytes + block.len() as u64;
+            *blocks += 1;
+            *bytes += block.len() as u64;
         }
     }
     Ok(state.runs.iter().all(|run| found.get(&run.id) == Some(&(run.blocks, run.bytes))))

@@ -39,7 +39,8 @@ impl ShardStore {
         let path = self.inner.open.path(shard);
         let was_open = self.inner.open.is_open(shard);
         let stamp = self.inner.executor.run(move || FileStamp::of(&path).ok()).await?;
-        let is_valid = |it: &&Proof| Some(it.stamp) == stamp && it.ended.elapsed() < VALID_FOR;
+        let is_valid =
+            |proof: &&Proof| Some(proof.stamp) == stamp && proof.ended.elapsed() < VALID_FOR;
         if let Some(proof) = slot.proof().as_ref().filter(is_valid) {
             return Ok(proof.report.clone());
         }

@@ -69,7 +69,7 @@ impl RunsCheck {
         let newest = state.runs.last()?.id;
         let last_run = &mut self.last_run;
         let wanted =
-            self.behind.map_or(0..=u32::MAX, |it| it.run..=*last_run.get_or_insert(newest));
+            self.behind.map_or(0..=u32::MAX, |behind| behind.run..=*last_run.get_or_insert(newest));
         state
             .runs
             .iter()
@@ -119,7 +119,8 @@ impl RunsCheck {
 }
 
 impl RunCheck {
-    fn new(txn: &RoTxn<'_>, [runs, ..]: &Tables, run: u32) -> heed::Result<Self> {
+    fn new(txn: &RoTxn<'_>, tables: &Tables, run: u32) -> heed::Result<Self> {
+        let [runs, ..] = tables;
         let after = BlockKey::before_blocks(run);
         let mut report = VerifyReport::default();
         let mut versions = None;
@@ -222,8 +223,9 @@ impl RunCheck {
         };
         self.order(key, &view, &groups);
         self.rows += view.rows() as u64;
-        let columns =
-            || groups.iter().flat_map(|it| it.columns.iter().map(move |column| (it, column)));
+        let columns = || {
+            groups.iter().flat_map(|group| group.columns.iter().map(move |column| (group, column)))
+        };
         self.values += columns().map(|(_, column)| column.present.count() as u64).sum::<u64>();
         let (first, last) = view.time_range();
         self.times = (self.times.0.min(first), self.times.1.max(last));
@@ -323,10 +325,11 @@ impl GarbageCheck {
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
-        [runs, ..]: &Tables,
+        tables: &Tables,
         is_kept: &dyn Fn(u32) -> bool,
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {
+        let [runs, ..] = tables;
         let mut read = 0;
         loop {
             let found = if self.after.is_empty() {

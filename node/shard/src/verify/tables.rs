@@ -62,7 +62,8 @@ impl IdsCheck {
                 report.problem(ProblemKind::Series, || format!("{} is no id", id.escape_ascii()));
                 continue;
             };
-            (self.after, self.count) = (id, self.count + 1);
+            self.after = id;
+            self.count += 1;
             let mut bad = |why: &str| {
                 report.problem(ProblemKind::Series, || {
                     format!("series {id}, {}: {why}", key.escape_ascii())

@@ -142,8 +142,8 @@ impl IdAssignment {
             }
             let some = &self.new[done..done + count];
             commit(&mut |txn, tables| series::insert_keys(txn, tables, some, self.is_format_2))?;
-            done = done + count;
-            left = left - bytes;
+            done += count;
+            left -= bytes;
         }
         self.new.drain(..done);
         Ok(())

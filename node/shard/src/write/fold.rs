@@ -75,7 +75,7 @@ fn write(
     };
     grant.shrink(identifier.spent());
     let unknown = identifier.into_unknown();
-    make_live(work, (gathered, unknown), &mut series, threads, Some(last))?;
+    make_live(work, gathered, unknown, &mut series, threads, Some(last))?;
     Ok(last)
 }
 
@@ -89,15 +89,23 @@ fn write_fragments(
 ) -> Result<(), ShardError> {
     let header = entry.batch.header();
     let stripped = OnceLock::new();
-    let deletions = work.store.deletions_for_run(work.slot, header.max_time).map(|it| it.set);
+    let deletions =
+        work.store.deletions_for_run(work.slot, header.max_time).map(|deletions| deletions.set);
     let measurements =
-        sort_by_series::measurements(&entry.batch, (deletions.as_deref(), &stripped), 0);
+        sort_by_series::measurements(&entry.batch, deletions.as_deref(), &stripped, 0);
     let mut fragments =
         match measurements.and_then(|(all, _)| Ok(Fragments::new(all, header.part.version)?)) {
             Ok(fragments) => fragments,
             Err(error) => {
                 quarantine(work.store, work.shard, work.slot, entry, &error.to_string())?;
-                return make_live(work, Default::default(), series, 1, Some(entry.sequence));
+                return make_live(
+                    work,
+                    Gathered::default(),
+                    Vec::new(),
+                    series,
+                    1,
+                    Some(entry.sequence),
+                );
             }
         };
     loop {
@@ -107,7 +115,7 @@ fn write_fragments(
         gathered.add(header.part.version, fragments.take(&identifier));
         let unknown = identifier.into_unknown();
         let is_last = fragments.is_empty();
-        make_live(work, (gathered, unknown), series, 1, is_last.then_some(entry.sequence))?;
+        make_live(work, gathered, unknown, series, 1, is_last.then_some(entry.sequence))?;
         if is_last {
             return Ok(());
         }
@@ -132,7 +140,7 @@ fn gather_rows<'a>(
 ) -> Result<(Gathered, Option<Sequence>), ShardError> {
     let limit = work.store.config.fold_cells.max(1);
     let latest = entries.iter().map(|entry| entry.batch.header().max_time).fold(i64::MIN, i64::max);
-    let deletions = work.store.deletions_for_run(work.slot, latest).map(|it| it.set);
+    let deletions = work.store.deletions_for_run(work.slot, latest).map(|deletions| deletions.set);
     let cells = AtomicU64::new(0);
     let has_room = || {
         cells.load(Relaxed) < limit
@@ -143,7 +151,7 @@ fn gather_rows<'a>(
         work.yield_cpu();
         let parts = match entry.batch.header().part.shard {
             shard if shard != work.slot.id => Err(format!("it is addressed to shard {shard}")),
-            _ => sort_by_series::read(&entry.batch, (deletions.as_deref(), stripped), identifier)
+            _ => sort_by_series::read(&entry.batch, deletions.as_deref(), stripped, identifier)
                 .map_err(|error| error.to_string()),
         };
         let count: usize = parts.iter().flatten().map(NamedRows::cells).sum();

@@ -156,7 +156,9 @@ impl Entry {
         large: usize,
     ) -> Option<Arc<EncodedMeasurement>> {
         let mut known = self.large.locked();
-        if let Some(known) = known.iter().find(|it| it.block().as_ptr() == block.as_ptr()) {
+        if let Some(known) =
+            known.iter().find(|measurement| measurement.block().as_ptr() == block.as_ptr())
+        {
             return Some(Arc::clone(known));
         }
         let found = Arc::new(EncodedMeasurement::new(self.batch.bytes().slice_ref(block)).ok()?);

@@ -111,7 +111,7 @@ impl Inner {
                 return Ok(());
             };
             let unknown = identifier.into_unknown();
-            make_live(work, (gathered, unknown), &mut series, 1, None)?;
+            make_live(work, gathered, unknown, &mut series, 1, None)?;
             highest
         };
         self.highest_version.fetch_max(highest.0, Ordering::Relaxed);

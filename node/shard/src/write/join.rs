@@ -46,7 +46,8 @@ fn sparse_values(columns: &[EncodedColumn]) -> Option<usize> {
 pub(super) fn column_bytes<S>(measurement: &LazyMeasurement<S>) -> usize {
     let LazyMeasurement { counts, times, columns, .. } = measurement;
     if let Some(values) = sparse_values(columns) {
-        let encoded: usize = columns.iter().map(|it| size_of_val(it) + it.encoded_len()).sum();
+        let encoded: usize =
+            columns.iter().map(|column| size_of_val(column) + column.encoded_len()).sum();
         let fields = values.min(counts.len() * columns.len());
         return size_of::<Part>()
             + encoded
@@ -58,7 +59,8 @@ pub(super) fn column_bytes<S>(measurement: &LazyMeasurement<S>) -> usize {
         FieldType::String => size_of::<Bytes>() * rows + column.encoded_len(),
         _ => 8 * rows,
     };
-    size_of::<Part>() + columns.iter().map(|it| size_of_val(it) + column(it)).sum::<usize>()
+    size_of::<Part>()
+        + columns.iter().map(|encoded| size_of_val(encoded) + column(encoded)).sum::<usize>()
 }
 
 /// The memory of the rows before each row of a measurement, and of all of them. A sparse row counts by its own values, and any
@@ -187,7 +189,7 @@ pub(crate) fn split_by_field(
             *end += count;
             Some(*end)
         });
-        let ends = Vec::from_iter(ends);
+        let ends: Vec<_> = ends.collect();
         for at in 0..measurement.columns.len() {
             let column = part.column(at)?;
             for Range { mut start, end } in column.present.runs() {
@@ -220,7 +222,7 @@ impl Places {
         // The id and the number of rows in each slot, and the slot of each series of each part.
         let mut series: Vec<(SeriesId, u32)> = Vec::new();
         let mut slot_of =
-            Vec::with_capacity(parts.iter().map(|it| it.measurement.counts.len()).sum());
+            Vec::with_capacity(parts.iter().map(|part| part.measurement.counts.len()).sum());
         for part @ Part { measurement, .. } in parts {
             for (name, count) in measurement.series.iter().zip(&measurement.counts) {
                 let slot = *slots.entry(*name).or_insert_with(|| {
@@ -232,7 +234,7 @@ impl Places {
             }
             done(part);
         }
-        let mut order: Vec<(SeriesId, usize)> = series.iter().map(|it| it.0).zip(0..).collect();
+        let mut order: Vec<(SeriesId, usize)> = series.iter().map(|&(id, _)| id).zip(0..).collect();
         order.sort_unstable();
         let mut next = vec![0; series.len()];
         let mut spans = Spans::new();
@@ -243,7 +245,8 @@ impl Places {
             spans.push((id, next[slot]..end));
         }
         let mut places = Vec::with_capacity(end as usize);
-        for (slot, count) in slot_of.iter().zip(parts.iter().flat_map(|it| &it.measurement.counts))
+        for (slot, count) in
+            slot_of.iter().zip(parts.iter().flat_map(|part| &part.measurement.counts))
         {
             let next = &mut next[*slot as usize];
             for _ in 0..*count {

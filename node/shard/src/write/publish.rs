@@ -35,7 +35,8 @@ pub(crate) fn begin<'a>(work: Work<'a>) -> Result<MutexGuard<'a, SeriesCache>, S
 /// for rows that did not come from the journal.
 pub(crate) fn make_live(
     work: Work<'_>,
-    (gathered, unknown): (Gathered, Vec<UnknownSeries>),
+    gathered: Gathered,
+    unknown: Vec<UnknownSeries>,
     cache: &mut SeriesCache,
     threads: usize,
     applied: Option<Sequence>,

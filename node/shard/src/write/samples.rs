@@ -57,7 +57,11 @@ impl SampleLists {
         let mut rows = samples.rows.iter();
         for (field, names) in samples.fields.iter().zip(names) {
             let at = self.positions.entry(field.id.0).or_insert(usize::MAX);
-            if self.lists.get(*at).is_none_or(|it| it.kind != field.kind || it.name != field.name) {
+            if self
+                .lists
+                .get(*at)
+                .is_none_or(|list| list.kind != field.kind || list.name != field.name)
+            {
                 *at = self.lists.len();
                 let name = Bytes::copy_from_slice(field.name);
                 let samples = Vec::new();

@@ -63,18 +63,23 @@ impl NamedRows<'_> {
 /// kept in `stripped`, and stands in for the batch.
 pub(super) fn measurements<'a>(
     batch: &'a EncodedBatch,
-    (deletions, stripped): (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
+    deletions: Option<&Deletions>,
+    stripped: &'a OnceLock<EncodedBatch>,
     most_rows: usize,
 ) -> Result<(Vec<LazyMeasurement<EncodedSeries<'a>>>, Samples<'a>), StripError> {
     let part = batch.header().part;
     let (measurements, samples) = batch.decode_samples(most_rows)?;
     let Some(deletions) = deletions else { return Ok((measurements, samples)) };
     let place = |series: EncodedSeries<'a>| (part.policy, series.measurement());
-    let may_cover = measurements.iter().any(|it| {
-        let fields = it.columns.iter().map(|column| (column.field(), &column.name()[..]));
-        deletions.may_cover_in(place(it.series), part.version, fields)
-    }) || samples.fields.iter().any(|it| {
-        deletions.may_cover_in(place(it.series), part.version, std::iter::once((it.id, it.name)))
+    let may_cover = measurements.iter().any(|measurement| {
+        let fields = measurement.columns.iter().map(|column| (column.field(), &column.name()[..]));
+        deletions.may_cover_in(place(measurement.series), part.version, fields)
+    }) || samples.fields.iter().any(|field| {
+        deletions.may_cover_in(
+            place(field.series),
+            part.version,
+            std::iter::once((field.id, field.name)),
+        )
     });
     if !may_cover {
         return Ok((measurements, samples));
@@ -87,15 +92,18 @@ pub(super) fn measurements<'a>(
 /// that the identifier has left.
 pub(crate) fn read<'a>(
     batch: &'a EncodedBatch,
-    deletions: (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
+    deletions: Option<&Deletions>,
+    stripped: &'a OnceLock<EncodedBatch>,
     identifier: &Identifier<'a>,
 ) -> Result<Option<NamedRows<'a>>, StripError> {
     let header = batch.header();
     if !identifier.spend(ROW_BYTES * header.rows as usize) {
         return Ok(None);
     }
-    let (measurements, samples) = measurements(batch, deletions, samples::MOST_ROWS)?;
-    let bytes = measurements.iter().map(|it| column_bytes(it) + SERIES_BYTES * it.counts.len());
+    let (measurements, samples) = measurements(batch, deletions, stripped, samples::MOST_ROWS)?;
+    let bytes = measurements
+        .iter()
+        .map(|measurement| column_bytes(measurement) + SERIES_BYTES * measurement.counts.len());
     if !identifier.spend(bytes.sum::<usize>() + SAMPLE_BYTES * samples.rows.len()) {
         return Ok(None);
     }
@@ -159,7 +167,7 @@ impl Gathered {
         pause: &(dyn Fn() + Sync),
     ) -> Result<Sorted, DecodeError> {
         let mut sorted = Sorted::default();
-        let sparse = Vec::from_iter(self.parts.extract_if(.., |part| part.is_sparse()));
+        let sparse: Vec<_> = self.parts.extract_if(.., |part| part.is_sparse()).collect();
         for (name, source) in self.singles.into_iter().chain(split_by_field(&sparse, pause)?) {
             // The rows of one ingest or fold are limited in size, so their number fits into u32.
             let rows = 0..source.times.len() as u32;

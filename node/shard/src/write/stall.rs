@@ -50,7 +50,8 @@ impl Stalls {
     /// Replaces the set of shards that are stalled by a job that hangs. A shard whose last fold failed keeps that
     /// cause.
     pub(crate) fn set_hung(&self, shards: &[ShardId], cause: &str) {
-        let (mut stalls, cause) = (self.0.locked(), Arc::<str>::from(cause));
+        let mut stalls = self.0.locked();
+        let cause = Arc::<str>::from(cause);
         stalls.retain(|_, stall| !stall.is_hung);
         for &shard in shards {
             let cause = Arc::clone(&cause);
@@ -64,7 +65,7 @@ impl Stalls {
         shard: ShardId,
         fold: impl FnOnce() -> Result<T, ShardError>,
     ) -> Result<T, ShardError> {
-        let _panic = OnPanic(self, shard);
+        let _panic = OnPanic { stalls: self, shard };
         let done = fold();
         match &done {
             Ok(_) | Err(ShardError::Gone(_) | ShardError::Poisoned { .. }) => {
@@ -83,14 +84,21 @@ impl Stalls {
     }
 }
 
-struct OnPanic<'a>(&'a Stalls, ShardId);
+/// A guard that marks the shard as stalled if its fold panics.
+struct OnPanic<'a> {
+    stalls: &'a Stalls,
+    shard: ShardId,
+}
 
 impl Drop for OnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let shard = self.1;
+            let shard = self.shard;
             let cause = "a fold panicked; restart the node".into();
-            self.0.0.locked().insert(shard, Stall { shard, cause, is_full: false, is_hung: false });
+            self.stalls
+                .0
+                .locked()
+                .insert(shard, Stall { shard, cause, is_full: false, is_hung: false });
         }
     }
 }

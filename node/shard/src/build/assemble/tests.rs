@@ -70,7 +70,7 @@ fn assemble_encoded(
         add_batch(&mut model, batch);
         gathered.add_batch(
             batch.header().part.version,
-            sort_by_series::read(batch, (None, &stripped), &identifier).unwrap().unwrap(),
+            sort_by_series::read(batch, None, &stripped, &identifier).unwrap().unwrap(),
         );
     }
     let names = identifier.into_unknown();
@@ -198,7 +198,8 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
     }
     let groups = assembler.finish(&mut sources).unwrap().0;
     assert_eq!(groups.iter().map(|group| group.spans.len()).collect::<Vec<_>>(), [128, 72]);
-    let values = groups.iter().flat_map(|group| &group.columns).map(|it| it.present.count());
+    let values =
+        groups.iter().flat_map(|group| &group.columns).map(|column| column.present.count());
     assert_eq!(values.sum::<usize>(), 400);
 }
 

@@ -37,7 +37,7 @@ impl Sorter {
             let file = match self.file.take() {
                 Some(file) => file,
                 None => File::create_new(&self.path)
-                    .and_then(|it| fs::remove_file(&self.path).map(|()| it))?,
+                    .and_then(|file| fs::remove_file(&self.path).map(|()| file))?,
             };
             let mut out = BufWriter::with_capacity(64 << 10, &*self.file.insert(file));
             for (key, value) in entries {
@@ -68,8 +68,8 @@ impl Sorter {
         let mut next = |at: usize| {
             let entry = readers.get_mut(at).map_or_else(|| Ok(last.next()), read);
             entry
-                .map(|it| it.map(|entry| Reverse((entry, at))))
-                .map_err(|it| io_error("read", &self.path)(it))
+                .map(|found| found.map(|entry| Reverse((entry, at))))
+                .map_err(|error| io_error("read", &self.path)(error))
         };
         let mut firsts = BinaryHeap::new();
         for at in 0..count {

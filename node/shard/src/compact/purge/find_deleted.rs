@@ -83,7 +83,7 @@ pub(super) fn note_alive(alive: &mut IdSet, view: &View<'_>, caught: Option<&Cau
     for span in view.spans() {
         if cuts
             .next_if(|cut| cut.series == span.series)
-            .is_none_or(|cut| cut.rest.iter().any(|it| !it.is_empty()))
+            .is_none_or(|cut| cut.rest.iter().any(|rows| !rows.is_empty()))
         {
             alive.insert(span.series);
         }
@@ -186,8 +186,8 @@ impl<'a> Sieve<'a> {
         let groups = self.work.shard.decode(block.key, &block.bytes, versions)?;
         let groups = groups.ok_or_else(|| damaged(block))?;
         let cuts = reached.into_iter().filter_map(|(series, key)| {
-            let own = groups.iter().filter_map(|it| Some(it.rows_of(it.span_of(series)?)));
-            let mut rest = Vec::from_iter(own);
+            let own = groups.iter().filter_map(|group| Some(group.rows_of(group.span_of(series)?)));
+            let mut rest: Vec<_> = own.collect();
             let mut covered = 0;
             for rows in &mut rest {
                 let before = values(&rows.columns);

@@ -45,8 +45,9 @@ pub(super) fn copy(source: &OpenShard, work: Work<'_>, freed: &IdSet) -> Result<
         Some(())
     })?;
     copy_table(source, &mut draft, TableId::Keys, |key, value, out| {
-        let is_kept = !is_page(key) && kept(key)?.is_some();
-        out.extend(is_kept.then(|| (TableId::Keys, key.to_vec(), value.to_vec())));
+        if !is_page(key) && kept(key)?.is_some() {
+            out.push((TableId::Keys, key.to_vec(), value.to_vec()));
+        }
         Some(())
     })?;
     // The entries of one hash are numbered without gaps.
@@ -68,13 +69,16 @@ pub(super) fn copy(source: &OpenShard, work: Work<'_>, freed: &IdSet) -> Result<
         }
         let mut packer = Packer::default();
         for (key, value) in Page::decode(key, value)?.iter() {
-            rest_of_chunk(key, value, freed)?.into_iter().for_each(|it| packer.add(it.0, it.1));
+            for (key, value) in rest_of_chunk(key, value, freed)? {
+                packer.add(key, value);
+            }
         }
         std::iter::from_fn(|| packer.take(true)).for_each(|page| add((page.key, page.value)));
         Some(())
     })?;
     let env = &source.env;
-    let next = env.read(|txn, tables| series::next_id(txn, tables).map_err(|it| env.wrap(it)))?;
+    let next =
+        env.read(|txn, tables| series::next_id(txn, tables).map_err(|error| env.wrap(error)))?;
     work.commit(Step::Commit, |txn, tables| {
         draft.store_rest(txn, tables)?;
         series::take_ids(txn, tables, next.saturating_sub(1))

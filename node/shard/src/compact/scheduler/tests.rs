@@ -182,7 +182,9 @@ fn folds_of_a_trickle(every: i64, each_tick: impl Fn(&ShardStore)) -> Vec<i64> {
         each_tick(&store);
         pool.tick();
         while let Some(job) = pool.next() {
-            folded_at.extend(matches!(job, Job::Fold(_)).then_some(tick));
+            if matches!(job, Job::Fold(_)) {
+                folded_at.push(tick);
+            }
             pool.run(&store.inner, job);
         }
     }
@@ -203,7 +205,7 @@ fn a_trickle_holds_up_neither_the_journal_of_a_busy_node_nor_a_dense_pass() {
         budget.fold(8 << 20);
     };
     for each_tick in [busy, |store: &ShardStore| store.set_over(SHARD)] {
-        let steady = Vec::from_iter((1..130).step_by(6).chain([130]));
+        let steady: Vec<_> = (1..130).step_by(6).chain([130]).collect();
         assert_eq!(folds_of_a_trickle(1, each_tick), steady);
         assert_eq!(folds_of_a_trickle(50, each_tick), [1, 51, 101]);
     }

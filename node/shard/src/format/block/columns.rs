@@ -86,8 +86,9 @@ fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: 
     };
     if is_worth_it {
         out.push(DENSE);
-        let key =
-            |it: f64| if it.is_sign_negative() { !it.to_bits() } else { it.to_bits() | 1 << 63 };
+        let key = |float: f64| {
+            if float.is_sign_negative() { !float.to_bits() } else { float.to_bits() | 1 << 63 }
+        };
         let orders = dense::likely_orders(values, key);
         if dense::encode(out, values, &ModeSpec::Auto, orders, 8 * values.len()) {
             return;

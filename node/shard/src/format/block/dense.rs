@@ -33,7 +33,7 @@ const SAMPLE: usize = 512;
 /// The chunk of the 16-bit numbers 0, 1, 2 and so on. It is the same however many they are, because their differences take no bits.
 pub(super) fn counting() -> Option<&'static [u8]> {
     static CHUNK: LazyLock<Option<Vec<u8>>> =
-        LazyLock::new(|| chunk(&Vec::from_iter(0..1_024_u16), ModeSpec::Classic, 1).ok());
+        LazyLock::new(|| chunk(&(0..1_024_u16).collect::<Vec<_>>(), ModeSpec::Classic, 1).ok());
     CHUNK.as_deref()
 }
 
@@ -174,7 +174,7 @@ mod tests {
             ("nothing", Vec::new(), [true; 3]),
         ];
         for (name, numbers, orders) in cases {
-            assert_eq!(likely_orders(&numbers, |it| it), orders, "{name}");
+            assert_eq!(likely_orders(&numbers, |number| number), orders, "{name}");
             if !numbers.is_empty() {
                 assert!(orders[best(&numbers)], "{name}");
             }

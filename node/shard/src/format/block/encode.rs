@@ -76,25 +76,26 @@ fn put_body(
     sections.clear();
     let RowGroup { spans, times, .. } = group;
     let values: usize = group.columns.iter().map(|column| column.present.count()).sum();
-    let density = (options.density, values / times.len().max(1));
+    let density = options.density;
+    let width = values / times.len().max(1);
     let lists = options.lists.filter(|_| spans.len() == 1 && times.len() >= LISTED_ROWS);
     let mut put_times = |out: &mut Vec<u8>| {
-        timestamps::encode(out, times, spans, density, &mut scratch.integers);
+        timestamps::encode(out, times, spans, density, width, &mut scratch.integers);
         0
     };
     let numbers = times.iter().map(|time| time.to_le_bytes());
     let mut flags = match lists {
-        Some(lists) => lists.put(&mut sections, (numbers, TIMES_IN_LIST), put_times),
+        Some(lists) => lists.put(&mut sections, numbers, TIMES_IN_LIST, put_times),
         None => put_times(&mut sections),
     };
     let times_len = sections.len();
     let mut put_versions = |out: &mut Vec<u8>| {
         let places = &mut scratch.integers;
-        versions::encode_rows(out, &group.versions, options.versions, density, places)
+        versions::encode_rows(out, &group.versions, options.versions, density, width, places)
     };
     let numbers = group.versions.iter().map(|version| version.0.to_le_bytes());
     flags |= match lists {
-        Some(lists) => lists.put(&mut sections, (numbers, VERSIONS_IN_LIST), put_versions),
+        Some(lists) => lists.put(&mut sections, numbers, VERSIONS_IN_LIST, put_versions),
         None => put_versions(&mut sections),
     };
     out.push(flags);

@@ -56,7 +56,9 @@ impl Excerpt {
     /// The wanted rows of a block of `count` rows that begins with these series and times, and the series that have any, with their
     /// new positions.
     pub(super) fn of(
-        (spans, times, count): (&[Span], &[i64], usize),
+        spans: &[Span],
+        times: &[i64],
+        count: usize,
         wanted: &WantedRows,
     ) -> (Self, Vec<Span>) {
         let mut ranges = Vec::<Range<usize>>::new();

@@ -96,7 +96,7 @@ impl Steady {
     pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64]) -> bool {
         let [first, second, ..] = *numbers else { return false };
         let steady = Self::new(first, second.wrapping_sub(first), numbers.len());
-        let steady = steady.filter(|it| it.numbers().eq(numbers.iter().copied()));
+        let steady = steady.filter(|steady| steady.numbers().eq(numbers.iter().copied()));
         let Some((steady, chunk)) = steady.zip(dense::counting()) else { return false };
         out.push(DENSE_16);
         put_varint(out, zigzag(first));
@@ -152,9 +152,11 @@ fn encode_dense(out: &mut Vec<u8>, numbers: &[i64]) {
     let factor = factor.max(1);
     let start = out.len();
     let is_done = match most.abs_diff(base) / factor {
-        0..=0xffff => compress(out, DENSE_16, numbers, base, factor, |it| it as u16),
-        0x1_0000..=0xffff_ffff => compress(out, DENSE_32, numbers, base, factor, |it| it as u32),
-        _ => compress(out, DENSE_64, numbers, base, factor, |it| it),
+        0..=0xffff => compress(out, DENSE_16, numbers, base, factor, |number| number as u16),
+        0x1_0000..=0xffff_ffff => {
+            compress(out, DENSE_32, numbers, base, factor, |number| number as u32)
+        }
+        _ => compress(out, DENSE_64, numbers, base, factor, |number| number),
     };
     if !is_done {
         out.truncate(start);

@@ -48,7 +48,10 @@ impl<'a> From<Option<&'a VersionTable>> for Shared<'a> {
 impl<'a> Shared<'a> {
     /// The content of the entry in a slot.
     pub(super) fn content(self, slot: i64) -> Result<&'a [u8], BlockError> {
-        self.entries.get(slot).and_then(|it| content(slot, it)).ok_or(BlockError::NoSharedEntry)
+        self.entries
+            .get(slot)
+            .and_then(|entry| content(slot, entry))
+            .ok_or(BlockError::NoSharedEntry)
     }
 
     /// A section, or the list that it names.
@@ -104,10 +107,11 @@ impl Lists {
     pub(super) fn put(
         &self,
         out: &mut Vec<u8>,
-        (numbers, in_list): (impl Iterator<Item = [u8; 8]>, u8),
+        numbers: impl Iterator<Item = [u8; 8]>,
+        in_list: u8,
         encode: impl FnOnce(&mut Vec<u8>) -> u8,
     ) -> u8 {
-        let hash = xxh3_128(Vec::from_iter(numbers).as_flattened()) ^ u128::from(in_list);
+        let hash = xxh3_128(numbers.collect::<Vec<_>>().as_flattened()) ^ u128::from(in_list);
         let listed = self.0.locked().seen.get(&hash).copied().flatten();
         let start = out.len();
         let (slot, flags) = match listed {

@@ -81,7 +81,8 @@ impl Statistics {
                 (Sum::None, Value::Boolean(*min), Value::Boolean(*max))
             }
             Values::String(values) => {
-                if present.runs().any(|run| values[run].iter().any(|it| it.len() > MAX_STRING)) {
+                if present.runs().any(|run| values[run].iter().any(|text| text.len() > MAX_STRING))
+                {
                     return None;
                 }
                 let (min, max) = extremes(values, present, Ord::cmp)?;

@@ -57,15 +57,15 @@ proptest! {
             let is_listed = wanted.series.as_ref().is_none_or(|ids| ids.contains(&span.series));
             let rows = span.range().filter(|_| is_listed);
             let rows = rows.filter(|row| wanted.times.contains(&group.times[*row]));
-            let mut rows = Vec::from_iter(rows.map(|row| (group.times[row], column.get(row))));
+            let mut rows: Vec<_> = rows.map(|row| (group.times[row], column.get(row))).collect();
             match only.filter(|_| column.present.is_all()) {
                 Some(End::Oldest) => rows.truncate(1),
                 Some(End::Newest) => rows = Vec::from_iter(rows.pop()),
                 None => {}
             }
             let found = excerpt.span_of(span.series).into_iter().flatten();
-            let found = found.map(|row| (excerpt.times[row], excerpt.columns.first().and_then(|it| it.get(row))));
-            prop_assert_eq!(Vec::from_iter(found), rows);
+            let found = found.map(|row| (excerpt.times[row], excerpt.columns.first().and_then(|column| column.get(row))));
+            prop_assert_eq!(found.collect::<Vec<_>>(), rows);
         }
     }
 

@@ -22,7 +22,8 @@ pub(super) fn encode(
     out: &mut Vec<u8>,
     times: &[i64],
     spans: &[Span],
-    (density, width): (Density, usize),
+    density: Density,
+    width: usize,
     scratch: &mut Vec<i64>,
 ) {
     let start = out.len();
@@ -129,12 +130,12 @@ mod tests {
             rows in prop_oneof![10 => 60_u32..70, 10 => 2_u32..1_100, 1 => 65_535_u32..65_538],
             gap in any::<Option<prop::sample::Index>>(),
         ) {
-            let gap = gap.map_or(i64::MAX, |it| 1 + it.index(rows as usize - 1) as i64);
+            let gap = gap.map_or(i64::MAX, |position| 1 + position.index(rows as usize - 1) as i64);
             let time = |row: i64| first + (row + i64::from(row >= gap)) * step;
             let times: Vec<_> = (0..rows.into()).map(time).collect();
             let mut out = Vec::new();
             let spans = [Span { series: 1, rows: 0..rows }];
-            encode(&mut out, &times, &spans, (Density::Cheap, 1), &mut Vec::new());
+            encode(&mut out, &times, &spans, Density::Cheap, 1, &mut Vec::new());
             prop_assert_eq!(&decode(&out, &spans, times.len()).unwrap().0, &times);
             let is_steady = gap == i64::MAX && (64..=65_536).contains(&rows);
             prop_assert_eq!(Steady::parse(&out[1..], times.len()).is_some(), is_steady);
@@ -153,14 +154,14 @@ mod tests {
         // Some series begin a little later than others.
         let time = |row: i64| (row % 140 + row / 140 % 4 / 3) * 10_000_000_000;
         let times: Vec<_> = (0..30 * 140).map(time).collect();
-        let encoded = |density| {
+        let encoded = |density, width| {
             let mut out = Vec::new();
-            encode(&mut out, &times, &spans, density, &mut Vec::new());
+            encode(&mut out, &times, &spans, density, width, &mut Vec::new());
             assert_eq!(decode(&out, &spans, times.len()).unwrap().0, times);
             out
         };
-        let cheap = encoded((Density::Cheap, 10));
-        assert_eq!(encoded((Density::Balanced, 10)), cheap);
-        assert!(encoded((Density::Balanced, 1)).len() < cheap.len() / 2);
+        let cheap = encoded(Density::Cheap, 10);
+        assert_eq!(encoded(Density::Balanced, 10), cheap);
+        assert!(encoded(Density::Balanced, 1).len() < cheap.len() / 2);
     }
 }

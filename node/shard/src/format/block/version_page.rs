@@ -25,7 +25,8 @@ pub(crate) fn encode(page: usize, versions: &[Version]) -> Vec<u8> {
     let first = versions[0].0;
     let last = versions[versions.len() - 1].0;
     let step = (last - first) / (versions.len() as u64 - 1).max(1);
-    let offsets = (0..).zip(versions).map(|(at, it)| it.0.wrapping_sub(first + at * step));
+    let offsets =
+        (0..).zip(versions).map(|(at, version)| version.0.wrapping_sub(first + at * step));
     let least = offsets.clone().map(u64::cast_signed).min().unwrap_or(0).cast_unsigned();
     let offsets = offsets.map(|offset| offset.wrapping_sub(least));
     let width = u64::BITS - offsets.clone().max().unwrap_or(0).leading_zeros();
@@ -35,15 +36,17 @@ pub(crate) fn encode(page: usize, versions: &[Version]) -> Vec<u8> {
     let mut bits = 0_u128;
     let mut count = 0;
     for offset in offsets {
-        bits = bits | u128::from(offset) << count;
-        count = count + width;
+        bits |= u128::from(offset) << count;
+        count += width;
         while count >= 8 {
             out.push(bits as u8);
-            bits = bits >> 8;
-            count = count - 8;
+            bits >>= 8;
+            count -= 8;
         }
     }
-    out.extend((count > 0).then_some(bits as u8));
+    if count > 0 {
+        out.push(bits as u8);
+    }
     shared::entry(slot(page), &out)
 }
 

@@ -95,7 +95,8 @@ pub(super) fn encode_rows(
     out: &mut Vec<u8>,
     versions: &[Version],
     shared: Option<&dyn Places>,
-    (density, width): (Density, usize),
+    density: Density,
+    width: usize,
     places: &mut Vec<i64>,
 ) -> u8 {
     if let Some(shared) = shared

@@ -266,7 +266,8 @@ impl<'a> View<'a> {
 
     /// The rows of its bundle or block in which each column has a value. No value is decoded.
     pub(crate) fn presence(&self) -> Result<Vec<Presence>, BlockError> {
-        let columns = self.bodies.iter().flat_map(|it| it.columns.clone().map(|at| (at, it.rows)));
+        let columns =
+            self.bodies.iter().flat_map(|body| body.columns.clone().map(|at| (at, body.rows)));
         columns.map(|(at, rows)| bits::decode(&mut Reader::new(self.columns[at]), rows)).collect()
     }
 
@@ -303,7 +304,8 @@ impl<'a> View<'a> {
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {
         let shared = shared.into();
-        self.group(self.times(shared)?, shared, wanted)
+        let (times, has_repeats) = self.times(shared)?;
+        self.group(times, has_repeats, shared, wanted)
     }
 
     /// Decodes the whole block: as one group, or as its bundles if it is sparse.
@@ -366,7 +368,9 @@ impl<'a> View<'a> {
                 bundles.push(RowGroup { spans, times, versions, columns: vec![column] });
                 last_rows = Some(rows);
             }
-            bundles.extend((!full.columns.is_empty()).then_some(full));
+            if !full.columns.is_empty() {
+                bundles.push(full);
+            }
         }
         Ok(bundles)
     }
@@ -388,17 +392,17 @@ impl<'a> View<'a> {
         self.check_range(times)?;
         let Some(rows) = rows.filter(|_| !has_repeats) else {
             return match times.len() == self.rows {
-                true => self.group((times.to_vec(), has_repeats), shared, wanted),
+                true => self.group(times.to_vec(), has_repeats, shared, wanted),
                 false => self.decode(shared, wanted),
             };
         };
         let sections = self.heads.iter().zip(&self.columns).filter(|(head, _)| wanted(head));
         let has_no_gaps = |(_, section): (_, &&[u8])| {
-            bits::decode(&mut Reader::new(section), self.rows).is_ok_and(|it| it.is_all())
+            bits::decode(&mut Reader::new(section), self.rows).is_ok_and(|present| present.is_all())
         };
         let only = rows.only.filter(|_| sections.clone().all(has_no_gaps));
         let (excerpt, spans) =
-            Excerpt::of((reached, times, self.rows), &WantedRows { only, ..rows.clone() });
+            Excerpt::of(reached, times, self.rows, &WantedRows { only, ..rows.clone() });
         if spans.is_empty() {
             return Ok(RowGroup::default());
         }
@@ -410,7 +414,8 @@ impl<'a> View<'a> {
 
     fn group(
         &self,
-        (times, has_repeats): (Vec<i64>, bool),
+        times: Vec<i64>,
+        has_repeats: bool,
         shared: Shared<'_>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {

@@ -212,9 +212,10 @@ impl Postings {
     pub(crate) fn enter(
         &self,
         txn: &mut RwTxn<'_>,
-        tables @ [.., index, _]: &Tables,
+        tables: &Tables,
         range: Range<usize>,
     ) -> heed::Result<()> {
+        let [.., index, _] = tables;
         self.put(txn, index, range)?.record(txn, tables)
     }
 

@@ -204,7 +204,11 @@ impl Lists {
         Some(match test {
             Matcher::TagIn(_, values) if !without => {
                 let values = values.iter().filter(|value| !is_complement || is_exact(value));
-                Self::of(values.map(|it| value_prefix(&tag, it)).collect(), None, is_complement)
+                Self::of(
+                    values.map(|value| value_prefix(&tag, value)).collect(),
+                    None,
+                    is_complement,
+                )
             }
             _ => Self::of(vec![tag], Some((test.clone(), !without)), is_complement),
         })

@@ -197,8 +197,8 @@ fn many_series_of_one_value_and_many_values_of_one_tag() {
             for entry in index.iter(txn).unwrap() {
                 let (key, value) = entry.unwrap();
                 assert!(key.len() + value.len() < 2000);
-                entries = entries + 1;
-                bytes = bytes + value.len();
+                entries += 1;
+                bytes += value.len();
             }
             assert!(entries < 20_100, "{entries}");
             Ok(bytes)

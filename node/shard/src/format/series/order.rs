@@ -42,11 +42,13 @@ pub(crate) fn ordered_entry(key: &[u8], id: SeriesId) -> (Vec<u8>, &[u8]) {
 /// Adds the entry of a series that is in `ids`, and records that in `change`.
 pub(super) fn insert(
     txn: &mut RwTxn<'_>,
-    [_, _, ids, keys, ..]: &Tables,
-    (key, id): (&[u8], SeriesId),
+    tables: &Tables,
+    key: &[u8],
+    id: SeriesId,
     is_format_2: bool,
     change: &mut Sum,
 ) -> heed::Result<()> {
+    let [_, _, ids, keys, ..] = tables;
     let (whole, value) = ordered_entry(key, id);
     // The bytes that the key has in common with the one before.
     let mut common = key.len();
@@ -93,7 +95,8 @@ fn checksum(key: &[u8]) -> [u8; 4] {
 }
 
 /// Whether the table has a page or a short entry. It can have them without a run of format 2, after a crash or a deletion.
-pub(crate) fn has_format_2(txn: &RoTxn<'_>, [_, _, _, keys, ..]: &Tables) -> heed::Result<bool> {
+pub(crate) fn has_format_2(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<bool> {
+    let [_, _, _, keys, ..] = tables;
     for entry in keys.iter(txn)? {
         let entry = entry?;
         if is_page(entry.0) || Entry::parse(entry)?.is_short() {
@@ -107,17 +110,18 @@ pub(crate) fn has_format_2(txn: &RoTxn<'_>, [_, _, _, keys, ..]: &Tables) -> hee
 #[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
 pub(crate) fn is_in_order(
     txn: &RoTxn<'_>,
-    tables @ [_, _, _, keys, ..]: &Tables,
+    tables: &Tables,
     key: &Cow<'_, [u8]>,
     id: SeriesId,
 ) -> heed::Result<bool> {
+    let [_, _, _, keys, ..] = tables;
     if let Cow::Borrowed(key) = key {
         let (ordered, value) = ordered_entry(key, id);
         if let Some(stored) = keys.get(txn, &ordered)? {
             return Ok(stored == value);
         }
-        let before = keys.get_lower_than(txn, &ordered)?.and_then(|it| Entry::parse(it).ok());
-        return Ok(before.is_some_and(|it| it.id == id && it.is_short_for(key)));
+        let before = keys.get_lower_than(txn, &ordered)?.and_then(|entry| Entry::parse(entry).ok());
+        return Ok(before.is_some_and(|entry| entry.id == id && entry.is_short_for(key)));
     }
     // A search would take as long as all keys with the same truncated encoding, so the neighbours are compared instead.
     let page = keys.get_lower_than_or_equal_to(txn, &page_key(key, &id.to_be_bytes()))?;
@@ -184,9 +188,10 @@ impl<'txn> InOrder<'txn> {
     /// Starts at the first key within the bound.
     pub(crate) fn new(
         txn: &'txn RoTxn<'txn>,
-        [_, _, ids, keys, ..]: &Tables,
+        tables: &Tables,
         from: Bound<&'txn [u8]>,
     ) -> heed::Result<Self> {
+        let [_, _, ids, keys, ..] = tables;
         let start = match from {
             Bound::Included(key) | Bound::Excluded(key) => {
                 let (mut form, cut) = ordered(key);
@@ -222,7 +227,9 @@ impl<'txn> InOrder<'txn> {
     /// The next key with its id.
     pub(crate) fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
         let plain = self.next.take().map_or_else(|| self.plain.next(), Ok)?;
-        let is_first = |(_, key): &(&[u8], &[u8])| plain.as_ref().is_none_or(|it| **key < *it.0);
+        let is_first = |(_, key): &(&[u8], &[u8])| {
+            plain.as_ref().is_none_or(|(plain_key, _)| **key < **plain_key)
+        };
         let packed = self.packed.peek()?.filter(is_first);
         self.is_from_page = packed.is_some();
         let Some((id, key)) = packed else { return Ok(plain) };
@@ -265,7 +272,8 @@ struct Entry<'txn> {
 }
 
 impl<'txn> Entry<'txn> {
-    fn parse((key, value): (&'txn [u8], &'txn [u8])) -> heed::Result<Self> {
+    fn parse(entry: (&'txn [u8], &'txn [u8])) -> heed::Result<Self> {
+        let (key, value) = entry;
         let (ordered, id) = key.split_last_chunk().ok_or(MdbError::Corrupted)?;
         Ok(Self { ordered, value, id: SeriesId::from_be_bytes(*id) })
     }
@@ -287,7 +295,9 @@ impl<'txn> Entry<'txn> {
     /// The series key.
     fn key(&self, txn: &'txn RoTxn<'_>, ids: &Table) -> heed::Result<Cow<'txn, [u8]>> {
         let key = if self.is_short() {
-            ids.get(txn, &self.id.to_be_bytes())?.filter(|it| self.is_short_for(it)).map(Cow::from)
+            ids.get(txn, &self.id.to_be_bytes())?
+                .filter(|key| self.is_short_for(key))
+                .map(Cow::from)
         } else {
             restore(self.ordered, self.value)
         };

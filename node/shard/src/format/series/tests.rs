@@ -160,8 +160,8 @@ fn every_flipped_bit_of_a_short_entry_and_of_its_key_is_noticed() {
                 flipped[bit / 8] ^= 1 << (bit % 8);
                 table.clear(txn).unwrap();
                 table.put(txn, &flipped[..stored.len()], &flipped[stored.len()..]).unwrap();
-                let first =
-                    InOrder::new(txn, tables, Bound::Unbounded).and_then(|mut it| it.next());
+                let first = InOrder::new(txn, tables, Bound::Unbounded)
+                    .and_then(|mut in_order| in_order.next());
                 assert!(first.is_err(), "bit {bit} gives {first:?}");
             }
             table.clear(txn).unwrap();

@@ -213,8 +213,11 @@ impl Inner {
         let fresh = slot.fresh().within(filter.from, filter.to, Sequence(u64::MAX));
         let deletions = self.deletions(shard).ok()?;
         let open = self.open.pin(shard).ok()??;
-        let pending = deletions.iter().flat_map(|it| it.pending(self.open.marks.purged(shard, it)));
-        let deleted: Vec<_> = pending.map(|it| it.predicate().from..it.predicate().to).collect();
+        let pending = deletions
+            .iter()
+            .flat_map(|deletions| deletions.pending(self.open.marks.purged(shard, deletions)));
+        let deleted: Vec<_> =
+            pending.map(|deletion| deletion.predicate().from..deletion.predicate().to).collect();
         let found = open.env.read(|txn, tables| {
             let [.., states] = tables;
             let record = states.get(txn, KEY).map_err(|error| open.env.wrap(error))?;

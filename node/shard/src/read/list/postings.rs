@@ -37,7 +37,8 @@ pub(super) fn begin(scope: &Scope, names: &Names) -> Browser {
 /// its series, so it counts only if the key of one of them is wanted.
 pub(super) fn visit(
     chunk: &Chunk<'_>,
-    (at, walk): (Snapshot<'_>, Option<&Walk>),
+    at: Snapshot<'_>,
+    walk: Option<&Walk>,
     scope: &Scope,
     listed: &Listed,
     names: &mut Names,

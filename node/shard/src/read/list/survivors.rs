@@ -33,7 +33,7 @@ pub(super) fn begin(access: &Access, scope: &Scope) -> Option<Scanner<Survivors>
         (fresh.last(), fresh.behind(Sequence(0)))
     };
     let is_emptied =
-        fresh.iter().any(|it| it.batch.header().part.version <= deletions.set.version())
+        fresh.iter().any(|entry| entry.batch.header().part.version <= deletions.set.version())
             || access.pending().is_some_and(|pending| pending.concerns(scope));
     is_emptied.then(|| {
         let newest_first = true;
@@ -42,7 +42,7 @@ pub(super) fn begin(access: &Access, scope: &Scope) -> Option<Scanner<Survivors>
         let needs_versions = false;
         let scope =
             Scope { newest_first, may_stop, wants_one_row, needs_versions, ..scope.clone() };
-        Scanner::new(access, scope, (last, None), Survivors::default())
+        Scanner::new(access, scope, last, None, Survivors::default())
     })
 }
 

@@ -36,7 +36,8 @@ pub(super) struct Solo<'txn> {
 }
 
 /// The part of a first and a last time that lies within some times, which must not be empty.
-pub(super) fn clip((first, last): (i64, i64), times: &Range<i64>) -> Option<(i64, i64)> {
+pub(super) fn clip(range: (i64, i64), times: &Range<i64>) -> Option<(i64, i64)> {
+    let (first, last) = range;
     Some((first.max(times.start), last.min(times.end - 1))).filter(|(first, last)| first <= last)
 }
 
@@ -55,7 +56,9 @@ impl RunPosition<'_> {
     pub(super) fn block(&self, series: SeriesId) -> Option<(i64, Option<i64>)> {
         match self {
             Self::Solo(Solo { key, end, .. }) => Some((key.start, *end)),
-            Self::Damaged(it, _) if it.key.series == series => Some((it.key.start, it.end)),
+            Self::Damaged(block, _) if block.key.series == series => {
+                Some((block.key.start, block.end))
+            }
             _ => None,
         }
     }

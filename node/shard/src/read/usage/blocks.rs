@@ -56,7 +56,8 @@ impl Blocks {
     /// Counts some more blocks, and returns whether the pass is over.
     pub(super) fn advance(&mut self, at: Snapshot<'_>, tally: &mut Tally) -> heed::Result<bool> {
         if self.runs.is_empty() || !self.runs.iter().all(|run| at.runs.contains(run)) {
-            (*self, *tally) = (Self::begin(at)?, Tally::default());
+            *self = Self::begin(at)?;
+            *tally = Tally::default();
         }
         let [table, ..] = at.tables;
         let mut visits = 0;

@@ -93,7 +93,8 @@ mod tests {
     #[test]
     fn beyond_the_budget_only_large_sets_are_estimated() {
         let mut sets = Sets { budget: 4000, ..Sets::default() };
-        let (small, large) = (sets.begin(), sets.begin());
+        let small = sets.begin();
+        let large = sets.begin();
         for member in (0..30_000_u32).chain(0..1000) {
             sets.insert(small, &(member % 300).to_le_bytes());
             sets.insert(large, &member.to_le_bytes());

@@ -153,16 +153,16 @@ impl Tally {
     /// Divides the files, with their free pages, in proportion to the blocks and the index of each measurement.
     pub(super) fn into_footprint(mut self, files: &Files) -> Footprint {
         let sum = |of: fn(&Measurement) -> u64| self.measurements.iter().map(of).sum::<u64>();
-        let index_weight = sum(|it| it.index_weight);
-        let fresh_bytes = sum(|it| it.fresh_bytes);
-        let used = sum(|it| it.blocks.bytes()) + files.index_bytes;
+        let index_weight = sum(|measurement| measurement.index_weight);
+        let fresh_bytes = sum(|measurement| measurement.fresh_bytes);
+        let used = sum(|measurement| measurement.blocks.bytes()) + files.index_bytes;
         let on_disk = |blocks: u64, series: u64, all_series: u64| {
             let index = scale(files.index_bytes, series, all_series);
             scale(files.disk_bytes, (blocks + index).min(used), used)
         };
         // Density varies much more than the values per row, so the known number of rows corrects the guesses.
-        let unread_rows = files.rows.saturating_sub(sum(|it| it.blocks.rows));
-        let guessed_rows = sum(|it| it.blocks.unread_rows());
+        let unread_rows = files.rows.saturating_sub(sum(|measurement| measurement.blocks.rows));
+        let guessed_rows = sum(|measurement| measurement.blocks.unread_rows());
         let mut measurements = Vec::with_capacity(self.names.len());
         for (name, at) in &self.names {
             let counted = &self.measurements[*at];
@@ -172,7 +172,8 @@ impl Tally {
             measurements.push(counted.footprint(name, stored, rows, &mut self.sets));
         }
         measurements.cold_sort_by(|a, b| a.name.cmp(&b.name));
-        let deleted = |it: &Unpurged| on_disk(it.bytes, it.series, self.stored_series);
+        let deleted =
+            |unpurged: &Unpurged| on_disk(unpurged.bytes, unpurged.series, self.stored_series);
         Footprint {
             measurements,
             fresh_bytes,

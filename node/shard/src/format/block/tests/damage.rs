@@ -17,7 +17,8 @@ fn read(block: &[u8], table: &VersionTable) -> Result<RowGroup, BlockError> {
             assert!(values.iter().all(|value| value.is_finite()));
         }
     }
-    let (_, _) = (view.times(None), view.versions(Some(table)));
+    let _ = view.times(None);
+    let _ = view.versions(Some(table));
     let group = view.decode(Some(table), &everything)?;
     assert_eq!(group.times.len(), view.rows());
     Ok(group)

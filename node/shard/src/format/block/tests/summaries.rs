@@ -37,8 +37,8 @@ proptest! {
             prop_assert_eq!(Some(&statistics.first), values.first());
             prop_assert_eq!(Some(&statistics.last), values.last());
             let order = |a: &&(i64, Value), b: &&(i64, Value)| numeric(&a.1, &b.1);
-            prop_assert_eq!(Some(&statistics.min), values.iter().min_by(order).map(|it| &it.1));
-            prop_assert_eq!(Some(&statistics.max), values.iter().max_by(order).map(|it| &it.1));
+            prop_assert_eq!(Some(&statistics.min), values.iter().min_by(order).map(|(_, value)| value));
+            prop_assert_eq!(Some(&statistics.max), values.iter().max_by(order).map(|(_, value)| value));
             let whole = values.iter().map(|(_, value)| match value {
                 Value::Integer(value) => i128::from(*value),
                 Value::Unsigned(value) => i128::from(*value),
@@ -61,7 +61,7 @@ proptest! {
         let group = solo(numbers);
         let block = encoded(&group, None, Density::Cheap);
         let heads = View::parse(&block).unwrap().heads().to_vec();
-        let Some(Sum::Float { high, low }) = heads[0].statistics.as_ref().map(|it| it.sum) else {
+        let Some(Sum::Float { high, low }) = heads[0].statistics.as_ref().map(|statistics| statistics.sum) else {
             panic!("no sum");
         };
         prop_assert_eq!(high + low, hundredths.iter().sum::<i64>() as f64 * 0.25);

@@ -138,8 +138,8 @@ impl Entries for ListAndPage {
 fn bundles_with_a_list_a_page_of_versions_and_compressed_text() {
     let page = &vectors("shard-version-page")[0];
     let block = &vectors("shard-bundles")[0];
-    let versions = page.one("versions").split(' ').map(|it| Version(it.parse().unwrap()));
-    assert_eq!(version_page::encode(0, &Vec::from_iter(versions)), page.bytes);
+    let versions = page.one("versions").split(' ').map(|number| Version(number.parse().unwrap()));
+    assert_eq!(version_page::encode(0, &versions.collect::<Vec<_>>()), page.bytes);
 
     let decode = |[block, list, page]: &[Vec<u8>; 3]| {
         let entries = ListAndPage(list.clone(), page.clone());
@@ -154,7 +154,7 @@ fn bundles_with_a_list_a_page_of_versions_and_compressed_text() {
             })
         },
     );
-    assert_eq!(Vec::from_iter(values), block.all("value"));
+    assert_eq!(values.collect::<Vec<_>>(), block.all("value"));
 
     for (part, bit) in
         (0..3).flat_map(|part| (0..8 * intact[part].len()).map(move |bit| (part, bit)))
@@ -175,6 +175,9 @@ fn a_page_gives_back_versions_of_any_spread() {
         let versions: Vec<_> = (0..255).chain([last]).map(Version).collect();
         let entries = ListAndPage(Vec::new(), version_page::encode(0, &versions));
         let page = version_page::Page::of(Shared { table: None, entries: &entries }, 0).unwrap();
-        assert!(versions.iter().enumerate().all(|(at, it)| page.find(*it) == Some(at)), "{last}");
+        assert!(
+            versions.iter().enumerate().all(|(at, version)| page.find(*version) == Some(at)),
+            "{last}"
+        );
     }
 }

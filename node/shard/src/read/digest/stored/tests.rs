@@ -74,8 +74,8 @@ fn total(store: &ShardStore, filter: DigestFilter) -> Sum {
         }
     };
     assert_eq!(paged, buckets);
-    assert!(buckets.iter().all(|it| it.cells > 0 && filter.buckets.bounds(it.start).0 == it.start));
-    let sums = buckets.iter().map(|it| Sum { values: it.cells, digest: it.digest });
+    assert!(buckets.iter().all(|bucket| bucket.cells > 0 && filter.buckets.bounds(bucket.start).0 == bucket.start));
+    let sums = buckets.iter().map(|bucket| Sum { values: bucket.cells, digest: bucket.digest });
     sums.fold(Sum::default(), Sum::plus)
 }
 
