@@ -117,9 +117,12 @@ async fn export(run: &Run, only: Option<&str>) -> Result<Metadata, Error> {
     }
     let kept = Metadata { databases: metadata.databases.clone(), ..Metadata::default() };
     metadata.schemas.retain(|schema| has(&kept, schema.database));
-    metadata.definitions.retain(|it| it.database().is_none_or(|id| has(&kept, id)));
-    let queries: Vec<_> =
-        metadata.definitions.iter().filter_map(|it| Some(it.as_query()?.id)).collect();
+    metadata.definitions.retain(|definition| definition.database().is_none_or(|id| has(&kept, id)));
+    let queries: Vec<_> = metadata
+        .definitions
+        .iter()
+        .filter_map(|definition| Some(definition.as_query()?.id))
+        .collect();
     metadata.query_states.retain(|state| queries.binary_search(&state.id).is_ok());
     Ok(metadata)
 }
@@ -150,7 +153,7 @@ fn keep_earlier_databases(metadata: &mut Metadata, earlier: &Metadata) {
 }
 
 fn has(metadata: &Metadata, database: DatabaseId) -> bool {
-    metadata.databases.binary_search_by_key(&database, |it| it.id).is_ok()
+    metadata.databases.binary_search_by_key(&database, |candidate| candidate.id).is_ok()
 }
 
 /// Leaves out the groups that were created after the run began.
@@ -166,7 +169,7 @@ fn keep_copied_groups(metadata: &mut Metadata, copies: &BTreeMap<ShardId, Copied
 /// The shards that may have lost values to a deletion after this index, ascending.
 fn deleted_from(after: MetaIndex, later: &Metadata) -> Vec<ShardId> {
     let mut new = BTreeMap::<DatabaseId, Vec<&Deletion>>::new();
-    for deletion in later.deletions.iter().filter(|it| it.index > after) {
+    for deletion in later.deletions.iter().filter(|deletion| deletion.index > after) {
         new.entry(deletion.request.database).or_default().push(deletion);
     }
     shards(later, |database, policy, group| {
@@ -188,7 +191,9 @@ fn manifest(
         let inexact = if copy.is_lost { &ever_deleted[..] } else { inexact };
         let is_exact = inexact.binary_search(&copy.entry.shard).is_err();
         manifest.shards.push(ShardEntry { is_exact, ..copy.entry });
-        manifest.lost.extend(copy.is_lost.then_some(copy.entry.shard));
+        if copy.is_lost {
+            manifest.lost.push(copy.entry.shard);
+        }
         manifest.has_later_images |= copy.shard_format > 1;
         manifest.values += copy.values;
         manifest.bytes += copy.bytes;
@@ -204,12 +209,15 @@ fn manifest(
 fn keep_earlier_progress(metadata: &mut Metadata, earlier: &Metadata) {
     for definition in &mut metadata.definitions {
         let Some(query) = definition.as_query() else { continue };
-        let mut known = earlier.definitions.iter().filter_map(|it| it.as_query());
-        let due = known.find(|it| it.id == query.id).map_or(query.from, |it| it.due).min(query.due);
+        let mut known = earlier.definitions.iter().filter_map(|definition| definition.as_query());
+        let due = known
+            .find(|before| before.id == query.id)
+            .map_or(query.from, |before| before.due)
+            .min(query.due);
         *definition = Arc::new(Definition::Query(ContinuousQuery { due, ..query.clone() }));
     }
     for state in &mut metadata.query_states {
-        let Some(before) = earlier.query_states.iter().find(|it| it.id == state.id) else {
+        let Some(before) = earlier.query_states.iter().find(|before| before.id == state.id) else {
             // This query was created during the backup.
             state.history.back_up(Version(0));
             continue;

@@ -127,7 +127,8 @@ impl Directory {
             (is_named(COMPLETE) || is_named(INCOMPLETE)).then_some(number)
         };
         let numbers = names(&self.root.join(SNAPSHOTS))?.into_iter().filter_map(number);
-        Ok(BTreeSet::from_iter(numbers).into_iter().collect())
+        let sorted: BTreeSet<_> = numbers.collect();
+        Ok(sorted.into_iter().collect())
     }
 
     /// All images, rows files and indexes.
@@ -278,7 +279,7 @@ fn sync(directory: &Path) -> Result<(), Error> {
 /// parents on the same file system.
 fn sync_parents(root: &Path) -> Result<(), Error> {
     let root = root.canonicalize().map_err(Error::at(root))?;
-    let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     for parent in root.ancestors().skip(1).take_while(|parent| device(parent) == device(&root)) {
         match sync(parent) {
             // A user may be allowed to pass through a directory, but not to open it.

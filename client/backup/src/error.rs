@@ -146,7 +146,7 @@ pub enum Error {
 }
 
 fn why_incomplete(snapshot: &Snapshot) -> String {
-    match snapshot.lost.iter().find_map(|it| Some((it.shard, it.unread.as_ref()?))) {
+    match snapshot.lost.iter().find_map(|lost| Some((lost.shard, lost.unread.as_ref()?))) {
         Some((shard, why)) => format!(
             "shard {shard} could not be read ({why}); the other shards are saved; see 'quorate status', and run the \
              backup again"

@@ -68,15 +68,19 @@ impl Manifest {
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
-        let (growth, others): (Vec<_>, Vec<_>) = definitions.iter().partition(|it| it.is_growth());
+        let (growth, others): (Vec<_>, Vec<_>) =
+            definitions.iter().partition(|definition| definition.is_growth());
         if !growth.is_empty() {
             // Version 0.1.5 cannot read these records, but skips what follows the last list. So it restores all the rest.
             return seal_as(NEWEST, &(self, &self.lost, schemas, others, query_states, growth));
         }
-        if self.has_later_images || deletions.iter().any(|it| it.retired_bound().is_some()) {
+        if self.has_later_images
+            || deletions.iter().any(|deletion| deletion.retired_bound().is_some())
+        {
             return seal_as(NEWEST, &(self, &self.lost, schemas, definitions, query_states));
         }
-        if !query_states.is_empty() || deletions.iter().any(|it| it.request.dropped_in().is_some())
+        if !query_states.is_empty()
+            || deletions.iter().any(|deletion| deletion.request.dropped_in().is_some())
         {
             return seal_as(WITH_STATES, &(self, &self.lost, schemas, definitions, query_states));
         }
@@ -217,7 +221,9 @@ impl Index {
         let named = |kind, file: &Content| (file.name(shard, kind), file.bytes);
         match self {
             Self::Image { file, .. } => vec![named(Kind::Image, file)],
-            Self::Rows(pieces) => pieces.iter().map(|it| named(Kind::Rows, &it.file)).collect(),
+            Self::Rows(pieces) => {
+                pieces.iter().map(|piece| named(Kind::Rows, &piece.file)).collect()
+            }
         }
     }
 }

@@ -66,7 +66,9 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
     }
     let files = directory.files()?;
     let newest = pruned.kept.last().copied().unwrap_or(0);
-    for name in files.iter().filter(|name| matches!(name.kind, Kind::Index(it) if it > newest)) {
+    for name in
+        files.iter().filter(|name| matches!(name.kind, Kind::Index(number) if number > newest))
+    {
         // No snapshot needs these files, so damaged ones may go.
         let _ = or_damage(mark(&directory, *name, &mut used))?;
     }
@@ -91,9 +93,14 @@ enum Part {
 
 impl Part {
     fn lacking_in(manifest: &Manifest) -> Vec<Self> {
-        let databases = manifest.metadata.databases.iter().map(|it| Self::Database(it.id));
+        let databases =
+            manifest.metadata.databases.iter().map(|database| Self::Database(database.id));
         let lost = manifest.lost.iter().copied().map(Self::Shard);
-        databases.chain(lost).chain([Self::All]).filter(|it| !it.is_complete_in(manifest)).collect()
+        databases
+            .chain(lost)
+            .chain([Self::All])
+            .filter(|part| !part.is_complete_in(manifest))
+            .collect()
     }
 
     fn is_complete_in(&self, manifest: &Manifest) -> bool {
@@ -101,14 +108,16 @@ impl Part {
         match *self {
             Self::All => lost.is_empty(),
             Self::Database(id) => {
-                let found = metadata.databases.binary_search_by_key(&id, |it| it.id);
+                let found = metadata.databases.binary_search_by_key(&id, |database| database.id);
                 found.is_ok_and(|at| {
-                    let groups = metadata.databases[at].policies.iter().flat_map(|it| &it.groups);
-                    !groups.flat_map(|it| &it.shards).any(|shard| manifest.is_lost(shard.id))
+                    let groups =
+                        metadata.databases[at].policies.iter().flat_map(|policy| &policy.groups);
+                    !groups.flat_map(|group| &group.shards).any(|shard| manifest.is_lost(shard.id))
                 })
             }
             Self::Shard(id) => {
-                !manifest.is_lost(id) && entries.binary_search_by_key(&id, |it| it.shard).is_ok()
+                !manifest.is_lost(id)
+                    && entries.binary_search_by_key(&id, |entry| entry.shard).is_ok()
             }
         }
     }

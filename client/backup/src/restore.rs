@@ -122,7 +122,8 @@ impl Restore {
         let database = options.database.clone();
         let chosen = blocking(move || choose(&root, number, database.as_deref())).await?;
         let map = run.retry(|| client.current_map(CALL_TIMEOUT)).await?;
-        let format = chosen.shards.values().map(|it| it.index.shard_format()).max().unwrap_or(1);
+        let format =
+            chosen.shards.values().map(|stored| stored.index.shard_format()).max().unwrap_or(1);
         match run.retry(|| client.admin().check_shard_format(format, None)).await {
             Err(Error::Cluster(cause)) if cause.code() == Code::Unsupported => {
                 return Err(Error::NeedsUpgrade { format, cause: cause.into() });
@@ -130,7 +131,7 @@ impl Restore {
             checked => checked?,
         }
         // Only the nodes know whether all dropped databases were unfinished restores. After a drop, the command changes nothing.
-        let may_be_new = map.databases.iter().all(|it| Unfinished::of(it).is_some());
+        let may_be_new = map.databases.iter().all(|database| Unfinished::of(database).is_some());
         let is_new_cluster =
             is_new(&map) || may_be_new && run.retry(|| client.admin().stay_new()).await?;
         let restore = Self { run, chosen, options, is_new_cluster };
@@ -163,7 +164,7 @@ impl Restore {
         let Metadata { grants, tokens, definitions, .. } = &self.chosen.metadata;
         let has_access = !grants.is_empty()
             || !tokens.is_empty()
-            || definitions.iter().any(|it| it.as_user().is_some());
+            || definitions.iter().any(|definition| definition.as_user().is_some());
         has_access && !self.is_new_cluster
     }
 
@@ -180,7 +181,8 @@ impl Restore {
         // Every shard of the metadata has an index; `choose` has checked that.
         let stored =
             |shard: &admin::RestoredShard| Some((*shard, self.chosen.shards.get(&shard.source)?));
-        let shards: Vec<_> = restores.iter().flat_map(|it| &it.shards).filter_map(stored).collect();
+        let shards: Vec<_> =
+            restores.iter().flat_map(|restore| &restore.shards).filter_map(stored).collect();
         self.load_all(&shards).await?;
         replicas::wait(run, &restores, shards.len()).await?;
         let compared = replicas::compare_all(run, &shards).await?;
@@ -220,7 +222,9 @@ impl Restore {
             return Err(Error::Exists(name.to_owned()));
         }
         let mut unfinished = map.databases.iter().filter_map(|database| Unfinished::of(database));
-        match unfinished.find(|it| it.name == name && it.origin != self.chosen.origin(source)) {
+        match unfinished
+            .find(|restore| restore.name == name && restore.origin != self.chosen.origin(source))
+        {
             Some(other) => {
                 Err(Error::Reserved { name: name.to_owned(), working_name: other.working_name() })
             }
@@ -254,8 +258,10 @@ impl Restore {
             let policies = wanted.iter_mut().flat_map(|database| &mut database.policies);
             policies.for_each(|policy| Arc::make_mut(policy).duration = 0);
         }
-        let sources: Vec<_> =
-            wanted.iter().map(|it| (it, self.name_of(it), self.chosen.origin(it))).collect();
+        let sources: Vec<_> = wanted
+            .iter()
+            .map(|database| (database, self.name_of(database), self.chosen.origin(database)))
+            .collect();
         let admin = self.run.client.admin();
         if self.is_new_cluster {
             self.run.retry(|| admin.stay_new()).await?;

@@ -67,7 +67,12 @@ impl Snapshot {
             began_ns: manifest.began_ns,
             cluster: manifest.metadata.name.clone(),
             is_whole_cluster: manifest.only.is_none(),
-            databases: manifest.metadata.databases.iter().map(|it| it.name.clone()).collect(),
+            databases: manifest
+                .metadata
+                .databases
+                .iter()
+                .map(|database| database.name.clone())
+                .collect(),
             shards: manifest.shards.len(),
             values: manifest.values,
             bytes: manifest.bytes,

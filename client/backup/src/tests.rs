@@ -81,7 +81,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
 }
 
 fn rows_files(root: &TempDir) -> Vec<PathBuf> {
-    let is_rows = |path: &PathBuf| path.extension().is_some_and(|it| it == "rows");
+    let is_rows = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "rows");
     files(root.path()).into_iter().filter(is_rows).collect()
 }
 
@@ -137,7 +137,10 @@ fn the_files_are_those_of_the_specification() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let vectors = spec::vectors("backup");
     assert_eq!(
-        vectors.iter().map(|it| (it.one("path").to_owned(), hex(&it.bytes))).collect::<Vec<_>>(),
+        vectors
+            .iter()
+            .map(|vector| (vector.one("path").to_owned(), hex(&vector.bytes)))
+            .collect::<Vec<_>>(),
         expected.map(|(path, bytes)| (path, hex(&bytes)))
     );
 }
@@ -154,7 +157,7 @@ fn a_later_format_is_not_taken_for_damage() {
 
 #[test]
 fn a_rows_file_gives_the_buckets_that_count_in_blocks_that_fit_into_frames() {
-    let times = Vec::from_iter(0..48);
+    let times: Vec<_> = (0..48).collect();
     let text = |time: &i64| vec![*time as u8; if *time < 40 { 1 } else { 600 << 10 }].into();
     let all = rows(&times, Values::String(times.iter().map(text).collect()));
     let (file, mut piece) = encode(&all);
@@ -178,7 +181,7 @@ fn verify_finds_a_flipped_bit_in_every_byte_and_every_missing_file() {
         let original = fs::read(&path).unwrap();
         let is_found = || {
             let verified = verify(root.path(), |_| {}).unwrap();
-            verified.damage.iter().map(|it| &it.path).collect::<Vec<_>>() == [&path]
+            verified.damage.iter().map(|damage| &damage.path).collect::<Vec<_>>() == [&path]
                 && !verified.broken.is_empty()
         };
         for at in 0..original.len() {

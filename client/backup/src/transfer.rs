@@ -142,7 +142,8 @@ impl Run {
         self.report(|progress| progress.bytes += bytes as u64);
         let Some(rate) = self.transfer.rate else { return };
         let due = {
-            let (mut state, now) = (self.state.locked(), Instant::now());
+            let mut state = self.state.locked();
+            let now = Instant::now();
             state.due = state.due.max(now.checked_sub(BURST).unwrap_or(now))
                 + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
             state.due

@@ -78,8 +78,8 @@ impl<'a> Owners<'a> {
             let said = members.iter().filter(|(id, _)| *id == node).flat_map(|(_, said)| said);
             let lacking = said.flat_map(|said| &said.lacking);
             lacking
-                .filter(|it| (it.shard, it.owner) == (self.shard.id, node))
-                .map(|it| it.marks)
+                .filter(|lack| (lack.shard, lack.owner) == (self.shard.id, node))
+                .map(|lack| lack.marks)
                 .sum()
         };
         let is_unsound = |(node, marks): &&(NodeId, Vec<u32>)| {
@@ -91,8 +91,8 @@ impl<'a> Owners<'a> {
     /// The reasons of the repair marks that an owner has about its own copy.
     async fn own_marks(&self, node: NodeId) -> Result<Vec<u32>, Error> {
         let marks = self.client.admin().repair_marks(node, CALL_TIMEOUT).await?;
-        let own = marks.iter().filter(|it| (it.shard, it.owner) == (self.shard.id, node));
-        Ok(own.map(|it| it.reason).collect())
+        let own = marks.iter().filter(|mark| (mark.shard, mark.owner) == (self.shard.id, node));
+        Ok(own.map(|mark| mark.reason).collect())
     }
 
     /// The times between which the owners have rows.
@@ -112,7 +112,9 @@ impl<'a> Owners<'a> {
         let answers = self
             .ask(|node| admin.quorum_digest(self.shard.id, node, range, DIGEST_TIMEOUT))
             .await?;
-        let bucket = |it: BucketDigest| (it.start, Sum { values: it.values, digest: it.digest });
+        let bucket = |bucket: BucketDigest| {
+            (bucket.start, Sum { values: bucket.values, digest: bucket.digest })
+        };
         Ok(answers
             .into_iter()
             .map(|(node, all)| (node, all.into_iter().map(bucket).collect()))
@@ -124,8 +126,10 @@ impl<'a> Owners<'a> {
         let answers = self.digests(Windows::new(0)).await?;
         let sums: Vec<_> =
             answers.into_iter().map(|(node, all)| (node, total(all.into_values()))).collect();
-        let holders =
-            |sum: Sum| sums.iter().filter(|it| it.1 == sum).map(|it| it.0).collect::<Vec<_>>();
+        let holders = |wanted: Sum| {
+            let matching = sums.iter().filter(|(_, sum)| *sum == wanted);
+            matching.map(|(node, _)| *node).collect::<Vec<_>>()
+        };
         Ok(sums
             .iter()
             .map(|(_, sum)| (*sum, holders(*sum)))
@@ -186,6 +190,7 @@ impl<'a> Owners<'a> {
 fn joined(errors: &[Error]) -> String {
     let texts: Vec<_> = errors.iter().map(Error::to_string).collect();
     let clauses: Vec<_> = texts.iter().flat_map(|text| text.split("; ")).collect();
-    let last = clauses.iter().enumerate().filter(|(at, it)| !clauses[at + 1..].contains(it));
-    Vec::from_iter(last.map(|(_, clause)| *clause)).join("; ")
+    let last =
+        clauses.iter().enumerate().filter(|(at, clause)| !clauses[at + 1..].contains(clause));
+    last.map(|(_, clause)| *clause).collect::<Vec<_>>().join("; ")
 }

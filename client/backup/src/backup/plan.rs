@@ -37,10 +37,10 @@ pub(super) fn plan(
     let outer = |start: i64| grid.bounds(start).0;
     let stored = digests(pieces, grid);
     let at = |buckets: &Buckets, start: i64| buckets.get(&start).copied().unwrap_or_default();
-    let values = |start: i64| owners.iter().map(|it| at(it, start).values).max().unwrap_or(0);
+    let values = |start: i64| owners.iter().map(|owner| at(owner, start).values).max().unwrap_or(0);
     let starts = owners.iter().chain([&stored]).flat_map(Buckets::keys).copied();
     let agreeing =
-        |start: i64| owners.iter().filter(|it| at(it, start) == at(&stored, start)).count();
+        |start: i64| owners.iter().filter(|owner| at(owner, start) == at(&stored, start)).count();
     let mut changed: BTreeMap<i64, bool> =
         starts.map(|start| (start, agreeing(start) < quorum)).collect();
     let is_changed =
@@ -54,7 +54,9 @@ pub(super) fn plan(
             || kept.map(|(_, sum)| sum.values).sum::<u64>() < piece.values / 2
     };
     let spent: Vec<&Piece> = pieces.iter().filter(is_spent).collect();
-    changed.extend(spent.iter().flat_map(|it| &it.buckets).map(|(start, _)| (outer(*start), true)));
+    changed.extend(
+        spent.iter().flat_map(|piece| &piece.buckets).map(|(start, _)| (outer(*start), true)),
+    );
     pieces.retain_mut(|piece| {
         piece.buckets.retain(|(start, _)| !is_changed(&changed, *start));
         !piece.buckets.is_empty()
@@ -136,7 +138,8 @@ mod tests {
             let grid =
                 grid(&(first..merged.keys().last().map_or(0, |time| time + 1)), &self.pieces);
             let mut copied = 0;
-            for range in plan(&mut self.pieces, grid, &owners.map(|it| buckets(it, grid)), 2) {
+            for range in plan(&mut self.pieces, grid, &owners.map(|owner| buckets(owner, grid)), 2)
+            {
                 let file: Replica =
                     merged.range(range).map(|(time, hash)| (*time, *hash)).collect();
                 self.pieces.push(Piece {
@@ -148,7 +151,7 @@ mod tests {
                 copied += file.len();
                 self.files.push(file);
             }
-            assert_eq!(self.restored(), Vec::from_iter(merged));
+            assert_eq!(self.restored(), merged.into_iter().collect::<Vec<_>>());
             copied
         }
 
@@ -185,7 +188,7 @@ mod tests {
     #[test]
     fn a_file_with_deleted_values_is_given_up() {
         let mut model = Model::default();
-        let mut shard = Replica::from_iter(written(0..1_000));
+        let mut shard: Replica = written(0..1_000).collect();
         model.run([&shard, &shard]);
         shard.remove(&500);
         assert_eq!(model.run([&shard, &shard]), 999);
@@ -211,7 +214,7 @@ mod tests {
             let mut model = Model::default();
             let mut owners = [Replica::new(), Replica::new()];
             for (kind, from, length, salt) in steps {
-                let times = BTreeSet::from_iter(from..from + length);
+                let times: BTreeSet<_> = (from..from + length).collect();
                 // The second owner misses some writes.
                 for owner in &mut owners[..if kind == 1 { 1 } else { 2 }] {
                     match kind {

@@ -72,7 +72,7 @@ pub(super) async fn copy(
     shard: ShardId,
     earlier: Option<Copied>,
 ) -> Result<Option<Copied>, Error> {
-    let entry = earlier.map(|it| it.entry).or_else(|| target.newest.get(&shard).copied());
+    let entry = earlier.map(|copied| copied.entry).or_else(|| target.newest.get(&shard).copied());
     let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
     let before = index.clone();
     let mut retries = run.retries_of_shard();
@@ -97,7 +97,8 @@ pub(super) async fn copy(
             }
         }
         let bytes = copy.index.files(shard).iter().map(|(_, bytes)| bytes).sum();
-        let (entry, values) = (copy.save().await?, copy.index.sum().values);
+        let entry = copy.save().await?;
+        let values = copy.index.sum().values;
         let shard_format = copy.index.shard_format();
         return Ok(Some(Copied { entry, values, bytes, shard_format, is_lost, unread }));
     }
@@ -117,9 +118,9 @@ fn load(directory: &Directory, entry: Option<ShardEntry>) -> Result<(Saved, Inde
     };
     let usable = match index.clone() {
         Index::Image { file, .. } if !is_there(&file, Kind::Image) => empty,
-        Index::Rows(pieces) => {
-            Index::Rows(pieces.into_iter().filter(|it| is_there(&it.file, Kind::Rows)).collect())
-        }
+        Index::Rows(pieces) => Index::Rows(
+            pieces.into_iter().filter(|piece| is_there(&piece.file, Kind::Rows)).collect(),
+        ),
         image => image,
     };
     Ok((Some((entry, index)), usable))
@@ -187,8 +188,8 @@ impl ShardCopy<'_> {
     async fn download(&self, node: NodeId, sum: Sum) -> Result<Option<Index>, Error> {
         let shard = self.shard;
         let download = self.run.client.admin().download_image(shard, node).await?;
-        let has_sum = |it: &ImageDownload| {
-            Sum { values: it.image().values, digest: it.image().digest } == sum
+        let has_sum = |download: &ImageDownload| {
+            Sum { values: download.image().values, digest: download.image().digest } == sum
         };
         let Some(mut download) = download.filter(has_sum) else { return Ok(None) };
         let mut draft = self.target.directory.run(Directory::draft).await?;

@@ -32,19 +32,27 @@ pub(super) struct Rights {
 
 impl Rights {
     pub(super) fn of(metadata: &Metadata, only: Option<String>) -> Self {
-        let users = metadata.definitions.iter().filter_map(|it| it.as_user());
+        let users = metadata.definitions.iter().filter_map(|definition| definition.as_user());
         Self {
-            databases: metadata.databases.iter().map(|it| (it.id, it.name.clone())).collect(),
+            databases: metadata
+                .databases
+                .iter()
+                .map(|database| (database.id, database.name.clone()))
+                .collect(),
             only,
-            clients: metadata.grants.iter().map(|it| (it.client.clone(), Arc::clone(it))).collect(),
-            tokens: metadata.tokens.iter().map(|it| (it.hash, Arc::clone(it))).collect(),
-            users: users.map(|it| (it.rights.name.clone(), it.clone())).collect(),
+            clients: metadata
+                .grants
+                .iter()
+                .map(|grants| (grants.client.clone(), Arc::clone(grants)))
+                .collect(),
+            tokens: metadata.tokens.iter().map(|token| (token.hash, Arc::clone(token))).collect(),
+            users: users.map(|user| (user.rights.name.clone(), user.clone())).collect(),
         }
     }
 
     /// Whether the snapshot has all of these databases, so that no earlier one knows more about them.
     pub(super) fn has_all(&self, databases: &[Arc<Database>]) -> bool {
-        databases.iter().all(|it| self.databases.contains_key(&it.id))
+        databases.iter().all(|database| self.databases.contains_key(&database.id))
     }
 
     /// Whether the snapshot shows that a database was dropped before it.
@@ -60,7 +68,10 @@ impl Rights {
 
     /// The rights of the same user. A user that was dropped and created again is another one.
     fn user(&self, user: &Token) -> Option<&Token> {
-        self.users.get(&user.name).map(|it| &it.rights).filter(|it| it.at_ns == user.at_ns)
+        self.users
+            .get(&user.name)
+            .map(|known| &known.rights)
+            .filter(|rights| rights.at_ns == user.at_ns)
     }
 
     fn token(&self, token: &Token) -> Option<&Token> {
@@ -73,61 +84,69 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[Rights]) {
     let Some(newest) = newer.last() else { return };
     let old = Rights::of(restored, None);
     let last_with = |database: &Arc<Database>| {
-        let before_drop = newer.iter().take_while(|it| !it.shows_drop_of(database));
+        let before_drop = newer.iter().take_while(|snapshot| !snapshot.shows_drop_of(database));
         (database.id, before_drop.last().unwrap_or(&old))
     };
-    let judge =
-        Judge { old: &old, newest, last: restored.databases.iter().map(last_with).collect() };
+    let limiter = RightsLimiter {
+        old: &old,
+        newest,
+        last: restored.databases.iter().map(last_with).collect(),
+    };
 
-    let mut clients = Vec::from_iter(old.clients.keys().chain(newest.clients.keys()));
+    let mut clients: Vec<_> = old.clients.keys().chain(newest.clients.keys()).collect();
     clients.cold_sort();
     clients.dedup();
-    restored.grants = clients.into_iter().map(|client| Arc::new(judge.client(client))).collect();
+    restored.grants = clients.into_iter().map(|client| Arc::new(limiter.client(client))).collect();
 
-    restored.tokens =
-        newest.tokens.values().map(|it| Arc::new(judge.holder(it, Rights::token))).collect();
+    restored.tokens = newest
+        .tokens
+        .values()
+        .map(|token| Arc::new(limiter.holder(token, Rights::token)))
+        .collect();
     restored.tokens.cold_sort_by(|one, other| one.name.cmp(&other.name));
     // Earlier releases revoked the last token without leaving the lock, which keeps the gateways closed.
     if restored.tokens.is_empty() && !old.tokens.is_empty() {
         restored.tokens.push(Arc::new(Token::lock()));
     }
 
-    restored.definitions.retain(|it| it.as_user().is_none());
+    restored.definitions.retain(|definition| definition.as_user().is_none());
     for user in newest.users.values() {
-        let rights = judge.holder(&user.rights, Rights::user);
+        let rights = limiter.holder(&user.rights, Rights::user);
         restored.definitions.push(Arc::new(Definition::User(User { rights, ..user.clone() })));
     }
 }
 
-struct Judge<'a> {
+/// Computes the rights that remain when newer snapshots limit those of the restored snapshot.
+struct RightsLimiter<'a> {
     old: &'a Rights,
     newest: &'a Rights,
     /// Each restored database, with the last snapshot from before it was dropped.
     last: Vec<(DatabaseId, &'a Rights)>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> RightsLimiter<'a> {
     /// A token or a user of the newest snapshot. `find` looks for the same one in another snapshot.
     fn holder(&self, newest: &Token, find: fn(&'a Rights, &Token) -> Option<&'a Token>) -> Token {
         let old = find(self.old, newest);
         let mut left = Token { databases: Vec::new(), ..newest.clone() };
         for (id, last) in &self.last {
-            let named = find(last, newest).map_or(Access::NONE, |it| granted(&it.databases, *id));
-            left.set(*id, named.and(old.map_or(Access::ALL, |it| it.access(*id))));
+            let named =
+                find(last, newest).map_or(Access::NONE, |token| granted(&token.databases, *id));
+            left.set(*id, named.and(old.map_or(Access::ALL, |token| token.access(*id))));
         }
         left
     }
 
     fn client(&self, client: &str) -> ClientGrants {
-        let all = |entry: Option<&ClientGrants>| entry.map_or(Access::ALL, |it| it.all);
+        let all = |entry: Option<&ClientGrants>| entry.map_or(Access::ALL, |grants| grants.all);
         let old = self.old.limits(client);
         let newest = self.newest.limits(client);
         let mut left =
             ClientGrants { all: all(old).and(all(newest)), ..ClientGrants::nothing(client) };
         for (id, last) in &self.last {
             let last = newest.and_then(|newest| last.clients.get(&newest.client));
-            let old_single = old.map(|it| it.single(*id));
-            let last_single = last.map(|it| it.single(*id));
+            let old_single = old.map(|grants| grants.single(*id));
+            let last_single = last.map(|grants| grants.single(*id));
             let old_single = old_single.unwrap_or_default();
             let last_single = last_single.unwrap_or_default();
             let both = old_single.with(all(old)).and(last_single.with(all(newest)));

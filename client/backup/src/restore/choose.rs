@@ -61,7 +61,7 @@ pub(super) fn choose(
     };
     let snapshot = Snapshot::of(found, &manifest);
     let Manifest { mut metadata, shards: entries, .. } = manifest;
-    metadata.databases.retain(|it| database.is_none_or(|name| it.name == name));
+    metadata.databases.retain(|candidate| database.is_none_or(|name| candidate.name == name));
     let mut newer = Vec::new();
     for number in numbers.iter().rev().take_while(|number| **number > found) {
         if let Ok(manifest) = or_damage(directory.manifest(*number))? {
@@ -103,7 +103,8 @@ fn find(
         numbers.iter().rev().filter(|number| wanted.is_none_or(|wanted| wanted == **number))
     {
         let manifest = directory.manifest(*number)?;
-        let has = |name: &str| manifest.metadata.databases.iter().any(|it| it.name == name);
+        let has =
+            |name: &str| manifest.metadata.databases.iter().any(|database| database.name == name);
         if database.map_or(manifest.only.is_none(), has) {
             return Ok(Some((*number, manifest)));
         }

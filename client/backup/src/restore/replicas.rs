@@ -89,7 +89,9 @@ async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared,
     for (answer, node) in answers.into_iter().zip(&place.shard.owners) {
         let found = match answer {
             Err(ClusterError::Unreachable { .. }) => continue,
-            other => total(other?.iter().map(|it| Sum { values: it.values, digest: it.digest })),
+            other => total(
+                other?.iter().map(|bucket| Sum { values: bucket.values, digest: bucket.digest }),
+            ),
         };
         // The first owner has the snapshot's files, without the values that its later deletions cover.
         if !stored.is_exact && replicas == 0 && found.values < expected.values {
