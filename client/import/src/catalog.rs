@@ -119,7 +119,7 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
                     .map(quote)
                     .join(".");
                 let kinds = fields.values().map(Vec::as_slice);
-                let reader = Arc::new(Reader::new((&name, source.clone()), shards, kinds, &keys));
+                let reader = Arc::new(Reader::new(&name, source.clone(), shards, kinds, &keys));
                 let mut known = Measurement { fields, reader };
                 if sayable(&measurement).is_some() {
                     let sorted = put_newest_types_first(sides, &mut known, &spans).await;
@@ -135,7 +135,8 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
 }
 
 async fn database_names(influx: &Influx, options: &ImportOptions) -> Result<Vec<String>, Error> {
-    let (mut answer, mut known) = (influx.query("", "SHOW DATABASES").await?, Vec::new());
+    let mut answer = influx.query("", "SHOW DATABASES").await?;
+    let mut known = Vec::new();
     while let Some(row) = answer.next().await? {
         known.push(row.text(0)?);
     }
@@ -199,7 +200,8 @@ fn disjoint(mut groups: Vec<Span>, within: Span) -> Vec<Span> {
 
 async fn policy_specs(influx: &Influx, database: &str) -> Result<Vec<PolicySpec>, Error> {
     let statement = format!("SHOW RETENTION POLICIES ON {}", quote(database));
-    let (mut answer, mut specs) = (influx.query(database, &statement).await?, Vec::new());
+    let mut answer = influx.query(database, &statement).await?;
+    let mut specs = Vec::new();
     while let Some(row) = answer.next().await? {
         let [_, _, _, Token::Integer(copies), .., Token::Boolean(is_default)] = row.cells[..]
         else {

@@ -222,7 +222,8 @@ impl Filling {
             return Err(Error::malformed());
         }
         if self.columns.is_empty() {
-            self.columns = table.fields.iter().map(|it| vec![None; it.targets.all.len()]).collect();
+            self.columns =
+                table.fields.iter().map(|field| vec![None; field.targets.all.len()]).collect();
         }
         if row.begins_series || self.series.is_none() {
             let series = self.begin_series(table, row, fix_names);

@@ -62,11 +62,13 @@ pub(crate) fn overstay(
         groups: Vec::new(),
         deleted: Vec::new(),
     };
-    let (policy, grows, first) =
-        match map.database_named(database).and_then(|it| it.policy_named(Some(&spec.name))) {
-            Some(known) => (known, growth.get(&known.id) == Some(&true), ""),
-            None => (&new, is_left_to_grow(&left_open(spec)), "import with --schema-only, and "),
-        };
+    let (policy, grows, first) = match map
+        .database_named(database)
+        .and_then(|database| database.policy_named(Some(&spec.name)))
+    {
+        Some(known) => (known, growth.get(&known.id) == Some(&true), ""),
+        None => (&new, is_left_to_grow(&left_open(spec)), "import with --schema-only, and "),
+    };
     let weeks = most_weeks(policy);
     (grows && policy.duration > 0 && weeks * WEEK > spec.group_duration.max(WEEK)).then(|| {
         format!(
@@ -83,7 +85,7 @@ async fn register(client: &Client, name: &str, policy: &Policy) -> Result<(), Er
     let map = client.map();
     let database = map.database_named(name);
     let Some((database, own)) =
-        database.zip(database.and_then(|it| it.policy_named(Some(&policy.spec.name))))
+        database.zip(database.and_then(|database| database.policy_named(Some(&policy.spec.name))))
     else {
         let code = Code::DatabaseNotFound;
         let detail = name.to_owned();

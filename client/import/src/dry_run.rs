@@ -45,11 +45,11 @@ pub(crate) async fn lacking_rights(
             }
             (lacks_admin == Some(true), "to create it or its policies needs the role admin")
         };
-        lacking.extend(lacks.then(|| {
-            format!(
+        if lacks {
+            lacking.push(format!(
                 "this certificate cannot import database {name:?}: {need}; --certs names another"
-            )
-        }));
+            ));
+        }
     }
     Ok(lacking)
 }

@@ -107,7 +107,7 @@ impl Error {
 
     /// Whether a deletion has a later version than a write.
     pub(crate) fn is_deleted(&self) -> bool {
-        matches!(self, Self::Write(it) if it.failed.iter().any(|rows| rows.code == Code::Deleted))
+        matches!(self, Self::Write(error) if error.failed.iter().any(|rows| rows.code == Code::Deleted))
     }
 
     /// An answer that does not have the form that InfluxDB gives it.

@@ -26,8 +26,11 @@ pub(crate) async fn create(sides: &Sides, portions: &[Portion]) {
     let mut policies = BTreeMap::<PolicyId, Counted<'_>>::new();
     for Portion { table, span, values, .. } in portions {
         let Place { database, policy, measurement } = &table.target;
-        let known = map.database_named(database).and_then(|it| it.policy_named(Some(policy)));
-        let Some(policy) = known.filter(|it| growth.get(&it.id) == Some(&true)) else { continue };
+        let known =
+            map.database_named(database).and_then(|database| database.policy_named(Some(policy)));
+        let Some(policy) = known.filter(|policy| growth.get(&policy.id) == Some(&true)) else {
+            continue;
+        };
         let counted = policies.entry(policy.id).or_default();
         counted.history.add(span.first, span.last, *values);
         if counted.measurements.insert(measurement) {

@@ -154,11 +154,14 @@ impl Import {
         let switches = switch::find(&self.sides, &self.plan, &self.queries).await?;
         let Division { mut tables, tails } =
             switch::divide(&self.sides, &self.plan, &self.queries, &switches).await?;
-        tables.extend(tails.into_iter().filter(|it| it.results.is_none()).map(|it| it.table));
+        tables
+            .extend(tails.into_iter().filter(|tail| tail.results.is_none()).map(|tail| tail.table));
         let (portions, mut partials) = self.count(&tables).await?;
         let mut lacking = Vec::new();
         for (portion, counts) in self.compare(portions, None).await? {
-            lacking.extend((counts.missing > 0).then(|| portion.clone()));
+            if counts.missing > 0 {
+                lacking.push(portion.clone());
+            }
             partials.push((portion.table.index, counts));
         }
         partials.extend(self.rehearse(lacking).await?);
@@ -335,10 +338,7 @@ impl Import {
             }
         }
         measurements.retain(|measurement| measurement.counts != Counts::default());
-        Report {
-            measurements,
-            obstacles: Vec::from_iter(self.hidden_databases().map(str::to_owned)),
-        }
+        Report { measurements, obstacles: self.hidden_databases().map(str::to_owned).collect() }
     }
 }
 
@@ -371,11 +371,11 @@ async fn count_span(
     let periods = sides.retry(|| reader.periods(&sides, span)).await;
     for period in periods.map_err(|error| table.explain(error))? {
         let scope = sides.retry(|| reader.scope(&sides, period)).await;
-        let source = (&table, &scope.map_err(|error| table.explain(error))?);
+        let scope = scope.map_err(|error| table.explain(error))?;
         let old = period.span.clip(i64::MIN, horizon.saturating_sub(1));
-        expired += portions::values(&portions::count(&sides, source, old).await?);
-        portions
-            .extend(portions::count(&sides, source, period.span.clip(horizon, i64::MAX)).await?);
+        expired += portions::values(&portions::count(&sides, &table, &scope, old).await?);
+        let retained = period.span.clip(horizon, i64::MAX);
+        portions.extend(portions::count(&sides, &table, &scope, retained).await?);
     }
     sides.options.emit(Event::Advanced(1));
     Ok((portions, (expired > 0).then(|| (table.index, Counts { expired, ..Counts::default() }))))

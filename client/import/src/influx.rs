@@ -215,7 +215,9 @@ fn check(response: &Response<Incoming>, format: &str) -> Result<(), Error> {
     let status = response.status();
     let said = header("x-influxdb-error").map(|said| said.into_owned());
     Err(match (status, said) {
-        (StatusCode::OK, _) if header(CONTENT_TYPE.as_str()).is_some_and(|it| it == format) => {
+        (StatusCode::OK, _)
+            if header(CONTENT_TYPE.as_str()).is_some_and(|content_type| content_type == format) =>
+        {
             return Ok(());
         }
         (StatusCode::OK, _) if format == JSON => Error::malformed(),

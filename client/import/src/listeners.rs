@@ -68,7 +68,7 @@ fn describe(answer: &Value, plan: &Plan) -> Vec<String> {
             let rows = items(&series["values"]).filter(|row| row[0] == true);
             for (number, row) in rows.enumerate() {
                 let cell = |column: &str| {
-                    let at = items(&series["columns"]).position(|it| it == column)?;
+                    let at = items(&series["columns"]).position(|name| name == column)?;
                     row[at].as_str().filter(|text| !text.is_empty()).map(str::to_owned)
                 };
                 warnings.push(kind.describe(cell, number > 0, plan));
@@ -95,8 +95,8 @@ impl Kind {
                  senders another protocol before the switch"
             );
         };
-        let schema = plan.schemas.iter().find(|it| it.source == database);
-        let database = schema.map_or(&database, |it| &it.name);
+        let schema = plan.schemas.iter().find(|schema| schema.source == database);
+        let database = schema.map_or(&database, |schema| &schema.name);
         let address = same_address(&address);
         let mut settings = format!("{section} = \"{address}\", {section}_database = {database:?}");
         for (column, setting) in

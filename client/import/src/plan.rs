@@ -145,7 +145,8 @@ impl Planner<'_> {
         let known = map.database_named(&name);
         let measurements = self.measurements(source);
         self.tags(source);
-        let mut names = Names::new(source.policies.iter().map(|it| it.spec.name.as_bytes()));
+        let mut names =
+            Names::new(source.policies.iter().map(|policy| policy.spec.name.as_bytes()));
         let what = format!("in database {:?}, policy", source.name);
         let mut policies = Vec::new();
         for policy in &source.policies {
@@ -181,7 +182,7 @@ impl Planner<'_> {
             }
             policies.push(Policy { source: policy.spec.name.clone(), spec, fields: new });
         }
-        self.default_policy(known, policies.first().map(|it| &it.spec));
+        self.default_policy(known, policies.first().map(|policy| &policy.spec));
         let schema = Schema { source: source.name.clone(), name, policies };
         self.plan.problems.extend(limits::database(&schema, measurements.values(), known));
         self.plan.schemas.push(schema);
@@ -190,7 +191,7 @@ impl Planner<'_> {
     /// The names of each measurement in InfluxDB and in Quorate, which are the same in all policies.
     fn measurements(&mut self, source: &catalog::Database) -> BTreeMap<Bytes, (String, String)> {
         let all: BTreeSet<_> =
-            source.policies.iter().flat_map(|it| it.measurements.keys()).collect();
+            source.policies.iter().flat_map(|policy| policy.measurements.keys()).collect();
         let mut names = Names::new(all.iter().map(|name| &name[..]));
         let what = format!("in database {:?}, measurement", source.name);
         let mut planned = BTreeMap::new();
@@ -215,7 +216,8 @@ impl Planner<'_> {
             let name = sayable(key).filter(|name| !SYSTEM_FIELDS.contains(name));
             let Some(name) = self.readable(name, key, what) else { continue };
             let target = self.name(&mut names, name, fix_field, what);
-            let known = known.and_then(|known| known.field(target.as_bytes())).map(|it| it.kind);
+            let known =
+                known.and_then(|known| known.field(target.as_bytes())).map(|field| field.kind);
             let way = self.options.mixed_types;
             let field = Field::new(name, kinds, target, known, way, &mut names);
             if let Some(conflict) = conflict(kinds, "InfluxDB", known) {
@@ -237,7 +239,7 @@ impl Planner<'_> {
         for catalog::Tag { measurement, key, odd_value } in &source.tags {
             let of = format!("in database {:?}, measurement {:?}", source.name, lossy(measurement));
             let value =
-                odd_value.iter().map(|it| (format!("{of}, tag {:?}, value", lossy(key)), it));
+                odd_value.iter().map(|value| (format!("{of}, tag {:?}, value", lossy(key)), value));
             for (what, name) in value.chain([(format!("{of}, tag"), key)]) {
                 if *name != fix_tag(name) {
                     self.renamed(&what, &lossy(name), &lossy(&fix_tag(name)));
@@ -249,7 +251,7 @@ impl Planner<'_> {
     /// The retention of a policy in the cluster. An existing policy keeps its own.
     fn retention(&mut self, name: &str, spec: &PolicySpec, known: Option<&map::Database>) -> u64 {
         let known = known.and_then(|known| known.policy_named(Some(&spec.name)));
-        let retention = known.map_or(spec.duration, |it| it.duration);
+        let retention = known.map_or(spec.duration, |policy| policy.duration);
         let wanted = spec.duration;
         if retention != wanted {
             let say = |retention| match retention {
@@ -276,7 +278,8 @@ impl Planner<'_> {
     /// Warns if senders and dashboards that name no policy would not meet the copied points.
     fn default_policy(&mut self, known: Option<&map::Database>, wanted: Option<&PolicySpec>) {
         if let Some((known, wanted)) = known.zip(wanted)
-            && let Some(default) = known.policy_named(None).filter(|it| it.name != wanted.name)
+            && let Some(default) =
+                known.policy_named(None).filter(|policy| policy.name != wanted.name)
         {
             let database = &known.name;
             let default = &default.name;
@@ -329,7 +332,7 @@ impl Planner<'_> {
 
 impl Table {
     fn new_fields(&self) -> impl Iterator<Item = NewField> {
-        self.fields.iter().flat_map(|it| it.targets.certain()).map(|(kind, name)| NewField {
+        self.fields.iter().flat_map(|field| field.targets.certain()).map(|(kind, name)| NewField {
             measurement: self.target.measurement.clone().into(),
             field: name.clone().into(),
             kind: *kind,

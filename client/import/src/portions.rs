@@ -83,7 +83,8 @@ fn series_of(table: &Table, row: &Row) -> u64 {
 /// The portions of a table within a span, in order of time.
 pub(crate) async fn count(
     sides: &Sides,
-    (table, scope): (&Arc<Table>, &Scope),
+    table: &Arc<Table>,
+    scope: &Scope,
     span: Option<Span>,
 ) -> Result<Vec<Portion>, Error> {
     let mut portions = Vec::new();
@@ -260,7 +261,7 @@ mod tests {
             source: place.clone(),
             target: place,
             fields: Vec::new(),
-            reader: Arc::new(Reader::new(("d", "m".into()), Shards::One, [].into_iter(), &[])),
+            reader: Arc::new(Reader::new("d", "m".into(), Shards::One, [].into_iter(), &[])),
             spans: Arc::new([]),
             group_duration: 24 * HOUR.cast_unsigned(),
             retention: 0,
@@ -285,7 +286,9 @@ mod tests {
     fn a_portion_ends_when_it_is_full_or_its_group_ends() {
         let hours = [(0, FULL - 1), (2, 1), (3, 1), (23, 1), (24, 1)];
         let found = portions(0, &hours.map(|(hour, count)| (hour * HOUR, count, 0.0)));
-        let found = found.iter().map(|it| (it.span.first / HOUR, it.span.last / HOUR, it.values));
+        let found = found
+            .iter()
+            .map(|portion| (portion.span.first / HOUR, portion.span.last / HOUR, portion.values));
         assert_eq!(found.collect::<Vec<_>>(), [(0, 2, FULL), (3, 23, 2), (24, 24, 1)]);
     }
 

@@ -70,17 +70,17 @@ impl Precedence {
         Portion { table, span, .. }: &Portion,
         is_current: bool,
     ) -> Result<Self, Error> {
-        let supersedes = table.superseded.iter().any(|it| span.first < it.before);
+        let supersedes = table.superseded.iter().any(|superseded| span.first < superseded.before);
         let age = if is_current || supersedes { 0 } else { MAX_CLOCK_SKEW_NS };
         let mut lowest = sides.version().0.saturating_sub(age);
         let mut guarded = HashMap::<u64, Span>::new();
         let targets = table.fields.iter().flat_map(|field| &field.targets.all);
-        let fields = BTreeSet::from_iter(targets.map(|(_, name)| name.as_bytes()));
+        let fields: BTreeSet<_> = targets.map(|(_, name)| name.as_bytes()).collect();
         let mut answer = sides.client.query_versions(scan(table, *span)).await?;
         while let Some((key, rows)) = answer.try_next().await? {
             let series = portions::series(&key);
-            let columns = rows.columns.iter().filter(|it| fields.contains(&it.name[..]));
-            let columns = Vec::from_iter(columns);
+            let columns: Vec<_> =
+                rows.columns.iter().filter(|column| fields.contains(&column.name[..])).collect();
             for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
                 if !columns.iter().any(|column| column.present.get(row)) {
                     continue;
@@ -97,7 +97,7 @@ impl Precedence {
     }
 
     fn is_guarded(&self, key: &[u8], time: i64) -> bool {
-        self.guarded.get(&portions::series(key)).is_some_and(|it| it.clip(time, time).is_some())
+        self.guarded.get(&portions::series(key)).is_some_and(|span| span.clip(time, time).is_some())
     }
 
     /// Returns the batch without the values in whose place the cluster has one that stays, and counts those.
@@ -150,7 +150,11 @@ impl Precedence {
                 if gives_way(&self.table, time, version) {
                     continue;
                 }
-                let is_result = self.table.superseded.iter().any(|it| it.query.has_marked(version));
+                let is_result = self
+                    .table
+                    .superseded
+                    .iter()
+                    .any(|superseded| superseded.query.has_marked(version));
                 for column in &rows.columns {
                     if let Some(stored) = column.get(row)
                         && let Some((value, is_equal)) =
@@ -193,7 +197,10 @@ pub(crate) const fn is_imported(version: Version) -> bool {
 /// Whether a copy may replace a value of the cluster.
 fn gives_way(table: &Table, time: i64, version: Version) -> bool {
     is_imported(version)
-        || table.superseded.iter().any(|it| time < it.before && it.query.has_marked(version))
+        || table
+            .superseded
+            .iter()
+            .any(|superseded| time < superseded.before && superseded.query.has_marked(version))
 }
 
 /// The lowest version of an import that is at least `lowest`.
@@ -228,8 +235,9 @@ fn first_request(points: &[Point]) -> usize {
 /// A condition that the series of all these points meet, and few others: on the tag that has the most values among them.
 fn narrowest_tag(points: &[Point]) -> Option<TagMatch> {
     let series = points.chunk_by(|one, other| one.key() == other.key());
-    let names = Vec::from_iter(series.map(|it| SeriesName::parse(it[0].key())));
-    let keys: BTreeSet<_> = names.iter().flat_map(|it| &it.tags).map(|(key, _)| &key[..]).collect();
+    let names: Vec<_> = series.map(|points| SeriesName::parse(points[0].key())).collect();
+    let keys: BTreeSet<_> =
+        names.iter().flat_map(|name| &name.tags).map(|(key, _)| &key[..]).collect();
     let tags = keys.into_iter().map(|key| {
         (key, names.iter().map(|name| name.tag(key).unwrap_or_default()).collect::<BTreeSet<_>>())
     });
@@ -247,7 +255,8 @@ fn push_rest(
 ) -> Result<(), Error> {
     let mut rest = Vec::new();
     for (field, value) in point.fields() {
-        match cells.get(&(point.key().clone(), point.time(), field.clone())).and_then(|it| it.1) {
+        let cell = cells.get(&(point.key().clone(), point.time(), field.clone()));
+        match cell.and_then(|(_, is_equal)| *is_equal) {
             Some(true) => counts.equal += 1,
             Some(false) => counts.kept += 1,
             None => rest.push((field, value.clone())),
@@ -255,8 +264,10 @@ fn push_rest(
     }
     if !rest.is_empty() {
         let SeriesName { measurement, tags } = SeriesName::parse(point.key());
-        let series = tags.iter().fold(Point::builder(measurement), |it, (k, v)| it.tag(k, v));
-        let all = rest.into_iter().fold(series, |it, (field, value)| it.field(field, value));
+        let series = tags
+            .iter()
+            .fold(Point::builder(measurement), |point, (key, value)| point.tag(key, value));
+        let all = rest.into_iter().fold(series, |point, (field, value)| point.field(field, value));
         // A part of a valid point is valid.
         batch.push(&all.at(point.time()).map_err(|_| Error::malformed())?);
     }

@@ -53,7 +53,7 @@ impl Query {
         known: &'k Definitions,
     ) -> Option<&'k definition::ContinuousQuery> {
         let text = self.statement.to_string();
-        known.queries().find(|it| it.text == text)
+        known.queries().find(|query| query.text == text)
     }
 
     pub(crate) fn reads(&self, Table { target, .. }: &Table) -> bool {
@@ -93,7 +93,10 @@ fn gives_name(column: &ast::Field, name: &str) -> bool {
     fn name_of(expr: &Expr) -> String {
         match expr {
             Expr::Name { name, .. } | Expr::Call { name, .. } => name.clone(),
-            _ => Vec::from_iter(expr.children().map(name_of).filter(|it| !it.is_empty())).join("_"),
+            _ => {
+                let names = expr.children().map(name_of).filter(|name| !name.is_empty());
+                names.collect::<Vec<_>>().join("_")
+            }
         }
     }
     let own = column.alias.clone().unwrap_or_else(|| name_of(&column.expr));
@@ -102,7 +105,8 @@ fn gives_name(column: &ast::Field, name: &str) -> bool {
     if column.expr.find(&is_pattern).is_some() {
         return suffix.is_some();
     }
-    name == own || column.alias.is_none() && suffix.is_some_and(|it| it.parse::<u32>().is_ok())
+    name == own
+        || column.alias.is_none() && suffix.is_some_and(|suffix| suffix.parse::<u32>().is_ok())
 }
 
 /// The positions of the queries, each after those that feed it.
@@ -112,7 +116,7 @@ pub(crate) fn in_order(queries: &[Query]) -> Vec<usize> {
     // Each circle has a query that reads its own results, so some query is always ready.
     while let Some(at) = (0..queries.len()).find(|at| {
         let Relations { upstream, reads_itself, .. } = &queries[*at].relations;
-        !is_placed[*at] && (*reads_itself || upstream.iter().all(|it| is_placed[*it]))
+        !is_placed[*at] && (*reads_itself || upstream.iter().all(|feeder| is_placed[*feeder]))
     }) {
         is_placed[at] = true;
         order.push(at);
@@ -149,7 +153,8 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
     let mut answer = sides.influx.query(&first.source, "SHOW CONTINUOUS QUERIES").await?;
     let mut queries = Vec::new();
     while let Some(row) = answer.next().await? {
-        let Some(own) = plan.schemas.iter().find(|it| it.source.as_bytes() == row.name) else {
+        let Some(own) = plan.schemas.iter().find(|schema| schema.source.as_bytes() == row.name)
+        else {
             continue;
         };
         let mut query = match ContinuousQuery::parse(&row.text(1)?) {
@@ -161,12 +166,12 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
         };
         let Ok(()) = query.change_places(|database, policy| {
             let name = database.as_ref().unwrap_or(&own.source);
-            if let Some(schema) = plan.schemas.iter().find(|it| it.source == *name) {
+            if let Some(schema) = plan.schemas.iter().find(|schema| schema.source == *name) {
                 let found = schema
                     .policies
                     .iter()
-                    .find(|it| policy.as_ref().is_none_or(|name| it.source == *name));
-                *policy = found.map(|it| it.spec.name.clone()).or(policy.take());
+                    .find(|candidate| policy.as_ref().is_none_or(|name| candidate.source == *name));
+                *policy = found.map(|found| found.spec.name.clone()).or(policy.take());
                 *database = Some(schema.name.clone());
             }
             Ok::<_, Infallible>(())
@@ -225,7 +230,7 @@ pub(crate) async fn create(
         }
         created.push(outcome.is_ok());
     }
-    if let count @ 1.. = created.iter().filter(|it| **it).count() {
+    if let count @ 1.. = created.iter().filter(|is_created| **is_created).count() {
         let note = format!(
             "Quorate now runs InfluxDB's continuous queries ({count}), and computes the windows after \
              InfluxDB's last results; see 'quorate cq ls'"
@@ -237,18 +242,19 @@ pub(crate) async fn create(
 
 /// Prints the statement for each subscription. None is created, because its destination would get every point twice.
 pub(crate) async fn list_subscriptions(sides: &Sides, plan: &Plan) -> Result<(), Error> {
-    let (mut answer, mut statements) =
-        (sides.influx.query("", "SHOW SUBSCRIPTIONS").await?, String::new());
+    let mut answer = sides.influx.query("", "SHOW SUBSCRIPTIONS").await?;
+    let mut statements = String::new();
     while let Some(row) = answer.next().await? {
-        let Some(schema) = plan.schemas.iter().find(|it| it.source.as_bytes() == row.name) else {
+        let Some(schema) = plan.schemas.iter().find(|schema| schema.source.as_bytes() == row.name)
+        else {
             continue;
         };
         let policy = row.text(0)?;
         let policy = schema
             .policies
             .iter()
-            .find(|it| it.source == policy)
-            .map_or(policy, |it| it.spec.name.clone());
+            .find(|candidate| candidate.source == policy)
+            .map_or(policy, |found| found.spec.name.clone());
         let statement = Command::Admin(Admin::CreateSubscription {
             place: SubscriptionName { name: row.text(1)?, database: schema.name.clone(), policy },
             to_all: row.text(2)? == "ALL",

@@ -127,12 +127,13 @@ impl Reader {
 
     /// A reader for the series with these keys. `fields` has the types of each field.
     pub(crate) fn new<'a>(
-        (database, source): (&str, String),
+        database: &str,
+        source: String,
         shards: Shards,
         fields: impl Iterator<Item = &'a [FieldType]>,
         keys: &[Bytes],
     ) -> Self {
-        let weights = Vec::from_iter(fields.map(weight));
+        let weights: Vec<_> = fields.map(weight).collect();
         let width = weights.iter().sum::<usize>().max(1);
         let sizes = Sizes {
             usual: (STATEMENT / width).saturating_sub(CHUNKS).max(SMALLEST_GROUP),
@@ -156,7 +157,8 @@ impl Reader {
             match (halves(span, duration).filter(|_| shards > few), periods.last_mut()) {
                 (Some([early, late]), _) => open.extend([late, early]),
                 (None, Some(last)) if last.shards + shards <= few.max(last.shards).max(shards) => {
-                    (last.span.last, last.shards) = (span.last, last.shards + shards);
+                    last.span.last = span.last;
+                    last.shards += shards;
                 }
                 (None, _) => periods.push(Period { span, shards }),
             }
@@ -169,7 +171,8 @@ impl Reader {
         let source = &self.source;
         let statement =
             format!("EXPLAIN SELECT f::float FROM {source} WHERE {span} AND \" \"::tag = ' '");
-        let (mut answer, mut shards) = (sides.influx.query(&self.database, &statement).await?, 0);
+        let mut answer = sides.influx.query(&self.database, &statement).await?;
+        let mut shards = 0;
         while let Some(row) = answer.next().await? {
             if let Some(number) = row.text(0)?.strip_prefix("NUMBER OF SHARDS: ") {
                 shards = number.parse::<u32>().map_err(|_| Error::malformed())? as usize;
@@ -291,7 +294,7 @@ impl Scope {
         let keys: Vec<_> =
             (0..series).map(|n| format!("m,a={},b={}", n / 50, n % 50).into()).collect();
         let fields = kinds.iter().map(std::slice::from_ref);
-        let reader = Arc::new(Reader::new(("d", "m".to_owned()), Shards::One, fields, &keys));
+        let reader = Arc::new(Reader::new("d", "m".to_owned(), Shards::One, fields, &keys));
         Self { groups: Arc::clone(&reader.groups), reader, shards: 1 }
     }
 }
@@ -307,8 +310,9 @@ mod tests {
                 let scope = Scope::of(series, &vec![kind; fields]);
                 let columns: Vec<_> =
                     (0..fields).map(|_| Column::new("f".into(), &[kind])).collect();
-                let (mut read, mut cells, mut statements) =
-                    (scope.read(&columns, Span::ALL, "*"), 0, 0);
+                let mut read = scope.read(&columns, Span::ALL, "*");
+                let mut cells = 0;
+                let mut statements = 0;
                 while let (group, Some((_, columns, cursors))) =
                     (read.next.0, read.next_statement())
                 {

@@ -70,7 +70,9 @@ impl Recomputation<'_> {
                     failure = self.compute(at, deleted).await?.1;
                 }
             }
-            findings.failed.extend(failure.is_some().then_some(at));
+            if failure.is_some() {
+                findings.failed.push(at);
+            }
             findings.obstacles.extend(failure);
             if tally.incomplete > 0 {
                 findings.obstacles.push(format!(
@@ -183,7 +185,8 @@ async fn first_result(sides: &Sides, query: &Query, end: i64) -> Result<Option<i
         to: end,
         ..quorate_client::Query::all(database)
     };
-    let (mut answer, mut first) = (sides.client.query_versions(scan).await?, end);
+    let mut answer = sides.client.query_versions(scan).await?;
+    let mut first = end;
     while let Some((_, rows)) = answer.try_next().await? {
         for (&time, &version) in rows.times.iter().zip(&rows.versions) {
             if query.parsed.has_marked(version) {

@@ -25,7 +25,9 @@ pub(crate) fn check(sides: &Sides, diagnostics: &Result<Value, Error>) -> Result
                  checked; if the gateway has taken InfluxDB's port, name InfluxDB's new port"
             )));
         }
-        Ok(answer) => first_cell(answer, "build").is_some_and(|it| it.starts_with("quorate ")),
+        Ok(answer) => {
+            first_cell(answer, "build").is_some_and(|build| build.starts_with("quorate "))
+        }
         Err(Error::Denied(said) | Error::Statement(said)) => {
             REFUSALS.iter().any(|start| said.starts_with(start))
         }

@@ -88,16 +88,17 @@ async fn last_windows(
     let fed: Vec<_> = upstream
         .filter_map(|at| Some((&queries[*at], switches[*at].last?, switches[*at].windows.clone()?)))
         .collect();
-    let Some(last) = fed.iter().map(|it| it.1).chain(raw).max() else { return Ok(None) };
-    let pending = |it: &Query| match it.relations.unrepeatable {
-        Some(_) => it.schedule().window(last).start,
-        None => it.schedule().pending_after(last),
+    let Some(last) = fed.iter().map(|(_, last, _)| *last).chain(raw).max() else { return Ok(None) };
+    let pending = |query: &Query| match query.relations.unrepeatable {
+        Some(_) => query.schedule().window(last).start,
+        None => query.schedule().pending_after(last),
     };
     // A result that this query reads has the time at which its window begins.
-    let starts =
-        fed.iter().map(|(it, own, windows)| if *own == last { windows.start } else { pending(it) });
+    let starts = fed
+        .iter()
+        .map(|(feeder, own, windows)| if *own == last { windows.start } else { pending(feeder) });
     let first = starts.fold(pending(query), i64::min);
-    let end = fed.iter().map(|it| it.2.end).fold(last.saturating_add(1), i64::max);
+    let end = fed.iter().map(|(.., windows)| windows.end).fold(last.saturating_add(1), i64::max);
     let windows = query.schedule().window(first).start..query.schedule().affected(first..end).end;
     if fed.is_empty() && has_gone_on(sides, plan, query, &windows, now).await? {
         return Ok(None);
@@ -134,7 +135,8 @@ async fn has_gone_on(
 fn targets<'p>(plan: &'p Plan, query: &Query) -> Vec<(&'p Table, Vec<&'p Field>)> {
     let mut targets = Vec::new();
     for table in &plan.tables {
-        let fields: Vec<_> = table.fields.iter().filter(|it| query.writes(table, it)).collect();
+        let fields: Vec<_> =
+            table.fields.iter().filter(|field| query.writes(table, field)).collect();
         targets.push((&**table, fields));
     }
     targets
@@ -159,7 +161,7 @@ async fn with_start(
         (last, all.start.max(complete.min(schedule.window(last).start))..all.end)
     };
     let (point, windows) = found.map(whole).unzip();
-    let first = windows.as_ref().map(|it| it.start);
+    let first = windows.as_ref().map(|windows| windows.start);
     let open = schedule.window(sides.options.now()).start;
     let end = first.map_or(open, |first| first.max(complete).min(open));
     let last = last_time(sides, targets(plan, query), end.saturating_sub(1)).await?;
@@ -169,7 +171,7 @@ async fn with_start(
     Ok(Switch {
         last: point,
         windows,
-        start: last.map(|it| it.end).or(first),
+        start: last.map(|window| window.end).or(first),
         whole_before: first.or(guess),
     })
 }
@@ -182,7 +184,7 @@ async fn last_time(
 ) -> Result<Option<i64>, Error> {
     let mut last = None::<i64>;
     for (table, fields) in tables {
-        let later = Span::ALL.clip(last.map_or(i64::MIN, |it| it.saturating_add(1)), until);
+        let later = Span::ALL.clip(last.map_or(i64::MIN, |time| time.saturating_add(1)), until);
         if let Some(later) = later.filter(|_| !fields.is_empty()) {
             let time = catalog::last_time(sides, table, &fields, later).await;
             let time = time.map_err(|error| table.explain(error))?;
@@ -195,7 +197,7 @@ async fn last_time(
 /// The positions of the queries that write a field. A query that reads its own results does not count, because its results
 /// cannot be told from its points.
 fn writers(queries: &[Query], table: &Table, field: &Field) -> Vec<usize> {
-    let writes = |it: &Query| !it.relations.reads_itself && it.writes(table, field);
+    let writes = |query: &Query| !query.relations.reads_itself && query.writes(table, field);
     (0..queries.len()).filter(|at| writes(&queries[*at])).collect()
 }
 
@@ -243,7 +245,7 @@ pub(crate) async fn divide(
 
 fn superseded(table: &Table, queries: &[Query], switches: &[Switch]) -> Vec<Superseded> {
     let all = queries.iter().zip(switches);
-    let own = all.filter(|(query, _)| table.fields.iter().any(|it| query.writes(table, it)));
+    let own = all.filter(|(query, _)| table.fields.iter().any(|field| query.writes(table, field)));
     own.filter_map(|(query, switch)| {
         Some(Superseded { query: Arc::clone(&query.parsed), before: switch.whole_before? })
     })

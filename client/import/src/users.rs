@@ -27,7 +27,8 @@ pub(crate) struct User {
 /// Reads all users. An import of some databases takes only the users with grants in them, and makes nobody an admin.
 pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error> {
     let takes_all = sides.options.databases.is_empty();
-    let (mut answer, mut users) = (sides.influx.query("", "SHOW USERS").await?, Vec::new());
+    let mut answer = sides.influx.query("", "SHOW USERS").await?;
+    let mut users = Vec::new();
     while let Some(row) = answer.next().await? {
         let was_admin = row.cells.get(1) == Some(&Token::Boolean(true));
         let admin = was_admin && takes_all;
@@ -42,8 +43,10 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error>
             let privilege = row.text(1)?;
             let has = |word| privilege == word || privilege == "ALL PRIVILEGES";
             let access = Access { read: has("READ"), write: has("WRITE") };
-            let schema =
-                plan.schemas.iter().find(|it| it.source == database && access != Access::NONE);
+            let schema = plan
+                .schemas
+                .iter()
+                .find(|schema| schema.source == database && access != Access::NONE);
             user.grants.extend(schema.map(|schema| (schema.name.clone(), access)));
         }
     }
@@ -81,8 +84,10 @@ fn warn_of_losses(sides: &Sides, users: &[User]) {
             "these users lose rights; GRANT ALL gives them back to a user who needs them:{losses}"
         )));
     }
-    let readers = users.iter().filter(|it| !it.admin && it.grants.iter().any(|(_, it)| it.read));
-    let readers = Vec::from_iter(readers.map(|user| format!("{:?}", user.name))).join(", ");
+    let readers = users
+        .iter()
+        .filter(|user| !user.admin && user.grants.iter().any(|(_, access)| access.read));
+    let readers = readers.map(|user| format!("{:?}", user.name)).collect::<Vec<_>>().join(", ");
     if !readers.is_empty() {
         sides.options.emit(Event::Note(&format!(
             "only an admin may run SHOW QUERIES, so these users lose it: {readers}"
@@ -100,8 +105,8 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
     let mut locked = Vec::new();
     for user in users {
         let name = &user.name;
-        let present = known.users().find(|it| it.rights.name == user.name);
-        if present.is_some_and(|it| !it.is_locked()) {
+        let present = known.users().find(|existing| existing.rights.name == user.name);
+        if present.is_some_and(|existing| !existing.is_locked()) {
             continue;
         }
         let first = present.is_none().then(|| Edit::CreateUser {
@@ -115,7 +120,7 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
             removed: Access::NONE,
             added,
         });
-        let edits = Vec::from_iter(first.into_iter().chain(grants));
+        let edits: Vec<_> = first.into_iter().chain(grants).collect();
         let attempt = || async {
             for edit in &edits {
                 match admin.define(edit.clone()).await {
@@ -143,7 +148,7 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
         sides.options.emit(Event::Note(&format!(
             "InfluxDB hands out no passwords, so its users are locked. Type these in 'quorate ql', with each old \
              password in single quotes. After the first one, gateways without --open ask every sender to log in:{}",
-            String::from_iter(statements)
+            statements.collect::<String>()
         )));
     }
     Ok(())

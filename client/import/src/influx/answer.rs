@@ -173,7 +173,8 @@ mod tests {
 
     /// Reads an answer that arrives in pieces of this size.
     fn rows(answer: &[u8], size: usize) -> Result<Vec<String>, Error> {
-        let pieces: Vec<_> = answer.chunks(size).map(|it| Ok(Bytes::copy_from_slice(it))).collect();
+        let pieces: Vec<_> =
+            answer.chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
         let mut answer = Answer::new(stream::iter(pieces).boxed());
         let mut rows = Vec::new();
         while let Some(row) = answer.next().now_or_never().unwrap()? {

@@ -33,7 +33,7 @@ impl Field {
     ) -> Self {
         let prefers_floats = way == Some(MixedTypes::Float);
         let targets =
-            Targets::new(kinds, (&name, known), prefers_floats, &mut |it| names.unused(it));
+            Targets::new(kinds, (&name, known), prefers_floats, &mut |wanted| names.unused(wanted));
         Self { source: source.to_owned(), kinds: kinds.to_vec(), targets }
     }
 

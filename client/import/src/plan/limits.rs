@@ -29,7 +29,8 @@ pub(super) fn fields(
     known: Option<&map::Measurement>,
 ) -> Option<Problem> {
     let present = known.into_iter().flat_map(|known| &known.fields).map(|field| field.name.clone());
-    let count = BTreeSet::from_iter(table.new_fields().map(|new| new.field).chain(present)).len();
+    let fields: BTreeSet<_> = table.new_fields().map(|new| new.field).chain(present).collect();
+    let count = fields.len();
     let text = || format!("{what} would have {count} fields, and Quorate allows {MAX_FIELDS}");
     (count > MAX_FIELDS).then(|| Problem { text: text(), remedy: EXCLUDE })
 }
@@ -44,7 +45,10 @@ pub(super) fn database<'a>(
     let mut problems = Vec::new();
     let is_new =
         |name: &str| known.is_none_or(|known| known.measurement(name.as_bytes()).is_none());
-    let new = Vec::from_iter(measurements.filter(|it| is_new(&it.1)).map(|it| it.0.as_str()));
+    let new: Vec<_> = measurements
+        .filter(|(_, target)| is_new(target))
+        .map(|(source, _)| source.as_str())
+        .collect();
     let present = known.map_or(0, |known| known.measurements.len());
     let text = excess(name, "measurements", present, &new, MAX_MEASUREMENTS);
     problems.extend(text.map(|text| Problem { text, remedy: EXCLUDE }));
@@ -67,7 +71,9 @@ fn excess(
 ) -> Option<String> {
     let over = new.get(limit.saturating_sub(present)..).filter(|over| !over.is_empty())?;
     let mut names: Vec<_> = over.iter().take(NAMED).map(|name| format!("{name:?}")).collect();
-    names.extend((over.len() > NAMED).then(|| format!("and {} more", over.len() - NAMED)));
+    if over.len() > NAMED {
+        names.push(format!("and {} more", over.len() - NAMED));
+    }
     Some(format!(
         "database {database:?} would have {} {what}, and Quorate allows {limit}; there is no room for {}",
         present + new.len(),

@@ -25,7 +25,7 @@ fn policy(name: &str, fields: &[(&'static str, &[FieldType])]) -> catalog::Polic
 }
 
 fn measurement(fields: Fields) -> catalog::Measurement {
-    let reader = Reader::new(("db", String::new()), Shards::One, [].into_iter(), &[]);
+    let reader = Reader::new("db", String::new(), Shards::One, [].into_iter(), &[]);
     catalog::Measurement { fields, reader: Arc::new(reader) }
 }
 
@@ -136,11 +136,12 @@ fn limits_are_problems_that_count_what_the_cluster_has() {
     let check = |fields: usize, measurements: usize, policies: usize| {
         let mut first = policy("autogen", &[]);
         first.measurements.extend(
-            names(measurements).map(|it| (it, measurement([("f".into(), vec![Float])].into()))),
+            names(measurements).map(|name| (name, measurement([("f".into(), vec![Float])].into()))),
         );
-        first
-            .measurements
-            .insert("m".into(), measurement(names(fields).map(|it| (it, vec![Float])).collect()));
+        first.measurements.insert(
+            "m".into(),
+            measurement(names(fields).map(|name| (name, vec![Float])).collect()),
+        );
         let others = (0..policies).map(|number| policy(&format!("p{number}"), &[]));
         let source = [database("db", [first].into_iter().chain(others).collect())];
         plan(&source, &cluster(Float, 30 * DAY), &ImportOptions::default())

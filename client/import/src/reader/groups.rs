@@ -47,7 +47,7 @@ pub(super) fn divide(keys: &[Bytes], sizes: Sizes) -> Vec<Group> {
         return vec![Group { series: keys.len(), ..Group::default() }];
     }
     let tags: Vec<_> = keys.iter().map(|key| Tags::of(key)).collect();
-    let all = Vec::from_iter(&tags);
+    let all: Vec<_> = tags.iter().collect();
     let mut divider = Divider { sizes, all: census(&all), groups: Vec::new() };
     if tags.iter().any(|tags| tags.is_ambiguous) {
         divider.pages(all.len(), "");
@@ -133,8 +133,8 @@ fn best_key<'a>(series: &[&'a Tags<'_>]) -> Option<&'a [u8]> {
     let candidates = census(series).into_iter().filter_map(|(key, values)| {
         let without = series.len().saturating_sub(values.values().sum());
         let largest = without.max(*values.values().max()?);
-        let can_name =
-            sayable(key).is_some_and(is_plain) && values.keys().all(|it| sayable(it).is_some());
+        let can_name = sayable(key).is_some_and(is_plain)
+            && values.keys().all(|value| sayable(value).is_some());
         (can_name && largest < series.len()).then_some((largest, key))
     });
     candidates.min().map(|(_, key)| key)
@@ -167,7 +167,7 @@ mod tests {
         let groups = divide(&keys, Sizes { usual: 2, most: 3 });
         assert_eq!(groups.iter().map(|group| group.series).sum::<usize>(), keys.len());
         let text = |group: &Group| format!("{}{}", group.condition, group.page);
-        groups.iter().map(|it| text(it).replace("::tag", "").replace('"', "")).collect()
+        groups.iter().map(|group| text(group).replace("::tag", "").replace('"', "")).collect()
     }
 
     #[test]

@@ -55,8 +55,9 @@ fn unescape<'a>(text: &'a [u8], escaped: &[u8]) -> Name<'a> {
     if !text.contains(&b'\\') {
         return Cow::Borrowed(text);
     }
-    let is_escape =
-        |at: usize| text[at] == b'\\' && text.get(at + 1).is_some_and(|it| escaped.contains(it));
+    let is_escape = |at: usize| {
+        text[at] == b'\\' && text.get(at + 1).is_some_and(|next| escaped.contains(next))
+    };
     Cow::Owned((0..text.len()).filter(|at| !is_escape(*at)).map(|at| text[at]).collect())
 }
 
