@@ -61,7 +61,8 @@ impl Creation {
             let reason = format!("--context {chosen} is not in its head; {}", choices(&declared));
             return Err(Error::Content { name: input.name.clone(), reason });
         }
-        let mut policies: Vec<_> = declared.into_iter().filter(is_chosen).map(|it| it.1).collect();
+        let mut policies: Vec<_> =
+            declared.into_iter().filter(is_chosen).map(|(_, policy)| policy).collect();
         policies.cold_sort_by_key(|policy| (!policy.default, policy.name != USUAL_DEFAULT));
         Ok(Self(policies))
     }
@@ -163,7 +164,8 @@ fn choose(declared: &[Declared], target: &str) -> Result<String, String> {
 
 fn choices(declared: &[Declared]) -> String {
     let names: BTreeSet<&str> = declared.iter().map(|(database, _)| database.as_str()).collect();
-    format!("choose one of these with --context: {}", Vec::from_iter(names).join(", "))
+    let names: Vec<_> = names.into_iter().collect();
+    format!("choose one of these with --context: {}", names.join(", "))
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ pub async fn dry_run(
     out.flush().map_err(Error::Output)?;
     rejects.finish()?;
     let seconds = started.elapsed().as_secs_f64();
-    let type_conflicts = survey.map(|it| it.plan(options, None).1).unwrap_or_default();
+    let type_conflicts = survey.map(|survey| survey.plan(options, None).1).unwrap_or_default();
     Ok(Report {
         type_conflicts,
         ..Report::new(tally, seconds, next_line, options.precision, guesses_times)

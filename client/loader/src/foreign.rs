@@ -45,7 +45,8 @@ impl Kind {
     fn of_name(path: &Path) -> Option<Self> {
         let is_number = |part: &str| part.parse::<u64>().is_ok();
         let is_time = |part: &str| part.len() == 16 && part.ends_with('Z');
-        Some(match Vec::from_iter(path.file_name()?.to_str()?.split('.'))[..] {
+        let parts: Vec<_> = path.file_name()?.to_str()?.split('.').collect();
+        Some(match parts[..] {
             ["influxd", "bolt"] => Self::SecondData,
             [time, "bolt" | "sqlite", ..] if is_time(time) => Self::SecondBackup,
             [time, "manifest" | "meta"] | [time, _, "tar", "gz"] if is_time(time) => {
@@ -67,7 +68,7 @@ impl Kind {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(left) {
                 left -= 1;
                 found = found.into_iter().chain(Self::of_name(&entry.path())).min();
-                if level < levels && entry.file_type().is_ok_and(|it| it.is_dir()) {
+                if level < levels && entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
                     open.push_back((entry.path(), level + 1));
                 }
             }
@@ -78,14 +79,14 @@ impl Kind {
     fn of_file(path: &Path) -> Option<Self> {
         let mut head = Vec::new();
         Decompressor::new(File::open(path).ok()?).0.take(HEAD).read_to_end(&mut head).ok()?;
-        let has_no_lines = head.starts_with(b"{") || head.iter().any(|it| (1..9).contains(it));
+        let has_no_lines = head.starts_with(b"{") || head.iter().any(|byte| (1..9).contains(byte));
         match Self::of_head(&head).or_else(|| Self::of_name(path).filter(|_| has_no_lines))? {
             // All backups have such files, so their neighbours tell them apart.
             own @ Self::PortableBackup => {
                 let around = Self::of_directory(&path.with_file_name("."), 0);
                 Some(
                     around
-                        .filter(|it| matches!(it, Self::SecondBackup | Self::LegacyBackup))
+                        .filter(|kind| matches!(kind, Self::SecondBackup | Self::LegacyBackup))
                         .unwrap_or(own),
                 )
             }

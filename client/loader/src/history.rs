@@ -111,7 +111,7 @@ mod tests {
     fn is_large(lines: impl Iterator<Item = String>) -> bool {
         let mut batch = Batch::new();
         let mut seen = Seen::default();
-        parse_into(&mut batch, String::from_iter(lines).as_bytes(), Options::default());
+        parse_into(&mut batch, lines.collect::<String>().as_bytes(), Options::default());
         seen.add(&batch);
         seen.is_large
     }

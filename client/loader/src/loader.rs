@@ -237,7 +237,7 @@ async fn run(
             }
         };
         let moved = |mut parsed| moves.apply(&mut parsed).map(|()| parsed);
-        let parsed = match next.map(|it| it.and_then(moved)) {
+        let parsed = match next.map(|result| result.and_then(moved)) {
             Some(Ok(parsed)) => parsed,
             Some(Err(error)) => {
                 read_error = Some(error);

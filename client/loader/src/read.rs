@@ -227,7 +227,9 @@ impl Parser {
 
     /// Sends a chunk as one batch, or as one for each of its policies.
     fn send(&mut self, mut chunk: Chunk, open: bool) -> Option<()> {
-        while let Some(rest) = self.content.contexts().and_then(|it| it.split_off(&mut chunk)) {
+        while let Some(rest) =
+            self.content.contexts().and_then(|contexts| contexts.split_off(&mut chunk))
+        {
             let next_line = rest.first_line;
             self.send_batch(std::mem::replace(&mut chunk, rest), next_line, false)?;
         }

@@ -135,7 +135,7 @@ impl Rejects {
     }
 
     fn warn(&mut self, note: &str) {
-        if self.noted.len() > MAX_WARNINGS || self.noted.iter().any(|it| it == note) {
+        if self.noted.len() > MAX_WARNINGS || self.noted.iter().any(|noted| noted == note) {
             return;
         }
         self.noted.push(note.to_owned());
@@ -166,8 +166,8 @@ impl Rejects {
         failed: &[FailedRows],
     ) -> Result<(), Error> {
         // Blocks have no such option.
-        if failed.iter().any(|it| it.code == Code::TypeConflict)
-            && chunks.iter().all(|it| it.source.is_none())
+        if failed.iter().any(|rows| rows.code == Code::TypeConflict)
+            && chunks.iter().all(|chunk| chunk.source.is_none())
         {
             self.warn(
                 "--mixed-types loads the lines in which a field has another type; a field keeps the type that it has now, \

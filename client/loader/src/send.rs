@@ -271,7 +271,8 @@ impl Sender {
     fn stop_at(&self, answered: &mut Answered) -> Option<Error> {
         let can_resume = self.checkpointer.is_some() && !self.retry.limit.is_zero();
         let may_succeed = |error: &WriteError| error.retryable() || error.blocked().is_some();
-        let source = answered.sent.as_mut()?.error.take_if(|it| can_resume && may_succeed(it))?;
+        let source =
+            answered.sent.as_mut()?.error.take_if(|error| can_resume && may_succeed(error))?;
         Some(Error::Stopped { line: self.next_line(), source })
     }
 

@@ -49,7 +49,7 @@ struct FieldTypes {
 impl Survey {
     pub(crate) fn add(&mut self, parsed: &ParsedBatch) {
         for measurement in parsed.batch.measurements() {
-            let times = Vec::from_iter(measurement.rows().map(|(.., time)| time));
+            let times: Vec<_> = measurement.rows().map(|(.., time)| time).collect();
             let fields =
                 self.0.entry((parsed.policy.clone(), measurement.name().clone())).or_default();
             for column in measurement.columns() {
@@ -64,7 +64,7 @@ impl Survey {
                     *has_conflict |= !parsed.is_line_protocol()
                         || column.values().any(|(_, value)| value.convert_to(first).is_none());
                 }
-                match kinds.iter_mut().find(|it| it.0 == column.kind()) {
+                match kinds.iter_mut().find(|(kind, _)| *kind == column.kind()) {
                     Some((_, latest)) => *latest = time.max(*latest),
                     None => kinds.push((column.kind(), time)),
                 }
@@ -85,13 +85,13 @@ impl Survey {
         for (place, fields) in self.0 {
             let policy = place.0.as_deref().or(options.write.retention_policy.as_deref());
             let schema = map.and_then(|map| map.schema_named(&options.database, policy));
-            let stored = schema.and_then(|it| it.measurement(&place.1));
+            let stored = schema.and_then(|schema| schema.measurement(&place.1));
             let mut names: BTreeSet<_> = fields.keys().cloned().collect();
             let stored_kind = |name: &str| Some(stored?.field(name.as_bytes())?.kind);
             // A wanted name ends with its type. A stored field of that type is used, because an earlier load may have made it.
             let mut unused = |wanted: String| {
                 let mut name = wanted.clone();
-                while stored_kind(&name).is_some_and(|it| !wanted.ends_with(it.name()))
+                while stored_kind(&name).is_some_and(|kind| !wanted.ends_with(kind.name()))
                     || !names.insert(name.clone().into())
                 {
                     name.push('_');
@@ -102,9 +102,11 @@ impl Survey {
                 if way.is_none() && !has_conflict {
                     continue;
                 }
-                kinds.cold_sort_by_key(|it| Reverse(it.1));
-                let kinds: Vec<_> = kinds.iter().map(|it| it.0).collect();
-                let known = stored.and_then(|it| it.field(&field)).map(|it| it.kind);
+                kinds.cold_sort_by_key(|&(_, latest)| Reverse(latest));
+                let kinds: Vec<_> = kinds.iter().map(|&(kind, _)| kind).collect();
+                let known = stored
+                    .and_then(|measurement| measurement.field(&field))
+                    .map(|field| field.kind);
                 let Some(conflict) = conflict(&kinds, "the input", known) else { continue };
                 let name = String::from_utf8_lossy(&field);
                 let of = String::from_utf8_lossy(&place.1);
@@ -114,11 +116,14 @@ impl Survey {
                     way == Some(MixedTypes::Float),
                     &mut unused,
                 );
-                let within = policy.map(|it| format!(" in policy {it:?}")).unwrap_or_default();
-                let taken = targets.all[1..].iter().filter(|it| stored_kind(&it.1).is_some());
-                let taken = String::from_iter(taken.map(|it| {
-                    format!("; {:?} exists, and its values at the same times are replaced", it.1)
-                }));
+                let within =
+                    policy.map(|policy| format!(" in policy {policy:?}")).unwrap_or_default();
+                let taken =
+                    targets.all[1..].iter().filter(|(_, target)| stored_kind(target).is_some());
+                let taken = taken.map(|(_, target)| {
+                    format!("; {target:?} exists, and its values at the same times are replaced")
+                });
+                let taken: String = taken.collect();
                 let solution =
                     way.map(|_| format!("; {}{taken}", targets.solution())).unwrap_or_default();
                 described
@@ -147,21 +152,22 @@ impl Moves {
         let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;
         while let Some(Ok(parsed)) = batches.recv().await {
             survey.add(&parsed);
-            let bytes = parsed.end.map(|it| it.1);
+            let bytes = parsed.end.map(|(_, bytes)| bytes);
             let elapsed = started.elapsed();
             options.observer.emit(Event::Progress(Progress { bytes, points: 0, elapsed }));
         }
         let (moves, described) = survey.plan(options, map);
-        described.iter().for_each(|it| options.observer.emit(Event::Warning(it)));
+        described.iter().for_each(|warning| options.observer.emit(Event::Warning(warning)));
         Ok(moves)
     }
 
     /// Puts the values of a batch into their targets.
     pub(crate) fn apply(&self, parsed: &mut ParsedBatch) -> Result<(), Error> {
-        let targets =
-            |it: &MeasurementBuilder| self.0.get(&(parsed.policy.clone(), it.name().clone()));
+        let targets = |measurement: &MeasurementBuilder| {
+            self.0.get(&(parsed.policy.clone(), measurement.name().clone()))
+        };
         let all = parsed.batch.measurements();
-        if self.0.is_empty() || all.iter().all(|it| targets(it).is_none()) {
+        if self.0.is_empty() || all.iter().all(|measurement| targets(measurement).is_none()) {
             return Ok(());
         }
         let mut moved = Batch::new();
@@ -184,7 +190,7 @@ fn copy(
     batch: &mut Batch,
 ) -> Result<(), PointError> {
     let to = batch.measurement(from.name())?;
-    let targets: Vec<_> = from.columns().iter().map(|it| moves?.get(it.name())).collect();
+    let targets: Vec<_> = from.columns().iter().map(|column| moves?.get(column.name())).collect();
     let mut copies = vec![None; from.series_count()];
     for (old, series, time) in from.rows() {
         let copy = match &mut copies[series.index() as usize] {
@@ -194,11 +200,11 @@ fn copy(
         let new = to.row(copy, time)?;
         for (column, targets) in from.columns().iter().zip(&targets) {
             let Some(value) = column.get(old) else { continue };
-            let placed = targets.and_then(|it| it.place(value.to_value()));
+            let placed = targets.and_then(|targets| targets.place(value.to_value()));
             let (at, value) = placed.unwrap_or_else(|| (0, value.to_value()));
             // The field's own name need not be UTF-8.
-            let other = targets.and_then(|it| it.all.get(at)).filter(|_| at > 0);
-            let name = other.map_or(&column.name()[..], |it| it.1.as_bytes());
+            let other = targets.and_then(|targets| targets.all.get(at)).filter(|_| at > 0);
+            let name = other.map_or(&column.name()[..], |(_, target)| target.as_bytes());
             let field = to.column(name, value.field_type())?;
             to.set(new, field, value)?;
         }

@@ -31,12 +31,16 @@ impl ByteCounter {
     }
 }
 
-struct Counted<R>(R, ByteCounter);
+/// A reader that counts the bytes that are read from it.
+struct Counted<R> {
+    source: R,
+    counter: ByteCounter,
+}
 
 impl<R: Read> Read for Counted<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.0.read(buffer)?;
-        self.1.0.fetch_add(length as u64, Ordering::Relaxed);
+        let length = self.source.read(buffer)?;
+        self.counter.0.fetch_add(length as u64, Ordering::Relaxed);
         Ok(length)
     }
 }
@@ -59,7 +63,7 @@ impl Decompressor {
     /// Wraps `source`, and returns a counter of the bytes that are read from it.
     pub(crate) fn new(source: impl Read + Send + 'static) -> (Self, ByteCounter) {
         let stored = ByteCounter::default();
-        let source = BufReader::with_capacity(BLOCK, Counted(source, stored.clone()));
+        let source = BufReader::with_capacity(BLOCK, Counted { source, counter: stored.clone() });
         (Self(Codec::Unread(Some(Box::new(source)))), stored)
     }
 }
@@ -161,7 +165,8 @@ mod tests {
 
     #[test]
     fn all_members_and_frames_are_read() {
-        let (lines, half) = (lines(), lines().len() / 2);
+        let lines = lines();
+        let half = lines.len() / 2;
         let (front, back) = lines.split_at(half);
         let twice = |pack: fn(&[u8]) -> Vec<u8>| [pack(front), pack(b""), pack(back)].concat();
         // A skippable frame, which readers ignore.

@@ -136,7 +136,7 @@ impl Preview {
 
 impl Mend<'_> {
     /// Turns each trouble into a note if a flag has decided it, and otherwise into an obstacle.
-    pub(super) fn judge(&mut self, preview: &mut Preview) {
+    pub(super) fn report_troubles(&mut self, preview: &mut Preview) {
         for (&trouble, finding) in &preview.findings {
             let Finding { count, example, first, last } = finding;
             let plural = if *count == 1 { "" } else { "s" };

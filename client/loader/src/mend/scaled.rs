@@ -92,8 +92,8 @@ impl Suspects {
         *self.verdicts.get(track)?.get(&time)?
     }
 
-    /// Judges values by one trace. The traces must come in the order of their runs.
-    fn judge(&mut self, points: &Points, trace: &Trace, link: Link) {
+    /// Classifies values by one trace. The traces must come in the order of their runs.
+    fn classify(&mut self, points: &Points, trace: &Trace, link: Link) {
         for (track, values) in
             points.tracks.iter().filter(|(track, _)| trace.new.tracks.contains_key(*track))
         {
@@ -386,7 +386,7 @@ impl Mend<'_> {
 }
 
 impl Scalings {
-    /// Judges the selected values of a piece, which must have been read before.
+    /// Classifies the selected values of a piece, which must have been read before.
     pub(super) async fn suspects(&mut self, source: Side<'_>, points: &Points) -> Result<Suspects> {
         let mut suspects = Suspects::default();
         if self.runs.is_empty() || points.is_empty() {
@@ -399,7 +399,7 @@ impl Scalings {
             for (piece, _) in pieces.filter(|(_, bounds)| bounds.meets(&outline)) {
                 for ((link, column), trace) in scaling.traces(piece)? {
                     if column.policy() == source.policy {
-                        suspects.judge(points, &trace, link);
+                        suspects.classify(points, &trace, link);
                     }
                 }
             }

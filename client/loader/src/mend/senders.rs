@@ -19,7 +19,7 @@ const HOUR: i64 = 60 * MINUTE;
 pub(super) const RECENT: Range<i64> = -15 * MINUTE..15 * MINUTE;
 /// The earliest time that a live sender may write if it rounds to hours, relative to the present.
 pub(super) const UNSETTLED: i64 = RECENT.start - HOUR;
-/// How far back the pace of a sender is judged, which covers two values of a daily one.
+/// How much history is used to estimate a sender's interval. It covers two values of a daily sender.
 pub(super) const PACE: i64 = 49 * HOUR;
 
 /// The newest points that senders with rounded times may still replace.

@@ -115,7 +115,7 @@ impl Mend<'_> {
             self.state.spared +=
                 preview.count(Trouble::Scaled) + preview.count(Trouble::Recomputed);
         }
-        self.judge(&mut preview);
+        self.report_troubles(&mut preview);
         // A change of type cannot be limited to the safe times.
         if preview.count(Trouble::Recomputed) > 0
             && !self.is_decided(Trouble::Recomputed)

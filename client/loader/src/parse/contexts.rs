@@ -139,12 +139,12 @@ impl Contexts {
         if memmem::find(&chunk.text, HEADER).is_some() {
             self.divide(&chunk)
         } else {
-            self.judge(chunk)
+            self.select_in_context(chunk)
         }
     }
 
     /// Loads, skips or refuses a chunk that belongs to one context.
-    fn judge(&mut self, chunk: Chunk) -> Selection {
+    fn select_in_context(&mut self, chunk: Chunk) -> Selection {
         let is_point = |line: &[u8]| !matches!(line.trim_ascii_start().first(), None | Some(b'#'));
         if !chunk.text.split(|byte| *byte == b'\n').any(is_point) {
             return Selection::default();
@@ -160,7 +160,7 @@ impl Contexts {
         selection
     }
 
-    /// Splits a chunk at its headers, and judges each part.
+    /// Splits a chunk at its headers, and selects the lines of each part.
     fn divide(&mut self, chunk: &Chunk) -> Selection {
         let mut selection = Selection::default();
         let lines: Vec<_> = chunk.lines().collect();
@@ -180,7 +180,7 @@ impl Contexts {
                 }
                 None => {
                     let end = group.last().map_or(first.end, |(last, _)| last.end);
-                    let part = self.judge(chunk.part(first.start..end, *line));
+                    let part = self.select_in_context(chunk.part(first.start..end, *line));
                     selection.chunks.extend(part.chunks);
                     selection.notes.extend(part.notes);
                     if let Some(stop) = part.stop {

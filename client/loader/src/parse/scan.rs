@@ -35,7 +35,10 @@ impl Scan {
     pub(crate) fn restart(&mut self) {
         match self {
             Self::Lines(line) => *line = Line::default(),
-            Self::Rows(row) => (row.position, row.has_newline) = (CellPosition::Start, false),
+            Self::Rows(row) => {
+                row.position = CellPosition::Start;
+                row.has_newline = false;
+            }
         }
     }
 

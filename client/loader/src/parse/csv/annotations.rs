@@ -75,7 +75,8 @@ impl HeaderCell {
             let name = text.get(..bar)?;
             let rest = text.get(bar + 1..)?;
             let (kind, default) = rest.split_once('|').map_or((rest, None), |(k, d)| (k, Some(d)));
-            let (kind, default) = (ColumnType::read(kind.trim()), default.map(str::to_owned));
+            let kind = ColumnType::read(kind.trim());
+            let default = default.map(str::to_owned);
             (kind.is_some() || rest.starts_with('|')).then_some((name, kind, default))
         });
         let (name, kind, default) = typed.unwrap_or((text, None, None));

@@ -226,7 +226,11 @@ fn check_points(table: &Table, all: &[(&str, usize)]) -> Result<(), String> {
     for (column, cell) in rows.iter().flat_map(|cells| table.columns.iter().zip(cells)) {
         match &*cell.text {
             text if !is_number(column) || !reads(text, false) => {}
-            text if !text.contains('.') => small.extend((text.len() <= 3).then_some(&column.name)),
+            text if !text.contains('.') => {
+                if text.len() <= 3 {
+                    small.insert(&column.name);
+                }
+            }
             text if reads(text, true) => {
                 grouped.entry(&column.name).or_insert(text);
             }

@@ -144,7 +144,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn a_float_that_was_printed_reads_back_equal(bits: u64, usual in 0.0..100.0) {
-            for value in [f64::from_bits(bits), usual].into_iter().filter(|it| it.is_finite()) {
+            for value in [f64::from_bits(bits), usual].into_iter().filter(|value| value.is_finite()) {
                 for text in [format!("{value}"), format!("{value:e}")] {
                     let commas = DecimalMark { comma: true, is_given: false };
                     assert_eq!(number(&text, DecimalMark::default()), Number::Is(value));

@@ -33,7 +33,8 @@ impl Order {
 
     /// For the next row of a series, picks the instant that keeps the order. None if the time is unambiguous or neither
     /// fits.
-    fn choose(&mut self, series: u64, [first, second]: [i64; 2]) -> Option<i64> {
+    fn choose(&mut self, series: u64, instants: [i64; 2]) -> Option<i64> {
+        let [first, second] = instants;
         if self.0.len() >= MAX_SERIES && !self.0.contains_key(&series) {
             return None;
         }

@@ -159,7 +159,10 @@ impl Rows {
 
     /// Whether the fields of a point may lie in several rows or tables, as in the CSV of InfluxDB.
     pub(crate) fn spreads_points(&self) -> bool {
-        self.table.columns.iter().any(|it| it.role == Role::Name || it.name == "_measurement")
+        self.table
+            .columns
+            .iter()
+            .any(|column| column.role == Role::Name || column.name == "_measurement")
     }
 
     /// Adds the points of a chunk to a batch.
