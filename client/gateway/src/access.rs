@@ -59,7 +59,7 @@ const FOREIGN_PAGE: &str = "authorization failed: without a token, a browser may
                             'proxy_set_header Host $http_host'; other pages need a token, and a gateway without \
                             --open";
 
-/// Judges requests.
+/// Authenticates and authorises requests.
 pub(crate) struct Access {
     /// Whether everybody may do everything.
     open: bool,
@@ -82,7 +82,7 @@ impl UserNews {
     pub(crate) async fn reach(&mut self, index: MetaIndex) {
         let _ = timeout(
             FIRST,
-            self.0.wait_for(|known| known.as_ref().is_some_and(|it| it.index >= index)),
+            self.0.wait_for(|known| known.as_ref().is_some_and(|users| users.index >= index)),
         )
         .await;
     }
@@ -127,7 +127,7 @@ impl Access {
         }
     }
 
-    /// Whether senders can be judged yet.
+    /// Whether senders can be authenticated yet.
     pub(crate) fn is_ready(&self) -> bool {
         self.open || self.known.borrow().is_some()
     }
@@ -146,7 +146,7 @@ impl Access {
     ) -> Result<Caller, Refusal> {
         let refusal = match self.admit(peer, method, headers, parameters) {
             Err(refusal) if refusal.status == StatusCode::UNAUTHORIZED => refusal,
-            judged => return judged,
+            result => return result,
         };
         let Some((login, passwords)) =
             credentials::login(headers, parameters).zip(self.passwords.as_ref())
@@ -212,7 +212,7 @@ impl Access {
         {
             return Err(Refusal::unauthorised(NO_TOKENS));
         }
-        // A browser names the origin of every POST, so those have been judged.
+        // A browser names the origin of every POST, so POST requests have been checked already.
         if method != Method::POST && !self.is_own_host(headers) {
             return Err(Refusal::unauthorised(FOREIGN_HOST));
         }
@@ -244,11 +244,15 @@ impl Access {
 fn is_here(peer: SocketAddr, headers: &HeaderMap, trusts_proxies: bool) -> bool {
     let are_local = |name: &str, is_local: fn(&str) -> bool| {
         let mut lists = headers.get_all(name).iter();
-        lists.all(|it| trusts_proxies && it.to_str().is_ok_and(|it| it.split(',').all(is_local)))
+        lists.all(|list| {
+            trusts_proxies && list.to_str().is_ok_and(|hops| hops.split(',').all(is_local))
+        })
     };
     let is_for_loopback = |hop: &str| {
         let mut pairs = hop.split(';').filter_map(|pair| pair.trim().split_once('='));
-        pairs.find(|(key, _)| key.eq_ignore_ascii_case("for")).is_some_and(|it| is_loopback(it.1))
+        pairs
+            .find(|(key, _)| key.eq_ignore_ascii_case("for"))
+            .is_some_and(|(_, address)| is_loopback(address))
     };
     peer.ip().to_canonical().is_loopback()
         && are_local("x-forwarded-for", is_loopback)
@@ -291,7 +295,9 @@ impl Caller {
     /// Whether they may write to at least one database, or read one if `needed` has no right to write.
     pub(crate) fn may_use_any(&self, needed: Rights) -> Result<(), Refusal> {
         let Self::Holder { token, .. } = self else { return Ok(()) };
-        if token.all.covers(needed) || token.databases.iter().any(|it| it.access.covers(needed)) {
+        if token.all.covers(needed)
+            || token.databases.iter().any(|grant| grant.access.covers(needed))
+        {
             return Ok(());
         }
         let (what, role) = if needed.write { ("write to", "write") } else { ("read", "read") };

@@ -66,8 +66,9 @@ impl FromStr for ListenAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_name =
-            |host: &str| host.chars().all(|it| it.is_alphanumeric() || "-_.".contains(it));
+        let is_name = |host: &str| {
+            host.chars().all(|character| character.is_alphanumeric() || "-_.".contains(character))
+        };
         let named = || {
             let (host, port) = text.rsplit_once(':').filter(|(host, _)| is_name(host))?;
             Some(Form::Name(host.to_owned(), port.parse().ok()?))
@@ -107,7 +108,8 @@ pub(crate) struct DatagramSender(Option<UdpSocket>);
 
 impl DatagramSender {
     pub(crate) async fn send(&mut self, found: &[SocketAddr], datagram: &[u8]) -> io::Result<()> {
-        let is_found = |socket: &&UdpSocket| socket.peer_addr().is_ok_and(|it| found.contains(&it));
+        let is_found =
+            |socket: &&UdpSocket| socket.peer_addr().is_ok_and(|peer| found.contains(&peer));
         if let Some(socket) = self.0.as_ref().filter(is_found)
             && socket.send(datagram).await.is_ok()
         {
@@ -163,7 +165,8 @@ mod tests {
         for hosts in [["127.0.0.1", "::1"], ["::1", "127.0.0.1"]] {
             let Ok(receiver) = UdpSocket::bind((hosts[0], 0)).await else { continue };
             let port = receiver.local_addr().unwrap().port();
-            let found = [hosts[1], hosts[0]].map(|it| SocketAddr::new(it.parse().unwrap(), port));
+            let found =
+                [hosts[1], hosts[0]].map(|host| SocketAddr::new(host.parse().unwrap(), port));
             let mut sender = DatagramSender::default();
             let mut got = [0];
             for number in 0..3 {

@@ -187,7 +187,9 @@ impl<'de> Deserialize<'de> for GatewayConfig {
             (&mut config.graphite, &mut config.graphite_name),
             (&mut config.collectd, &mut config.collectd_name),
         ] {
-            *addr = name.take_if(|it| it.literal().is_some()).and_then(|it| it.literal());
+            *addr = name
+                .take_if(|address| address.literal().is_some())
+                .and_then(|address| address.literal());
         }
         Ok(config)
     }

@@ -30,7 +30,7 @@ pub fn long_head(bytes: &[u8]) -> bool {
     let config = GatewayConfig::default();
     head::read(bytes, MemoryBudget::new(1 << 20), &config)
         .now_or_never()
-        .is_some_and(|it| it.is_ok())
+        .is_some_and(|result| result.is_ok())
 }
 
 /// Reads the target, the headers and the form of a request. Returns whether it shows a secret.

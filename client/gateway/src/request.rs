@@ -42,7 +42,7 @@ impl Request {
         config: &GatewayConfig,
         needed: Access,
     ) -> Result<Destination, Refusal> {
-        destination::of_metrics(config, (&self.parameters, &self.headers), &self.caller, needed)
+        destination::of_metrics(config, &self.parameters, &self.headers, &self.caller, needed)
     }
 
     /// The sender, for the log of changes.

@@ -43,7 +43,8 @@ impl ListenAddress {
         let failed = |why| GatewayError::Name { address: self.clone(), why };
         let found = (host, 0).to_socket_addrs().map_err(|error| failed(error.to_string()))?;
         // `localhost` has ::1 also where IPv6 is turned off.
-        let mut own = Vec::from_iter(found.filter(|addr| std::net::UdpSocket::bind(addr).is_ok()));
+        let mut own: Vec<_> =
+            found.filter(|addr| std::net::UdpSocket::bind(addr).is_ok()).collect();
         own.iter_mut().for_each(|addr| addr.set_port(port));
         own.cold_sort();
         own.dedup();
@@ -97,7 +98,11 @@ pub(crate) fn listen(addr: SocketAddr, waiting: u32) -> io::Result<(TcpListener,
 pub(crate) async fn accept(listeners: &mut [TcpListener]) -> Option<(TcpStream, SocketAddr)> {
     listeners.rotate_left(listeners.len().min(1));
     let next = poll_fn(|cx| {
-        listeners.iter().map(|it| it.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        listeners
+            .iter()
+            .map(|listener| listener.poll_accept(cx))
+            .find(Poll::is_ready)
+            .unwrap_or(Poll::Pending)
     });
     match next.await {
         Ok((stream, peer)) => {

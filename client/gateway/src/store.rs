@@ -93,10 +93,10 @@ impl Written {
         let (dropped, failed) = match outcome {
             Ok(receipt) => (receipt.dropped, 0),
             Err(error) => {
-                (error.receipt.dropped, error.failed.iter().map(|it| it.rows.len()).sum())
+                (error.receipt.dropped, error.failed.iter().map(|failed| failed.rows.len()).sum())
             }
         };
-        self.stored += rows.saturating_sub(failed + dropped.map_or(0, |it| it.points));
+        self.stored += rows.saturating_sub(failed + dropped.map_or(0, |dropped| dropped.points));
         self.rejected.add_dropped(dropped);
     }
 }
@@ -160,7 +160,8 @@ impl Store {
                 let entry = author.begin(format!("create database {} for a write", to.database));
                 let made =
                     timeout_at(deadline, self.client.admin().create_database(&to.database)).await;
-                let made = made.map_or_else(|_| Err(late()), |it| it.map_err(|it| refused(&it)));
+                let made = made
+                    .map_or_else(|_| Err(late()), |result| result.map_err(|error| refused(&error)));
                 entry.end(made.as_ref().err().map(|refusal| &refusal.text));
                 made?;
                 found = find(&self.client.map(), &to);
@@ -220,10 +221,10 @@ impl Store {
         let outcome = self.client.write(&to.database, batch, &options).await;
         written.add(batch.rows(), &outcome);
         let Err(error) = outcome else { return Ok(()) };
-        let first = error.failed.iter().min_by_key(|it| stays(it.code));
-        written.failed_row = first.and_then(|it| it.rows.first().copied());
+        let first = error.failed.iter().min_by_key(|failed| stays(failed.code));
+        written.failed_row = first.and_then(|failed| failed.rows.first().copied());
         let mut named = Vec::new();
-        for failed in error.failed.iter().filter(|it| stays(it.code)) {
+        for failed in error.failed.iter().filter(|failed| stays(failed.code)) {
             // With any other code all rows have the same reason, so only the first row is named.
             if as_if_shared || matches!(failed.code, Code::SeriesLimit | Code::FutureTime) {
                 named.extend(failed.rows.iter().map(|row| (row, 1, failed)));
@@ -289,7 +290,7 @@ fn find(map: &ClusterMap, to: &Destination) -> Result<Destination, Refusal> {
 /// The memory of a batch while it is written, roughly, in bytes.
 pub(crate) fn memory(batch: &Batch) -> usize {
     let measurements = batch.measurements();
-    let columns: usize = measurements.iter().map(|it| it.columns().len()).sum();
+    let columns: usize = measurements.iter().map(|measurement| measurement.columns().len()).sum();
     let values = batch.approximate_bytes();
     // A small batch is copied into single points, and those into a shared batch.
     let points = (values <= SHARED_BYTES).then(|| point_bytes(batch)).flatten();

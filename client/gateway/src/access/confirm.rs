@@ -55,15 +55,18 @@ async fn present(
     };
     let now = match (is_user, is_behind) {
         (false, false) => known.tokens.get(&token.hash).cloned(),
-        (true, false) => known.users.get(&token.name).map(|it| Arc::clone(&it.rights)),
-        (false, true) => {
-            admin.tokens(timeout).await?.into_iter().find(|it| it.hash == token.hash).map(Arc::new)
-        }
+        (true, false) => known.users.get(&token.name).map(|account| Arc::clone(&account.rights)),
+        (false, true) => admin
+            .tokens(timeout)
+            .await?
+            .into_iter()
+            .find(|listed| listed.hash == token.hash)
+            .map(Arc::new),
         (true, true) => {
             let mut definitions = Definitions::default();
             admin.update_definitions(&mut definitions, timeout).await?;
-            let user = definitions.users().find(|it| it.rights.name == token.name);
-            user.map(|it| Arc::new(it.rights.clone()))
+            let user = definitions.users().find(|user| user.rights.name == token.name);
+            user.map(|user| Arc::new(user.rights.clone()))
         }
     };
     let now = now.filter(|now| now.hash == token.hash && (now.admin || !token.admin));

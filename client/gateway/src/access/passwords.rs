@@ -61,11 +61,11 @@ type Nodes = Box<dyn Fn(Login, MetaIndex) -> BoxFuture<'static, Checked> + Send 
 /// Dropping this ends all checks.
 pub(super) struct Passwords {
     salt: u128,
-    judge: Arc<Judge>,
+    checker: Arc<Checker>,
     end: CancellationToken,
 }
 
-struct Judge {
+struct Checker {
     nodes: Nodes,
     at_nodes: Semaphore,
     state: Mutex<State>,
@@ -106,7 +106,7 @@ struct State {
 struct Address {
     /// The time at which all of its attempts are back.
     rested: Instant,
-    /// While there are any, a task judges the first.
+    /// The waiting logins. While the queue is not empty, a task checks the first of them.
     queue: VecDeque<Waiting>,
 }
 
@@ -125,8 +125,9 @@ impl Passwords {
     }
 
     fn over(salt: u128, nodes: Nodes) -> Self {
-        let judge = Judge { nodes, at_nodes: Semaphore::new(AT_NODES), state: Mutex::default() };
-        Self { salt, judge: Arc::new(judge), end: CancellationToken::new() }
+        let checker =
+            Checker { nodes, at_nodes: Semaphore::new(AT_NODES), state: Mutex::default() };
+        Self { salt, checker: Arc::new(checker), end: CancellationToken::new() }
     }
 
     /// Whether a login has the password of this user.
@@ -140,18 +141,18 @@ impl Passwords {
         let hash = token_hash(&format!("{} {number} {}", self.salt, login.secret));
         let claim = Claim { key: std::array::from_fn(|at| hash[at]), since: user.since };
         let (mut answer, is_first) = {
-            let mut state = self.judge.state.locked();
+            let mut state = self.checker.state.locked();
             if let Some(is_right) = state.answer_at_once(address, claim)? {
                 return Ok(is_right);
             }
             state.enqueue(address, Waiting { claim, login, stamp, answer: Default::default() })?
         };
         if is_first {
-            let judging = Arc::clone(&self.judge).judge_all(address);
-            tokio::spawn(self.end.clone().run_until_cancelled_owned(judging).map(drop).boxed());
+            let checking = Arc::clone(&self.checker).check_queue(address);
+            tokio::spawn(self.end.clone().run_until_cancelled_owned(checking).map(drop).boxed());
         }
         if timeout(PATIENCE, answer.changed()).await.is_err()
-            && self.judge.state.locked().is_at_node(address, claim)
+            && self.checker.state.locked().is_at_node(address, claim)
         {
             let _ = timeout(SLOW_HASH, answer.changed()).await;
         }
@@ -178,18 +179,18 @@ async fn ask(client: Client, login: Login, index: MetaIndex) -> Checked {
     checked.map_err(|error| error.to_string())
 }
 
-impl Judge {
+impl Checker {
     /// Answers the logins of an address in their order, until none is left.
-    async fn judge_all(self: Arc<Self>, address: IpAddr) {
+    async fn check_queue(self: Arc<Self>, address: IpAddr) {
         let mut next = self.state.locked().address(address).queue.front().cloned();
         while let Some(waiting) = next {
-            let answer = self.judge(address, &waiting).await;
+            let answer = self.check_login(address, &waiting).await;
             next = self.state.locked().dequeue(address, waiting.claim, &answer);
             waiting.answer.send_replace(Some(answer));
         }
     }
 
-    async fn judge(&self, address: IpAddr, waiting: &Waiting) -> Answer {
+    async fn check_login(&self, address: IpAddr, waiting: &Waiting) -> Answer {
         let check = {
             let mut state = self.state.locked();
             state.address(address).check_limit()?;
@@ -228,9 +229,9 @@ impl State {
     fn address(&mut self, address: IpAddr) -> &mut Address {
         let now = Instant::now();
         if self.addresses.len() >= KEPT && !self.addresses.contains_key(&address) {
-            self.addresses.retain(|_, it| !it.queue.is_empty() || it.rested > now);
+            self.addresses.retain(|_, known| !known.queue.is_empty() || known.rested > now);
             if self.addresses.len() > KEPT / 2 {
-                self.addresses.retain(|_, it| !it.queue.is_empty());
+                self.addresses.retain(|_, known| !known.queue.is_empty());
             }
         }
         self.addresses.entry(address).or_insert(Address { rested: now, queue: VecDeque::new() })
@@ -264,7 +265,7 @@ impl State {
     ) -> Result<(watch::Receiver<Option<Answer>>, bool), Refusal> {
         let all = self.waiting;
         let queue = &mut self.address(address).queue;
-        if let Some(same) = queue.iter().find(|it| it.claim == login.claim) {
+        if let Some(same) = queue.iter().find(|waiting| waiting.claim == login.claim) {
             return Ok((same.answer.subscribe(), false));
         }
         let answer = login.answer.subscribe();

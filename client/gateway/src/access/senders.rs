@@ -39,7 +39,7 @@ impl Senders {
     /// The labels with their points, the most points first.
     pub(crate) fn points(&self) -> Vec<(String, u64)> {
         let counts = self.0.locked().clone();
-        let mut points = Vec::from_iter(counts);
+        let mut points: Vec<_> = counts.into_iter().collect();
         points.cold_sort_by_key(|(_, points)| Reverse(*points));
         points
     }

@@ -15,13 +15,16 @@ const HERE: &str = "127.0.0.1:9";
 const ELSEWHERE: &str = "10.0.0.1:9";
 
 fn database(id: u32, name: &str) -> Arc<Database> {
-    let (id, name, default_policy) = (DatabaseId(id), name.to_owned(), PolicyId(id));
+    let default_policy = PolicyId(id);
+    let id = DatabaseId(id);
+    let name = name.to_owned();
     Arc::new(Database { id, name, default_policy, policies: vec![], measurements: vec![] })
 }
 
 /// The token whose secret is its name.
 fn token(name: &str, admin: bool, all: Rights, single: &[(u32, Rights)]) -> Token {
-    let (name, hash) = (name.to_owned(), token_hash(name));
+    let hash = token_hash(name);
+    let name = name.to_owned();
     let mut token = Token { name, hash, at_ns: 0, admin, all, databases: vec![] };
     single.iter().for_each(|(id, rights)| token.set(DatabaseId(*id), *rights));
     token
@@ -73,7 +76,9 @@ fn refusal(admitted: Result<Caller, Refusal>) -> (StatusCode, String) {
 
 /// What a caller may do: write to `mine`, `theirs` and a missing database, see them, and create databases.
 fn may(caller: &Caller) -> [bool; 7] {
-    let [mine, theirs, new] = ["mine", "theirs", "new"];
+    let mine = "mine";
+    let theirs = "theirs";
+    let new = "new";
     [
         caller.may_write(mine).is_ok(),
         caller.may_write(theirs).is_ok(),
@@ -98,10 +103,17 @@ fn metrics_without_a_database_are_forbidden_if_no_database_would_do() {
         for secret in ["all", "two"] {
             let caller = shows(&access, HERE, secret).unwrap();
             let refused = |needed| {
-                let request = (&Parameters::default(), &HeaderMap::new());
-                crate::request::destination::of_metrics(&config, request, &caller, needed)
-                    .err()
-                    .unwrap()
+                let parameters = Parameters::default();
+                let headers = HeaderMap::new();
+                crate::request::destination::of_metrics(
+                    &config,
+                    &parameters,
+                    &headers,
+                    &caller,
+                    needed,
+                )
+                .err()
+                .unwrap()
             };
             assert_eq!(refused(has).status, StatusCode::BAD_REQUEST);
             assert_eq!(refused(lacks).status, StatusCode::FORBIDDEN);
@@ -243,7 +255,8 @@ fn a_node_that_is_behind_brings_no_revoked_token_back() {
     };
     let mut known = Known::default();
     let names = |known: &Known| {
-        let mut names: Vec<String> = known.tokens.values().map(|it| it.name.clone()).collect();
+        let mut names: Vec<String> =
+            known.tokens.values().map(|token| token.name.clone()).collect();
         names.sort();
         names
     };

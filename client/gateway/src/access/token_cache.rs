@@ -52,8 +52,10 @@ pub(super) struct Account {
 impl Known {
     fn take_users(&mut self, definitions: &Definitions) {
         let users = definitions.users().filter(|user| !user.is_locked()).map(|user| {
-            let same = self.users.get(&user.rights.name).filter(|it| *it.rights == user.rights);
-            let since = same.map_or(definitions.index, |it| it.since.min(definitions.index));
+            let same =
+                self.users.get(&user.rights.name).filter(|account| *account.rights == user.rights);
+            let since =
+                same.map_or(definitions.index, |account| account.since.min(definitions.index));
             (user.rights.name.clone(), Account { rights: Arc::new(user.rights.clone()), since })
         });
         self.users = Arc::new(users.collect());

@@ -83,7 +83,8 @@ pub(crate) fn labels(mut tags: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(Vec<u8>, Vec<u8>
     let (_, list) = tags.remove(marker);
     let escaped: HashSet<&[u8]> = list.split(|byte| *byte == b',').collect();
     for (key, value) in tags.iter_mut().filter(|(key, _)| escaped.contains(&key[..])) {
-        (*key, *value) = (decode(key), decode(value));
+        *key = decode(key);
+        *value = decode(value);
     }
     tags
 }

@@ -27,17 +27,17 @@ pub(crate) enum Value<'a> {
 impl Value<'_> {
     /// Adds the eight-byte numbers of a repeated field, packed or not, until there are more than `most`.
     pub(crate) fn add_to(self, numbers: &mut Vec<u64>, most: usize) -> Result<(), Malformed> {
-        let memory_budget = (most + 1).saturating_sub(numbers.len());
+        let remaining = (most + 1).saturating_sub(numbers.len());
         match self {
-            Self::Fixed64(number) => numbers.extend((memory_budget > 0).then_some(number)),
+            Self::Fixed64(number) if remaining > 0 => numbers.push(number),
+            Self::Fixed64(_) => {}
             Self::Bytes(packed) => {
                 let (packed, rest) = packed.as_chunks::<8>();
                 if !rest.is_empty() {
                     return Err(DAMAGED);
                 }
-                numbers.extend(
-                    packed.iter().take(memory_budget).map(|bytes| u64::from_le_bytes(*bytes)),
-                );
+                numbers
+                    .extend(packed.iter().take(remaining).map(|bytes| u64::from_le_bytes(*bytes)));
             }
             Self::Varint(_) | Self::Fixed32(_) => {}
         }

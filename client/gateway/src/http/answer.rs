@@ -31,8 +31,8 @@ const ERROR_HEADER: HeaderName = HeaderName::from_static("x-influxdb-error");
 
 /// The error header has at most this many bytes: some proxies refuse longer heads.
 const MAX_ERROR_HEADER: usize = 1_024;
-/// A shorter body fits into the ten packets that TCP sends at once, so packing it would save no round trip.
-const WORTH_PACKING: usize = 12 << 10;
+/// A shorter body fits into the ten packets that TCP sends at once, so compressing it would save no round trip.
+const GZIP_MIN_BYTES: usize = 12 << 10;
 
 pub(crate) type Answer = Response<Content>;
 
@@ -130,7 +130,7 @@ pub(crate) fn explain(answer: &mut Answer, refusal: &Refusal) {
 
 /// A text as a header can have it: in one line, not too long.
 fn header(text: &str) -> HeaderValue {
-    let line = text.chars().map(|it| if it.is_control() { ' ' } else { it });
+    let line = text.chars().map(|character| if character.is_control() { ' ' } else { character });
     let mut value = String::new();
     for character in line {
         if value.len() + character.len_utf8() > MAX_ERROR_HEADER {
@@ -155,7 +155,7 @@ pub(crate) fn avoid_dialog(answer: &mut Answer) {
 }
 
 /// Lets the page that has sent a request read the answer, whatever its origin is.
-pub(crate) fn share(answer: &mut Answer, request: &HeaderMap) {
+pub(crate) fn allow_cross_origin(answer: &mut Answer, request: &HeaderMap) {
     let Some(origin) = request.get(ORIGIN) else { return };
     let allow = "Accept, Accept-Encoding, Authorization, Content-Encoding, Content-Length, Content-Type, X-Quorate-Database";
     let expose = "Date, X-InfluxDB-Version, X-InfluxDB-Build";
@@ -168,15 +168,15 @@ pub(crate) fn share(answer: &mut Answer, request: &HeaderMap) {
     headers.append(VARY, HeaderValue::from_static("Origin"));
 }
 
-/// Adds what every answer has, and packs the body if the client asked for that.
+/// Adds the headers that every answer has, and compresses the body if the client asked for that.
 pub(crate) fn finish(mut answer: Answer, request: &HeaderMap) -> Answer {
-    let packs = is_worth_packing(&answer, request);
+    let compresses = should_compress(&answer, request);
     let headers = answer.headers_mut();
     headers.insert(VERSION_HEADER, HeaderValue::from_static(INFLUXDB));
     headers.insert(BUILD_HEADER, HeaderValue::from_static("OSS"));
     // Without this, a foreign page could load an answer as a script.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    if !packs {
+    if !compresses {
         return answer;
     }
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -184,16 +184,16 @@ pub(crate) fn finish(mut answer: Answer, request: &HeaderMap) -> Answer {
     answer.map(Content::packed)
 }
 
-/// Whether [`finish`] packs this answer.
-pub(crate) fn is_worth_packing(answer: &Answer, request: &HeaderMap) -> bool {
-    let is_short = matches!(answer.body(), Content::Whole(bytes) if bytes.len() < WORTH_PACKING);
+/// Whether [`finish`] compresses this answer.
+pub(crate) fn should_compress(answer: &Answer, request: &HeaderMap) -> bool {
+    let is_short = matches!(answer.body(), Content::Whole(bytes) if bytes.len() < GZIP_MIN_BYTES);
     !is_short && !answer.headers().contains_key(CONTENT_ENCODING) && accepts_gzip(request)
 }
 
 fn accepts_gzip(request: &HeaderMap) -> bool {
-    let lists = request.get_all(ACCEPT_ENCODING).iter().filter_map(|it| it.to_str().ok());
-    lists.flat_map(|list| list.split(',')).any(|it| {
-        let (name, quality) = it.split_once(';').unwrap_or((it, ""));
+    let lists = request.get_all(ACCEPT_ENCODING).iter().filter_map(|list| list.to_str().ok());
+    lists.flat_map(|list| list.split(',')).any(|coding| {
+        let (name, quality) = coding.split_once(';').unwrap_or((coding, ""));
         name.trim().eq_ignore_ascii_case("gzip") && quality.replace(' ', "") != "q=0"
     })
 }

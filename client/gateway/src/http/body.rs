@@ -67,7 +67,7 @@ impl Buffer {
         let needed = self.bytes.len() + more.len();
         if needed > self.bytes.capacity() {
             // The steps end at the expected length, so the last copy is a small part of it.
-            let steps = std::iter::successors(Some(self.expected), |it| Some(it / GROWTH));
+            let steps = std::iter::successors(Some(self.expected), |step| Some(step / GROWTH));
             let step = steps.take_while(|step| *step >= needed).last();
             let wanted = step.unwrap_or(self.bytes.len() + self.bytes.len() / 2);
             self.share.reserve(&mut self.bytes, needed, wanted.min(self.limit))?;
@@ -231,8 +231,11 @@ fn unpack(
     };
     // Gzip ends with the length of its last member.
     let told = source.last_chunk().filter(|_| encoding == Encoding::Gzip);
-    let mut bytes =
-        Buffer::new(memory_budget, told.map_or(0, |it| u32::from_le_bytes(*it) as usize), limit);
+    let mut bytes = Buffer::new(
+        memory_budget,
+        told.map_or(0, |length| u32::from_le_bytes(*length) as usize),
+        limit,
+    );
     let mut piece = vec![0; PIECE];
     loop {
         let length = match decoder.read(&mut piece) {
@@ -328,8 +331,8 @@ mod tests {
     #[test]
     fn an_encoding_that_cannot_be_unpacked_is_refused() {
         let found = |values: &[&[u8]]| {
-            let value = |it: &&[u8]| (CONTENT_ENCODING, (*it).try_into().unwrap());
-            encoding(&values.iter().map(value).collect()).map_err(|it| it.status.as_u16())
+            let value = |bytes: &&[u8]| (CONTENT_ENCODING, (*bytes).try_into().unwrap());
+            encoding(&values.iter().map(value).collect()).map_err(|refusal| refusal.status.as_u16())
         };
         assert_eq!([found(&[]), found(&[b""]), found(&[b"identity"])], [Ok(None); 3]);
         assert_eq!(found(&[b"identity, GZIP"]), Ok(Some(Encoding::Gzip)));

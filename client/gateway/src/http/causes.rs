@@ -98,12 +98,12 @@ impl Tallies {
     }
 
     pub(crate) fn has(&self, cause: Cause) -> bool {
-        self.0.iter().any(|it| it.cause == cause)
+        self.0.iter().any(|tally| tally.cause == cause)
     }
 
     /// Adds points. Only the first reason of a cause is put into words.
     pub(crate) fn add(&mut self, cause: Cause, points: usize, why: impl FnOnce() -> String) {
-        match self.0.iter_mut().find(|it| it.cause == cause) {
+        match self.0.iter_mut().find(|tally| tally.cause == cause) {
             Some(tally) => tally.points += points,
             None => {
                 self.0.push(Tally { cause, points, why: why().chars().take(MAX_WHY).collect() });
@@ -113,7 +113,7 @@ impl Tallies {
 
     /// Adds the points to the metric.
     pub(crate) fn count(&self) {
-        for tally in self.0.iter().filter(|it| it.points > 0) {
+        for tally in self.0.iter().filter(|tally| tally.points > 0) {
             let reason = tally.cause.label();
             metrics::counter!("quorate_gateway_refused_points_total", "reason" => reason)
                 .increment(tally.points as u64);

@@ -185,7 +185,8 @@ impl Content {
 
 /// Compresses a whole body.
 fn gzip(plain: &[u8]) -> Vec<u8> {
-    let (mut kept, mut own) = (ENCODERS.iter().find_map(|it| it.try_lock().ok()), None);
+    let mut kept = ENCODERS.iter().find_map(|encoder| encoder.try_lock().ok());
+    let mut own = None;
     let place = kept.as_deref_mut().unwrap_or(&mut own);
     let encoder = place.get_or_insert_with(|| Compress::new_gzip(Compression::fast(), 15));
     encoder.reset();

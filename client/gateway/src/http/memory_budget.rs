@@ -34,7 +34,7 @@ pub(crate) struct Share {
 impl MemoryBudget {
     pub(crate) fn new(bytes: u32) -> Self {
         let [by_all, by_queries, own] =
-            [bytes, bytes / 2, bytes].map(|it| Counter::new(it as usize));
+            [bytes, bytes / 2, bytes].map(|limit| Counter::new(limit as usize));
         Self { by_all, by_queries, own, purpose: Purpose::Write }
     }
 

@@ -50,7 +50,8 @@ impl Parameters {
         for part in parts.split(&delimiter).skip(1).take(MOST.saturating_sub(self.pairs.len())) {
             let (head, value) = part.split_once("\r\n\r\n")?;
             let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-            let (_, about) = headers.find(|it| it.0.eq_ignore_ascii_case("content-disposition"))?;
+            let (_, about) =
+                headers.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
             self.pairs.push(Arc::new((attribute(about, "name")?.to_owned(), value.to_owned())));
         }
         Some(())
@@ -67,7 +68,9 @@ impl Parameters {
         let before = self.pairs.len();
         share.grow(decoded_length(encoded))?;
         let added = add(self, encoded);
-        share.set(self.pairs[before..].iter().map(|it| it.0.capacity() + it.1.capacity()).sum())?;
+        share.set(
+            self.pairs[before..].iter().map(|pair| pair.0.capacity() + pair.1.capacity()).sum(),
+        )?;
         self.shares.push(Arc::new(share));
         Ok(added)
     }
@@ -105,7 +108,7 @@ fn decode(text: &str) -> String {
         });
     }
     String::from_utf8(bytes)
-        .unwrap_or_else(|it| String::from_utf8_lossy(it.as_bytes()).into_owned())
+        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
 
 /// The length of a text after it is decoded, if its encoding is valid.

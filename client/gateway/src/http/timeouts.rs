@@ -303,7 +303,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (mut line, before) = (self.line.locked(), buffer.filled().len());
+        let mut line = self.line.locked();
+        let before = buffer.filled().len();
         let read = if buffer.remaining() > self.step {
             let mut part = ReadBuf::new(buffer.initialize_unfilled_to(self.step));
             let read = line.poll_read(context, &mut part);

@@ -71,14 +71,27 @@ pub(super) struct Backlog {
     left_alone: LeftAlone,
 }
 
+/// The times that place a new job within the turns, in ns.
+pub(super) struct TurnTimes {
+    /// The end of the previous turn. Runs that were due until then may have been executed.
+    pub(super) previous_end: i64,
+    /// The start of this gateway's turn.
+    pub(super) began: i64,
+    /// The cluster's current time.
+    pub(super) now: i64,
+}
+
 impl Job {
-    /// Goes on from the stored records. Another gateway had the turn until `previous_end`, and this one since `began`.
+    /// Creates a job that continues from the stored records of its query.
     pub(super) fn new(
         computer: &Arc<Computer>,
-        (query, definition): (Query, &ContinuousQuery),
-        (progress, state): (Option<&Progress>, Option<&QueryState>),
-        (previous_end, began, now): (i64, i64, i64),
+        query: Query,
+        definition: &ContinuousQuery,
+        progress: Option<&Progress>,
+        state: Option<&QueryState>,
+        times: TurnTimes,
     ) -> (Arc<Self>, Done) {
+        let TurnTimes { previous_end, began, now } = times;
         // The clock of the program that has created the query may have been ahead.
         let created = signed(definition.at_ns).min(now);
         let is_ahead = definition.due
@@ -86,18 +99,18 @@ impl Job {
         // If the cluster's clock was ahead too, it was corrected up to a minute before this gateway got the turn.
         let first = if created < now { created } else { now.saturating_sub(TAKEOVER) };
         let corrected = is_ahead.then(|| query.schedule.times(first).start);
-        let stored_from = state.and_then(|it| it.corrected_from);
+        let stored_from = state.and_then(|state| state.corrected_from);
         let corrected = stored_from.into_iter().chain(corrected).min();
         let first_due = corrected.map_or(definition.due, |from| query.schedule.next_due(from));
-        let due = progress.map_or(first_due, |it| it.due.max(first_due));
-        let kept_due = Some(progress.map_or(definition.due, |it| it.due));
+        let due = progress.map_or(first_due, |progress| progress.due.max(first_due));
+        let kept_due = Some(progress.map_or(definition.due, |progress| progress.due));
         let kept_due = kept_due.filter(|due| now < CREDIBLE && *due >= CREDIBLE);
         // Only the first run of a new query is due off the schedule. A restored or imported one has run in its earlier life.
         let is_new = query.schedule.last_due(definition.due) < definition.due
             && definition.due.abs_diff(created) <= MAX_CLOCK_SKEW_NS;
         let (sender, done) = watch::channel(due);
         let labels = [("database", query.database().to_owned()), ("name", definition.name.clone())];
-        let history = state.map(|it| it.history.clone());
+        let history = state.map(|state| state.history.clone());
         let (state, progress) =
             (state.cloned().unwrap_or_default(), progress.cloned().unwrap_or_default());
         let left_alone = progress.left_alone();
@@ -175,12 +188,13 @@ impl Job {
     ) -> bool {
         let mut backlog = self.backlog.locked();
         let was_failing = backlog.error().is_some();
-        backlog.passing = outcome.as_ref().err().filter(|it| it.may_pass()).map(brief);
+        backlog.passing = outcome.as_ref().err().filter(|error| error.may_pass()).map(brief);
         let is_final = backlog.passing.is_none();
         if is_final && let Some((failed, _)) = only.and_then(|name| backlog.failed.get_mut(name)) {
             failed.remove(windows);
         }
-        let counts = outcome.iter().flat_map(|it| left_alone(&it.tally)).zip(SkipReason::ALL);
+        let counts =
+            outcome.iter().flat_map(|outcome| left_alone(&outcome.tally)).zip(SkipReason::ALL);
         for (count, reason) in counts.filter(|(count, _)| *count > 0) {
             backlog.left_alone.count += count;
             backlog.left_alone.last_reason = Some(reason);
@@ -221,10 +235,13 @@ impl Job {
         let (due, history) =
             (self.kept_due.unwrap_or_else(|| *self.done.borrow()), self.executor.history(map));
         let backlog = self.backlog.locked();
-        let failed: Vec<_> =
-            backlog.failed.iter().map(|(name, it)| (name.clone(), it.0.clone())).collect();
+        let failed: Vec<_> = backlog
+            .failed
+            .iter()
+            .map(|(name, (windows, _))| (name.clone(), windows.clone()))
+            .collect();
         let first_failed =
-            failed.iter().filter_map(|it| Some(it.1.as_slice().first()?.start)).min();
+            failed.iter().filter_map(|(_, windows)| Some(windows.as_slice().first()?.start)).min();
         let first_failed = first_failed.map(|start| self.executor.query.schedule.next_due(start));
         let mut progress = Progress {
             id: self.id,

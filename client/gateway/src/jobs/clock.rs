@@ -39,7 +39,7 @@ impl Clock {
         let is_wrong = error > MAX_CLOCK_SKEW_NS;
         let before =
             self.median.locked().replace(Reading { cluster_ns, at: Instant::now(), is_wrong });
-        if is_wrong && !before.is_some_and(|it| it.is_wrong) {
+        if is_wrong && !before.is_some_and(|reading| reading.is_wrong) {
             tracing::warn!(
                 by = ?Duration::from_secs(error / 1_000_000_000),
                 "this machine's clock differs from the cluster's, so this gateway leaves continuous queries and \
@@ -66,13 +66,13 @@ impl Clock {
     }
 
     pub(super) fn is_wrong(&self) -> bool {
-        self.median.locked().is_some_and(|it| it.is_wrong)
+        self.median.locked().is_some_and(|reading| reading.is_wrong)
     }
 
     /// The time in ns since the Unix epoch, or 0 before the first answer.
     pub(super) fn now(&self) -> i64 {
-        self.median
-            .locked()
-            .map_or(0, |it| it.cluster_ns.saturating_add(signed(it.at.elapsed().as_nanos())))
+        self.median.locked().map_or(0, |reading| {
+            reading.cluster_ns.saturating_add(signed(reading.at.elapsed().as_nanos()))
+        })
     }
 }

@@ -60,8 +60,8 @@ impl Destination {
             status: None,
         })?;
         let passing = |why| Failure { why, may_pass: true, status: None };
-        let kept = (&mut self.connection, &mut self.udp);
-        let sent = timeout(TIMEOUT, attempt(url, &self.target, kept, lines))
+        let sending = attempt(url, &self.target, &mut self.connection, &mut self.udp, lines);
+        let sent = timeout(TIMEOUT, sending)
             .await
             .map_err(|_| passing("it does not answer".to_owned()))?;
         match sent.map_err(|error| passing(error.to_string()))? {
@@ -85,7 +85,8 @@ impl Destination {
 }
 
 /// The path and the parameters of a write. As in InfluxDB, the URL cannot override those that describe the lines.
-fn target(url: &DestinationUrl<'_>, (database, policy): &Place) -> String {
+fn target(url: &DestinationUrl<'_>, place: &Place) -> String {
+    let (database, policy) = place;
     let own = [("db", database.as_str()), ("rp", policy.as_str()), ("precision", "ns")];
     let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(own).finish();
     let mut target = format!("{}/write?{query}", url.path.trim_end_matches('/'));
@@ -102,21 +103,23 @@ fn target(url: &DestinationUrl<'_>, (database, policy): &Place) -> String {
 async fn attempt(
     url: DestinationUrl<'_>,
     target: &str,
-    (kept, udp): (&mut Option<HttpConnection>, &mut DatagramSender),
+    kept: &mut Option<HttpConnection>,
+    udp: &mut DatagramSender,
     lines: Bytes,
 ) -> Outcome<StatusCode> {
     if url.scheme == "udp" {
-        return send_datagrams(udp, (url.host, url.port), &lines).await;
+        return send_datagrams(udp, url.host, url.port, &lines).await;
     }
     let mut request = Request::post(target)
         .header(HOST, url.authority)
         .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
     if !url.login.is_empty() {
         let (user, password) = url.login.split_once(':').unwrap_or((url.login, ""));
-        let [user, password] = [user, password].map(|it| Vec::from_iter(percent_decode_str(it)));
+        let user: Vec<u8> = percent_decode_str(user).collect();
+        let password: Vec<u8> = percent_decode_str(password).collect();
         request = request.header(AUTHORIZATION, basic(&user, &password));
     }
-    let mut connection = match kept.take().filter(|it| !it.sender.is_closed()) {
+    let mut connection = match kept.take().filter(|connection| !connection.sender.is_closed()) {
         Some(open) => open,
         None => {
             let trust = (url.scheme == "https").then(system_trust).transpose()?;
@@ -140,10 +143,11 @@ fn system_trust() -> Result<&'static Trust, String> {
 
 async fn send_datagrams(
     udp: &mut DatagramSender,
-    address: (&str, u16),
+    host: &str,
+    port: u16,
     mut lines: &[u8],
 ) -> Outcome<StatusCode> {
-    let found = Vec::from_iter(lookup_host(address).await?);
+    let found: Vec<_> = lookup_host((host, port)).await?.collect();
     let mut status = StatusCode::NO_CONTENT;
     while !lines.is_empty() {
         let (first, rest) = datagram(lines);
@@ -173,7 +177,10 @@ fn datagram(lines: &[u8]) -> (&[u8], &[u8]) {
             b'\\' => is_escaped = true,
             b' ' => has_fields = true,
             b'"' if has_fields && (is_quoted || lines[at - 1] == b'=') => is_quoted = !is_quoted,
-            b'\n' if !is_quoted => (end, has_fields) = (at + 1, false),
+            b'\n' if !is_quoted => {
+                end = at + 1;
+                has_fields = false;
+            }
             _ => {}
         }
     }

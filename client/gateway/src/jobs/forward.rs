@@ -86,7 +86,9 @@ impl Outlet {
     }
 
     fn bookmark(&self, bookmark: &Arc<Bookmark>) {
-        self.bookmarks.locked().add(bookmark, self.queue.counts());
+        let mut bookmarks = self.bookmarks.locked();
+        let (left, come) = self.queue.counts();
+        bookmarks.add(bookmark, left, come);
     }
 }
 
@@ -152,9 +154,13 @@ impl Forwarding {
 
     /// Starts and ends tasks, so that they are those of these definitions. The oldest subscriptions get memory first.
     pub(super) fn follow(&mut self, known: &Definitions, map: &ClusterMap) {
-        let ids = BTreeSet::from_iter(known.subscriptions().map(|it| it.id));
+        let ids: BTreeSet<_> = known.subscriptions().map(|subscription| subscription.id).collect();
         for (_, job) in self.jobs.iter().filter(|(id, _)| !ids.contains(id)) {
-            if self.followers.get(&job.policy).is_some_and(|(it, _)| !it.remove(&job.target)) {
+            if self
+                .followers
+                .get(&job.policy)
+                .is_some_and(|(follower, _)| !follower.remove(&job.target))
+            {
                 self.followers.remove(&job.policy);
             }
         }
@@ -170,7 +176,7 @@ impl Forwarding {
             let Some(place) = place_of(subscription, map) else { continue };
             let recorded =
                 known.runs.of(id).cloned().unwrap_or(Progress { id, ..Progress::default() });
-            if let Err(why) = self.start((subscription, place), &recorded, &inherited, &mut new) {
+            if let Err(why) = self.start(subscription, place, &recorded, &inherited, &mut new) {
                 self.refused.push(Progress { error: Some(why.to_owned()), ..recorded });
             }
         }
@@ -184,7 +190,8 @@ impl Forwarding {
 
     fn start<'k>(
         &mut self,
-        (subscription, place): (&'k Subscription, Place),
+        subscription: &'k Subscription,
+        place: Place,
         recorded: &Progress,
         inherited: &Inherited,
         new: &mut BTreeMap<PolicyId, NewPolicy<'k>>,
@@ -242,7 +249,7 @@ impl Forwarding {
         for Job { policy, target, .. } in self.jobs.values() {
             all.entry(*policy)
                 .or_default()
-                .extend(target.outlets.iter().map(|it| (it, &target.report)));
+                .extend(target.outlets.iter().map(|outlet| (outlet, &target.report)));
         }
         all
     }
@@ -257,7 +264,7 @@ impl Forwarding {
                 bookmarks::common(&outlets.into_iter().filter_map(reached).collect::<Vec<_>>())?;
             Some((policy, bookmark, queues))
         });
-        handover::of_policies(&self.client.map(), &Vec::from_iter(policies))
+        handover::of_policies(&self.client.map(), &policies.collect::<Vec<_>>())
     }
 
     /// Delivers what was acknowledged so far, and returns the last records and handovers.
@@ -269,7 +276,7 @@ impl Forwarding {
         self.senders.hurry();
         let mut queues = Vec::new();
         for Job { target, .. } in self.jobs.values() {
-            let all = target.outlets.iter().map(|it| &it.queue).enumerate();
+            let all = target.outlets.iter().map(|outlet| &outlet.queue).enumerate();
             queues.extend(all.map(|(at, queue)| (queue, &target.report, at, queue.counts().1)));
         }
         let has_backlog = || queues.iter().any(|(queue, _, _, end)| queue.counts().0 < *end);
@@ -325,7 +332,9 @@ impl Forwarding {
 
 /// The policy of a subscription, unless the map lacks it or its database is being restored.
 fn place_of(subscription: &Subscription, map: &ClusterMap) -> Option<Place> {
-    let database = map.database(subscription.database).filter(|it| Unfinished::of(it).is_none())?;
+    let database = map
+        .database(subscription.database)
+        .filter(|database| Unfinished::of(database).is_none())?;
     Some((database.name.clone(), database.policy(subscription.policy)?.name.clone()))
 }
 

@@ -83,7 +83,10 @@ impl Reader {
             let asked = self.clock.now();
             let mut answers = self.client.admin().arrived_times(&cursors, REQUEST);
             while let Some((node, list, times)) = answers.next().await {
-                let read = cursors.iter().find(|it| it.node == node).map_or(asked, |it| it.at_ns);
+                let read = cursors
+                    .iter()
+                    .find(|cursor| cursor.node == node)
+                    .map_or(asked, |cursor| cursor.at_ns);
                 self.mark(list, &times, read.min(asked));
                 self.advance(node, list.position, asked);
             }
@@ -101,8 +104,8 @@ impl Reader {
         }
         let trusted = self.clock.times().trusted;
         let of_policy = arrived.chunk_by(|one, other| one.policy == other.policy);
-        let of_policy =
-            BTreeMap::<PolicyId, _>::from_iter(of_policy.map(|list| (list[0].policy, list)));
+        let of_policy: BTreeMap<PolicyId, _> =
+            of_policy.map(|list| (list[0].policy, list)).collect();
         for job in jobs.iter().filter(|_| !arrived.is_empty()) {
             let policies = job.executor.query.sources().filter_map(|place| find(&map, place));
             for times in
@@ -127,8 +130,10 @@ impl Reader {
     fn advance(&self, node: NodeId, position: u64, at_ns: i64) {
         let map = self.client.map();
         let mut cursors = self.cursors.locked();
-        cursors.retain(|it| it.node != node && map.node(it.node).is_none_or(|it| it.is_member()));
+        cursors.retain(|cursor| {
+            cursor.node != node && map.node(cursor.node).is_none_or(|listed| listed.is_member())
+        });
         cursors.push(Cursor { node, position, at_ns });
-        cursors.cold_sort_by_key(|it| it.node);
+        cursors.cold_sort_by_key(|cursor| cursor.node);
     }
 }

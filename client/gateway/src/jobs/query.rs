@@ -65,7 +65,8 @@ impl Slots {
 
     /// Does some work in the place of a run, without counting it as one.
     async fn read<T>(&self, work: impl Future<Output = T>) -> T {
-        let (_running, slot) = (self.running.acquire().await, self.beginning.acquire().await);
+        let _running = self.running.acquire().await;
+        let slot = self.beginning.acquire().await;
         within(slot, work).await
     }
 
@@ -100,7 +101,9 @@ pub(super) fn may_have_run_until(client: &Client, now: i64) -> Option<i64> {
 /// Runs a query until the task is dropped. `upstream` are the older queries that feed it.
 pub(super) async fn run(
     job: Arc<Job>,
-    (client, clock, slots): (Client, Arc<Clock>, Arc<Slots>),
+    client: Client,
+    clock: Arc<Clock>,
+    slots: Arc<Slots>,
     upstream: Vec<watch::Receiver<i64>>,
     done: Done,
 ) {
@@ -121,7 +124,8 @@ pub(super) async fn run(
     };
     loop {
         task.correct_progress();
-        let (ran, repeated) = (task.run_due().await, task.count_late(true).await);
+        let ran = task.run_due().await;
+        let repeated = task.count_late(true).await;
         if !(task.retry_failed().await || ran || repeated) {
             task.rest().await;
         }
@@ -194,7 +198,7 @@ impl<'a> Task<'a> {
             let _ = older.wait_for(|due| *due > run.due).await;
         }
         let fed_until =
-            self.upstream.iter().map(|it| it.borrow().saturating_sub(1)).fold(until, i64::min);
+            self.upstream.iter().map(|due| due.borrow().saturating_sub(1)).fold(until, i64::min);
         let purpose = if due <= self.resumed_until {
             Purpose::Resumed
         } else if due <= self.missed_until.max(self.clock.now().saturating_sub(LATE)) {
@@ -260,18 +264,19 @@ impl<'a> Task<'a> {
     /// Tries some failed windows again, if their time has come, and returns whether it had.
     async fn retry_failed(&mut self) -> bool {
         let next = {
-            let (backlog, (name, from)) = (self.job.backlog.locked(), &self.retry.1);
-            let all = backlog
-                .failed
-                .iter()
-                .flat_map(|(name, it)| it.0.as_slice().iter().map(move |it| (name, it)));
-            let behind = all.clone().find(|(own, it)| (*own, it.end) > (name, *from));
-            let behind = behind.map(|(own, it)| {
-                (own, if own == name { it.start.max(*from) } else { it.start }..it.end)
+            let backlog = self.job.backlog.locked();
+            let (name, from) = &self.retry.1;
+            let all = backlog.failed.iter().flat_map(|(name, (windows, _))| {
+                windows.as_slice().iter().map(move |range| (name, range))
+            });
+            let behind = all.clone().find(|(own, range)| (*own, range.end) > (name, *from));
+            let behind = behind.map(|(own, range)| {
+                let start = if own == name { range.start.max(*from) } else { range.start };
+                (own, start..range.end)
             });
             behind
-                .or_else(|| all.clone().next().map(|(own, it)| (own, it.clone())))
-                .map(|(own, it)| (own.clone(), it))
+                .or_else(|| all.clone().next().map(|(own, range)| (own, range.clone())))
+                .map(|(own, range)| (own.clone(), range))
         };
         let Some((name, next)) = next.filter(|_| self.retry.0 <= Instant::now()) else {
             return false;
@@ -284,7 +289,7 @@ impl<'a> Task<'a> {
         let length = windows.end.saturating_sub(windows.start);
         let mut pause = Duration::ZERO;
         let mut from = windows.end;
-        if outcome.is_ok_and(|it| it.failures.is_empty()) {
+        if outcome.is_ok_and(|outcome| outcome.failures.is_empty()) {
             self.retry_length = length.saturating_mul(2);
         } else if is_final && self.schedule().window(windows.start).end < windows.end {
             self.retry_length = (length / 2).max(1);
@@ -315,8 +320,8 @@ impl<'a> Task<'a> {
         // A long backfill must not keep late points waiting.
         let step = async {
             self.count_late(false).await;
-            if let Some(open) = backfill {
-                self.backfill(open).await;
+            if let Some((id, times, tally)) = backfill {
+                self.backfill(id, times, tally).await;
             }
         };
         within(slot, step).await;
@@ -326,13 +331,15 @@ impl<'a> Task<'a> {
     fn open_backfill(&self) -> Option<(u64, Range<i64>, Tally)> {
         let backlog = self.job.backlog.locked();
         let Backfill { id, from, to } = backlog.backfill?;
-        let (_, done, tally) =
-            backlog.backfilled.filter(|it| it.0 == id).unwrap_or((id, from, Tally::default()));
+        let (_, done, tally) = backlog
+            .backfilled
+            .filter(|(stored_id, ..)| *stored_id == id)
+            .unwrap_or((id, from, Tally::default()));
         (done < to).then_some((id, done..to, tally))
     }
 
     /// Computes one step of the backfill.
-    async fn backfill(&mut self, (id, times, mut tally): (u64, Range<i64>, Tally)) {
+    async fn backfill(&mut self, id: u64, times: Range<i64>, mut tally: Tally) {
         if self.stride.0 != id {
             self.stride = (id, Stride::default());
         }
@@ -360,7 +367,7 @@ impl<'a> Task<'a> {
         if !self.settle(&windows, None, &outcome).await {
             return;
         }
-        tally += outcome.map(|it| it.tally).unwrap_or_default();
+        tally += outcome.map(|outcome| outcome.tally).unwrap_or_default();
         // Nothing is left to do where the source has no shard group, or after the runs that have ended.
         let end = self.job.executor.query.first_window(&self.client.map(), windows.end);
         let end = if end >= due { i64::MAX } else { end };
@@ -388,7 +395,7 @@ impl<'a> Task<'a> {
         let is_final = self.job.settle(windows, only, outcome);
         if !is_final {
             sleep(RETRY.0).await;
-        } else if !outcome.as_ref().is_ok_and(|it| it.failures.is_empty()) {
+        } else if !outcome.as_ref().is_ok_and(|outcome| outcome.failures.is_empty()) {
             self.retry.0 = self.retry.0.max(Instant::now() + RETRY.0);
         }
         is_final

@@ -34,8 +34,8 @@ impl Changes {
     /// As much of the progress as fits into a renewal.
     pub(super) fn latest_progress(&self) -> &[Progress] {
         let mut bytes = 0;
-        let fits = |it: &&Progress| {
-            bytes += bytes_of(it);
+        let fits = |progress: &&Progress| {
+            bytes += bytes_of(progress);
             bytes <= 2 * COMMAND_BYTES
         };
         &self.progress[..self.progress.iter().take_while(fits).count()]
@@ -56,9 +56,9 @@ impl Changes {
         for state in &self.queries {
             let History { policies, incomplete, erased, rolled_back, .. } = &state.history;
             let sets = [incomplete, erased, rolled_back, &state.candidates].into_iter();
-            let ranges: usize =
-                sets.chain(state.failed.iter().map(|it| &it.1)).map(|it| it.as_slice().len()).sum();
-            let names: usize = state.failed.iter().map(|it| it.0.len()).sum();
+            let failed = state.failed.iter().map(|(_, windows)| windows);
+            let ranges: usize = sets.chain(failed).map(|set| set.as_slice().len()).sum();
+            let names: usize = state.failed.iter().map(|(name, _)| name.len()).sum();
             make_room(&mut last, 100 + 20 * (ranges + policies.len()) + names);
             last.queries.push(state.clone());
         }
@@ -82,8 +82,12 @@ pub(super) struct Records {
 impl Records {
     pub(super) fn new(runs: &Runs, checkpoint: &Checkpoint) -> Self {
         Self {
-            progress: runs.progress.iter().map(|it| (it.id, it.clone())).collect(),
-            queries: checkpoint.queries.iter().map(|it| (it.id, it.clone())).collect(),
+            progress: runs
+                .progress
+                .iter()
+                .map(|progress| (progress.id, progress.clone()))
+                .collect(),
+            queries: checkpoint.queries.iter().map(|state| (state.id, state.clone())).collect(),
             cursors: checkpoint.cursors.clone(),
             stored_at: Instant::now(),
         }
@@ -91,13 +95,14 @@ impl Records {
 
     /// Those of all records that differ from the stored ones. Before all members are upgraded, they store only progress.
     pub(super) fn changes(&mut self, mut all: Changes, is_upgraded: bool) -> Changes {
-        all.progress.cold_sort_by_key(|it| it.id);
-        let exists = |id: &u64| all.progress.binary_search_by_key(id, |it| it.id).is_ok();
+        all.progress.cold_sort_by_key(|progress| progress.id);
+        let exists =
+            |id: &u64| all.progress.binary_search_by_key(id, |progress| progress.id).is_ok();
         self.progress.retain(|id, _| exists(id));
         self.queries.retain(|id, _| exists(id));
-        all.progress.retain(|it| self.progress.get(&it.id) != Some(it));
-        all.queries.retain(|it| is_upgraded && self.queries.get(&it.id) != Some(it));
-        all.cursors.take_if(|it| !is_upgraded || *it == self.cursors);
+        all.progress.retain(|progress| self.progress.get(&progress.id) != Some(progress));
+        all.queries.retain(|state| is_upgraded && self.queries.get(&state.id) != Some(state));
+        all.cursors.take_if(|cursors| !is_upgraded || *cursors == self.cursors);
         all
     }
 
@@ -124,8 +129,8 @@ impl Records {
     }
 
     pub(super) fn stored(&mut self, changes: Changes) {
-        self.progress.extend(changes.progress.into_iter().map(|it| (it.id, it)));
-        self.queries.extend(changes.queries.into_iter().map(|it| (it.id, it)));
+        self.progress.extend(changes.progress.into_iter().map(|progress| (progress.id, progress)));
+        self.queries.extend(changes.queries.into_iter().map(|state| (state.id, state)));
         if let Some(cursors) = changes.cursors {
             self.cursors = cursors;
         }
@@ -149,11 +154,13 @@ mod tests {
         };
         let parts = changes.parts();
         assert!(
-            parts.iter().all(|it| it.progress.iter().map(bytes_of).sum::<usize>() <= COMMAND_BYTES)
+            parts
+                .iter()
+                .all(|part| part.progress.iter().map(bytes_of).sum::<usize>() <= COMMAND_BYTES)
         );
-        assert!(parts.iter().flat_map(|it| &it.progress).eq(&changes.progress));
-        assert!(parts.iter().flat_map(|it| &it.queries).eq(&changes.queries));
-        assert_eq!(parts.iter().position(|it| it.cursors.is_some()), Some(parts.len() - 1));
+        assert!(parts.iter().flat_map(|part| &part.progress).eq(&changes.progress));
+        assert!(parts.iter().flat_map(|part| &part.queries).eq(&changes.queries));
+        assert_eq!(parts.iter().position(|part| part.cursors.is_some()), Some(parts.len() - 1));
         assert!(parts.len() > 1 && Changes::default().parts().len() == 1);
     }
 }

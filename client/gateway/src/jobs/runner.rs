@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    backlog::Job,
+    backlog::{Job, TurnTimes},
     brief,
     clock::Clock,
     forward::{Forwarding, Handovers, Inherited},
@@ -55,9 +55,12 @@ pub(super) struct Runner {
 impl Runner {
     pub(super) fn new(
         shared: &Shared,
-        (clock, lease): (Arc<Clock>, Arc<Lease>),
-        stored: (Runs, Checkpoint),
-        (previous_end, inherited): (i64, Inherited),
+        clock: Arc<Clock>,
+        lease: Arc<Lease>,
+        runs: Runs,
+        checkpoint: Checkpoint,
+        previous_end: i64,
+        inherited: Inherited,
     ) -> Self {
         let client = shared.store.client().clone();
         let time = Arc::clone(&clock);
@@ -70,13 +73,13 @@ impl Runner {
                 client.clone(),
                 Arc::clone(&clock),
                 horizon,
-                stored.1.cursors.clone(),
+                checkpoint.cursors.clone(),
             ),
             forwarding: Forwarding::new(shared, inherited),
             began: clock.now(),
             client,
             clock,
-            stored,
+            stored: (runs, checkpoint),
             previous_end,
             followed: None,
             jobs: BTreeMap::new(),
@@ -122,7 +125,7 @@ impl Runner {
     /// Whether [`Self::follow`] would start a query.
     pub(super) fn has_new_queries(&self, known: &Definitions, map: &ClusterMap) -> bool {
         let is_known = |id| self.jobs.contains_key(&id) || self.unreadable.contains_key(&id);
-        ready(known, map).any(|it| !is_known(it.id))
+        ready(known, map).any(|query| !is_known(query.id))
     }
 
     /// Starts and ends tasks, so that they are those of these definitions.
@@ -134,7 +137,7 @@ impl Runner {
         }
         // A loss counts until the time at which it is noticed, so that must be soon.
         self.jobs.values().for_each(|(job, _)| drop(job.executor.history(map)));
-        let ids = BTreeSet::from_iter(known.queries().map(|it| it.id));
+        let ids: BTreeSet<_> = known.queries().map(|query| query.id).collect();
         let count = self.jobs.len();
         self.jobs.retain(|id, _| ids.contains(id));
         self.unreadable.retain(|id, _| ids.contains(id));
@@ -156,13 +159,16 @@ impl Runner {
                     continue;
                 }
             };
-            let stored = (runs.of(id), checkpoint.of(id));
+            let progress = runs.of(id);
+            let state = checkpoint.of(id);
             let now = self.clock.now();
-            let ran_ahead = stored.0.and_then(|_| query::may_have_run_until(&self.client, now));
-            let times = (self.previous_end.max(ran_ahead.unwrap_or(i64::MIN)), self.began, now);
+            let ran_ahead = progress.and_then(|_| query::may_have_run_until(&self.client, now));
+            let previous_end = self.previous_end.max(ran_ahead.unwrap_or(i64::MIN));
+            let times = TurnTimes { previous_end, began: self.began, now };
             let has_cursors =
-                before.is_none() && stored.1.is_some_and(|it| !it.history.policies.is_empty());
-            new.push((Job::new(&self.computer, (query, definition), stored, times), has_cursors));
+                before.is_none() && state.is_some_and(|state| !state.history.policies.is_empty());
+            let job = Job::new(&self.computer, query, definition, progress, state, times);
+            new.push((job, has_cursors));
         }
         if has_fewer || !new.is_empty() {
             self.start(new);
@@ -183,10 +189,14 @@ impl Runner {
             if !has_cursors {
                 self.late.mark_horizon(&job);
             }
-            let older = relations.upstream.iter().map(|at| &all[*at]).filter(|it| it.id < job.id);
-            let upstream = older.map(|it| it.done.clone()).collect();
-            let shared = (self.client.clone(), Arc::clone(&self.clock), Arc::clone(&self.slots));
-            let task = tokio::spawn(query::run(Arc::clone(&job), shared, upstream, done).boxed());
+            let older =
+                relations.upstream.iter().map(|at| &all[*at]).filter(|feeder| feeder.id < job.id);
+            let upstream = older.map(|feeder| feeder.done.clone()).collect();
+            let client = self.client.clone();
+            let clock = Arc::clone(&self.clock);
+            let slots = Arc::clone(&self.slots);
+            let work = query::run(Arc::clone(&job), client, clock, slots, upstream, done);
+            let task = tokio::spawn(work.boxed());
             self.jobs.insert(job.id, (job, AbortOnDropHandle::new(task)));
         }
         self.late.follow(all);
@@ -198,7 +208,7 @@ fn ready<'k>(
     known: &'k Definitions,
     map: &ClusterMap,
 ) -> impl Iterator<Item = &'k ContinuousQuery> {
-    known
-        .queries()
-        .filter(|query| map.database(query.database).is_some_and(|it| Unfinished::of(it).is_none()))
+    known.queries().filter(|query| {
+        map.database(query.database).is_some_and(|database| Unfinished::of(database).is_none())
+    })
 }

@@ -68,12 +68,12 @@ struct Answers {
 
 impl Answers {
     fn is_renewed(&self) -> bool {
-        2 * self.all.iter().filter(|it| it.is_renewed).count() > self.members
+        2 * self.all.iter().filter(|answer| answer.is_renewed).count() > self.members
     }
 
     /// Any half of the members includes one of each majority.
     fn has_ended(&self) -> bool {
-        2 * self.all.iter().filter(|it| it.has_ended).count() >= self.members.max(1)
+        2 * self.all.iter().filter(|answer| answer.has_ended).count() >= self.members.max(1)
     }
 }
 
@@ -132,7 +132,9 @@ impl Contender {
         let answers = self.asker.keep(&[], &Handovers::new()).await;
         let is_free = match self.asker.is_upgraded {
             true => answers.has_ended(),
-            false => known.runs.turn_at(known.now_ns).is_none_or(|it| it.runner == self.asker.id),
+            false => {
+                known.runs.turn_at(known.now_ns).is_none_or(|turn| turn.runner == self.asker.id)
+            }
         };
         if is_current && is_free {
             self.take(known, &answers).await;
@@ -155,19 +157,26 @@ impl Contender {
         };
         tracing::info!("this gateway runs the continuous queries and subscriptions");
         let now = self.clock.now();
-        let stated = known.runs.turn.as_ref().map_or(0, |it| it.until_ns);
+        let stated = known.runs.turn.as_ref().map_or(0, |turn| turn.until_ns);
         let latest = |of: fn(&TurnKept) -> u64| {
             signed(answers.all.iter().map(of).max().unwrap_or(stated)).min(now)
         };
         // The first subscription of a cluster always waits a moment for a gateway.
-        let heard = latest(|it| it.heard_ns);
+        let heard = latest(|answer| answer.heard_ns);
         let old_until = heard.max(now.saturating_sub(signed(FIRST_WAIT.as_nanos())));
         report_pause(known, heard, old_until, now);
         let inherited = Inherited::new(handovers, old_until.max(0).unsigned_abs());
         let records = Records::new(&runs, &checkpoint);
-        let clock = (Arc::clone(&self.clock), Arc::clone(&lease));
-        let previous = (latest(|it| it.until_ns), inherited);
-        let runner = Runner::new(&self.shared, clock, (runs, checkpoint), previous);
+        let previous_end = latest(|answer| answer.until_ns);
+        let runner = Runner::new(
+            &self.shared,
+            Arc::clone(&self.clock),
+            Arc::clone(&lease),
+            runs,
+            checkpoint,
+            previous_end,
+            inherited,
+        );
         self.held = Some(Held { lease, runner, records });
     }
 
@@ -231,8 +240,12 @@ impl Asker {
 
     async fn keep(&mut self, progress: &[Progress], handovers: &Handovers) -> Answers {
         let map = self.client.map();
-        let voters: Vec<_> =
-            map.nodes.iter().filter(|it| it.state == NodeState::Active).map(|it| it.id).collect();
+        let voters: Vec<_> = map
+            .nodes
+            .iter()
+            .filter(|node| node.state == NodeState::Active)
+            .map(|node| node.id)
+            .collect();
         let answers: Vec<_> = self
             .client
             .admin()
@@ -242,7 +255,8 @@ impl Asker {
         if !answers.is_empty() {
             self.is_upgraded = answers.iter().any(|(_, kept)| kept.is_in_use);
         }
-        let all = answers.into_iter().filter(|(node, _)| voters.contains(node)).map(|it| it.1);
+        let all =
+            answers.into_iter().filter(|(node, _)| voters.contains(node)).map(|(_, kept)| kept);
         Answers { members: voters.len(), all: all.collect() }
     }
 
@@ -292,7 +306,7 @@ impl Asker {
 
 /// Logs and counts the time in which subscriptions had no gateway. The last one was heard at `heard`.
 fn report_pause(known: &Definitions, heard: i64, old_until: i64, now: i64) {
-    let oldest = known.subscriptions().map(|it| signed(it.at_ns)).min();
+    let oldest = known.subscriptions().map(|subscription| signed(subscription.at_ns)).min();
     let Some(oldest) = oldest.filter(|oldest| *oldest <= old_until) else { return };
     let pause = Duration::from_nanos(now.saturating_sub(heard.max(oldest)).max(0).unsigned_abs());
     let seconds = pause.as_millis().div_ceil(1_000).try_into().unwrap_or(u64::MAX);

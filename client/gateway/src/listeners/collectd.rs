@@ -139,10 +139,10 @@ impl Collectd {
         })?;
         let mut add = |measurement: &str, names: &[&str], values: &[f64]| {
             let present = tags.iter().filter(|(_, value)| !value.is_empty());
-            let point =
-                present.fold(Point::builder(measurement), |it, (key, value)| it.tag(key, value));
+            let point = present
+                .fold(Point::builder(measurement), |point, (key, value)| point.tag(key, value));
             let fields = names.iter().zip(values);
-            let point = fields.fold(point, |it, (name, value)| it.field(*name, *value));
+            let point = fields.fold(point, |point, (name, value)| point.field(*name, *value));
             sink(
                 point
                     .at(subject.time)

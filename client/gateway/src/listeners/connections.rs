@@ -58,8 +58,11 @@ pub(super) async fn serve(mut listeners: Vec<TcpListener>, most: u32, inlet: Arc
             Some(Some((stream, peer))) => (stream, peer.ip()),
             Some(None) => continue,
             None => {
-                waiting
-                    .extend(listeners.drain(..).filter_map(|it| Some((it.into_std().ok()?, most))));
+                waiting.extend(
+                    listeners
+                        .drain(..)
+                        .filter_map(|listener| Some((listener.into_std().ok()?, most))),
+                );
                 let Some(next) = next_waiting(&mut waiting) else { break };
                 next
             }

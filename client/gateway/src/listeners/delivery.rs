@@ -111,7 +111,8 @@ impl Delivery {
         loop {
             let mut written = Written::default();
             let failure = self.attempt(batch, &mut written).await.err();
-            let is_temporary = failure.as_ref().is_some_and(|it| it.retry_after().is_some());
+            let is_temporary =
+                failure.as_ref().is_some_and(|refusal| refusal.retry_after().is_some());
             // Shards that are down must not crowd out the points of those that are up.
             let is_in_the_way = written.stored > 0 && parcels.is_crowded();
             if is_temporary && !is_in_the_way && Instant::now() < give_up {
@@ -120,9 +121,9 @@ impl Delivery {
             }
             self.shared.senders.count(None, written.stored);
             // If no row has failed, the oldest point is among those that have expired, or the whole batch has failed.
-            let row = written
-                .failed_row
-                .and_then(|it| gathered.senders.get(it.measurement as usize)?.get(it.row as usize));
+            let row = written.failed_row.and_then(|row| {
+                gathered.senders.get(row.measurement as usize)?.get(row.row as usize)
+            });
             let sender = row.copied().unwrap_or(of_oldest);
             self.count_rejected(&written.rejected, sender);
             if let Some(failure) = failure {

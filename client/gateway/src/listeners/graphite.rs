@@ -25,7 +25,8 @@ pub(super) struct Graphite {
 
 impl Graphite {
     pub(super) fn new(config: &GatewayConfig) -> Result<Self, GatewayError> {
-        let separator = Some(&config.graphite_separator[..]).filter(|it| !it.is_empty());
+        let separator =
+            Some(&config.graphite_separator[..]).filter(|separator| !separator.is_empty());
         let templates = Templates::new(&config.graphite_templates, separator.unwrap_or("."));
         let tags = templates::tags(config.graphite_tags.iter().map(String::as_str));
         Ok(Self {
@@ -72,7 +73,7 @@ impl Graphite {
 
 /// A time in nanoseconds, rounded as in InfluxDB. For Graphite, -1 means the present.
 fn time(seconds: &str, now: i64) -> Option<i64> {
-    let seconds = seconds.parse::<f64>().ok().filter(|it| it.is_finite())?;
+    let seconds = seconds.parse::<f64>().ok().filter(|seconds| seconds.is_finite())?;
     if seconds == -1.0 {
         return Some(now);
     }

@@ -70,7 +70,7 @@ impl Dropped {
     /// The point of the metric `name` with these values is not valid.
     pub(super) fn invalid(name: &str, values: &[f64], error: &PointError) -> Self {
         let loss = match error {
-            PointError::NotFinite if values.iter().all(|it| it.is_nan()) => Loss::NoValue,
+            PointError::NotFinite if values.iter().all(|value| value.is_nan()) => Loss::NoValue,
             PointError::NotFinite => Loss::NotFinite,
             _ => Loss::Malformed,
         };

@@ -47,7 +47,7 @@ pub(crate) async fn answer(shared: &Shared, caller: &Caller) -> Result<Answer, R
     if caller.may_create().is_ok() {
         let running = shared.engine.running_queries().into_iter().take(MAX_LISTED);
         object["running_queries"] = running
-            .map(|it| json!({"id": it.id, "query": it.text, "database": it.database, "seconds": it.duration.as_secs_f64()}))
+            .map(|query| json!({"id": query.id, "query": query.text, "database": query.database, "seconds": query.duration.as_secs_f64()}))
             .collect();
     }
     let client = shared.store.client();

@@ -21,15 +21,16 @@ pub(crate) async fn variables(shared: &Shared, caller: &Caller) -> Result<Answer
     let all = shared.engine.statistics().await.map_err(|error| Refusal::of_query(&error))?;
     let (started, since) = shared.started;
     let [started, now] = [started, started + since.elapsed()]
-        .map(|it| humantime::format_rfc3339_nanos(it).to_string());
+        .map(|time| humantime::format_rfc3339_nanos(time).to_string());
     let system =
         json!({"currentTime": now, "started": started, "uptime": since.elapsed().as_secs()});
     let mut object = Map::from_iter([("system".to_owned(), system)]);
     for Statistic { name, tags, values } in all {
-        let key =
-            Vec::from_iter([name].into_iter().chain(tags.iter().map(|(_, value)| value.as_str())))
-                .join(":");
-        object.insert(key, json!({"name": name, "tags": Value::from_iter(tags), "values": Value::from_iter(values)}));
+        let tag_values = tags.iter().map(|(_, value)| value.as_str());
+        let key = [name].into_iter().chain(tag_values).collect::<Vec<_>>().join(":");
+        let tags = Value::from_iter(tags);
+        let values = Value::from_iter(values);
+        object.insert(key, json!({"name": name, "tags": tags, "values": values}));
     }
     Ok(answer::json(StatusCode::OK, &object.into()))
 }

@@ -32,7 +32,7 @@ pub(crate) fn metered<T: 'static>(
 
 impl Meter {
     fn note<T>(&mut self, item: Option<&Result<T, Error>>) {
-        self.outcome = match item.map(|it| it.as_ref().map_err(Error::reason)) {
+        self.outcome = match item.map(|result| result.as_ref().map_err(Error::reason)) {
             None if self.outcome == "abandoned" => "done",
             None | Some(Ok(_)) => return,
             Some(Err(Error::Limit { limit, .. })) => {

@@ -182,7 +182,8 @@ fn decode(
         return Err(too_large(format!("{MAX_MATCHERS} matchers")).into());
     }
     held.set(body.len() + matchers * MATCHER_BYTES)?;
-    let ReadRequest { queries, accepted } = ReadRequest::decode(body).map_err(|it| invalid(&it))?;
+    let ReadRequest { queries, accepted } =
+        ReadRequest::decode(body).map_err(|error| invalid(&error))?;
     let form = match accepted.iter().find(|kind| matches!(**kind, SAMPLES | STREAMED_XOR_CHUNKS)) {
         Some(&STREAMED_XOR_CHUNKS) => Form::Chunks,
         None if !accepted.is_empty() => {

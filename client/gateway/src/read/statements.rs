@@ -69,13 +69,15 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         }
     }
     let mut caller = request.caller.clone();
-    if statements.iter().any(|it| permission::is_admin_change(it, parameters)) {
+    if statements.iter().any(|statement| permission::is_admin_change(statement, parameters)) {
         // The last tenth of the time is for the answer.
         let timeout = request.deadline.saturating_duration_since(Instant::now()) * 9 / 10;
         let client = shared.store.client();
         caller = Box::pin(shared.access.confirm(client, &caller, timeout)).await?;
         let map = client.map();
-        statements.iter().try_for_each(|it| permission::check(it, &caller, parameters, &map))?;
+        statements
+            .iter()
+            .try_for_each(|statement| permission::check(statement, &caller, parameters, &map))?;
     }
     let context = Context {
         owner: caller.owner(),

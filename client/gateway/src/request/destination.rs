@@ -36,7 +36,9 @@ pub(crate) fn of_lines(
                     format!("bucket name {bucket:?} is in db/rp form but has an empty database");
                 return Err(Refusal::missing(told));
             }
-            Some((database, policy)) => (database, Some(policy).filter(|it| !it.is_empty())),
+            Some((database, policy)) => {
+                (database, Some(policy).filter(|policy| !policy.is_empty()))
+            }
             None => (bucket, None),
         },
         (Dialect::V1 | Dialect::V3, _) => {
@@ -56,7 +58,8 @@ pub(crate) fn of_lines(
 /// The destination of a Prometheus or OTLP request. `needed` is the right that the request needs there.
 pub(crate) fn of_metrics(
     config: &GatewayConfig,
-    (parameters, headers): (&Parameters, &HeaderMap),
+    parameters: &Parameters,
+    headers: &HeaderMap,
     caller: &Caller,
     needed: Access,
 ) -> Result<Destination, Refusal> {
@@ -132,7 +135,8 @@ mod tests {
         let find = |config: &GatewayConfig, query: &str| {
             of_metrics(
                 config,
-                (&Parameters::read(query), &HeaderMap::new()),
+                &Parameters::read(query),
+                &HeaderMap::new(),
                 &Caller::Anybody,
                 Access::WRITE,
             )
@@ -161,7 +165,7 @@ mod tests {
             let config =
                 GatewayConfig { database: setting.map(str::to_owned), ..Default::default() };
             let parameters = Parameters::read(query);
-            let to = of_metrics(&config, (&parameters, &headers), &Caller::Anybody, Access::WRITE);
+            let to = of_metrics(&config, &parameters, &headers, &Caller::Anybody, Access::WRITE);
             assert_eq!(to.unwrap().database, expected);
             let reported = named(&config, &parameters, &headers, None, Endpoint::Otlp);
             assert_eq!(reported.as_deref(), Some(expected));

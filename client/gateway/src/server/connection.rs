@@ -156,9 +156,11 @@ impl Connection<'_> {
         let take_first = || first.locked().take();
         let service = service_fn(|request| {
             let answering = pace.begins();
-            let sender = (self.peer, pace.clone());
-            let answer = exchange::answer(Arc::clone(self.shared), sender, request, take_first());
-            answer.map(|it| Ok::<_, Infallible>(it.map(|body| body.for_sending(answering)))).boxed()
+            let shared = Arc::clone(self.shared);
+            let answer = exchange::answer(shared, self.peer, pace.clone(), request, take_first());
+            answer
+                .map(|answer| Ok::<_, Infallible>(answer.map(|body| body.for_sending(answering))))
+                .boxed()
         });
         let step = buffers.step();
         let is_paused = AtomicBool::new(false);

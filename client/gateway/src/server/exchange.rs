@@ -39,14 +39,27 @@ const FORM: &str = "application/x-www-form-urlencoded";
 const MULTIPART: &str = "multipart/form-data";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// The unread body of a request, with the connection on which it arrives.
+struct Inbound {
+    /// The address of the client.
+    peer: SocketAddr,
+    /// Tracks the progress of the connection for its timeouts.
+    pace: Pace,
+    /// The body, which has not been read yet.
+    incoming: Incoming,
+    /// The time at which the request's headers had arrived.
+    started_at: Instant,
+}
+
 /// Answers any HTTP request. `cut` are the parameters of its URL, if hyper could not have read them.
 pub(crate) async fn answer(
     shared: Arc<Shared>,
-    (peer, pace): (SocketAddr, Pace),
+    peer: SocketAddr,
+    pace: Pace,
     request: HttpRequest<Incoming>,
     cut: Option<Parameters>,
 ) -> Answer {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let (head, incoming) = request.into_parts();
     let headers = &head.headers;
     let found = endpoint(&head.method, head.uri.path());
@@ -54,8 +67,8 @@ pub(crate) async fn answer(
         _ if head.method == Method::OPTIONS => answer::options(),
         Ok(endpoint) => {
             let url = cut.unwrap_or_else(|| Parameters::read(head.uri.query().unwrap_or_default()));
-            let answering =
-                at_endpoint(&shared, endpoint, (&head, url), (peer, pace), (incoming, begun));
+            let inbound = Inbound { peer, pace, incoming, started_at };
+            let answering = at_endpoint(&shared, endpoint, &head, url, inbound);
             if !endpoint.reads() {
                 return answering.await;
             }
@@ -69,17 +82,19 @@ pub(crate) async fn answer(
             no_endpoint(none, head.uri.path(), headers)
         }
     };
-    answer::share(&mut answer, headers);
+    answer::allow_cross_origin(&mut answer, headers);
     answer::finish(answer, headers)
 }
 
 async fn at_endpoint(
     shared: &Shared,
     endpoint: Endpoint,
-    (head, parameters): (&Parts, Parameters),
-    (peer, pace): (SocketAddr, Pace),
-    (incoming, begun): (Incoming, Instant),
+    head: &Parts,
+    parameters: Parameters,
+    inbound: Inbound,
 ) -> Answer {
+    let peer = inbound.peer;
+    let started_at = inbound.started_at;
     let headers = &head.headers;
     let is_anonymous_read = endpoint.reads() && !access::shows_secret(headers, &parameters);
     let mut origin = None;
@@ -94,9 +109,9 @@ async fn at_endpoint(
             let admitted = shared.access.log_in(peer, &head.method, headers, &parameters).await;
             let caller = admitted.as_ref().ok();
             origin = destination::named(&shared.config, &parameters, headers, caller, endpoint)
-                .map(|database| Origin::new((endpoint, &*database), (peer.ip(), headers), caller));
-            let asked = (head.method.clone(), headers.clone(), parameters);
-            serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
+                .map(|database| Origin::new(endpoint, &database, peer.ip(), headers, caller));
+            let method = head.method.clone();
+            serve(shared, endpoint, admitted, method, headers.clone(), parameters, inbound).await
         }
     };
     let mut unsent = Unsent::new(shared.engine.governor());
@@ -115,16 +130,16 @@ async fn at_endpoint(
     shared.counters.count(endpoint, status);
     let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
     if !(endpoint == Endpoint::Page || is_anonymous_read && is_denied) {
-        answer::share(&mut answer, headers);
+        answer::allow_cross_origin(&mut answer, headers);
     }
     let name = endpoint.name();
     let status = status.as_str().to_owned();
     metrics::counter!("quorate_gateway_requests_total", "endpoint" => name, "status" => status)
         .increment(1);
     metrics::histogram!("quorate_gateway_request_seconds", "endpoint" => name)
-        .record(begun.elapsed().as_secs_f64());
-    let is_packed = answer::is_worth_packing(&answer, headers);
-    answer::finish(answer, headers).map(|body| body.counted(unsent, is_packed))
+        .record(started_at.elapsed().as_secs_f64());
+    let is_compressed = answer::should_compress(&answer, headers);
+    answer::finish(answer, headers).map(|body| body.counted(unsent, is_compressed))
 }
 
 /// A refusal in the form that the clients of an endpoint read.
@@ -145,10 +160,13 @@ fn refused(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer
 async fn serve(
     shared: &Shared,
     endpoint: Endpoint,
-    (peer, admitted): (SocketAddr, Result<Caller, Refusal>),
-    (method, headers, mut parameters): (Method, HeaderMap, Parameters),
-    (incoming, begun, pace): (Incoming, Instant, Pace),
+    admitted: Result<Caller, Refusal>,
+    method: Method,
+    headers: HeaderMap,
+    mut parameters: Parameters,
+    inbound: Inbound,
 ) -> Result<Answer, Refusal> {
+    let Inbound { peer, pace, incoming, started_at } = inbound;
     let admitted = admitted.and_then(|caller| match endpoint {
         // These two endpoints decompress their bodies themselves.
         Endpoint::Prometheus => Ok(caller),
@@ -166,7 +184,7 @@ async fn serve(
         }
     };
     // The check of a password may have used up the time, and a shell does not send its statement again.
-    let begun = if endpoint == Endpoint::Query { Instant::now() } else { begun };
+    let started_at = if endpoint == Endpoint::Query { Instant::now() } else { started_at };
     let memory_budget = if endpoint.reads() {
         shared.memory_budget.for_query()
     } else {
@@ -185,7 +203,7 @@ async fn serve(
         });
         parameters = adding.await?;
     }
-    let deadline = deadline(begun, Instant::now(), shared.config.timeout());
+    let deadline = deadline(started_at, Instant::now(), shared.config.timeout());
     let request =
         Request { headers, method, parameters, body, memory_budget, caller, peer, pace, deadline };
     match endpoint {
@@ -210,8 +228,8 @@ async fn serve(
 
 /// The deadline of a request that began at `begun` and whose body is complete at `now`. The sender's own timeout counts
 /// from the beginning. After a slow body some time is still left, or that body would never be stored.
-fn deadline(begun: Instant, now: Instant, timeout: Duration) -> Instant {
-    (begun + timeout).max(now + timeout / 4)
+fn deadline(started_at: Instant, now: Instant, timeout: Duration) -> Instant {
+    (started_at + timeout).max(now + timeout / 4)
 }
 
 /// Adds the parameters of a body of this content type, if it is a form.
@@ -276,11 +294,15 @@ mod tests {
 
     #[test]
     fn the_time_that_a_body_takes_counts_and_leaves_some() {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let second = Duration::from_secs(1);
         for (body, answer) in [(0, 4), (2, 4), (3, 4), (4, 5), (30, 31)] {
-            let now = begun + body * second;
-            assert_eq!(deadline(begun, now, 4 * second), begun + answer * second, "{body} s");
+            let now = started_at + body * second;
+            assert_eq!(
+                deadline(started_at, now, 4 * second),
+                started_at + answer * second,
+                "{body} s"
+            );
         }
     }
 

@@ -36,7 +36,7 @@ impl Counters {
 
     pub(crate) fn statistic(&self, senders: &Senders) -> Statistic {
         let mut values: Vec<_> =
-            NAMES.into_iter().zip(self.0.iter().map(|it| it.load(Relaxed))).collect();
+            NAMES.into_iter().zip(self.0.iter().map(|counter| counter.load(Relaxed))).collect();
         values.push(("pointsWrittenOK", senders.points().iter().map(|(_, points)| points).sum()));
         values.cold_sort();
         Statistic { name: "httpd", tags: Vec::new(), values }

@@ -67,14 +67,15 @@ impl<W: Wording> LossLog<W> {
     /// Whether this kind is known, or fewer than `most` kinds are.
     pub(crate) fn has_room(&self, kind: &W::Kind, most: usize) -> bool {
         let entries = self.entries.locked();
-        entries.len() < most || entries.iter().any(|it| it.latest.kind == *kind)
+        entries.len() < most || entries.iter().any(|entry| entry.latest.kind == *kind)
     }
 
     /// Notes `count` losses. The first of a kind is logged at once.
     pub(crate) fn note(&self, kind: W::Kind, count: u64, sender: W::Sender, why: &str) {
         let latest = Latest::<W> { kind, sender, why: abridged(why).into_owned() };
-        let (mut entries, at) = (self.entries.locked(), Instant::now());
-        if let Some(entry) = entries.iter_mut().find(|it| it.latest.kind == latest.kind) {
+        let mut entries = self.entries.locked();
+        let at = Instant::now();
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.latest.kind == latest.kind) {
             entry.latest = latest;
             entry.at = at;
             entry.total += count;
@@ -98,8 +99,10 @@ impl<W: Wording> LossLog<W> {
     pub(crate) async fn report(&self, quiet: Duration) {
         let reports = self.review(quiet);
         let admin = self.client.admin();
-        join_all(reports.iter().map(|it| admin.report_loss(it, W::IS_REFUSAL, REPORT_TIMEOUT)))
-            .await;
+        join_all(
+            reports.iter().map(|report| admin.report_loss(report, W::IS_REFUSAL, REPORT_TIMEOUT)),
+        )
+        .await;
     }
 
     /// Writes the log lines that are due, forgets the kinds that have ended, and returns the reports about the others.

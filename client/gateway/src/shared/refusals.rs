@@ -39,16 +39,18 @@ pub(crate) struct Origin {
 
 impl Origin {
     pub(crate) fn new(
-        (endpoint, database): (Endpoint, &str),
-        (peer, headers): (IpAddr, &HeaderMap),
+        endpoint: Endpoint,
+        database: &str,
+        peer: IpAddr,
+        headers: &HeaderMap,
         caller: Option<&Caller>,
     ) -> Self {
-        let hops = headers.get("x-forwarded-for").and_then(|it| it.to_str().ok());
+        let hops = headers.get("x-forwarded-for").and_then(|header| header.to_str().ok());
         Self {
             endpoint,
             database: quoted(without_secrets(database).as_bytes()),
             peer: peer.to_canonical(),
-            forwarded_for: hops.and_then(|it| it.split(',').next()?.trim().parse().ok()),
+            forwarded_for: hops.and_then(|hops| hops.split(',').next()?.trim().parse().ok()),
             login: caller.and_then(Caller::token_name).map(str::to_owned),
         }
     }
@@ -65,20 +67,22 @@ impl Origin {
 /// separator in a URL.
 fn without_secrets(text: &str) -> String {
     let is_parameter = |rest: &str| {
-        let after_name = rest.trim_start_matches(|it: char| it.is_ascii_alphabetic() || it == '_');
+        let after_name = rest.trim_start_matches(|character: char| {
+            character.is_ascii_alphabetic() || character == '_'
+        });
         after_name.len() < rest.len() && after_name.starts_with('=')
     };
     let mut separators = text.match_indices(['?', '&', ';']).map(|(at, _)| at);
     let end = separators.find(|at| is_parameter(&text[at + 1..])).unwrap_or(text.len());
     let pieces = text[..end].split(TOKEN_PREFIX).map(|piece| {
-        let rest = piece.trim_start_matches(|it: char| it.is_ascii_hexdigit());
+        let rest = piece.trim_start_matches(|character: char| character.is_ascii_hexdigit());
         if piece.len() - rest.len() < TOKEN_DIGITS {
             piece.to_owned()
         } else {
             format!("...{rest}")
         }
     });
-    Vec::from_iter(pieces).join(TOKEN_PREFIX)
+    pieces.collect::<Vec<_>>().join(TOKEN_PREFIX)
 }
 
 /// The refusals that share their log lines and their notice.

@@ -68,7 +68,8 @@ impl Usages {
 
     /// The results that may still be used.
     fn current(&self) -> MutexGuard<'_, BTreeMap<DatabaseId, (Instant, Value)>> {
-        let (mut kept, now) = (self.kept.locked(), Instant::now());
+        let mut kept = self.kept.locked();
+        let now = Instant::now();
         kept.retain(|_, (until, _)| *until > now);
         kept
     }

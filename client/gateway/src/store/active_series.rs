@@ -5,7 +5,7 @@
 
 use quorate_client::Batch;
 
-/// The rows for each series of a batch after which it is judged.
+/// The rows for each series of a batch after which the batch is checked.
 const ROWS_PER_SERIES: usize = 8;
 
 /// The series of one batch that have had rows lately.

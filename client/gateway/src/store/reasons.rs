@@ -70,7 +70,7 @@ impl<'a> FieldTypes<'a> {
         }
         for (field, value) in point.fields() {
             let is_known = self.schema.field(&measurement, field).is_some()
-                || self.new.get(&measurement).is_some_and(|it| it.contains_key(&field[..]));
+                || self.new.get(&measurement).is_some_and(|fields| fields.contains_key(&field[..]));
             if self.count < MOST_NEW && !is_known {
                 let fields = self.new.entry(measurement.clone()).or_default();
                 fields.insert(field.to_vec(), (value.field_type(), line));
@@ -95,7 +95,7 @@ impl<'a> FieldTypes<'a> {
         let known = known.name();
         let given = given.name();
         let [one, other] = [first, line]
-            .map(|it| format!("line {} '{}'", it.number, quoted(it.text.trim_ascii())));
+            .map(|line| format!("line {} '{}'", line.number, quoted(line.text.trim_ascii())));
         Some(Conflict::Lines {
             answer: format!(
                 "field type conflict: {what} is type {known} in {one}, but type {given} in {other}; send one type in both"
@@ -343,7 +343,8 @@ mod tests {
         all.refuse(Cause::Limit, 1, || "first".to_owned());
         all.join(batch);
         let losses = all.losses();
-        let found: Vec<_> = losses.0.iter().map(|it| (it.points, it.why.as_str())).collect();
+        let found: Vec<_> =
+            losses.0.iter().map(|tally| (tally.points, tally.why.as_str())).collect();
         assert_eq!(found, [(101, "first"), (1, "deleted")]);
     }
 

@@ -37,7 +37,7 @@ impl SharedWriters {
         let mut writers = self.0.locked();
         if let Some((writer, used)) = writers.get_mut(to) {
             *used = Instant::now();
-            return Some(writer.clone()).filter(|it| it.waiting_bytes() < budget_bytes / 2);
+            return Some(writer.clone()).filter(|writer| writer.waiting_bytes() < budget_bytes / 2);
         }
         if writers.len() >= config.shared_writers as usize {
             let idle = writers.iter().filter(|(_, (writer, _))| writer.waiting_bytes() == 0);
@@ -54,7 +54,8 @@ impl SharedWriters {
     /// Drops the shared writers that no request has used for a while.
     pub(super) fn free_unused(&self) {
         let mut writers = self.0.locked();
-        writers.retain(|_, (it, used)| used.elapsed() < UNUSED_FOR || it.waiting_bytes() > 0);
+        writers
+            .retain(|_, (writer, used)| used.elapsed() < UNUSED_FOR || writer.waiting_bytes() > 0);
     }
 }
 

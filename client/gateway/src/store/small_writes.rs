@@ -61,7 +61,8 @@ mod tests {
             convert_integers: true,
         });
         let writes = SmallWrites::default();
-        let (first, second) = (writes.begin(&one), writes.begin(&one));
+        let first = writes.begin(&one);
+        let second = writes.begin(&one);
         assert!(first.is_lone && !second.is_lone && writes.begin(&other).is_lone);
         drop(first);
         assert!(!writes.begin(&one).is_lone);

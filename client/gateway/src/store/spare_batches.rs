@@ -78,7 +78,7 @@ impl SpareBatches {
     pub(crate) fn free_unused(&self) {
         let mut state = self.state.locked();
         let is_old = |at: Instant| at.elapsed() >= UNUSED_FOR;
-        let old = state.spare.partition_point(|(_, it, _)| it.given_back.is_some_and(is_old));
+        let old = state.spare.partition_point(|(_, spare, _)| spare.given_back.is_some_and(is_old));
         let dropped: Vec<_> = state.spare.drain(..old).collect();
         state.bytes -= dropped.iter().map(|(.., bytes)| bytes).sum::<usize>();
         if state.bytes == 0 && !take(&mut state.is_in_use) {
@@ -114,8 +114,9 @@ impl Loan {
     /// Gives the batch back with the rows that were written. Older spare batches make room for it.
     pub(crate) fn give_back(mut self, mut batch: Batch) {
         // Fields of several types would slow down every later line of their measurement.
-        let is_mixed = batch.measurements().iter().any(|it| it.has_mixed_fields());
-        let columns = batch.measurements().iter().map(|it| it.columns());
+        let is_mixed =
+            batch.measurements().iter().any(|measurement| measurement.has_mixed_fields());
+        let columns = batch.measurements().iter().map(|measurement| measurement.columns());
         let unused = columns.map(|all| all.iter().filter(|column| column.is_empty()).count());
         let is_wide = unused.max().is_some_and(|count| count > MAX_UNUSED_FIELDS);
         if is_mixed || is_wide || !self.history.census.is_current(&batch) {
@@ -163,7 +164,7 @@ mod tests {
     fn request(spare: &SpareBatches, database: &str, hosts: Range<usize>) -> Option<usize> {
         let (mut batch, loan) = spare.lend(database)?;
         assert!(batch.is_empty());
-        let known = batch.measurements().iter().map(|it| it.series_count()).sum();
+        let known = batch.measurements().iter().map(|measurement| measurement.series_count()).sum();
         let text: String = hosts.map(|host| format!("m,host=h{host} v=1 1\n")).collect();
         parse_into(&mut batch, text.as_bytes(), Options::default());
         loan.give_back(batch);

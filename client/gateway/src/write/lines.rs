@@ -83,8 +83,12 @@ pub(crate) async fn write(
     let spare = (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
     let mut lines = Lines { spare, ..Lines::new(&body.bytes, settings) };
     let deadline = shared.with_time_left(deadline);
-    pipeline::write((shared, &request.memory_budget, &request.caller), &to, &mut lines, deadline)
-        .await?;
+    let context = pipeline::WriteContext {
+        shared,
+        memory_budget: &request.memory_budget,
+        caller: &request.caller,
+    };
+    pipeline::write(context, &to, &mut lines, deadline).await?;
     lines.answer()
 }
 
@@ -328,21 +332,25 @@ fn reason(reason: Reason) -> String {
 /// Whether a batch has a tag or a field named `time`.
 pub(crate) fn names_time(batch: &Batch) -> bool {
     batch.measurements().iter().any(|measurement| {
-        measurement.has_tag(b"time") || measurement.columns().iter().any(|it| it.name() == "time")
+        measurement.has_tag(b"time")
+            || measurement.columns().iter().any(|column| column.name() == "time")
     })
 }
 
 /// A batch of what [`point_without_time`] keeps.
 pub(crate) fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
     let mut kept = Batch::new();
-    batch.points().filter_map(|it| point_without_time(it, rejected)).for_each(|it| kept.push(&it));
+    batch
+        .points()
+        .filter_map(|point| point_without_time(point, rejected))
+        .for_each(|point| kept.push(&point));
     kept
 }
 
 /// As in InfluxDB, a point with a tag named `time` is refused, and a field of that name is left out.
 pub(crate) fn point_without_time(point: Point, rejected: &mut Rejected) -> Option<Point> {
     let has_field = point.fields().iter().any(|(field, _)| field == "time");
-    if !has_field && !point.key().windows(6).any(|it| it == b",time=") {
+    if !has_field && !point.key().windows(6).any(|window| window == b",time=") {
         return Some(point);
     }
     let name = SeriesName::parse(point.key());

@@ -61,14 +61,19 @@ async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<
     let map = shared.store.client().map();
     let mut mapping =
         Mapping::new(&body.bytes, map.schema_named(&to.database, to.policy.as_deref()));
-    pipeline::write((shared, &request.memory_budget, &request.caller), &to, &mut mapping, deadline)
-        .await?;
+    let context = pipeline::WriteContext {
+        shared,
+        memory_budget: &request.memory_budget,
+        caller: &request.caller,
+    };
+    pipeline::write(context, &to, &mut mapping, deadline).await?;
     Ok(mapping.intake)
 }
 
 /// The encoding that the content type names.
 fn encoding(headers: &HeaderMap) -> Result<Encoding, Refusal> {
-    let kind = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let kind =
+        headers.get(CONTENT_TYPE).and_then(|header| header.to_str().ok()).unwrap_or_default();
     let media = kind.split(';').next().unwrap_or_default().trim();
     match media.to_ascii_lowercase().as_str() {
         "application/x-protobuf" => Ok(Encoding::Protobuf),

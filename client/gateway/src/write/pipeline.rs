@@ -29,14 +29,26 @@ const MAX_UNANSWERED: usize = 16;
 /// What a row of a known series takes in a batch, roughly.
 const ROW_BYTES: usize = 128;
 
+/// The state that all writes of one request use.
+#[derive(Clone, Copy)]
+pub(crate) struct WriteContext<'a> {
+    /// The state of the gateway.
+    pub(crate) shared: &'a Shared,
+    /// The budget against which the request's batches count.
+    pub(crate) memory_budget: &'a MemoryBudget,
+    /// The caller for whom the stored points are counted.
+    pub(crate) caller: &'a Caller,
+}
+
 /// Writes all batches of a request. Points that are refused permanently are not an error. `deadline` applies to the
 /// first batches; after the first answer, each further batch has its own `timeout_ms`.
 pub(crate) async fn write(
-    (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
+    context: WriteContext<'_>,
     to: &Destination,
     request: &mut impl Batches,
     deadline: Instant,
 ) -> Result<(), Refusal> {
+    let WriteContext { shared, memory_budget, caller } = context;
     request.intake().limits = BatchLimits::within(memory_budget);
     let mut pipeline = Pipeline {
         shared,
@@ -97,7 +109,7 @@ impl<'a> Pipeline<'a> {
         while let Some(batch) = request.next_batch()? {
             let is_last = !request.intake().was_full;
             let version = request.intake().version;
-            request.intake().version = version.map(|it| Version(it.0.saturating_add(1)));
+            request.intake().version = version.map(|version| Version(version.0.saturating_add(1)));
             let loan = request.loan();
             let kept_bytes = request.kept_bytes();
             if let Err(refusal) = self.begin(batch, loan, kept_bytes, version, is_last) {
@@ -176,7 +188,8 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    fn settle(&mut self, (written, result, took): BatchResult, intake: &mut Intake) {
+    fn settle(&mut self, ended: BatchResult, intake: &mut Intake) {
+        let (written, result, took) = ended;
         intake.add(written);
         if let Err(refusal) = result {
             self.failure.get_or_insert(refusal);
@@ -266,7 +279,8 @@ impl UnderWay {
         let mut is_covered = false;
         for (sent, rows) in self.sent {
             as_sent = as_sent.max(Some(sent.version()));
-            let (outcome, mut written) = (sent.outcome().await, Written::default());
+            let outcome = sent.outcome().await;
+            let mut written = Written::default();
             written.add(rows, &outcome);
             intake.add(written);
             let receipt = outcome.as_ref().unwrap_or_else(|error| &*error.receipt);
@@ -302,7 +316,7 @@ mod tests {
     fn the_window_grows_while_batches_are_quick_and_shrinks_when_they_are_slow() {
         let after = |window, millis, batches| {
             let took = Duration::from_millis(millis);
-            (0..batches).fold(window, |it, _| next_window(it, took, Duration::from_secs(4)))
+            (0..batches).fold(window, |window, _| next_window(window, took, Duration::from_secs(4)))
         };
         assert_eq!([after(2, 50, 2), after(2, 50, 100)], [4, MAX_WINDOW]);
         assert_eq!([after(MAX_WINDOW, 1_000, 1), after(MAX_WINDOW, 1_000, 100)], [16, 1]);

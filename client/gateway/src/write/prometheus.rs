@@ -22,12 +22,10 @@ use super::{
     pipeline::{self, Attempt},
 };
 use crate::{
-    access::Caller,
     http::{
         answer::{self, Answer, Dialect},
         body,
         causes::Cause,
-        memory_budget::MemoryBudget,
         refusal::Refusal,
     },
     request::Request,
@@ -73,11 +71,9 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let to = shared.store.find(to, &author, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
-    let context = (shared, memory_budget, caller);
+    let context = pipeline::WriteContext { shared, memory_budget, caller };
     let mut first = Attempt::default();
-    if let Some(answer) =
-        write_known(context, &to, (version, &bytes[..]), deadline, &mut first).await?
-    {
+    if let Some(answer) = write_known(context, &to, version, &bytes, deadline, &mut first).await? {
         return Ok(answer);
     }
     let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
@@ -102,12 +98,14 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 /// Writes a request with the cache of series from earlier requests. Returns none if the request must be written without
 /// the cache, because the cache is busy for too long or some rows have failed.
 async fn write_known(
-    (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
+    context: pipeline::WriteContext<'_>,
     to: &Destination,
-    (version, bytes): (Version, &[u8]),
+    version: Version,
+    bytes: &[u8],
     deadline: Instant,
     attempt: &mut Attempt,
 ) -> Result<Option<Answer>, Refusal> {
+    let pipeline::WriteContext { shared, memory_budget, .. } = context;
     let wait = Duration::from_millis(shared.config.known_series_wait_ms);
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
     let known = &shared.known_series;
@@ -135,8 +133,7 @@ async fn write_known(
     }
     // Only a very long request has anything left.
     let deadline = Instant::now() + shared.config.timeout();
-    let written =
-        pipeline::write((shared, memory_budget, caller), to, &mut mapping, deadline).await;
+    let written = pipeline::write(context, to, &mut mapping, deadline).await;
     Ok(Some(answer(&mapping, version, written)))
 }
 
@@ -150,7 +147,7 @@ fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
 }
 
 fn header(headers: &HeaderMap, name: HeaderName) -> &str {
-    headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
+    headers.get(name).and_then(|header| header.to_str().ok()).unwrap_or_default()
 }
 
 /// The version that the content type names.
@@ -160,7 +157,10 @@ fn message_version(headers: &HeaderMap) -> Result<Version, Refusal> {
     if !media.is_empty() && !media.eq_ignore_ascii_case("application/x-protobuf") {
         return Err(Refusal::unsupported("send the content type application/x-protobuf"));
     }
-    match kind.find_map(|it| it.strip_prefix("proto=")).map(|name| name.trim_matches('"')) {
+    match kind
+        .find_map(|parameter| parameter.strip_prefix("proto="))
+        .map(|name| name.trim_matches('"'))
+    {
         None | Some("prometheus.WriteRequest") => Ok(Version::V1),
         Some("io.prometheus.write.v2.Request") => Ok(Version::V2),
         Some(_) => Err(Refusal::unsupported(

@@ -64,7 +64,7 @@ impl Scene {
 
     /// Sends so many different wrong passwords at once, and then the right one.
     async fn burst(&self, host: u32, count: u32) -> Vec<u16> {
-        let secrets = Vec::from_iter((0..count).map(|at| at.to_string()).chain(["right".into()]));
+        let secrets: Vec<_> = (0..count).map(|at| at.to_string()).chain(["right".into()]).collect();
         join_all(secrets.iter().map(|secret| self.status(host, 0, secret))).await
     }
 
@@ -89,7 +89,7 @@ async fn a_hundred_users_are_checked_although_their_requests_have_gone() {
         let scene = Scene::new();
         let all = || join_all((0..100).map(|user| scene.status(user % hosts, user, "right")));
         let first = all().await;
-        assert!(first.contains(&503) && first.iter().all(|it| [204, 503].contains(it)));
+        assert!(first.contains(&503) && first.iter().all(|status| [204, 503].contains(status)));
         sleep(Duration::from_secs(10)).await;
         assert_eq!((all().await, scene.hashes()), (vec![204; 100], 100));
     }
@@ -171,16 +171,18 @@ async fn full_queues_refuse_for_the_moment_and_show_nobody_which_password_is_rig
     let scene = Scene::new();
     assert_eq!(scene.status(0, 0, "right").await, 204);
     let stalled = scene.node.hashing.lock().await;
-    let crowd = (1..3_000).map(|user| (user % 2 + 1, user)).chain((3..3_000).map(|it| (it, it)));
+    let crowd = (1..3_000)
+        .map(|user| (user % 2 + 1, user))
+        .chain((3..3_000).map(|number| (number, number)));
     let statuses = join_all(crowd.map(|(host, user)| scene.status(host, user, "right"))).await;
-    assert!(statuses.iter().all(|it| *it == 503));
-    assert_eq!(scene.passwords.judge.state.locked().waiting, WAITING.0);
+    assert!(statuses.iter().all(|status| *status == 503));
+    assert_eq!(scene.passwords.checker.state.locked().waiting, WAITING.0);
     assert_eq!(
         [scene.status(0, 0, "right").await, scene.status(5_000, 0, "right").await],
         [204, 503]
     );
     drop(stalled);
     sleep(3_000 * HASH).await;
-    let state = scene.passwords.judge.state.locked();
+    let state = scene.passwords.checker.state.locked();
     assert_eq!((state.waiting, state.checks.len()), (0, 0));
 }

@@ -41,8 +41,8 @@ pub(super) struct Reached {
 }
 
 impl Bookmarks {
-    /// Adds a bookmark to a queue that so many batches have left, and to which so many have come.
-    pub(super) fn add(&mut self, bookmark: &Arc<Bookmark>, (left, come): (u64, u64)) {
+    /// Adds a bookmark to a queue. `left` and `come` count the batches that have ever left and entered the queue.
+    pub(super) fn add(&mut self, bookmark: &Arc<Bookmark>, left: u64, come: u64) {
         self.0.truncate(MOST - 1);
         self.0.push_back((come, Arc::clone(bookmark)));
         self.reached(left);
@@ -61,8 +61,9 @@ impl Bookmarks {
 /// The bookmark from which a successor should go on with these queues of one policy, and the queues that have reached it.
 pub(super) fn common<Q: Copy>(queues: &[(Q, Reached)]) -> Option<(Arc<Bookmark>, Vec<Q>)> {
     let all = queues.iter().map(|(_, reached)| reached);
-    let slowest = all.clone().filter(|it| !it.lags).min_by_key(|it| it.bookmark.number);
-    let bookmark = &slowest.or_else(|| all.max_by_key(|it| it.bookmark.number))?.bookmark;
+    let slowest =
+        all.clone().filter(|reached| !reached.lags).min_by_key(|reached| reached.bookmark.number);
+    let bookmark = &slowest.or_else(|| all.max_by_key(|reached| reached.bookmark.number))?.bookmark;
     let there = queues.iter().filter(|(_, reached)| reached.bookmark.number >= bookmark.number);
     Some((Arc::clone(bookmark), there.map(|(queue, _)| *queue).collect()))
 }
@@ -76,7 +77,7 @@ mod tests {
         let mut queues = [Bookmarks::default(), Bookmarks::default()];
         for number in 0..20 {
             let bookmark = Bookmark::new(number, Vec::new());
-            queues.iter_mut().for_each(|bookmarks| bookmarks.add(&bookmark, (0, 10 * number)));
+            queues.iter_mut().for_each(|bookmarks| bookmarks.add(&bookmark, 0, 10 * number));
         }
         assert!(queues.iter().all(|bookmarks| bookmarks.0.len() == MOST));
         let mut common_after = |left: [u64; 2]| {

@@ -65,8 +65,9 @@ impl Follower {
     ) -> Self {
         let first = from.map(|position| Bookmark::new(0, position));
         let outlets = targets.iter().flat_map(|target| &target.outlets);
-        for (outlet, first) in
-            outlets.filter(|it| it.is_continued()).filter_map(|it| Some((it, first.as_ref()?)))
+        for (outlet, first) in outlets
+            .filter(|outlet| outlet.is_continued())
+            .filter_map(|outlet| Some((outlet, first.as_ref()?)))
         {
             outlet.bookmark(first);
         }
@@ -86,7 +87,7 @@ impl Follower {
     /// Removes a subscription, and returns whether others remain.
     pub(super) fn remove(&self, target: &Arc<Target>) -> bool {
         let mut targets = self.policy.targets.locked();
-        targets.retain(|it| !Arc::ptr_eq(it, target));
+        targets.retain(|listed| !Arc::ptr_eq(listed, target));
         !targets.is_empty()
     }
 
@@ -118,7 +119,7 @@ impl Policy {
     /// Follows the policy for ever. The subscription outlives this future in `current`.
     async fn follow(&self, current: &mut Option<Subscription>) {
         let (database, policy) = &self.place;
-        let mut from = self.first.as_ref().map(|it| &it.position[..]);
+        let mut from = self.first.as_ref().map(|bookmark| &bookmark.position[..]);
         let mut is_first = true;
         loop {
             let error = match Box::pin(self.all.group.forward((database, policy), from)).await {
@@ -183,7 +184,7 @@ impl Policy {
         self.targets
             .locked()
             .iter()
-            .flat_map(|it| &it.outlets)
+            .flat_map(|target| &target.outlets)
             .for_each(|outlet| outlet.bookmark(&bookmark));
     }
 
@@ -239,7 +240,8 @@ impl Policy {
 }
 
 /// Reports that these subscriptions have missed an unknown number of writes, and perhaps none.
-pub(super) fn report_gap(targets: &[Arc<Target>], (database, policy): &Place, why: Incident) {
+pub(super) fn report_gap(targets: &[Arc<Target>], place: &Place, why: Incident) {
+    let (database, policy) = place;
     metrics::counter!("quorate_gateway_subscription_gaps_total").increment(1);
     let mut is_news = false;
     for target in targets {

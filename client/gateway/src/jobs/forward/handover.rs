@@ -36,20 +36,20 @@ pub(super) fn of_policies(
     let of_node = |node: NodeId| {
         let mut entries = 0;
         let all = policies.iter().map(|(policy, bookmark, queues)| {
-            let shards =
-                bookmark.position.iter().filter(|it| it.0 == node).map(|it| it.1).collect();
+            let on_node = bookmark.position.iter().filter(|(owner, _)| *owner == node);
+            let shards = on_node.map(|(_, position)| *position).collect();
             ForwardedPolicy { policy: *policy, queues: queues.clone(), shards }
         });
-        let fitting = all.take_while(|it| {
-            entries += it.shards.len() + it.queues.len();
+        let fitting = all.take_while(|policy| {
+            entries += policy.shards.len() + policy.queues.len();
             entries <= ENTRIES
         });
         (node, Handover { policies: fitting.collect(), batches: Vec::new() })
     };
     map.nodes
         .iter()
-        .filter(|it| !policies.is_empty() && it.state != NodeState::Removed)
-        .map(|it| of_node(it.id))
+        .filter(|node| !policies.is_empty() && node.state != NodeState::Removed)
+        .map(|node| of_node(node.id))
         .collect()
 }
 
@@ -89,7 +89,7 @@ impl Inherited {
             all.heard.insert(node, sequence);
             all.batches.extend(batches);
             for ForwardedPolicy { policy, queues, shards } in policies {
-                let queues = BTreeSet::from_iter(queues);
+                let queues: BTreeSet<_> = queues.into_iter().collect();
                 let known =
                     all.policies.entry(policy).or_insert_with(|| (Vec::new(), queues.clone()));
                 known.0.extend(shards.into_iter().map(|shard| (node, shard)));
@@ -108,7 +108,8 @@ impl Inherited {
     pub(super) fn position(&self, oldest: &Subscription, map: &ClusterMap) -> Option<Position> {
         // Ids ascend, so a position that names only lower ones is of subscriptions that were dropped.
         let is_current = |queue: &ForwardingQueue| queue.subscription >= oldest.id;
-        let known = self.policies.get(&oldest.policy).filter(|it| it.1.iter().any(is_current));
+        let known =
+            self.policies.get(&oldest.policy).filter(|(_, queues)| queues.iter().any(is_current));
         if let Some((position, _)) = known {
             return Some(position.clone());
         }

@@ -80,7 +80,7 @@ impl Lines {
         let Ok(series) = batch.series() else { return false };
         let mut is_whole = true;
         for (key, rows) in series {
-            let mut columns = Vec::from_iter(&rows.columns);
+            let mut columns: Vec<_> = rows.columns.iter().collect();
             let mut fields = Vec::new();
             columns.sort_by(|one, other| one.name.cmp(&other.name));
             for (row, time) in rows.times.iter().copied().enumerate() {

@@ -84,7 +84,8 @@ impl Report {
         let state = self.state.locked();
         let incident = state.incident.filter(|(_, at)| at.elapsed() < SHOWN_FOR);
         let present = state.failures.iter().chain([&state.interruption]).flatten().next();
-        let error = present.map(brief).or_else(|| incident.map(|(it, _)| it.text().to_owned()));
+        let error =
+            present.map(brief).or_else(|| incident.map(|(incident, _)| incident.text().to_owned()));
         Progress { error, ..state.progress.clone() }
     }
 

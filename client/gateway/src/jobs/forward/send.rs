@@ -174,7 +174,7 @@ impl Sender {
     async fn send(&mut self, at: usize, batches: usize) -> Sent {
         let spelling = self.links[at].spelling;
         let sent = self.request(at, batches, spelling).await;
-        let is_unread = |it: &Failure| it.status == Some(StatusCode::BAD_REQUEST);
+        let is_unread = |failure: &Failure| failure.status == Some(StatusCode::BAD_REQUEST);
         if !sent.has_unsigned || !sent.result.as_ref().is_err_and(is_unread) {
             return sent;
         }

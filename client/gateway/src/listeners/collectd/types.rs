@@ -27,7 +27,7 @@ impl Types {
             self.add(&String::from_utf8_lossy(&fs::read(path)?));
             return Ok(());
         }
-        let entries = fs::read_dir(path)?.map(|entry| entry.map(|it| it.path()));
+        let entries = fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.path()));
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
         paths.cold_sort();
         for path in paths {

@@ -99,7 +99,7 @@ impl Template {
                 key => Role::Tag(key.to_owned()),
             })
             .collect();
-        let count = |role: Role| roles.iter().filter(|it| **it == role).count();
+        let count = |role: Role| roles.iter().filter(|listed| **listed == role).count();
         if count(Role::Measurement) + count(Role::RestAsMeasurement) == 0 {
             return Err("the pattern needs measurement or measurement*".into());
         }
@@ -143,7 +143,7 @@ impl Templates {
     }
 
     pub(super) fn apply(&self, name: &str) -> Named<'_> {
-        let parts = Vec::from_iter(name.split('.'));
+        let parts: Vec<_> = name.split('.').collect();
         let mut measurement = Vec::new();
         let mut field = &parts[..0];
         let mut tags = BTreeMap::new();

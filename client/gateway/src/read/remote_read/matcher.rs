@@ -58,7 +58,7 @@ impl Matcher {
     pub(super) fn accepts(&self, value: &str) -> bool {
         let is_found = match &self.test {
             Test::OneOf(values) => {
-                values.binary_search_by(|it| it[..].cmp(value.as_bytes())).is_ok()
+                values.binary_search_by(|listed| listed[..].cmp(value.as_bytes())).is_ok()
             }
             Test::Pattern(pattern) => pattern.is_match(value),
         };

@@ -118,14 +118,17 @@ pub(super) async fn ambiguous_names(
 /// How many of these ascending measurements, from the first on, can have no metric with one of these names. This spares a
 /// read the names of nearly all other measurements.
 pub(super) fn count_without(measurements: &[Arc<Measurement>], names: &[Bytes]) -> usize {
-    let Some(first) = measurements.first().map(|it| &it.name[..]) else { return 0 };
+    let Some(first) = measurements.first().map(|measurement| &measurement.name[..]) else {
+        return 0;
+    };
     let longest =
         names.iter().try_fold(0, |most, name| Some(excluding_prefix(first, name)?.max(most)));
     let Some(prefix) = longest.map(|len| &first[..len]) else { return 0 };
     // These two have metrics of any name.
-    let special = [NAMELESS, SCRAPED].into_iter().filter(|it| *it >= first).min();
-    measurements.partition_point(|it| {
-        it.name.starts_with(prefix) && special.is_none_or(|special| &it.name[..] < special)
+    let special = [NAMELESS, SCRAPED].into_iter().filter(|name| *name >= first).min();
+    measurements.partition_point(|measurement| {
+        measurement.name.starts_with(prefix)
+            && special.is_none_or(|special| &measurement.name[..] < special)
     })
 }
 
@@ -211,8 +214,13 @@ pub(super) fn label_name(key: &[u8]) -> String {
 /// Replaces all characters except ASCII letters, digits and `allowed` by underscores, and puts one before a first digit.
 fn classic(name: &str, allowed: &str) -> String {
     let prefix = name.starts_with(|first: char| first.is_ascii_digit()).then_some('_');
-    let replace =
-        |it: char| if it.is_ascii_alphanumeric() || allowed.contains(it) { it } else { '_' };
+    let replace = |character: char| {
+        if character.is_ascii_alphanumeric() || allowed.contains(character) {
+            character
+        } else {
+            '_'
+        }
+    };
     prefix.into_iter().chain(name.chars().map(replace)).collect()
 }
 

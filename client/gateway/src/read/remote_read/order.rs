@@ -261,7 +261,7 @@ impl Sorter {
     pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, Series)>, Error> {
         self.held.set(self.held.bytes() - std::mem::take(&mut self.lent))?;
         while let Some(next) =
-            self.series.first_entry().filter(|it| self.slots[*it.get()].open == 0)
+            self.series.first_entry().filter(|entry| self.slots[*entry.get()].open == 0)
         {
             let (key, slot) = next.remove_entry();
             let mut samples = std::mem::take(&mut self.slots[slot].samples);

@@ -83,7 +83,7 @@ pub(super) fn frames(
         waiting: Waiting::default(),
         watchdog: None,
     };
-    let next = |mut answer: Answer| async { Ok(answer.next().await?.map(|it| (it, answer))) };
+    let next = |mut answer: Answer| async { Ok(answer.next().await?.map(|frame| (frame, answer))) };
     stream::try_unfold(answer, next).boxed()
 }
 
@@ -125,7 +125,7 @@ impl Answer {
             let source = budget.reading(Arc::clone(&source));
             let read = Read { selectors, source, budget, position: position.clone(), open: None };
             let counted = read.budget.count(position.series, position.samples).err().map(Err);
-            let next = |mut read: Read| async { Ok(read.next().await?.map(|it| (it, read))) };
+            let next = |mut read: Read| async { Ok(read.next().await?.map(|frame| (frame, read))) };
             stream::iter(counted).chain(stream::try_unfold(read, next))
         });
         let first = frames.try_next().await?;

@@ -180,7 +180,8 @@ impl Selector {
                 ambiguous = Some(names);
             }
             if !metrics.is_empty() {
-                let bytes: usize = metrics.iter().map(|it| METRIC_BYTES + it.name.len()).sum();
+                let bytes: usize =
+                    metrics.iter().map(|metric| METRIC_BYTES + metric.name.len()).sum();
                 held.reserve(held.bytes() + MEASUREMENT_BYTES + bytes).await?;
                 candidates.insert(measurement.name.clone(), metrics);
             }
@@ -191,7 +192,7 @@ impl Selector {
     /// How many of these ascending measurements, from the first on, have none of the names that a matcher lists.
     fn count_unasked(&self, measurements: &[Arc<Measurement>]) -> usize {
         let on_name = self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
-        let lists = on_name.filter_map(Matcher::values).filter(|it| it.len() <= FEW_NAMES);
+        let lists = on_name.filter_map(Matcher::values).filter(|names| names.len() <= FEW_NAMES);
         lists.map(|names| naming::count_without(measurements, names)).max().unwrap_or(0)
     }
 
@@ -241,11 +242,12 @@ impl Selector {
     fn narrowed(
         &self,
         mut query: Query,
-        (positions, keys): &Tags,
+        tags: &Tags,
         source: &Arc<dyn Source>,
         budget: &Budget,
         held: &mut Held,
     ) -> Result<Narrowed, Error> {
+        let (positions, keys) = tags;
         let mut left = CONDITION_BYTES;
         let mut conditions = Vec::new();
         let mut large = Vec::new();
@@ -268,11 +270,13 @@ impl Selector {
         if large.is_empty() {
             return Ok(Arc::new((query, Arc::clone(source))));
         }
-        let among = large.iter().find_map(|it| it.stored_values(keys));
+        let among = large.iter().find_map(|matcher| matcher.stored_values(keys));
         let reader = self.reader;
         let mut filter = SeriesFilter::new(move |key| {
             let labels = naming::shared_labels(SeriesName::parse(key), reader);
-            large.iter().all(|it| it.accepts(labels.get(&it.name).map_or("", String::as_str)))
+            large.iter().all(|matcher| {
+                matcher.accepts(labels.get(&matcher.name).map_or("", String::as_str))
+            })
         });
         if let Some((key, values)) = among {
             filter = filter.among(key, values);
@@ -316,7 +320,8 @@ impl<'a> Matches<'a> {
         let mut first = source.rows(Query { fields, limit_per_series: Some(1), ..query.clone() });
         let mut in_doubt = BTreeMap::<&Bytes, BTreeSet<&Bytes>>::new();
         while let Some((key, rows)) = first.try_next().await? {
-            let has = |field: &[u8]| rows.column_named(field).is_some_and(|it| it.present.any());
+            let has =
+                |field: &[u8]| rows.column_named(field).is_some_and(|column| column.present.any());
             if let Some((measurement, lacking)) = self.add(&key, has).await? {
                 in_doubt.entry(measurement).or_default().extend(lacking);
             }
@@ -329,7 +334,10 @@ impl<'a> Matches<'a> {
                 source.windows(Query { measurement, fields, ..query.clone() }, Grid::WHOLE);
             while let Some(series) = counted.try_next().await? {
                 let has = |field: &[u8]| {
-                    series.fields.iter().any(|it| it.name == field && !it.windows.is_empty())
+                    series
+                        .fields
+                        .iter()
+                        .any(|counted| counted.name == field && !counted.windows.is_empty())
                 };
                 self.add(&series.key, has).await?;
             }
@@ -352,12 +360,15 @@ impl<'a> Matches<'a> {
         let series = SeriesName::parse(key);
         let origin = Origin::of(&series);
         let shared = naming::shared_labels(series, self.selector.reader);
-        let (present, mut lacking): (Vec<&Metric>, Vec<&Metric>) =
-            metrics.iter().filter(|it| it.origin == origin).partition(|it| has(&it.field));
+        let (present, mut lacking): (Vec<&Metric>, Vec<&Metric>) = metrics
+            .iter()
+            .filter(|metric| metric.origin == origin)
+            .partition(|metric| has(&metric.field));
         if !lacking.is_empty() {
             // Several fields can feed one metric, as `value` and `value_bits` do.
-            let shown: BTreeSet<_> = present.iter().map(|it| (&it.name, &it.part)).collect();
-            lacking.retain(|it| !shown.contains(&(&it.name, &it.part)));
+            let shown: BTreeSet<_> =
+                present.iter().map(|metric| (&metric.name, &metric.part)).collect();
+            lacking.retain(|metric| !shown.contains(&(&metric.name, &metric.part)));
         }
         for metric in present {
             let labels = metric.labels(shared.clone());
@@ -370,7 +381,7 @@ impl<'a> Matches<'a> {
             self.budget.pause().await;
         }
         Ok((!lacking.is_empty())
-            .then(|| (measurement, lacking.into_iter().map(|it| &it.field).collect())))
+            .then(|| (measurement, lacking.into_iter().map(|metric| &metric.field).collect())))
     }
 }
 

@@ -44,7 +44,8 @@ fn lines(text: impl AsRef<[u8]>) -> Memory {
     store(&batch)
 }
 
-fn label_matcher((name, operator, value): Asked<'_>) -> LabelMatcher {
+fn label_matcher(asked: Asked<'_>) -> LabelMatcher {
+    let (name, operator, value) = asked;
     let operator = OPERATORS.iter().position(|known| *known == operator).unwrap_or(9) as i32;
     LabelMatcher { operator, name: name.to_owned(), value: value.to_owned() }
 }
@@ -120,7 +121,8 @@ fn read(memory: &Memory, matchers: &[Asked<'_>], reader: Reader) -> Vec<Decoded>
 fn shown(memory: &Memory, matchers: &[Asked<'_>], reader: Reader) -> Vec<String> {
     let show = |(labels, samples): Decoded| {
         let labels: Vec<_> = labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let values: Vec<_> = samples.iter().map(|it| f64::from_bits(it.1).to_string()).collect();
+        let values: Vec<_> =
+            samples.iter().map(|(_, bits)| f64::from_bits(*bits).to_string()).collect();
         format!("{}: {}", labels.join(" ").replace("__name__=", ""), values.join(" "))
     };
     read(memory, matchers, reader).into_iter().map(show).collect()
@@ -306,7 +308,7 @@ fn a_read_beyond_a_limit_names_it_and_a_stream_needs_memory_for_few_series() {
     let memory = lines(text.join("\n"));
     let outcome = |accepted, limits| {
         let request = ReadRequest { queries: vec![query(&[])], accepted: vec![accepted] };
-        ask(&memory, &request, Reader::Current, limits).map(drop).map_err(|it| it.text)
+        ask(&memory, &request, Reader::Current, limits).map(drop).map_err(|refusal| refusal.text)
     };
     let little = Limits { memory_bytes: 40_000, ..Limits::default() };
     assert_eq!(outcome(STREAMED_XOR_CHUNKS, little.clone()), Ok(()));

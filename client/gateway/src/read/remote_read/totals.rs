@@ -67,9 +67,12 @@ impl Totals {
         deltas.sort_by_key(|delta| delta.time);
         let distances = deltas.windows(2).map(|pair| pair[1].time - pair[0].time);
         let most = if self.is_subquery { SUBQUERY_STEP } else { self.reach / 2 };
-        let least = distances.filter(|it| (1..=most).contains(it)).min();
+        let least = distances.filter(|distance| (1..=most).contains(distance)).min();
         let guess = least.unwrap_or(USUAL_INTERVAL.min(most));
-        deltas.iter_mut().filter(|it| it.interval == 0).for_each(|it| it.interval = guess);
+        deltas
+            .iter_mut()
+            .filter(|delta| delta.interval == 0)
+            .for_each(|delta| delta.interval = guess);
     }
 
     /// Calls `each` for the samples that [prepared](Self::prepare) deltas give. `stored` are the other samples of their series,
@@ -85,7 +88,7 @@ impl Totals {
         let mut latest = i64::MIN;
         let mut floor = *self.times.start();
         for (at, delta) in deltas.iter().enumerate() {
-            while let Some(earlier) = stored.next_if(|it| it.time <= delta.time) {
+            while let Some(earlier) = stored.next_if(|sample| sample.time <= delta.time) {
                 let value = f64::from_bits(earlier.bits);
                 if value.is_finite() {
                     total = value;
@@ -104,7 +107,8 @@ impl Totals {
             total += delta.increase;
             latest = delta.time;
             emit(latest, total);
-            let next = [deltas.get(at + 1).map(Delta::start), stored.peek().map(|it| it.time)];
+            let next =
+                [deltas.get(at + 1).map(Delta::start), stored.peek().map(|sample| sample.time)];
             for time in self.idle_after(deltas, at, next.into_iter().flatten().min()) {
                 latest = time;
                 emit(latest, total);
@@ -165,7 +169,8 @@ mod tests {
         let hints = ReadHints { range: 300_000, ..ReadHints::default() };
         for (now, last) in [(129_999, 60_000), (130_000, 120_000), (180_000, 180_000)] {
             let mut times = Vec::new();
-            Totals::new(0..=i64::MAX, now, &hints).add_up(&deltas, &[], |it| times.push(it.time));
+            Totals::new(0..=i64::MAX, now, &hints)
+                .add_up(&deltas, &[], |sample| times.push(sample.time));
             assert_eq!(times.last(), Some(&last), "{now}");
         }
     }

@@ -45,7 +45,7 @@ impl Meaning {
         let has = |annotation: Annotation| {
             measurement
                 .field(annotation.field.as_bytes())
-                .is_some_and(|it| it.kind == FieldType::String)
+                .is_some_and(|field| field.kind == FieldType::String)
         };
         let may_be_delta =
             has(DELTA) && str::from_utf8(&field.name).is_ok_and(annotations::is_additive);
@@ -60,7 +60,9 @@ impl Meaning {
             (self.has_start, START),
             (self.may_end, STALE.field),
         ];
-        all.into_iter().filter(|it| it.0).map(|(_, field)| Bytes::from_static(field.as_bytes()))
+        all.into_iter()
+            .filter(|(is_needed, _)| *is_needed)
+            .map(|(_, field)| Bytes::from_static(field.as_bytes()))
     }
 
     /// Calls `each` for the samples of a field in these rows. `is_live` says whether the field has had a value since the
@@ -85,7 +87,8 @@ impl Meaning {
             let point = end..end + times.len();
             end = point.end;
             let time = times[0].div_euclid(NS_PER_MS);
-            let bits = values.and_then(|it| point.clone().rev().find_map(|row| self.bits(it, row)));
+            let bits = values
+                .and_then(|column| point.clone().rev().find_map(|row| self.bits(column, row)));
             if let Some(bits) = bits {
                 is_live = true;
                 if is_annotated(deltas, point.clone(), DELTA) {

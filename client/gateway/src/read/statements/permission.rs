@@ -63,14 +63,14 @@ pub(super) fn check(
 /// Whether a statement makes a change that takes the role admin in the cluster, other than creating a database or a policy.
 pub(super) fn is_admin_change(statement: &Command, parameters: &Parameters) -> bool {
     statement.changes()
-        && statement.needs(parameters.get("db")).iter().any(|it| it.role == Role::Admin)
+        && statement.needs(parameters.get("db")).iter().any(|need| need.role == Role::Admin)
 }
 
 /// Checks that a query which is costly to parse is worth it. A caller who may read nothing can run only short statements.
 pub(super) fn check_long(caller: &Caller) -> Result<(), Refusal> {
     match caller {
         Caller::Holder { token, .. }
-            if !token.all.read && !token.databases.iter().any(|it| it.access.read) =>
+            if !token.all.read && !token.databases.iter().any(|grant| grant.access.read) =>
         {
             Err(caller.forbidden(
                 "read any database",

@@ -38,8 +38,8 @@ pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static 
 /// Whether the client is the Python package. It asks for MessagePack, but follows the type of the answer, and can read chunks only
 /// as JSON. A program may give it another `User-Agent`, but it also calls the missing body of each query JSON.
 pub(super) fn is_python(headers: &HeaderMap) -> bool {
-    headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"python-requests/"))
-        || headers.get(CONTENT_TYPE).is_some_and(|it| it == JSON)
+    headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"python-requests/"))
+        || headers.get(CONTENT_TYPE).is_some_and(|content_type| content_type == JSON)
 }
 
 /// The first of the client's types that the gateway writes.

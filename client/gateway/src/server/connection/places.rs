@@ -77,11 +77,12 @@ impl Places {
             if let Some(permit) = self.freed_by(since + SETTLED).await {
                 return Some(permit);
             }
-            let Some(settled) = self.idle_longest().filter(|it| it.0.elapsed() >= SETTLED) else {
+            let settled = self.idle_longest().filter(|(since, _)| since.elapsed() >= SETTLED);
+            let Some((_, settled_stop)) = settled else {
                 self.hurries_until = Instant::now() + HURRY;
                 return None;
             };
-            stop = settled.1;
+            stop = settled_stop;
         }
         stop.cancel();
         metrics::counter!("quorate_gateway_connections_displaced_total").increment(1);

@@ -184,7 +184,8 @@ async fn a_new_connection_takes_the_place_of_the_one_that_has_been_idle_longest(
         assert_eq!(answer(sender).await.unwrap().0, 204);
     };
     let mut oldest = send(&gateway, "").await;
-    let (mut silent, mut used) = (send(&gateway, "").await, send(&gateway, "").await);
+    let mut silent = send(&gateway, "").await;
+    let mut used = send(&gateway, "").await;
     served(&mut used).await;
     served(&mut oldest).await;
     let mut new = Vec::new();

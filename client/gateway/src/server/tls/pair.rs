@@ -60,7 +60,8 @@ impl Files {
     }
 
     /// The certificate with its key, if they belong together.
-    fn certified(&self, [cert, key]: &Texts) -> Result<Arc<CertifiedKey>, TlsError> {
+    fn certified(&self, texts: &Texts) -> Result<Arc<CertifiedKey>, TlsError> {
+        let [cert, key] = texts;
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert).collect();
         let chain = chain.map_err(|error| unusable(&self.cert, fault(&error)))?;
         let Some(leaf) = chain.first() else {
@@ -97,7 +98,8 @@ impl Files {
 
 fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     let mut bytes = Vec::new();
-    let read = File::open(file).and_then(|it| it.take(MAX_FILE + 1).read_to_end(&mut bytes));
+    let read =
+        File::open(file).and_then(|opened| opened.take(MAX_FILE + 1).read_to_end(&mut bytes));
     read.map_err(|source| TlsError::Unreadable { file: file.to_owned(), source })?;
     if bytes.len() as u64 > MAX_FILE {
         return Err(unusable(file, "it is larger than 1 MiB"));

@@ -44,7 +44,8 @@ pub(super) fn read<'a>(
 }
 
 /// Bytes that a tag has beside those in the request.
-pub(super) fn own_bytes((_, value): &Tag<'_>) -> usize {
+pub(super) fn own_bytes(tag: &Tag<'_>) -> usize {
+    let (_, value) = tag;
     match value {
         Cow::Owned(text) => text.len(),
         Cow::Borrowed(_) => 0,

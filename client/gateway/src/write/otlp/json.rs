@@ -159,7 +159,8 @@ impl Visitor<'_> for Name {
         // Protobuf's JSON also has the names of the .proto file, such as `data_points`.
         let letters = || name.bytes().filter(|byte| *byte != b'_');
         let is_snake_case = |field: &&Field| {
-            name.contains('_') && field.name.bytes().map(|it| it.to_ascii_lowercase()).eq(letters())
+            name.contains('_')
+                && field.name.bytes().map(|byte| byte.to_ascii_lowercase()).eq(letters())
         };
         let exact = self.0.iter().find(|field| field.name == name);
         Ok(exact.or_else(|| self.0.iter().find(is_snake_case)))

@@ -133,7 +133,7 @@ impl<'a> Mapping<'a> {
 
         let measurement = self.intake.batch.measurement(metric)?;
         let row = begin_row(measurement, &tags, point.time, self.names.longest)?;
-        fill(measurement, row, point, (name, number), &self.names.all)?;
+        fill(measurement, row, point, name, number, &self.names.all)?;
         if self.walk.metric.is_delta {
             set_annotation(measurement, row, DELTA)?;
         }
@@ -239,16 +239,17 @@ fn check(point: &DataPoint) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Sets all values of a data point: its number by this name, and those of buckets or quantiles by theirs.
+/// Sets all values of a data point: its number as `number_name`, and its buckets or quantiles as `names`.
 fn fill(
     measurement: &mut MeasurementBuilder,
     row: RowRef,
     point: &DataPoint,
-    number: (&str, Option<Value>),
+    number_name: &str,
+    number: Option<Value>,
     names: &[String],
 ) -> Result<(), PointError> {
     let start = i64::try_from(point.start).ok().filter(|start| *start > 0);
-    let numbers = [number, (START, start.map(Value::Integer))];
+    let numbers = [(number_name, number), (START, start.map(Value::Integer))];
     let totals = TOTALS.into_iter().zip(point.totals.map(|total| total.map(Value::Float)));
     let parts =
         names.iter().zip(&point.values).map(|(name, value)| (name.as_str(), (*value).into()));

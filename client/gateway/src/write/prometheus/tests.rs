@@ -373,8 +373,9 @@ fn headers_choose_the_message() {
 fn answers_say_what_is_stored() {
     let mut mapping = Mapping::new(Message::read(Version::V2, &[]), CachedBatch::default());
     mapping.intake.stored = 10;
-    let written =
-        |answer: &Answer| answer.headers().get(SAMPLES).map(|it| it.to_str().unwrap().to_owned());
+    let written = |answer: &Answer| {
+        answer.headers().get(SAMPLES).map(|header| header.to_str().unwrap().to_owned())
+    };
     let good = answer(&mapping, Version::V2, Ok(()));
     assert_eq!((good.status().as_u16(), written(&good).as_deref()), (204, Some("10")));
     assert_eq!(
@@ -418,8 +419,9 @@ fn model(series: &Series1) -> Option<Vec<String>> {
     let name = labels.iter().find(|label| label.name == "__name__");
     let name = name.map_or("prom_metric_not_specified", |label| &label.value);
     let points = series.samples.iter().map(|sample| {
-        let point =
-            labels.iter().fold(Point::builder(name), |it, label| it.tag(&label.name, &label.value));
+        let point = labels
+            .iter()
+            .fold(Point::builder(name), |point, label| point.tag(&label.name, &label.value));
         let point = match sample.value.is_finite() {
             true => point.field("value", sample.value),
             false => point.field("value_bits", sample.value.to_bits().cast_signed()),

@@ -139,13 +139,13 @@ fn rare_deltas_get_the_idle_exports_that_share_a_range_with_them() {
         [110, 140, 150, 310]
             .into_iter()
             .zip([2.0, 1.0, 4.0, 3.0])
-            .filter(|it| it.0 <= time)
-            .map(|it| it.1)
+            .filter(|&(delta_time, _)| delta_time <= time)
+            .map(|(_, increase)| increase)
             .sum::<f64>()
     };
     let times = exports.into_iter().flatten().filter(|time| time % 10 == 0);
     // The totals begin at twice their sum, so that Prometheus does not cut its extrapolation at zero.
-    let expected = Vec::from_iter(times.map(|time| (time, 20.0 + total(time))));
+    let expected: Vec<_> = times.map(|time| (time, 20.0 + total(time))).collect();
     assert_eq!(selected(&text, "rate", 20, 85, 325), expected);
 }
 

@@ -49,7 +49,9 @@ fn a_frame_is_the_one_that_prometheus_sends() {
     let frames = encode(&samples);
     let digits: Vec<String> = frames.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(digits.concat(), RECORDED);
-    assert_eq!(decode::frames(&frames)[0].1.1, samples);
+    let decoded = decode::frames(&frames);
+    let (_, (_, decoded_samples)) = &decoded[0];
+    assert_eq!(*decoded_samples, samples);
 }
 
 proptest! {
@@ -67,6 +69,7 @@ proptest! {
         }).collect();
         let frames = decode::frames(&encode(&samples));
         prop_assert_eq!(frames.len(), 1);
-        prop_assert_eq!(&frames[0].1.1, &samples);
+        let (_, (_, decoded_samples)) = &frames[0];
+        prop_assert_eq!(decoded_samples, &samples);
     }
 }

@@ -30,7 +30,7 @@ fn the_times_of_the_hints_narrow_the_range_and_never_widen_it() {
             Reader::Current,
         );
         let times = found[0].iter().flat_map(|series| &series.1).map(|sample| sample.0);
-        assert_eq!(Vec::from_iter(times), expected, "{start} to {end}");
+        assert_eq!(times.collect::<Vec<_>>(), expected, "{start} to {end}");
     }
 }
 
@@ -70,8 +70,9 @@ async fn a_list_has_exactly_the_series_that_have_a_sample_in_the_range() {
         7
     ));
     let names = ["pg_up", "pg_.*|node_up", "up.*", "took_bucket", "wide.*7", ".*"];
-    for (name, (start, end)) in
-        names.into_iter().flat_map(|it| [(1, 5), (2, 2), (3, 4), (5, 9)].map(|times| (it, times)))
+    for (name, (start, end)) in names
+        .into_iter()
+        .flat_map(|name| [(1, 5), (2, 2), (3, 4), (5, 9)].map(|times| (name, times)))
     {
         let asked = || ReadQuery { start, end, ..query(&[("__name__", "=~", name)]) };
         let request =
@@ -85,7 +86,8 @@ async fn a_list_has_exactly_the_series_that_have_a_sample_in_the_range() {
             );
             let bytes = pieces.unwrap().map_ok(|piece| piece.to_vec()).try_concat().await.unwrap();
             let results = decode::samples(&bytes);
-            let labels: Vec<_> = results[0].iter().map(|it| (it.0.clone(), Vec::new())).collect();
+            let labels: Vec<_> =
+                results[0].iter().map(|(labels, _)| (labels.clone(), Vec::new())).collect();
             assert_eq!(results[1], labels, "{name} from {start} to {end}");
             assert!(start > 1 || !labels.is_empty(), "{name}");
         }

@@ -76,7 +76,8 @@ fn samples_of_many_blocks_and_queries_make_one_block_of_snappy() {
     let line = |at: u64| format!("m,s={} value={} {at}000000", at % 2, at.pow(3));
     let memory = lines((0..10_000).map(line).collect::<Vec<_>>().join("\n"));
     let queries = vec![query(&[]), query(&[("s", "=", "none")]), query(&[("s", "=", "1")])];
-    let samples = |result: &Vec<Decoded>| result.iter().map(|it| it.1.len()).sum::<usize>();
+    let samples =
+        |result: &Vec<Decoded>| result.iter().map(|(_, samples)| samples.len()).sum::<usize>();
     let results = read_all(&memory, queries, Reader::Current);
     assert_eq!(results.iter().map(samples).collect::<Vec<_>>(), [10_000, 0, 5_000]);
 }

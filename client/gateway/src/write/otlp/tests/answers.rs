@@ -57,7 +57,7 @@ fn a_request_from_which_nothing_is_stored_says_so() {
         let (status, _, body) = read(response::of(Encoding::Protobuf, Ok(intake)));
         assert_eq!(status, 200);
         let partial = Response::decode(&body[..]).unwrap().partial_success;
-        partial.map(|it| (it.rejected_data_points, it.error_message))
+        partial.map(|partial| (partial.rejected_data_points, partial.error_message))
     };
     assert_eq!(told(0, 2, 0), Some((2, "nothing is stored: metric m: why".to_owned())));
     let empty = "nothing is stored: 3 data points have no finite value";

@@ -82,9 +82,9 @@ fn json_may_have_the_names_of_the_proto_file() {
 }
 
 fn snake_case(camel: &str) -> String {
-    let lower = |it: char| match it.is_ascii_uppercase() {
-        true => format!("_{}", it.to_ascii_lowercase()),
-        false => it.to_string(),
+    let lower = |character: char| match character.is_ascii_uppercase() {
+        true => format!("_{}", character.to_ascii_lowercase()),
+        false => character.to_string(),
     };
     camel.chars().map(lower).collect()
 }
@@ -112,7 +112,7 @@ fn both_encodings_give_the_same_annotations() {
         for flags in [0, 1] {
             let expected = outcome(every_kind(temporality, flags));
             let annotated = |annotation: &str| {
-                expected.lines.iter().filter(|it| it.contains(annotation)).count()
+                expected.lines.iter().filter(|line| line.contains(annotation)).count()
             };
             assert_eq!(annotated("otel_flags"), if flags == 1 { 4 } else { 0 });
             let deltas = if (temporality, flags) == (1, 0) { 2 } else { 0 };
@@ -182,7 +182,7 @@ fn three_ways(at: u64, value: f64, tags: &[(&str, i64)]) -> (Metric, Value, Stri
         last.push(tag);
     }
     let point =
-        last.iter().fold(Point::builder("m"), |it, (key, tag)| it.tag(key, tag.to_string()));
+        last.iter().fold(Point::builder("m"), |point, (key, tag)| point.tag(key, tag.to_string()));
     (metric, json, line(&point.field("gauge", value).at(at as i64).unwrap()))
 }
 

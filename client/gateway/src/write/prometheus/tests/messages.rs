@@ -79,7 +79,7 @@ pub(super) fn translated(request: &Request1) -> Request2 {
         labels_refs: series
             .labels
             .iter()
-            .flat_map(|it| [refer(&it.name), refer(&it.value)])
+            .flat_map(|label| [refer(&label.name), refer(&label.value)])
             .collect(),
         samples: series.samples.clone(),
         histograms: series.histograms.clone(),
