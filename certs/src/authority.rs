@@ -227,7 +227,7 @@ impl Authority {
         now: UnixTime,
         key: &impl PublicKeyData,
     ) -> Result<String, IssueError> {
-        let (identity, names, usages) = self.node(name, sans)?;
+        let Wanted { identity, names, usages } = self.node(name, sans)?;
         Ok(self.certify(&identity, names, usages, now, key)?.1.pem())
     }
 
@@ -239,7 +239,7 @@ impl Authority {
         now: UnixTime,
         key: &impl PublicKeyData,
     ) -> Result<String, IssueError> {
-        let (identity, names, usages) = self.client(name, roles)?;
+        let Wanted { identity, names, usages } = self.client(name, roles)?;
         Ok(self.certify(&identity, names, usages, now, key)?.1.pem())
     }
 
@@ -273,12 +273,13 @@ impl Authority {
         let mut names = vec![dns(SERVER_NAME)?];
         names.extend(additional(sans)?);
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        Ok((identity, names, usages))
+        Ok(Wanted { identity, names, usages })
     }
 
     fn client(&self, name: &str, roles: Roles) -> Result<Wanted, IssueError> {
         let identity = Identity::client(&self.cluster, name, roles)?;
-        Ok((identity, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]))
+        let usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        Ok(Wanted { identity, names: Vec::new(), usages })
     }
 
     fn sign_node(&self, name: &str, sans: &[String], now: UnixTime) -> Result<Leaf, IssueError> {
@@ -290,7 +291,7 @@ impl Authority {
     }
 
     fn sign(&self, wanted: Wanted, now: UnixTime, key: KeyPair) -> Result<Leaf, IssueError> {
-        let (identity, names, usages) = wanted;
+        let Wanted { identity, names, usages } = wanted;
         let (validity, certificate) = self.certify(&identity, names, usages, now, &key)?;
         Ok(Leaf { identity, validity, certificate, key })
     }
@@ -315,7 +316,8 @@ impl Authority {
         if validity.not_after == Validity::ALWAYS.not_after {
             validity = Validity::ALWAYS;
         }
-        let params = leaf_params((identity.clone(), names, usages), validity, serial()?)?;
+        let wanted = Wanted { identity: identity.clone(), names, usages };
+        let params = leaf_params(wanted, validity, serial()?)?;
         Ok((validity, params.signed_by(key, &self.issuer)?))
     }
 }
@@ -329,10 +331,11 @@ fn root_params(cluster: &str, validity: Validity) -> Result<CertificateParams, I
 }
 
 fn leaf_params(
-    (identity, names, usages): Wanted,
+    wanted: Wanted,
     validity: Validity,
     serial: SerialNumber,
 ) -> Result<CertificateParams, IssueError> {
+    let Wanted { identity, names, usages } = wanted;
     let mut params = params(identity.name(), validity)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -355,8 +358,15 @@ fn serial() -> Result<SerialNumber, IssueError> {
     Ok(SerialNumber::from_slice(&bytes))
 }
 
-/// Who a certificate is for, the names it has, and what it may be used for.
-type Wanted = (Identity, Vec<SanType>, Vec<ExtendedKeyUsagePurpose>);
+/// The content of a certificate that is about to be issued.
+struct Wanted {
+    /// The node or client that the certificate is for.
+    identity: Identity,
+    /// The subject alternative names, apart from the identity's URI.
+    names: Vec<SanType>,
+    /// The purposes for which the certificate may be used.
+    usages: Vec<ExtendedKeyUsagePurpose>,
+}
 
 /// A fresh certificate and its key.
 struct Leaf {

@@ -161,7 +161,8 @@ impl Folder {
 
     fn read(&self, now: UnixTime) -> Result<Credentials, LoadError> {
         let (new, file) = if self.is_invitation {
-            let new = Invitation::read(&self.dir).and_then(|it| it.credentials(now));
+            let new =
+                Invitation::read(&self.dir).and_then(|invitation| invitation.credentials(now));
             let unusable =
                 |source| LoadError::Invitation { file: self.dir.clone(), source: Box::new(source) };
             (new.map_err(unusable)?, self.dir.clone())

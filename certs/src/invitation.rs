@@ -88,7 +88,8 @@ impl Invitation {
             return Err(InvitationError::InPlaceOfFile);
         }
         let mut text = Vec::new();
-        let read = fs::File::open(file).and_then(|it| it.take(MAX_FILE).read_to_end(&mut text));
+        let read =
+            fs::File::open(file).and_then(|opened| opened.take(MAX_FILE).read_to_end(&mut text));
         read.map_err(|source| InvitationError::Unreadable { file: file.to_owned(), source })?;
         let file = std::path::absolute(file).ok().filter(|file| file.is_file());
         Ok(Self { file, ..Self::parse(&text)? })

@@ -291,7 +291,8 @@ fn leaf_hint(dir: &Path, files: &[PathBuf; 3]) -> String {
     }
     let [ca, certificate, key] = files;
     if key.exists() && dir.join("tls.csr").exists() {
-        let (dir, name) = (dir.display(), dir.file_name().unwrap_or_default().display());
+        let name = dir.file_name().unwrap_or_default().display();
+        let dir = dir.display();
         return format!(
             "sign {dir}/tls.csr with 'quorate certs sign', and copy {name}/tls.crt and {name}/ca.crt from the CA's directory into {dir}"
         );

@@ -59,8 +59,8 @@ impl Authority {
             && old
                 .extensions()
                 .iter()
-                .map(|it| it.value)
-                .eq(new.extensions().iter().map(|it| it.value));
+                .map(|extension| extension.value)
+                .eq(new.extensions().iter().map(|extension| extension.value));
         Ok(is_same.then(|| signed.pem()))
     }
 
@@ -76,7 +76,8 @@ impl Authority {
         let sections = sections.filter_map(|(at, root)| {
             if self.is(root) { Some(new.to_owned()) } else { section(&text, at) }
         });
-        publish(dir, &[NewFile::public(CA_CERT, &String::from_iter(sections))], Existing::Replace)?;
+        let bundle: String = sections.collect();
+        publish(dir, &[NewFile::public(CA_CERT, &bundle)], Existing::Replace)?;
         Ok(true)
     }
 
@@ -111,5 +112,5 @@ impl Authority {
 }
 
 fn has_dates(certificate: &[u8]) -> bool {
-    parse_der(certificate).is_ok_and(|it| Validity::of(&it) != Validity::ALWAYS)
+    parse_der(certificate).is_ok_and(|parsed| Validity::of(&parsed) != Validity::ALWAYS)
 }

@@ -60,7 +60,7 @@ impl Invitation {
         if let Ok((trusted, _)) = read_certificates(&dir.join(CA_CERT), &String::new)
             && !certificates(&self.ca)
                 .iter()
-                .any(|root| trusted.iter().any(|it| key_of(it) == key_of(root)))
+                .any(|root| trusted.iter().any(|known| key_of(known) == key_of(root)))
         {
             return Err(IssueError::OtherAuthority(dir.to_owned()));
         }

@@ -86,7 +86,8 @@ fn who_is_revoked_is_refused_in_the_handshake_and_afterwards_and_nobody_else_is(
 #[test]
 fn that_its_time_is_over_ends_no_open_connection_but_lets_nobody_in() {
     let fixture = Fixture::new();
-    let (n1, app) = (fixture.load("n1").unwrap(), fixture.load("app").unwrap());
+    let n1 = fixture.load("n1").unwrap();
+    let app = fixture.load("app").unwrap();
     let later = UnixTime::since_unix_epoch(Duration::from_secs(1_840_000_000));
     n1.still_accepts(app.chain()).unwrap();
     assert!(n1.judge(app.chain(), later).is_err());
