@@ -6,8 +6,10 @@ use std::{fs, path::Path};
 fn is_async(rest: &str, file: &str) -> bool {
     let head = rest.split(['{', ';']).next().unwrap();
     if let Some(named) = head.strip_prefix("pub struct ") {
-        let name = named.split(|it: char| !it.is_alphanumeric()).next().unwrap();
-        return ["Stream", "Future"].iter().any(|it| file.contains(&format!("{it} for {name}")));
+        let name = named.split(|character: char| !character.is_alphanumeric()).next().unwrap();
+        return ["Stream", "Future"]
+            .iter()
+            .any(|trait_name| file.contains(&format!("{trait_name} for {name}")));
     }
     let returns = |what: &str| head.starts_with("pub fn ") && head.contains(what);
     head.starts_with("pub async fn ")
@@ -33,7 +35,8 @@ fn search(path: &Path, found: &mut Vec<String>) {
         search(&entry.unwrap().path(), found);
     }
     // The released methods are hidden as a whole.
-    if path.extension().is_some_and(|it| it == "rs") && !path.ends_with("released.rs") {
+    if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("released.rs")
+    {
         let file = fs::read_to_string(path).unwrap();
         found.extend(silent_items(&file).iter().map(|item| format!("{}: {item}", path.display())));
     }
@@ -47,9 +50,9 @@ fn every_public_async_call_and_stream_says_whether_it_is_cancel_safe() {
     );
     assert_eq!(silent_items(&sample), [call, "pub struct A;"]);
 
-    let (client, mut found) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../client"), Vec::new());
-    for sources in ["src", "influxql/src"].map(|it| client.join(it)) {
+    let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../client");
+    let mut found = Vec::new();
+    for sources in ["src", "influxql/src"].map(|directory| client.join(directory)) {
         assert!(sources.is_dir(), "{}", sources.display());
         search(&sources, &mut found);
     }

@@ -121,7 +121,7 @@ mod tests {
         let mut other = counter.share();
         assert!(one.grow(60) && !other.grow(41) && !other.grow(usize::MAX) && other.grow(40));
         assert!(counter.take_if(1, |then| then <= 100).is_none());
-        assert_eq!(counter.take_if(5, |then| then == 105).map(|it| it.bytes()), Some(5));
+        assert_eq!(counter.take_if(5, |then| then == 105).map(|share| share.bytes()), Some(5));
         one.resize(90);
         assert_eq!((counter.used(), other.bytes()), (130, 40));
         drop((one, other));

@@ -101,7 +101,8 @@ mod tests {
         let gauge = Gauge::new(Limit { bytes: 80 << 20, machine: None, release });
         let measure = || Some((MEMORY.get().0 + MEMORY.get().1) << 20);
         let headroom = |mib: u64| {
-            [Purpose::Query, Purpose::Write].map(|it| gauge.can_allocate(it, mib << 20, measure))
+            [Purpose::Query, Purpose::Write]
+                .map(|purpose| gauge.can_allocate(purpose, mib << 20, measure))
         };
         MEMORY.set((10, 40));
         assert_eq!((headroom(1), MEMORY.get()), ([true, true], (10, 40)));
