@@ -306,7 +306,8 @@ impl<'a> Reader<'a> {
                 match word {
                     Word::Record => gap.next = self.header_at(at)?.map(|header| (at, header)),
                     Word::EndMark => {
-                        (gap.end_marks, gap.marks_end) = (gap.end_marks + 1, at + ALIGNMENT)
+                        gap.end_marks += 1;
+                        gap.marks_end = at + ALIGNMENT;
                     }
                     Word::Proof => gap.proof = self.is_proof_at(at)?.then_some(at),
                 }

@@ -199,7 +199,8 @@ impl Quarantine<'_> {
         bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         self.disk.create_directory(self.directory)?;
         let entries = self.disk.read_directory(self.directory)?;
-        let numbers: Vec<u64> = entries.iter().filter_map(|it| number_of_copy(&it.name)).collect();
+        let numbers: Vec<u64> =
+            entries.iter().filter_map(|entry| number_of_copy(&entry.name)).collect();
         let path = |number| self.directory.join(format!("{UNFINISHED}{}", name::of(number)));
         let mut total = bytes.len() as u64;
         for (number, files) in numbers.iter().rev().zip(2..) {

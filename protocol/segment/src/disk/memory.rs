@@ -217,7 +217,8 @@ impl MemoryDisk {
     pub fn kill(&self) -> Self {
         let after = Self::new();
         {
-            let (tree, mut fresh) = (self.tree.locked(), after.tree.locked());
+            let tree = self.tree.locked();
+            let mut fresh = after.tree.locked();
             fresh.directories.clone_from(&tree.directories);
             let copy = |file: &Arc<MemoryFile>| {
                 let content = Content { pending: Vec::new(), ..file.content.locked().clone() };
@@ -422,7 +423,9 @@ mod tests {
         disk.open(path, Open::Existing).unwrap().write_at(0, &[2; 3 * SECTOR]).unwrap();
         let sectors = |seed| -> Vec<u8> {
             let image = disk.crash(Keep::Sectors(seed)).content(path).unwrap();
-            assert!(image.chunks(SECTOR).all(|it| it == [1; SECTOR] || it == [2; SECTOR]));
+            assert!(
+                image.chunks(SECTOR).all(|sector| sector == [1; SECTOR] || sector == [2; SECTOR])
+            );
             image.into_iter().step_by(SECTOR).collect()
         };
         assert_eq!((0..100).map(sectors).collect::<BTreeSet<_>>().len(), 8);

@@ -11,10 +11,13 @@ const PATH: &str = "/log/segment";
 /// The records up to this one are synced, and those after it are only written.
 const SYNCED: u64 = 4;
 const WRITTEN: u64 = 9;
-const SHAPES: [(Kind, u64); 3] =
-    [(Kind::Journal, 16 << 10), (Kind::Hints, 16 << 10), (Kind::Journal, 0)];
+const SHAPES: [Shape; 3] = [(Kind::Journal, 16 << 10), (Kind::Hints, 16 << 10), (Kind::Journal, 0)];
 
-fn header((kind, capacity): (Kind, u64), salt: u64) -> Header {
+/// The kind of a segment, and its capacity in bytes.
+type Shape = (Kind, u64);
+
+fn header(shape: Shape, salt: u64) -> Header {
+    let (kind, capacity) = shape;
     Header { kind, owner: 1, number: 2, first_sequence: 1, capacity, salt }
 }
 
@@ -109,7 +112,7 @@ fn no_subset_of_unsynced_sectors_is_damage_and_every_intact_record_is_kept() {
             let (intact, damaged) = found(&cut, &header);
             let (tail, behind) = settle(&cut, &header).unwrap();
             let kept: Vec<u64> = (1..tail.next_sequence).collect();
-            let all = kept.iter().copied().chain(behind.iter().map(|it| it.meta.sequence));
+            let all = kept.iter().copied().chain(behind.iter().map(|record| record.meta.sequence));
             assert_eq!(all.collect::<Vec<_>>(), intact, "{shape:?}, seed {seed}");
             assert!(tail.next_sequence > SYNCED, "{shape:?}, seed {seed}");
             assert!(damaged == 0 || copies(&cut).len() == 1, "{shape:?}, seed {seed}");
@@ -121,8 +124,8 @@ fn no_subset_of_unsynced_sectors_is_damage_and_every_intact_record_is_kept() {
             let flipped = change(&later, |bytes| bytes[tail.end as usize - 15] ^= 1);
             settle(&flipped, &header).unwrap();
             assert_eq!(found(&flipped, &header).1, 1, "{shape:?}, seed {seed}");
-            alarms = alarms + u64::from(damaged > 0);
-            moved = moved + behind.len();
+            alarms += u64::from(damaged > 0);
+            moved += behind.len();
         }
         assert!(alarms > 100 && moved > 100, "{shape:?}: {alarms} alarms and {moved} moved");
     }
@@ -130,7 +133,7 @@ fn no_subset_of_unsynced_sectors_is_damage_and_every_intact_record_is_kept() {
 
 #[test]
 fn a_flipped_bit_in_a_synced_record_stays_damage_after_a_stop_a_kill_or_more_writes() {
-    for (shape, end) in SHAPES.into_iter().flat_map(|it| [0, 1, 2].map(|end| (it, end))) {
+    for (shape, end) in SHAPES.into_iter().flat_map(|shape| [0, 1, 2].map(|end| (shape, end))) {
         let header = header(shape, proof::salt(7));
         let (disk, mut writer) = begin(header);
         let synced = writer.position() as usize;
