@@ -78,8 +78,10 @@ pub struct Connection {
     welcome: Welcome,
     introduction: Option<Introduction>,
     identity: Identity,
-    /// The certificate that this side presented, and its identity.
-    own: (CertificateDer<'static>, Identity),
+    /// The certificate that this side presented.
+    own_certificate: CertificateDer<'static>,
+    /// The identity in that certificate.
+    own_identity: Identity,
     lanes: [Arc<Lane>; LANES.len()],
     /// Payload bytes that the peer still accepts. Together with `spare` they are at most `limit`.
     credit: Arc<Semaphore>,
@@ -102,6 +104,16 @@ pub struct Connection {
     slots: (usize, usize, usize),
     state: Arc<ConnectionState>,
     id: u64,
+}
+
+/// The facts about the peer that the handshake has established.
+struct Greeting {
+    /// The peer's answer to `Hello`.
+    welcome: Welcome,
+    /// The introduction that followed the `Welcome`, if the peer sent one.
+    introduction: Option<Introduction>,
+    /// The identity in the peer's certificate.
+    identity: Identity,
 }
 
 /// The id of the next connection. quinn's own ids are addresses in memory, so a new connection could pass for the one before it.
@@ -151,13 +163,14 @@ impl Connection {
     /// Takes over a connection whose `Welcome` has arrived, with a stream for each lane.
     fn start(
         opener: Opener,
-        (welcome, introduction): (Welcome, Option<Introduction>),
-        identity: Identity,
+        greeting: Greeting,
         lanes: Vec<(FrameWriter, FrameReader)>,
         tls: watch::Receiver<Arc<Tls>>,
-        own: (CertificateDer<'static>, Identity),
+        own_certificate: CertificateDer<'static>,
+        own_identity: Identity,
         dialer: &Dialer,
     ) -> Arc<Self> {
+        let Greeting { welcome, introduction, identity } = greeting;
         let config = dialer.config();
         let tasks = dialer.tasks();
         let limit = usize::try_from(welcome.credit)
@@ -165,7 +178,7 @@ impl Connection {
             // Semaphores take at most u32 at once, and one frame is far less.
             .min(Semaphore::MAX_PERMITS.min(u32::MAX as usize));
         let spare = limit.saturating_sub(MAX_PAYLOAD).min(FEW_BYTES);
-        let is_quiet = dial::is_quiet(&own.1);
+        let is_quiet = dial::is_quiet(&own_identity);
         let requests = config.max_requests.max(1) as usize;
         let dedicated = (config.max_streams() as usize).saturating_sub(LANES.len()).max(1);
         let streams = Arc::new(Semaphore::new(dedicated));
@@ -174,7 +187,7 @@ impl Connection {
         let endless =
             if calls.is_apart() { config.max_streams() as usize - 1 } else { dedicated / 8 + 1 };
         let slots = (requests, dedicated, endless);
-        let query_streams = (slots.1 * 3 / 4).max(1);
+        let query_streams = (dedicated * 3 / 4).max(1);
         let state = ConnectionState { carried: opener.carried.clone(), ..Default::default() };
         let connection = Self {
             quic: opener.quic.clone(),
@@ -182,12 +195,13 @@ impl Connection {
             welcome,
             introduction,
             identity,
-            own,
+            own_certificate,
+            own_identity,
             lanes: LANES.map(|_| Lane::new()),
             credit: Arc::new(Semaphore::new(limit - spare)),
             spare: Arc::new(Semaphore::new(spare)),
             limit,
-            requests: Arc::new(Semaphore::new(slots.0)),
+            requests: Arc::new(Semaphore::new(requests)),
             streams,
             endless: Arc::new(Semaphore::new(endless)),
             calls,
@@ -206,7 +220,8 @@ impl Connection {
             connection.quic.clone(),
             Arc::clone(&connection.state),
             connection.lanes.clone(),
-            (config.clone(), is_quiet),
+            config.clone(),
+            is_quiet,
             dialer.stop().clone(),
         ));
         tasks.spawn(trust::watch(
@@ -277,13 +292,13 @@ impl Connection {
     /// The certificate that this side presented.
     #[must_use]
     pub fn own(&self) -> &CertificateDer<'static> {
-        &self.own.0
+        &self.own_certificate
     }
 
     /// The identity in the certificate that this side presented.
     #[must_use]
     pub fn own_identity(&self) -> &Identity {
-        &self.own.1
+        &self.own_identity
     }
 
     /// Waits until the peer's CA is no longer trusted. This connection then ends soon; a new connection succeeds if the

@@ -42,7 +42,9 @@ impl Pauses {
 
     /// Records periodically that the runtime runs, until the last strong reference to `pauses` is dropped.
     pub(crate) async fn tick(pauses: Weak<Self>) {
-        while let Some(limit) = pauses.upgrade().inspect(|it| it.check(true)).map(|it| it.limit) {
+        while let Some(limit) =
+            pauses.upgrade().inspect(|pauses| pauses.check(true)).map(|pauses| pauses.limit)
+        {
             sleep(limit / 4).await;
         }
     }

@@ -114,11 +114,12 @@ impl fmt::Debug for TranslationError {
 
 /// Refuses everything but `HOST:PORT`, such as a URL, or two entries that lack the comma between them.
 fn checked(addr: &str) -> Result<&str, TranslationError> {
-    let is_in_name = |it: char| it.is_alphanumeric() || matches!(it, '.' | '-' | '_');
+    let is_in_name =
+        |character: char| character.is_alphanumeric() || matches!(character, '.' | '-' | '_');
     let is_valid = addr.rsplit_once(':').is_some_and(|(host, port)| {
         let is_name = !host.is_empty() && host.chars().all(is_in_name);
         (is_name || addr.parse::<SocketAddr>().is_ok())
-            && port.parse::<u16>().is_ok_and(|it| it > 0)
+            && port.parse::<u16>().is_ok_and(|port| port > 0)
     });
     if is_valid {
         Ok(addr)
@@ -129,7 +130,8 @@ fn checked(addr: &str) -> Result<&str, TranslationError> {
 
 /// The one spelling of an address by which a table finds it.
 fn spelling(addr: &str) -> String {
-    addr.parse::<SocketAddr>().map_or_else(|_| addr.to_ascii_lowercase(), |it| it.to_string())
+    addr.parse::<SocketAddr>()
+        .map_or_else(|_| addr.to_ascii_lowercase(), |parsed| parsed.to_string())
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{ConnectError, Connection, canonical, close_code};
+use super::{ConnectError, Connection, Greeting, canonical, close_code};
 use crate::{
     config::TransportConfig,
     direct::{Offer, Opener},
@@ -93,6 +93,15 @@ impl Local {
         let unknown = ClusterId(0);
         cluster == self.cluster || cluster == unknown || self.cluster == unknown
     }
+}
+
+/// The node that must answer a dial.
+#[derive(Clone, Copy)]
+struct ExpectedNode<'a> {
+    /// The node's id, or 0 for any id.
+    id: NodeId,
+    /// The name that the node's certificate must have, if the caller knows it.
+    name: Option<&'a str>,
 }
 
 /// The credentials and QUIC configuration for new handshakes.
@@ -342,7 +351,7 @@ impl Dialer {
         }
         loop {
             let cluster = self.local().cluster;
-            match self.try_addresses(addr, (expect, name)).await {
+            match self.try_addresses(addr, ExpectedNode { id: expect, name }).await {
                 // This side has followed a recovery since its `Hello`, so the refusal is out of date.
                 Err(ConnectError::WrongCluster { .. }) if self.local().cluster != cluster => {}
                 ended => return ended,
@@ -380,9 +389,10 @@ impl Dialer {
         &self,
         addr: &str,
         remote: SocketAddr,
-        (expect, name): (NodeId, Option<&str>),
+        expected: ExpectedNode<'_>,
         answered: &OnceLock<Duration>,
     ) -> Result<Arc<Connection>, ConnectError> {
+        let ExpectedNode { id: expect, name } = expected;
         let begun = Instant::now();
         let mut watch = self.tls.subscribe();
         let tls = Arc::clone(&watch.borrow_and_update());
@@ -450,17 +460,18 @@ impl Dialer {
         } else {
             None
         };
-        let own = tls.credentials.chain().first().cloned();
-        let own = own.unwrap_or_else(|| CertificateDer::from(Vec::new()));
-        let own = (own, tls.credentials.identity().clone());
-        let greeting = (welcome, introduction);
+        let own_certificate = tls.credentials.chain().first().cloned();
+        let own_certificate = own_certificate.unwrap_or_else(|| CertificateDer::from(Vec::new()));
+        let own_identity = tls.credentials.identity().clone();
+        let greeting = Greeting { welcome, introduction, identity };
         let opener = Opener::new(quic, offer, &self.config);
         if opener.is_direct() {
             for lane in &mut lanes {
                 *lane = opener.open().await.map_err(|error| broken(&error))?;
             }
         }
-        let connection = Connection::start(opener, greeting, identity, lanes, watch, own, self);
+        let connection =
+            Connection::start(opener, greeting, lanes, watch, own_certificate, own_identity, self);
         if let Some(greeter) = &self.greeter {
             greeter.greeted(&connection, stretch(self.config.mute_after, connection.rtt())).await;
         }

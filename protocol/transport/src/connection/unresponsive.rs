@@ -31,7 +31,8 @@ pub(super) async fn watch<const N: usize>(
     quic: quinn::Connection,
     state: Arc<ConnectionState>,
     lanes: [Arc<Lane>; N],
-    (config, is_quiet): (TransportConfig, bool),
+    config: TransportConfig,
+    is_quiet: bool,
     stop: CancellationToken,
 ) {
     let silent = |why| state.give_up(&quic, &lanes, why, Close::Done, "no sign of life");
@@ -109,6 +110,7 @@ async fn timed_out(quic: &quinn::Connection, config: &TransportConfig) {
     while silent < config.idle_timeout || silent < pause + patience(quic, config) {
         sleep(tick).await;
         let now = received(quic);
-        (last, silent) = (now, if now == last { silent + tick } else { Duration::ZERO });
+        silent = if now == last { silent + tick } else { Duration::ZERO };
+        last = now;
     }
 }

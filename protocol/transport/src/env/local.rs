@@ -50,7 +50,7 @@ impl Sockets for LocalSockets {
         let (sender, queue) = mpsc::channel(QUEUE);
         self.queues.rcu(|all| {
             let open = all.iter().filter(|(_, queue)| !queue.is_closed()).cloned();
-            Vec::from_iter(open.chain([(addr, sender.clone())]))
+            open.chain([(addr, sender.clone())]).collect::<Vec<_>>()
         });
         let queue = Mutex::new(queue);
         let queues = Arc::clone(&self.queues);
@@ -171,7 +171,7 @@ mod tests {
             (client, "10.0.0.1:7100", "10.0.0.2:5000", false),
             ("0.0.0.0:7100", "0.0.0.0:7100", "127.0.0.1:7100", false),
         ] {
-            let [at, from, to] = [at, from, to].map(|it| it.parse().unwrap());
+            let [at, from, to] = [at, from, to].map(|address| address.parse().unwrap());
             assert_eq!(receives(at, from, to), is_received, "{from} to {to}, at {at}");
         }
     }

@@ -337,7 +337,8 @@ impl FrameWriter {
     ) -> Result<(), StreamError> {
         let mut chunks = self.chunks(frames)?;
         let mut left = &mut chunks[..];
-        let (mut progress, mut delivered) = (pace.begin(), Delivered::default());
+        let mut progress = pace.begin();
+        let mut delivered = Delivered::default();
         let mut look = Instant::now() + pace.within / LOOKS;
         self.whole = false;
         while !left.is_empty() {

@@ -62,8 +62,9 @@ pub(super) async fn search(
                     Worker::spawn(Arc::clone(&dialer), seed, None, changes.clone(), stop)
                 });
             }
-            let lost_just_now =
-                |peer: &PeerHandle| peer.missed().is_some_and(|it| it < SEARCH_AFTER);
+            let lost_just_now = |peer: &PeerHandle| {
+                peer.missed().is_some_and(|missing_for| missing_for < SEARCH_AFTER)
+            };
             peers.by_id.values().any(lost_just_now)
         };
         tokio::select! {

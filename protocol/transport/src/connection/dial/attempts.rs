@@ -16,10 +16,10 @@ use futures_util::{
     future::{Either, select},
     stream::FuturesUnordered,
 };
-use quorate_protocol::{boxed, code::Close, id::NodeId};
+use quorate_protocol::{boxed, code::Close};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Dialer, Tls, is_quiet};
+use super::{Dialer, ExpectedNode, Tls, is_quiet};
 use crate::{
     config::TransportConfig,
     connection::{ConnectError, Connection},
@@ -73,20 +73,21 @@ impl Dialer {
         connection: &Connection,
     ) -> Result<(), ConnectError> {
         if self.local_beside(addr) == Some(connection.remote_addr()) {
-            self.try_resolved(addr, (connection.node(), None)).await?.close(Close::Done, "");
+            let node = ExpectedNode { id: connection.node(), name: None };
+            self.try_resolved(addr, node).await?.close(Close::Done, "");
         }
         Ok(())
     }
 
-    /// Returns the first connection to the node at `addr`. `node` is the id and the name that must answer.
+    /// Returns the first connection to the node at `addr`.
     pub(super) async fn try_addresses(
         &self,
         addr: &str,
-        node: (NodeId, Option<&str>),
+        node: ExpectedNode<'_>,
     ) -> Result<Arc<Connection>, ConnectError> {
         let begun = Instant::now();
         if let Some(LocalNode { addr: local, advertised: None }) = self.local_node
-            && node.1 == Some(self.identity().name())
+            && node.name == Some(self.identity().name())
         {
             return self.attempt(addr, local, node, begun, Duration::ZERO).await;
         }
@@ -112,7 +113,7 @@ impl Dialer {
     async fn try_resolved(
         &self,
         addr: &str,
-        node: (NodeId, Option<&str>),
+        node: ExpectedNode<'_>,
     ) -> Result<Arc<Connection>, ConnectError> {
         let limit = self.config.connect_timeout;
         // The errors of a handshake keep `addr`, because the pool may dial the address in an error.
@@ -182,7 +183,7 @@ impl Dialer {
         &self,
         addr: &str,
         remote: SocketAddr,
-        node: (NodeId, Option<&str>),
+        node: ExpectedNode<'_>,
         begun: Instant,
         delay: Duration,
     ) -> Result<Arc<Connection>, ConnectError> {
