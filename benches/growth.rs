@@ -136,9 +136,9 @@ impl<'b> Trial<'b> {
     /// Sends statements to so many databases in turn. A request may have 100 statements, so they are spread over 50 requests
     /// or more.
     fn send(&mut self, text: &str, databases: u64) -> Outcome<(Meter, Vec<String>)> {
-        let statements = Vec::from_iter(text.split(';'));
+        let statements: Vec<_> = text.split(';').collect();
         let requests = statements.chunks(statements.len().div_ceil(50).min(100));
-        let requests = &Vec::from_iter(requests.map(|it| it.join(";")));
+        let requests = &requests.map(|chunk| chunk.join(";")).collect::<Vec<_>>();
         let mut meters = [self.bench.restart(&mut self.node)?];
         let address = self.node.address;
         let answers = thread::scope(|scope| {
@@ -167,7 +167,7 @@ impl<'b> Trial<'b> {
         let rows = self.shape.databases * self.shape.rows();
         ensure(found == rows, &format!("{found} rows have arrived instead of {rows}"))?;
         let (others, ours) = meters.split_at(others);
-        Ok([sum(ours)].into_iter().chain(others.iter().map(|it| it.cost)).collect())
+        Ok([sum(ours)].into_iter().chain(others.iter().map(|meter| meter.cost)).collect())
     }
 }
 
@@ -203,7 +203,7 @@ impl Bench {
 
     fn cases(&self, dimension: &Dimension, shape: &Shape) -> Vec<Case> {
         let mut cases = (dimension.cases)(shape);
-        cases.retain(|case| self.operations.iter().any(|it| it == case.operation));
+        cases.retain(|case| self.operations.iter().any(|operation| operation == case.operation));
         cases
     }
 
@@ -247,7 +247,7 @@ impl Bench {
             let is_too_high = |[small, large]: &[Vec<Cost>; 2]| {
                 small.iter().zip(large).any(|(small, large)| compare(*small, *large).1)
             };
-            wanted = found.iter().map(|it| it.as_ref().is_ok_and(is_too_high)).collect();
+            wanted = found.iter().map(|costs| costs.as_ref().is_ok_and(is_too_high)).collect();
         }
         println!("\n{name}, from {size} to {}", 10 * size);
         for (case, found) in cases.iter().zip(&found) {
@@ -273,15 +273,19 @@ impl Bench {
     fn try_out(&self, dimension: &Dimension) -> Outcome {
         let cases = self.cases(dimension, &(dimension.shape)(10));
         let is_command =
-            |it: &Case| matches!(it.action, Action::Backup | Action::Restore | Action::Import);
+            |case: &Case| matches!(case.action, Action::Backup | Action::Restore | Action::Import);
         let wanted: Vec<_> =
-            cases.iter().map(|it| dimension.name == "series" || !is_command(it)).collect();
+            cases.iter().map(|case| dimension.name == "series" || !is_command(case)).collect();
         for (case, found) in cases.iter().zip(self.trial(dimension, 10, &wanted)?) {
             found.map_err(|why| {
                 format!("{} {} {} {why}", dimension.name, case.operation, case.name)
             })?;
         }
-        println!("{}: {} cases work", dimension.name, wanted.iter().filter(|it| **it).count());
+        println!(
+            "{}: {} cases work",
+            dimension.name,
+            wanted.iter().filter(|is_wanted| **is_wanted).count()
+        );
         Ok(())
     }
 }
@@ -292,7 +296,10 @@ fn ensure(holds: bool, otherwise: &str) -> Outcome {
 
 fn sum(meters: &[Meter]) -> Cost {
     let costs = meters.iter().map(|meter| meter.cost);
-    Cost { time: costs.clone().map(|it| it.time).sum(), bytes: costs.map(|it| it.bytes).sum() }
+    Cost {
+        time: costs.clone().map(|cost| cost.time).sum(),
+        bytes: costs.map(|cost| cost.bytes).sum(),
+    }
 }
 
 fn keep_lowest(known: &mut Vec<Cost>, costs: Vec<Cost>) {
@@ -332,7 +339,7 @@ fn program() -> Outcome<Program> {
 }
 
 fn run() -> Outcome {
-    let words: Vec<_> = std::env::args().skip(1).filter(|it| it != "--bench").collect();
+    let words: Vec<_> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
     match &words[..] {
         [first, rest @ ..] if first == "steps" => steps::run(rest),
         [only] if only == "--quick" => tenfold(&words).and_then(|()| steps::run(&words)),
@@ -347,13 +354,14 @@ fn tenfold(words: &[String]) -> Outcome {
     let mut is_quick = false;
     let mut words = words.iter().cloned();
     while let Some(word) = words.next() {
-        match (word.as_str(), DIMENSIONS.iter().find(|it| it.name == word)) {
+        match (word.as_str(), DIMENSIONS.iter().find(|dimension| dimension.name == word)) {
             (_, Some(dimension)) => dimensions.push(dimension),
             ("--quick", _) => is_quick = true,
             ("--runs", _) => runs = words.next().ok_or("--runs needs a number")?.parse()?,
             (name, _) if OPERATIONS.contains(&name) => operations.push(word),
             _ => {
-                let known = [DIMENSIONS.map(|it| it.name).join(", "), OPERATIONS.join(", ")];
+                let known =
+                    [DIMENSIONS.map(|dimension| dimension.name).join(", "), OPERATIONS.join(", ")];
                 return Err(format!(
                     "{word} is no dimension ({}) and no operation ({})",
                     known[0], known[1]
@@ -368,22 +376,25 @@ fn tenfold(words: &[String]) -> Outcome {
     if operations.is_empty() {
         operations.extend(OPERATIONS.map(str::to_owned));
     }
-    if operations.iter().any(|it| it == "import")
+    if operations.iter().any(|operation| operation == "import")
         && Command::new("influxd").arg("version").output().is_err()
     {
         return Err("the import needs influxd 1.x in the PATH; install it, or name the other operations: select show deletion rewrite backup restore".into());
     }
     let bench = &Bench { program: program()?, operations, runs: u32::max(runs, 1), is_quick };
-    dimensions.retain(|it| !bench.cases(it, &(it.shape)(10)).is_empty());
+    dimensions.retain(|dimension| !bench.cases(dimension, &(dimension.shape)(10)).is_empty());
     if is_quick {
         return thread::scope(|scope| {
-            let all: Vec<_> =
-                dimensions.iter().map(|it| scope.spawn(|| bench.try_out(it))).collect();
-            all.into_iter().try_for_each(|it| it.join().map_err(|_| "a dimension has panicked")?)
+            let all: Vec<_> = dimensions
+                .iter()
+                .map(|dimension| scope.spawn(|| bench.try_out(dimension)))
+                .collect();
+            all.into_iter()
+                .try_for_each(|thread| thread.join().map_err(|_| "a dimension has panicked")?)
         });
     }
     println!("{:30}{:>21}{:>7}{:>22}{:>7}", "", "processor time", "ratio", "added memory", "ratio");
-    let wrong = dimensions.iter().map(|it| bench.grow(it)).sum::<Outcome<usize>>()?;
+    let wrong = dimensions.iter().map(|dimension| bench.grow(dimension)).sum::<Outcome<usize>>()?;
     ensure(wrong == 0, &format!("{wrong} cases have failed, or have a ratio above {HIGHEST_RATIO}"))
 }
 

@@ -85,7 +85,10 @@ impl Plan {
                 "--bench" => {}
                 part if PARTS.contains(&part) => plan.parts.push(arg.clone()),
                 "--quick" => plan.scale = Scale::Quick,
-                "--full" => (plan.scale, plan.runs) = (Scale::Full, 3),
+                "--full" => {
+                    plan.scale = Scale::Full;
+                    plan.runs = 3;
+                }
                 "--values" => plan.values = Values::named(args.next()?)?,
                 "--runs" => plan.runs = args.next()?.parse().ok()?,
                 "--dir" => plan.dir = args.next()?.into(),
@@ -150,7 +153,8 @@ async fn idle(plan: &Plan) -> Outcome<Line> {
     let lost = world.lose_batch().await?;
     let line = line.figure("mark_s", world.work_off(lost).await?.as_secs_f64());
 
-    let (lacking, usual_memory) = (world.source.rows(), world.watch_memory().stop().await?);
+    let lacking = world.source.rows();
+    let usual_memory = world.watch_memory().stop().await?;
     world.lose_disk().await?;
     let memory = world.watch_memory();
     let refilling = Instant::now();
@@ -182,8 +186,9 @@ async fn beside(plan: &Plan, part: &str, share: Option<f64>) -> Outcome<Line> {
     let memory = world.watch_memory();
     let begun = Instant::now();
     sleep(plan.usual()).await;
-    let (ended, usual_memory, lacking) =
-        (Instant::now(), memory.stop().await?, world.source.rows());
+    let ended = Instant::now();
+    let usual_memory = memory.stop().await?;
+    let lacking = world.source.rows();
     world.lose_disk().await?;
     let memory = world.watch_memory();
     let refilling = Instant::now();
@@ -192,7 +197,8 @@ async fn beside(plan: &Plan, part: &str, share: Option<f64>) -> Outcome<Line> {
         live.end_after(Duration::from_secs(2));
     }
     world.wait_whole().await?;
-    let (whole, memory) = (Instant::now(), memory.stop().await?);
+    let whole = Instant::now();
+    let memory = memory.stop().await?;
     let written = live.stop().await?;
     world.client.close().await;
     let usual = written.between(begun, ended);

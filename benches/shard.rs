@@ -52,7 +52,10 @@ impl Plan {
                 // What cargo adds.
                 "--bench" => {}
                 "--quick" => plan.scale = Scale::Quick,
-                "--full" => (plan.scale, plan.runs) = (Scale::Full, 5),
+                "--full" => {
+                    plan.scale = Scale::Full;
+                    plan.runs = 5;
+                }
                 "--runs" => plan.runs = args.next()?.parse().ok()?,
                 "--dir" => plan.dir = args.next()?.into(),
                 part if PARTS.contains(&part) => plan.parts.push(part.to_owned()),

@@ -62,11 +62,11 @@ fn plan(args: &[String]) -> Option<Plan> {
     while let Some(option) = options.next() {
         let value = options.next()?;
         match option.as_str() {
-            "--connections" => plan.connections = value.parse().ok().filter(|it| *it > 0)?,
+            "--connections" => plan.connections = value.parse().ok().filter(|count| *count > 0)?,
             "--seconds" => plan.limit = Duration::from_secs(value.parse().ok()?),
             "--every" => plan.every = Some(Duration::from_millis(value.parse().ok()?)),
             "--again" => plan.again = Some(value.parse::<u64>().ok()?.checked_mul(1_000_000_000)?),
-            "--report" => plan.report = value.parse().ok().filter(|it| *it > 0)?,
+            "--report" => plan.report = value.parse().ok().filter(|interval| *interval > 0)?,
             "--header" => plan.headers.extend([value, "\r\n"]),
             _ => return None,
         }

@@ -57,7 +57,8 @@ fn draw_queries(path: &Path, runs: &[Value]) -> Result<(), Failed> {
         let time = |question: &str| {
             runs.iter().find(|run| run["question"] == question && run["system"] == system)?["rest_ms"].as_f64()
         };
-        let times = questions.iter().enumerate().filter_map(|(at, it)| Some((at, time(it)?)));
+        let times =
+            questions.iter().enumerate().filter_map(|(at, question)| Some((at, time(question)?)));
         let label = |(at, ms): (usize, f64)| {
             let text = format!("{ms:.*}", usize::from(ms < 10.0));
             Text::new(text, (ms * 1.1, top(at, bar) - 0.01), (FONT.0, 13))
@@ -65,7 +66,7 @@ fn draw_queries(path: &Path, runs: &[Value]) -> Result<(), Failed> {
         chart.draw_series(times.clone().map(label))?;
         let corners = |(at, ms)| [(LEAST_MS, top(at, bar)), (ms, top(at, bar + 1))];
         chart
-            .draw_series(times.map(|it| Rectangle::new(corners(it), colour.filled())))?
+            .draw_series(times.map(|timing| Rectangle::new(corners(timing), colour.filled())))?
             .label(name)
             .legend(move |(x, y)| Rectangle::new([(x, y - 5), (x + 16, y + 5)], colour.filled()));
     }

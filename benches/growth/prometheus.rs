@@ -63,8 +63,8 @@ fn count(mut message: &[u8], path: &[u8]) -> Option<u64> {
     let Some((wanted, further)) = path.split_first() else { return Some(1) };
     let mut found = 0;
     while let Some((key, rest)) = message.split_first() {
-        let (digits, rest) = rest.split_at(rest.iter().position(|it| *it < 0x80)? + 1);
-        let length = digits.iter().rev().fold(0, |sum, it| sum << 7 | usize::from(it & 0x7f));
+        let (digits, rest) = rest.split_at(rest.iter().position(|byte| *byte < 0x80)? + 1);
+        let length = digits.iter().rev().fold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f));
         let (field, rest) = rest.split_at_checked(length)?;
         if key >> 3 == *wanted {
             found += count(field, further)?;

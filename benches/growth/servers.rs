@@ -185,8 +185,10 @@ impl Address {
         )?;
         let mut head = Vec::new();
         stream.read_to_end(&mut head)?;
-        let end =
-            head.windows(4).position(|it| it == b"\r\n\r\n").ok_or("the answer has no end")?;
+        let end = head
+            .windows(4)
+            .position(|bytes| bytes == b"\r\n\r\n")
+            .ok_or("the answer has no end")?;
         let body = head.split_off(end + 4);
         match str::from_utf8(&head)?.split(' ').nth(1).unwrap_or_default() {
             "200" | "204" => Ok(body),
@@ -246,5 +248,8 @@ pub fn rows(answer: &str) -> Outcome<Vec<Value>> {
         _ => Vec::new(),
     };
     let results = items(serde_json::from_str(answer)?, "results").into_iter();
-    Ok(results.flat_map(|it| items(it, "series")).flat_map(|it| items(it, "values")).collect())
+    Ok(results
+        .flat_map(|result| items(result, "series"))
+        .flat_map(|series| items(series, "values"))
+        .collect())
 }

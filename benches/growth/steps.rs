@@ -65,7 +65,8 @@ impl Trail {
 
     fn goes_on(&self) -> bool {
         let is_expensive = self.costs.last().is_some_and(|(_, cost)| cost.time > EXPENSIVE);
-        self.failure.is_none() && !(is_expensive && self.steps().any(|it| it.0 > HIGHEST_RATIO))
+        self.failure.is_none()
+            && !(is_expensive && self.steps().any(|(ratio, _)| ratio > HIGHEST_RATIO))
     }
 
     /// The ratio of each step so far, and its line.
@@ -80,7 +81,8 @@ impl Trail {
 
     /// Prints the step to a size if it is too steep, so that it shows before the walk ends.
     fn print_step(&self, size: u64, whatever_it_costs: bool) {
-        match self.steps().last().filter(|_| self.costs.last().is_some_and(|it| it.0 == size)) {
+        let has_reached_size = self.costs.last().is_some_and(|(last_size, _)| *last_size == size);
+        match self.steps().last().filter(|_| has_reached_size) {
             Some((ratio, line)) if ratio > HIGHEST_RATIO => println!("  TOO HIGH  {line}"),
             Some((_, line)) if whatever_it_costs => println!("  step      {line}"),
             _ => {}
@@ -116,27 +118,34 @@ impl Options {
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
             match word.as_str() {
-                "--quick" => (options.is_quick, options.runs) = (true, 1),
+                "--quick" => {
+                    options.is_quick = true;
+                    options.runs = 1;
+                }
                 "--every-step" => options.prints_every_step = true,
                 "--runs" => options.runs = value()?.parse()?,
                 "--case" => options.case.clone_from(value()?),
                 "--nodes" => {
                     let nodes: u64 = value()?.parse()?;
-                    options.setups.retain(|it| it.nodes == nodes);
+                    options.setups.retain(|setup| setup.nodes == nodes);
                 }
                 "--memory" => {
                     let memory = value()?;
-                    options.setups.retain(|it| it.memory == memory);
+                    options.setups.retain(|setup| setup.memory == memory);
                 }
-                name => options.walks.push(WALKS.iter().find(|it| it.name == name).ok_or_else(
-                    || format!("{name} is no walk ({})", WALKS.map(|it| it.name).join(", ")),
-                )?),
+                name => options.walks.push(
+                    WALKS.iter().find(|walk| walk.name == name).ok_or_else(|| {
+                        format!("{name} is no walk ({})", WALKS.map(|walk| walk.name).join(", "))
+                    })?,
+                ),
             }
         }
         if options.walks.is_empty() {
             options.walks.extend(&WALKS);
         }
-        options.walks.retain(|walk| walk.cases.iter().any(|it| it.name.contains(&options.case)));
+        options
+            .walks
+            .retain(|walk| walk.cases.iter().any(|case| case.name.contains(&options.case)));
         ensure(!options.walks.is_empty(), "no case has such a name")?;
         ensure(!options.setups.is_empty(), "--nodes is 1 or 3, and --memory is 256MiB or default")?;
         Ok(options)
@@ -157,10 +166,10 @@ impl Options {
                 cluster.settle()?;
             }
         }
-        let cases = walk.cases.iter().filter(|it| it.name.contains(&self.case));
+        let cases = walk.cases.iter().filter(|case| case.name.contains(&self.case));
         let trail =
             |case| Trail { case, costs: Vec::new(), repeated: BTreeMap::new(), failure: None };
-        let mut trails = Vec::from_iter(cases.map(trail));
+        let mut trails: Vec<_> = cases.map(trail).collect();
         let mut reached = 0;
         for &size in sizes {
             if let Data::Fresh(writes) | Data::Folded(writes) = walk.data {
@@ -170,9 +179,11 @@ impl Options {
                 cluster.settle()?;
             }
             reached = size;
-            for trail in trails.iter_mut().filter(|it| it.goes_on()) {
+            for trail in trails.iter_mut().filter(|trail| trail.goes_on()) {
                 let request = (trail.case.request)(size)?;
-                match cluster.measure(database, &request, |it| trail.has_enough(it, self.runs)) {
+                match cluster
+                    .measure(database, &request, |times| trail.has_enough(times, self.runs))
+                {
                     Ok(cost) => trail.costs.push((size, cost)),
                     Err(why) => trail.failure = Some(format!("at {size}: {why}")),
                 }
@@ -182,7 +193,8 @@ impl Options {
                     && ratio(before.time, after.time) > HIGHEST_RATIO
                 {
                     let request = (trail.case.request)(*from)?;
-                    let again = cluster.measure(database, &request, |it| it.len() >= self.runs)?;
+                    let again =
+                        cluster.measure(database, &request, |times| times.len() >= self.runs)?;
                     trail.repeated.insert(*from, again);
                 }
                 if !self.is_quick {
@@ -222,7 +234,7 @@ pub fn run(words: &[String]) -> Outcome {
             println!("\n{name} from {from} to {to}, --nodes {nodes} --memory {memory}");
             let mut cluster = Cluster::start(setup, Some(&walk.data))?;
             let trails = options.walk(walk, &walk.sizes(), &mut cluster, 0)?;
-            wrong += trails.iter().filter(|it| !it.conclude()).count();
+            wrong += trails.iter().filter(|trail| !trail.conclude()).count();
         }
     }
     ensure(wrong == 0, &format!("{wrong} cases have failed, or have a step above {HIGHEST_RATIO}"))

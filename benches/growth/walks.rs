@@ -396,7 +396,7 @@ fn measurements(sizes: &[u64]) -> Writes {
 /// The pattern for the names of so many measurements.
 fn names(count: u64) -> String {
     let sizes = tenths(FEWEST).take_while(|size| *size <= count);
-    format!("m({})_.*", Vec::from_iter(sizes.map(|size| format!("{size:04}"))).join("|"))
+    format!("m({})_.*", sizes.map(|size| format!("{size:04}")).collect::<Vec<_>>().join("|"))
 }
 
 const MEASUREMENTS: &[Case] = &[

@@ -52,7 +52,8 @@ pub(crate) async fn cost(plan: &Plan) -> Outcome<Line> {
     let [idle_on, idle_off] = used(time).await?;
 
     let rate = plan.scale.of(RATE as u64 / 2, 10_000) as f64;
-    let lives = worlds.each_ref().map(|it| Live::start(&it.client, &it.source, Some(rate)));
+    let lives =
+        worlds.each_ref().map(|world| Live::start(&world.client, &world.source, Some(rate)));
     let [on, off] = used(time).await?;
     for (live, world) in lives.into_iter().zip(&worlds) {
         live.stop().await?;

@@ -195,8 +195,9 @@ impl World {
             let Ok(survey) = self.client.survey(TIME_LIMIT).await else { return false };
             survey.members.into_iter().all(|(_, report)| {
                 let comparisons = report.ok().and_then(|report| report.comparisons);
-                comparisons.is_some_and(|it| {
-                    it.unheard.is_empty() && it.shards.iter().all(|proof| !proof.pending)
+                comparisons.is_some_and(|comparisons| {
+                    comparisons.unheard.is_empty()
+                        && comparisons.shards.iter().all(|proof| !proof.pending)
                 })
             })
         })

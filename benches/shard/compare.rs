@@ -64,7 +64,8 @@ pub(crate) async fn run(dir: &Path) {
             }
         }
     };
-    let (first, later) = (digest().await, digest().await);
+    let first = digest().await;
+    let later = digest().await;
     let began = Instant::now();
     let values = read(&store, ScanFilter::default());
     let reading = began.elapsed().as_secs_f64();
