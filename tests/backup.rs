@@ -138,7 +138,8 @@ async fn lines(client: &Client, database: &str) -> String {
 #[test]
 fn later_snapshots_copy_only_changes_and_each_restores_its_own_state() {
     simulated(async {
-        let (mut old, dir) = (Cluster::simulated_with(plan(3), 1).await, TempDir::new().unwrap());
+        let mut old = Cluster::simulated_with(plan(3), 1).await;
+        let dir = TempDir::new().unwrap();
         let client = old.client().await;
         let admin = client.admin();
         create_database(&client, DATABASE, 3).await;
@@ -151,7 +152,8 @@ fn later_snapshots_copy_only_changes_and_each_restores_its_own_state() {
         put(&client, EPOCH - 30 * DAY, 0..100, 0).await;
         put(&client, EPOCH, 0..2_000, 0).await;
         wait_finished(&client).await;
-        let (first, at_first) = (back_up(&client, &dir).await, lines(&client, DATABASE).await);
+        let first = back_up(&client, &dir).await;
+        let at_first = lines(&client, DATABASE).await;
         assert_eq!((first.values, first.copied_bytes), (2_100 * 4, first.bytes));
         assert_eq!((count(&dir, "image"), count(&dir, "rows")), (1, 1));
         let before = files(dir.path());
@@ -196,7 +198,7 @@ fn later_snapshots_copy_only_changes_and_each_restores_its_own_state() {
         let tokens = client.admin().tokens(TIME_LIMIT).await.unwrap();
         let id = client.map().database_named(DATABASE).unwrap().id;
         assert_eq!(
-            tokens.iter().map(|it| (&it.name[..], it.access(id))).collect::<Vec<_>>(),
+            tokens.iter().map(|token| (&token.name[..], token.access(id))).collect::<Vec<_>>(),
             [("kept", Access::READ), ("new", Access::WRITE)]
         );
         new.finish().await;
@@ -260,8 +262,8 @@ fn a_snapshot_has_what_was_acknowledged_although_replicas_differ_and_nodes_fail(
 #[test]
 fn metadata_that_changes_during_a_backup_still_gives_a_snapshot_that_restores() {
     simulated(async {
-        let (mut cluster, dir) =
-            (Cluster::simulated_with(plan(1), 4).await, TempDir::new().unwrap());
+        let mut cluster = Cluster::simulated_with(plan(1), 4).await;
+        let dir = TempDir::new().unwrap();
         let client = cluster.client().await;
         let admin = client.admin();
         for database in [DATABASE, "doomed"] {
@@ -321,8 +323,8 @@ fn metadata_that_changes_during_a_backup_still_gives_a_snapshot_that_restores() 
 #[test]
 fn interrupted_runs_continue_and_a_restore_stops_at_any_damaged_file() {
     simulated(async {
-        let (mut cluster, dir) =
-            (Cluster::simulated_with(plan(1), 5).await, TempDir::new().unwrap());
+        let mut cluster = Cluster::simulated_with(plan(1), 5).await;
+        let dir = TempDir::new().unwrap();
         let client = cluster.client().await;
         create_database(&client, DATABASE, 1).await;
         for week in 0..6 {
@@ -378,7 +380,8 @@ fn interrupted_runs_continue_and_a_restore_stops_at_any_damaged_file() {
 #[test]
 fn a_restore_says_what_retention_will_delete_and_can_keep_it() {
     simulated(async {
-        let (mut old, dir) = (Cluster::simulated_with(plan(1), 6).await, TempDir::new().unwrap());
+        let mut old = Cluster::simulated_with(plan(1), 6).await;
+        let dir = TempDir::new().unwrap();
         let client = old.client().await;
         let month = PolicyOptions::default().retention(Duration::from_nanos(30 * DAY as u64));
         client.admin().create_database_with(DATABASE, &month).await.unwrap();

@@ -48,7 +48,7 @@ fn a_single_node_starts_whenever_its_certificates_were_made() {
             let load =
                 |name: &str, time| Credentials::load(&dir.path().join(name), at(time)).unwrap();
             let serials =
-                |time| ["certs", "admin"].map(|it| Serial::of(&load(it, time).chain()[0]));
+                |time| ["certs", "admin"].map(|name| Serial::of(&load(name, time).chain()[0]));
             let before = serials(made);
             let mut node = isolated(BINARY);
             node.args("node --data data --certs certs --listen 127.0.0.1:0 --bootstrap".split(' '));
@@ -88,7 +88,7 @@ fn nothing_is_extended_in_a_cluster_or_for_another_name_or_ca() {
             succeeds(dir.path(), "certs extend --dir .").await;
             fs::read(&file).unwrap() != before
         };
-        let [own, members] = ["pki/n1/tls.crt", "cluster.json"].map(|it| dir.path().join(it));
+        let [own, members] = ["pki/n1/tls.crt", "cluster.json"].map(|file| dir.path().join(file));
         fs::write(&members, r#"{"members": [{"name": "n2", "addr": "127.0.0.1:1"}]}"#).unwrap();
         assert!(!changes(&own).await);
         fs::remove_file(members).unwrap();

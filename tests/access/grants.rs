@@ -239,7 +239,8 @@ fn nothing_that_is_not_granted_is_done_on_any_node_whatever_the_certificate_says
             // No answer tells of the other database, whoever leads and whatever is asked for.
             let connection = app.raw.connect(&app.map, node).await;
             for told in [asked_for(&connection).await, proposed(&connection, &app.map).await] {
-                let names: Vec<_> = told.databases.iter().map(|it| &it.name[..]).collect();
+                let names: Vec<_> =
+                    told.databases.iter().map(|database| &database.name[..]).collect();
                 assert_eq!(names, ["mine"], "at {node}");
                 assert!(told.index >= app.map.index && told.grants.is_empty(), "at {node}");
             }
@@ -279,7 +280,7 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         let made = cluster.authority().issue_client_in_memory("app", roles, UnixTime::now());
         let app = cluster.client_as(made.unwrap(), ClientConfig::default()).await.unwrap();
         let names = |client: &Client| -> Vec<String> {
-            client.map().databases.iter().map(|it| it.name.clone()).collect()
+            client.map().databases.iter().map(|database| database.name.clone()).collect()
         };
         let sees = async |wanted: &[&str]| {
             wait_for("the databases", TIME_LIMIT, async || {
@@ -321,7 +322,7 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         // Only what holds for it is told.
         admin.change(grant("eve", "theirs", Access::ALL)).await.unwrap();
         let told = app.grants(TIME_LIMIT).await.unwrap();
-        assert_eq!(told.iter().map(|it| &it.client[..]).collect::<Vec<_>>(), ["app"]);
+        assert_eq!(told.iter().map(|grants| &grants.client[..]).collect::<Vec<_>>(), ["app"]);
         assert_eq!(admin.grants(TIME_LIMIT).await.unwrap().len(), 2);
         assert!(app.map().grants.is_empty() && admin.map().grants.is_empty());
 
@@ -362,7 +363,8 @@ fn a_client_that_goes_on_as_somebody_else_sees_what_that_one_may() {
             client.set_credentials(made(&cluster, name)).unwrap();
             wait_for("its databases", TIME_LIMIT, async || {
                 let map = client.map();
-                let names: Vec<_> = map.databases.iter().map(|it| &it.name[..]).collect();
+                let names: Vec<_> =
+                    map.databases.iter().map(|database| &database.name[..]).collect();
                 (names == wanted).then_some(()).ok_or_else(|| format!("{name}: {names:?}"))
             })
             .await;

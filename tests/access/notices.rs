@@ -48,7 +48,8 @@ fn only_a_client_that_may_read_all_databases_sees_the_texts() {
             let made = cluster.authority().issue_client_in_memory(name, roles, UnixTime::now());
             let client = cluster.client_as(made.unwrap(), ClientConfig::default()).await.unwrap();
             let seen = notices(&client, "listener_loss").await;
-            let counts = ["salaries", "may read all databases"].map(|it| seen.matches(it).count());
+            let counts =
+                ["salaries", "may read all databases"].map(|text| seen.matches(text).count());
             assert_eq!(counts, [texts, 3 - texts], "{name}: {seen}");
             client.close().await;
         }

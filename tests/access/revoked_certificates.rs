@@ -53,7 +53,14 @@ async fn roles(cluster: &Cluster, client: &Client) -> (NodeId, NodeId) {
 }
 
 async fn users(client: &Client) -> Vec<String> {
-    client.admin().definitions().await.unwrap().users().map(|it| it.rights.name.clone()).collect()
+    client
+        .admin()
+        .definitions()
+        .await
+        .unwrap()
+        .users()
+        .map(|user| user.rights.name.clone())
+        .collect()
 }
 
 #[test]
@@ -63,7 +70,8 @@ fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
     for minor in [5, 4] {
         simulated(async {
             let mut cluster = Cluster::simulated(3, 6400 + u64::from(minor)).await;
-            let (client, ids) = (cluster.client().await, cluster.ids());
+            let client = cluster.client().await;
+            let ids = cluster.ids();
             let away = roles(&cluster, &client).await.1;
             let others: Vec<_> = ids.iter().copied().filter(|id| *id != away).collect();
             for id in others.iter().filter(|_| minor < 5) {
@@ -74,7 +82,8 @@ fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
             }
             let admin = cluster.client_credentials("former");
             let node = cluster.node_credentials("n9");
-            let raws = [&admin, &node].map(|it| Raw::new(cluster.client_env(), it.clone()));
+            let raws = [&admin, &node]
+                .map(|credentials| Raw::new(cluster.client_env(), credentials.clone()));
             let asker = raws[0].connect(&client.map(), away).await;
             let joiner = raws[1].connect(&client.map(), away).await;
 
@@ -167,7 +176,7 @@ fn the_serial_of_a_ca_is_refused_and_the_first_one_shown_locks_its_holder_out() 
         let pki = cluster.pki();
         let shown = cluster.run(&["certs".into(), "show".into(), app.clone().into()]).await.stdout;
         let serials = shown.lines().filter_map(|line| Some(line.strip_prefix("serial")?.trim()));
-        let [own, ca] = Vec::from_iter(serials)[..] else { panic!("{shown}") };
+        let [own, ca] = serials.collect::<Vec<_>>()[..] else { panic!("{shown}") };
         let is_accepted = async || {
             let words = [
                 "db",
@@ -206,7 +215,8 @@ fn the_serial_of_a_ca_is_refused_and_the_first_one_shown_locks_its_holder_out() 
 fn a_serial_with_a_leading_zero_locks_its_holder_out() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6490).await;
-        let (admin, now) = (cluster.client().await, UnixTime::now());
+        let admin = cluster.client().await;
+        let now = UnixTime::now();
         let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         let holder = Identity::client(NAME, "app", Roles::default()).unwrap();
         let forgery = Forgery {

@@ -178,8 +178,8 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         let app = cluster.pki().join("app");
         let ops = cluster.pki().join("ops");
         let thief = copy(&app, cluster.root().join("thief"));
-        let (thief, ops) =
-            (client_of(&cluster, &thief).await.unwrap(), client_of(&cluster, &ops).await.unwrap());
+        let thief = client_of(&cluster, &thief).await.unwrap();
+        let ops = client_of(&cluster, &ops).await.unwrap();
         create_database(&ops, "db", 3).await;
         let options = WriteOptions::default();
         let ledger = Ledger::new();
@@ -240,8 +240,9 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         let log = cluster.log(one);
         assert!(log.contains("the certificate of spiffe://tested/node/n1 expires on"), "{log}");
         let text = cluster.quorate(&["status"]).await.stdout;
-        let line = text.lines().find(|it| it.starts_with("certificates: the next one expires on "));
-        assert!(line.is_some_and(|it| it.ends_with("(node n1)")), "{text}");
+        let line =
+            text.lines().find(|line| line.starts_with("certificates: the next one expires on "));
+        assert!(line.is_some_and(|line| line.ends_with("(node n1)")), "{text}");
         fresh.close().await;
         ops.close().await;
     });

@@ -12,20 +12,22 @@ use super::*;
 async fn readers(client: &Client, database: &str) -> String {
     let admin = client.admin();
     let id = client.map().database_named(database).unwrap().id;
-    let (definitions, tokens) =
-        (admin.definitions().await.unwrap(), admin.tokens(TIME_LIMIT).await.unwrap());
-    let holders = definitions.users().map(|it| &it.rights).chain(&tokens);
-    let holders = holders.filter(|it| it.access(id).read).map(|it| it.name.clone());
+    let definitions = admin.definitions().await.unwrap();
+    let tokens = admin.tokens(TIME_LIMIT).await.unwrap();
+    let holders = definitions.users().map(|user| &user.rights).chain(&tokens);
+    let holders = holders.filter(|holder| holder.access(id).read).map(|holder| holder.name.clone());
     let grants = admin.grants(TIME_LIMIT).await.unwrap();
-    let is_free = |name: &&str| grants.iter().all(|it| it.client != *name || it.access(id).read);
+    let is_free =
+        |name: &&str| grants.iter().all(|grant| grant.client != *name || grant.access(id).read);
     let clients = ["app", "cut", "free"].into_iter().filter(is_free).map(str::to_owned);
-    Vec::from_iter(holders.chain(clients)).join(" ")
+    holders.chain(clients).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn an_older_snapshot_gives_back_only_the_rights_that_went_with_a_dropped_database() {
     simulated(async {
-        let (mut old, dir) = (Cluster::simulated(1, 6430).await, TempDir::new().unwrap());
+        let mut old = Cluster::simulated(1, 6430).await;
+        let dir = TempDir::new().unwrap();
         let client = old.client().await;
         let admin = client.admin();
         let change = async |change| drop(admin.change_metadata(change).await.unwrap());
@@ -80,7 +82,8 @@ fn an_older_snapshot_gives_back_only_the_rights_that_went_with_a_dropped_databas
 #[test]
 fn the_tokens_of_a_backup_may_take_more_than_other_commands() {
     simulated(async {
-        let (mut old, dir) = (Cluster::simulated(1, 6432).await, TempDir::new().unwrap());
+        let mut old = Cluster::simulated(1, 6432).await;
+        let dir = TempDir::new().unwrap();
         let client = old.client().await;
         create_database(&client, "db", 1).await;
         let rights = TokenRights::default().database("db", Access::READ);
@@ -102,7 +105,8 @@ fn the_tokens_of_a_backup_may_take_more_than_other_commands() {
 #[test]
 fn a_cluster_stays_new_through_abandoned_restores_until_it_has_a_database_or_a_revocation() {
     simulated(async {
-        let (mut old, dir) = (Cluster::simulated(1, 7440).await, TempDir::new().unwrap());
+        let mut old = Cluster::simulated(1, 7440).await;
+        let dir = TempDir::new().unwrap();
         let client = old.client().await;
         create_database(&client, DATABASE, 1).await;
         put(&client, EPOCH, 0..10, 0).await;
@@ -170,7 +174,11 @@ async fn abandon_restore(client: &Client, dir: &TempDir) {
     let mut running = Box::pin(restore(client, dir.path(), RestoreOptions::default()));
     let name = std::future::poll_fn(|context| {
         assert!(running.as_mut().poll(context).is_pending(), "the restore has ended");
-        client.map().databases.first().map_or(Poll::Pending, |it| Poll::Ready(it.name.clone()))
+        client
+            .map()
+            .databases
+            .first()
+            .map_or(Poll::Pending, |database| Poll::Ready(database.name.clone()))
     })
     .await;
     drop(running);

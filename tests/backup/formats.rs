@@ -66,7 +66,8 @@ async fn restart_as(cluster: &mut Cluster, client: &Client, minor: u16) {
 fn format_2_waits_for_the_last_member_and_finished_shards_wait_for_their_conversion() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(3), 7501).await;
-        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        let dir = TempDir::new().unwrap();
         let convert =
             async |shard, node| client.admin().convert_shard(shard, node, TIME_LIMIT).await;
         restart_as(&mut cluster, &client, 5).await;
@@ -84,7 +85,8 @@ fn format_2_waits_for_the_last_member_and_finished_shards_wait_for_their_convers
         }
         back_up(&client, &dir).await;
         assert!(files(dir.path()).iter().all(|(path, file)| {
-            path.extension().is_some_and(|it| it == "image" || it == "rows") || format_of(file) < 4
+            path.extension().is_some_and(|extension| extension == "image" || extension == "rows")
+                || format_of(file) < 4
         }));
 
         restart_as(&mut cluster, &client, MINOR).await;
@@ -107,7 +109,7 @@ fn format_2_waits_for_the_last_member_and_finished_shards_wait_for_their_convers
             let map = client.map();
             let node = NODES[node];
             let download = Download::begin(raw.connect(&map, node).await, finished, map.index);
-            assert_eq!(download.await.unwrap().map(|it| it.format()), offered);
+            assert_eq!(download.await.unwrap().map(|download| download.format()), offered);
         }
 
         // The image of format 1 has the same digest, so it stays in use.
@@ -124,15 +126,17 @@ fn once_an_earlier_node_has_joined_format_2_travels_as_rows_and_its_backup_waits
     simulated(async {
         let gauges = Gauges::install();
         let mut cluster = Cluster::simulated_with(plan(1), 7502).await;
-        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        let dir = TempDir::new().unwrap();
         create_database(&client, DATABASE, 1).await;
         put(&client, OLD, 0..200, 0).await;
         wait_finished(&client).await;
-        let (shard, all) = (newest_shard(&client), lines(&client, DATABASE).await);
+        let shard = newest_shard(&client);
+        let all = lines(&client, DATABASE).await;
         back_up(&client, &dir).await;
         let mut records = files(dir.path());
-        records.retain(|path, _| path.extension().is_some_and(|it| it != "image"));
-        assert_eq!(records.values().map(|it| format_of(it)).collect::<Vec<_>>(), [4, 4]);
+        records.retain(|path, _| path.extension().is_some_and(|extension| extension != "image"));
+        assert_eq!(records.values().map(|file| format_of(file)).collect::<Vec<_>>(), [4, 4]);
 
         // The second node would know the format, but the cluster is mixed.
         cluster.set_minor(NODES[2], 5);
@@ -168,13 +172,15 @@ fn once_an_earlier_node_has_joined_format_2_travels_as_rows_and_its_backup_waits
 #[ignore = "slow"]
 fn a_point_of_thousands_of_writes_is_repaired_exported_backed_up_and_restored() {
     simulated(async {
-        let fields = Vec::from_iter(0..soak_or(2_000_i64, 16_384));
+        let fields: Vec<_> = (0..soak_or(2_000_i64, 16_384)).collect();
         let mut cluster = Cluster::simulated_with(Plan::of(3), 7503).await;
-        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        let dir = TempDir::new().unwrap();
         create_database(&client, DATABASE, 3).await;
         let write = async |fields: &[i64], time| {
-            let point =
-                fields.iter().fold(Point::builder("m"), |it, n| it.field(format!("f{n}"), *n));
+            let point = fields
+                .iter()
+                .fold(Point::builder("m"), |point, n| point.field(format!("f{n}"), *n));
             let batch = batch_of(&[point.at(time).unwrap()]);
             client.write(DATABASE, &batch, &WriteOptions::at(Level::All)).await.unwrap();
         };
@@ -228,7 +234,8 @@ fn the_pulled_blocks_of_a_sparse_series_ascend_by_their_first_times() {
         let pull = Pull { shard, meta_index: map.index, from, to, slice, after: None, limit: 0 };
         let connection = raw.connect(&map, NODES[0]).await;
         let pulled = connection.exchange(&pull, Bytes::new(), Instant::now() + TIME_LIMIT, 1 << 20);
-        let (mut payload, mut firsts) = (pulled.await.unwrap().1, Vec::new());
+        let mut payload = pulled.await.unwrap().1;
+        let mut firsts = Vec::new();
         while !payload.is_empty() {
             let [_key, block] = [(); 2].map(|()| {
                 let length = payload.get_u32_le() as usize;
@@ -245,7 +252,8 @@ fn the_pulled_blocks_of_a_sparse_series_ascend_by_their_first_times() {
 fn a_point_that_is_larger_than_a_frame_is_exported_and_restored() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 7507).await;
-        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        let dir = TempDir::new().unwrap();
         create_database(&client, DATABASE, 1).await;
         for n in 0..5 {
             let point = Point::builder("m").field(format!("s{n}"), "x".repeat(1 << 20));

@@ -34,7 +34,7 @@ async fn put(client: &Client, database: &str, times: &[i64], value: i64) {
         Point::builder("cpu").tag("host", host).field("load", value).at(time).unwrap()
     };
     let points: Vec<Point> =
-        times.iter().flat_map(|it| [(*it, "a"), (*it, "b")]).map(point).collect();
+        times.iter().flat_map(|time| [(*time, "a"), (*time, "b")]).map(point).collect();
     write(client, database, &points, &WriteOptions::at(Level::All), &Ledger::new()).await.unwrap();
 }
 
@@ -98,7 +98,7 @@ impl Scene {
         let admin = self.client.admin();
         let restores = [restore];
         admin
-            .mark_loaded(&restores[0].shards.iter().map(|it| it.id).collect::<Vec<_>>())
+            .mark_loaded(&restores[0].shards.iter().map(|shard| shard.id).collect::<Vec<_>>())
             .await
             .unwrap();
         wait_until("the copies", async || {
@@ -142,7 +142,8 @@ fn a_database_appears_only_when_it_is_whole_and_later_writes_win() {
         assert_eq!(admin.export_metadata(TIME_LIMIT).await.unwrap().databases.len(), 1);
 
         scene.finish(restore).await;
-        let (nodes, original) = (scene.cluster.ids(), export(&client, "db", None).await.unwrap());
+        let nodes = scene.cluster.ids();
+        let original = export(&client, "db", None).await.unwrap();
         wait_healthy(&client, &nodes).await;
         for (node, copy) in exports(&client, "copy", &nodes).await {
             assert_eq!(copy, original, "node {node}");
@@ -165,7 +166,8 @@ fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
         let finished = restore.shards[0];
         let hot = restore.shards[1];
         assert_ne!(finished.owner, first);
-        let (admin, rows) = (scene.client.admin(), scene.rows(hot).await);
+        let admin = scene.client.admin();
+        let rows = scene.rows(hot).await;
 
         assert_eq!(scene.upload(hot, scene.file.clone()).await, Err(Code::OutOfGroup));
         assert_eq!(scene.upload(finished, scene.file.slice(1..)).await, Err(Code::Corrupt));
@@ -217,8 +219,9 @@ fn a_file_travels_at_a_limited_rate_only_while_clients_write() {
             config.transfer_bytes_per_s = RATE;
         });
         let mut cluster = Cluster::simulated_with(plan, 3).await;
-        let (client, ledger, dice) =
-            (cluster.client().await, Arc::new(Ledger::new()), Dice::new(3));
+        let client = cluster.client().await;
+        let ledger = Arc::new(Ledger::new());
+        let dice = Dice::new(3);
         create_database(&client, "db", 1).await;
         let point = |n| {
             let noise: String = (0..2_000).map(|_| format!("{:x}", dice.below(u64::MAX))).collect();
@@ -258,11 +261,14 @@ fn a_file_travels_at_a_limited_rate_only_while_clients_write() {
 fn the_upload_of_a_restore_that_is_given_up_frees_its_space_soon() {
     simulated(async {
         let scene = Scene::start(4).await;
-        let (to, admin) = (scene.begin().await.shards[0], scene.client.admin());
+        let to = scene.begin().await.shards[0];
+        let admin = scene.client.admin();
         let _upload = admin.upload_image(to.id, to.owner, scene.file.len() as u64).await.unwrap();
         let has_upload = || {
             let entries = fs::read_dir(scene.cluster.data(to.owner).join("shards")).unwrap();
-            entries.flatten().any(|it| it.file_name().to_string_lossy().ends_with(".incoming"))
+            entries
+                .flatten()
+                .any(|entry| entry.file_name().to_string_lossy().ends_with(".incoming"))
         };
         assert!(has_upload());
         let map = scene.client.current_map(TIME_LIMIT).await.unwrap();

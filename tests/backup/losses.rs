@@ -70,7 +70,8 @@ fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
             config.shard.dense_idle_ms = 1_000;
             config.journal.idle_trim_ms = 1_000;
         });
-        let (mut cluster, dir) = (Cluster::simulated_with(plan, 21).await, TempDir::new().unwrap());
+        let mut cluster = Cluster::simulated_with(plan, 21).await;
+        let dir = TempDir::new().unwrap();
         let client = cluster.client().await;
         create_database(&client, DATABASE, 1).await;
         put(&client, OLD, 0..10, 0).await;
@@ -125,8 +126,8 @@ fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
 #[test]
 fn one_lost_copy_of_three_is_no_loss_but_two_are() {
     simulated(async {
-        let (mut cluster, dir) =
-            (Cluster::simulated_with(plan(5), 22).await, TempDir::new().unwrap());
+        let mut cluster = Cluster::simulated_with(plan(5), 22).await;
+        let dir = TempDir::new().unwrap();
         let client = cluster.client().await;
         create_database(&client, DATABASE, 3).await;
         put(&client, EPOCH, 0..10, 0).await;
@@ -157,8 +158,8 @@ fn one_lost_copy_of_three_is_no_loss_but_two_are() {
 #[ignore = "slow"]
 fn shards_that_cannot_be_read_cost_a_bounded_wait_and_the_others_are_saved() {
     simulated(async {
-        let (mut cluster, dir) =
-            (Cluster::simulated_with(plan(3), 23).await, TempDir::new().unwrap());
+        let mut cluster = Cluster::simulated_with(plan(3), 23).await;
+        let dir = TempDir::new().unwrap();
         let client = cluster.client().await;
         create_database(&client, DATABASE, 1).await;
         for week in 0..20 {
@@ -167,8 +168,8 @@ fn shards_that_cannot_be_read_cost_a_bounded_wait_and_the_others_are_saved() {
         let first = back_up(&client, &dir).await;
         let map = client.map();
         let down = NodeId(3);
-        let of_down = map.shards().map(|it| it.shard).filter(|it| it.owners == [down]);
-        let mut unreadable = Vec::from_iter(of_down.map(|it| it.id));
+        let of_down = map.shards().map(|place| place.shard).filter(|shard| shard.owners == [down]);
+        let mut unreadable: Vec<_> = of_down.map(|shard| shard.id).collect();
         unreadable.sort_unstable();
         assert!(unreadable.len() > 16, "{unreadable:?}");
         client.admin().delete(&DeleteQuery::all(DATABASE).tag("host", "a")).await.unwrap();

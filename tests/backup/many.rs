@@ -6,7 +6,8 @@ use super::*;
 #[ignore = "slow"]
 fn a_restore_marks_its_shards_in_few_commands() {
     simulated(async {
-        let (mut cluster, dir) = (Cluster::simulated(1, 41).await, TempDir::new().unwrap());
+        let mut cluster = Cluster::simulated(1, 41).await;
+        let dir = TempDir::new().unwrap();
         let client = cluster.client().await;
         create_database(&client, DATABASE, 1).await;
         let point = |week| Point::builder("m").field("v", week).at(EPOCH - week * 7 * DAY).unwrap();

@@ -49,9 +49,10 @@ async fn kill(mut command: Child) {
 #[ignore = "slow"]
 fn five_nodes_under_load_are_restored_into_three_although_commands_and_nodes_are_killed() {
     real(async {
-        let (mut old, dir) =
-            (Processes::start_with(BINARY, 5, CONFIG).await, TempDir::new().unwrap());
-        let (client, path) = (old.client().await, dir.path().to_str().unwrap());
+        let mut old = Processes::start_with(BINARY, 5, CONFIG).await;
+        let dir = TempDir::new().unwrap();
+        let client = old.client().await;
+        let path = dir.path().to_str().unwrap();
         for database in [DATABASE, "load"] {
             create_database(&client, database, 3).await;
         }
@@ -83,13 +84,16 @@ fn five_nodes_under_load_are_restored_into_three_although_commands_and_nodes_are
         let mut new = Processes::start_with(BINARY, 3, CONFIG).await;
         let client = new.client().await;
         let slow = new.spawn_quorate(&["restore", path, "--rate", "1"], Stdio::null());
-        let has_begun = || client.map().shards().any(|it| Unfinished::of(it.database).is_some());
+        let has_begun =
+            || client.map().shards().any(|place| Unfinished::of(place.database).is_some());
         wait_until("an unfinished restore", async || has_begun()).await;
         kill(slow).await;
         assert!(client.map().database_named(DATABASE).is_none());
         let again = new.spawn_quorate(&["restore", path, "--rate", "100k"], Stdio::null());
-        wait_until("a loaded shard", async || client.map().shards().any(|it| is_loaded(it.shard)))
-            .await;
+        wait_until("a loaded shard", async || {
+            client.map().shards().any(|place| is_loaded(place.shard))
+        })
+        .await;
         new.kill(NodeId(3)).await;
         new.restart(NodeId(3)).await;
         succeed(again).await;

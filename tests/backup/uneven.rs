@@ -26,7 +26,8 @@ fn long_strings_among_short_ones_are_exported_backed_up_restored_and_refilled() 
         // All rows get into one fold, as they would on a busy node.
         let plan = Plan::of(3).configured(|_, config| config.shard.fold_age_ms = 3_600_000);
         let mut cluster = Cluster::simulated_with(plan, 7508).await;
-        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        let dir = TempDir::new().unwrap();
         create_database(&client, DATABASE, 3).await;
         for (measurement, fields) in [("dense", 1), ("sparse", 100)] {
             let point = |field: i64, text: String, time: i64| {
@@ -35,11 +36,12 @@ fn long_strings_among_short_ones_are_exported_backed_up_restored_and_refilled() 
             };
             let line = |n: i64| point(n % 2 * (n / 2 % fields), format!("line {n}"), 1_000 * n);
             let dump = |n: i64| point(0, n.to_string().repeat(LONG_BYTES), 100_001 + n);
-            let points = Vec::from_iter((0..SHORT).map(line).chain((0..LONG).map(dump)));
+            let points: Vec<_> = (0..SHORT).map(line).chain((0..LONG).map(dump)).collect();
             let options = WriteOptions::at(Level::All);
             client.write(DATABASE, &batch_of(&points), &options).await.unwrap();
         }
-        let (all, values) = (lines(&client, DATABASE).await, 2 * (SHORT + LONG) as usize);
+        let all = lines(&client, DATABASE).await;
+        let values = 2 * (SHORT + LONG) as usize;
         assert_eq!(all.lines().count(), values);
         assert!(all.len() > 2 * LONG as usize * LONG_BYTES);
         for node in 1..=3 {
@@ -70,7 +72,8 @@ fn a_point_that_exceeds_the_memory_of_all_reads_is_exported_and_backed_up() {
             config.shard.merge_runs = 16;
         });
         let mut cluster = Cluster::simulated_with(plan, 7509).await;
-        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        let dir = TempDir::new().unwrap();
         create_database(&client, DATABASE, 1).await;
         // Each value is in a run of its own, so one window needs all of them.
         for field in 0..6 {

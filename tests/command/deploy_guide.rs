@@ -168,7 +168,8 @@ fn a_node_stops_within_ten_seconds_whatever_its_peers_do() {
         let writer = Writer::start(&client, "db", 1, 10, pause, options, &ledger);
         writer.acked(20).await;
         // One peer is silent, a client writes, and every node has a watcher.
-        let [stops, silent] = [NodeId(2), NodeId(3)];
+        let stops = NodeId(2);
+        let silent = NodeId(3);
         cluster.freeze(silent);
         tokio::time::sleep(Duration::from_millis(500)).await;
         let ended = timeout(Duration::from_secs(10), cluster.terminate(stops)).await;

@@ -68,7 +68,7 @@ impl User {
     async fn run(&self, line: &str, code: i32) -> Ended {
         let output = self.shell(line).output().await.unwrap();
         let [stdout, stderr] =
-            [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+            [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         let ended = Ended { code: output.status.code(), stdout, stderr };
         assert_eq!(ended.code, Some(code), "{line}: {ended:?}");
         ended

@@ -40,6 +40,9 @@ fn lines_have_a_priority_instead_of_a_time_only_for_journald() {
 #[test]
 fn a_wrong_flag_is_an_error_for_journald() {
     let log = log_of_a_failed_start(true, &["--no-such-flag"], 2);
-    assert!(log.contains("--no-such-flag") && log.lines().all(|it| it.starts_with("<3>")), "{log}");
+    assert!(
+        log.contains("--no-such-flag") && log.lines().all(|line| line.starts_with("<3>")),
+        "{log}"
+    );
     assert!(log_of_a_failed_start(false, &["--no-such-flag"], 2).starts_with("error: "));
 }

@@ -154,14 +154,16 @@ fn what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status
             let (status, body) = health(addr).await;
             assert_eq!((status, &body["status"]), (200, &"ok".into()), "{body}");
             let warnings = body["warnings"].as_array().unwrap().clone();
-            let kinds = warnings.into_iter().map(|it| it["reason"].as_str().unwrap().to_owned());
+            let kinds =
+                warnings.into_iter().map(|warning| warning["reason"].as_str().unwrap().to_owned());
             kinds.collect::<Vec<_>>()
         };
         for node in cluster.ids() {
             wait_for("both warnings", TIME_LIMIT, async || {
                 let kinds = kinds(cluster.http(node)).await;
-                let told =
-                    ["disk_low", "copies"].iter().all(|kind| kinds.iter().any(|it| it == kind));
+                let told = ["disk_low", "copies"]
+                    .iter()
+                    .all(|kind| kinds.iter().any(|reported| reported == kind));
                 if told { Ok(()) } else { Err(format!("{kinds:?}")) }
             })
             .await;
@@ -270,7 +272,7 @@ fn no_line_stays_of_a_shard_a_node_or_a_database_that_is_gone() {
                 lines.extend(scrape(pages[1]).await);
                 let found: Vec<_> = labels
                     .into_iter()
-                    .filter(|label| lines.keys().any(|it| it.contains(*label)))
+                    .filter(|label| lines.keys().any(|line| line.contains(*label)))
                     .collect();
                 if found[..] == labels[from..] {
                     Ok(())

@@ -138,7 +138,8 @@ fn two_hosts_died() {
         let mut scene = Scene::new(5, 3, 1).await;
         let map = scene.client.map();
         let dead = [NodeId(4), NodeId(5)];
-        let hit = map.shards().filter(|it| dead.iter().all(|node| it.shard.owners.contains(node)));
+        let hit =
+            map.shards().filter(|place| dead.iter().all(|node| place.shard.owners.contains(node)));
         let hit: Vec<String> = hit.map(|place| place.shard.id.to_string()).collect();
         assert!(!hit.is_empty());
         scene.lose_disks(&dead).await;

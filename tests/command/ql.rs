@@ -64,7 +64,7 @@ fn statements_run_from_arguments_from_standard_input_and_at_a_prompt() {
         let csv = ql("SELECT max(v) FROM cpu tz('Asia/Tokyo')", &["--dates"], 0).await;
         assert_eq!(csv.stdout, "name,tags,time,max\ncpu,,1970-01-01T09:01:00+09:00,10\n");
         let query = "query db cpu --field v --tag host=b --dates --tz Asia/Tokyo";
-        let csv = cluster.quorate(&Vec::from_iter(query.split(' '))).await.stdout;
+        let csv = cluster.quorate(&query.split(' ').collect::<Vec<_>>()).await.stdout;
         assert_eq!(csv, "time,measurement,tags,v\n1970-01-01T09:00:00+09:00,cpu,host=b,3.0\n");
         let load = ["write", "db", "--format", "csv", "--dry-run"];
         assert_eq!(fed(&cluster, &load, csv.as_bytes()).await, "cpu,host=b v=3 0\n");

@@ -39,8 +39,11 @@ type Counts<'a> = (&'a [u8], Figure, u64, &'a [u8], u64);
 
 fn counts(usage: &DatabaseUsage) -> Vec<Counts<'_>> {
     let rows = usage.measurements.iter();
-    rows.map(|it| (&*it.name, it.series, it.values.value, &*it.tags[0].0, it.tags[0].1.value))
-        .collect()
+    rows.map(|row| {
+        let (tag_key, tag_values) = &row.tags[0];
+        (&*row.name, row.series, row.values.value, &**tag_key, tag_values.value)
+    })
+    .collect()
 }
 
 #[test]
@@ -128,8 +131,8 @@ fn accidental_series_are_found_and_removed_and_sizes_agree_with_the_disk() {
         write(&client, "http", "request_id", 0..10_000, 0).await;
         client.close().await;
         wait_until("sizes that agree with du", async || {
-            let (listed, status) =
-                (json(&cluster, "shard ls").await, json(&cluster, "status").await);
+            let listed = json(&cluster, "shard ls").await;
+            let status = json(&cluster, "status").await;
             let usage = json(&cluster, "usage m").await;
             let shard = cluster.data(NodeId(1)).join("shards").join(listed["id"].to_string());
             let du = Command::new("du").arg("-sB1").arg(shard).output().unwrap().stdout;

@@ -21,14 +21,15 @@ fn the_oversized_blocks_of_5bd61798_are_read_again_and_their_marks_end() {
         // A block of the shard `marked` stands for one that 0.1.5 has removed from the shard `text`.
         let shards = root.path().join("data-n1/shards");
         let mut copies =
-            shards.join("1/quarantine").read_dir().unwrap().map(|it| it.unwrap().path());
-        let copy = copies.find(|it| it.extension().unwrap() == "block").unwrap();
+            shards.join("1/quarantine").read_dir().unwrap().map(|entry| entry.unwrap().path());
+        let copy = copies.find(|path| path.extension().unwrap() == "block").unwrap();
         let removed = shards.join("2/quarantine/0000000001-00000000000000000001--5.block");
         fs::create_dir(removed.parent().unwrap()).unwrap();
         fs::copy(copy, &removed).unwrap();
 
         let cluster = Processes::reopen(BINARY, root, 1, "").await;
-        let (client, nodes) = (cluster.client().await, [NodeId(1)]);
+        let client = cluster.client().await;
+        let nodes = [NodeId(1)];
         wait_healthy(&client, &nodes).await;
         let shows = async |kind: &str, is_expected: bool| {
             let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;

@@ -133,7 +133,8 @@ fn a_cluster_is_upgraded_and_taken_back_under_writes_and_none_of_them_fails() {
 fn a_node_before_protocol_1_5_is_told_that_it_is_too_old_to_join() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 9201).await;
-        let (client, credentials) = (cluster.client().await, cluster.node_credentials("n9"));
+        let client = cluster.client().await;
+        let credentials = cluster.node_credentials("n9");
         let raw = Raw::new(cluster.client_env(), credentials);
         for (minor, is_too_old) in [(2, true), (4, true), (5, false)] {
             raw.set_minor(minor);

@@ -160,8 +160,8 @@ fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understan
             let points = [point("b", time, time), covered_point];
             let (request, part) = encode(&old, "db", &points, version);
             let raw = raw(&mut cluster, minor);
-            let (connection, deadline) =
-                (raw.connect(&old, ONE).await, Instant::now() + TIME_LIMIT);
+            let connection = raw.connect(&old, ONE).await;
+            let deadline = Instant::now() + TIME_LIMIT;
             let answer = connection.request(&request, part.clone(), deadline).await;
             let (written, payload) = answer.unwrap();
             assert!(written.highest_version >= newest);
@@ -170,7 +170,8 @@ fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understan
             let part = EncodedBatch::parse(part).unwrap();
             covered.add(&payload);
             let part = part.decode().unwrap();
-            let covered: Vec<_> = covered.rows(&part).map(|(it, time)| (&it.key, time)).collect();
+            let covered: Vec<_> =
+                covered.rows(&part).map(|(series, time)| (&series.key, time)).collect();
             let expected = match minor {
                 3 => (None, vec![(points[1].key(), points[1].time())]),
                 _ => (Some(Code::Invalid), Vec::new()),
@@ -229,10 +230,12 @@ fn a_repeated_request_spares_later_writes_and_its_version_outlives_a_restart() {
         let payload = Bytes::from(postcard::to_allocvec(&request).unwrap());
         let ask = async |node| {
             let body = Delete { meta_index: map.index, deadline_ms: 5_000 };
-            let (connection, deadline) =
-                (raw.connect(&map, node).await, Instant::now() + TIME_LIMIT);
+            let connection = raw.connect(&map, node).await;
+            let deadline = Instant::now() + TIME_LIMIT;
             let answer = connection.request(&body, payload.clone(), deadline).await;
-            answer.map(|(deleted, _)| (deleted.id, deleted.version)).map_err(|it| it.to_string())
+            answer
+                .map(|(deleted, _)| (deleted.id, deleted.version))
+                .map_err(|error| error.to_string())
         };
         let first = ask(ONE).await.unwrap();
         for node in cluster.ids() {
@@ -315,7 +318,8 @@ fn a_deletion_outlives_a_recovery_also_if_only_the_lost_nodes_knew_it() {
             cluster.restart(TWO).await;
             cluster.wait_healthy(&client, &[ONE, TWO, THREE]).await;
             wait_for("the record", TIME_LIMIT, async || {
-                let known = client.admin().deletions("db").await.map_err(|it| it.to_string())?;
+                let known =
+                    client.admin().deletions("db").await.map_err(|error| error.to_string())?;
                 if known.len() == 1 { Ok(()) } else { Err(format!("{known:?}")) }
             })
             .await;

@@ -56,21 +56,21 @@ fn a_search_by_time_version_and_id_finds_exactly_the_records_within_reach() {
         let reach = Reach::of(&(first..=first + 5), lowest).after(after);
         let mut near: Vec<_> = set
             .iter()
-            .filter(|it| {
-                it.id > after
-                    && it.version >= lowest
-                    && it.predicate().overlaps(POLICY, first, first + 6)
+            .filter(|deletion| {
+                deletion.id > after
+                    && deletion.version >= lowest
+                    && deletion.predicate().overlaps(POLICY, first, first + 6)
             })
             .collect();
-        assert_eq!(Vec::from_iter(set.within(reach).map(|it| it.0)), near);
-        near.retain(|it| it.predicate().tags != conditions[0]);
+        assert_eq!(set.within(reach).map(|(deletion, _)| deletion).collect::<Vec<_>>(), near);
+        near.retain(|deletion| deletion.predicate().tags != conditions[0]);
         assert_eq!(set.cover_within(POLICY, b"cpu,host=a", reach).deletions(), near);
     }
     // A node that has loaded the records must count as one that has seen them come and go.
     let mut loaded = Deletions::new(DatabaseId(1));
-    set.iter().for_each(|it| loaded.insert(it.clone()).unwrap());
+    set.iter().for_each(|deletion| loaded.insert(deletion.clone()).unwrap());
     assert_eq!(loaded.shared_weight(), set.shared_weight());
-    set.remove(&loaded.iter().map(|it| it.id).collect::<Vec<_>>());
+    set.remove(&loaded.iter().map(|deletion| deletion.id).collect::<Vec<_>>());
     assert!(set.shared_weight() == 0 && !set.concern(b"cpu"));
 }
 

@@ -95,7 +95,8 @@ async fn restart_as(cluster: &mut Cluster, client: &Client, node: NodeId, minor:
 fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 7331).await;
-        let (client, hours) = (cluster.client().await, soak_or(8_766, 87_660));
+        let client = cluster.client().await;
+        let hours = soak_or(8_766, 87_660);
         after_runs(&client, 1, hours).await;
         let admin = client.admin();
         let map = client.map();

@@ -33,7 +33,8 @@ struct Scene {
 
 impl Scene {
     async fn start(plan: Plan, seed: u64) -> (Cluster, Self) {
-        let (nodes, mut cluster) = (plan.nodes, Cluster::simulated_with(plan, seed).await);
+        let nodes = plan.nodes;
+        let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         ql(&client, &format!("CREATE DATABASE metrics WITH REPLICATION {nodes} NAME a")).await;
         ql(

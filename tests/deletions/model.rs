@@ -146,7 +146,8 @@ impl State {
     /// A node that knows the deletion takes the covered value out of whatever brings it.
     fn store(mut self, node: usize) -> Self {
         let stays = Nodes::from(!self.is_covered_at(node)) << node;
-        (self.stores, self.stored) = (self.stores | stays, self.stored | stays);
+        self.stores |= stays;
+        self.stored |= stays;
         self
     }
 
@@ -177,16 +178,16 @@ impl State {
         if self.deleted_at == NEVER {
             // A write that only a lost disk had is lost. If another copy of it is still on its way, that is a later write.
             let holders =
-                |it: Write| it.acknowledged_by & members | Nodes::from(self.is_hinted) << 1;
+                |write: Write| write.acknowledged_by & members | Nodes::from(self.is_hinted) << 1;
             let trusted = members & self.owners(scope, 0);
             for heard in (0..=members).filter(|heard| heard & !members == 0) {
                 if (heard & trusted).count_ones() < scope.quorum() && scope.has(Rule::QuorumReports)
                 {
                     continue;
                 }
-                let was_acknowledged_before = self.write.is_some_and(|it| {
-                    it.acknowledged_by.count_ones() >= scope.quorum()
-                        || holders(it) & if it.version == NOW { members } else { heard } != 0
+                let was_acknowledged_before = self.write.is_some_and(|write| {
+                    write.acknowledged_by.count_ones() >= scope.quorum()
+                        || holders(write) & if write.version == NOW { members } else { heard } != 0
                 });
                 let version = self.choose_version(scope, heard);
                 next.push(Self { log, deleted_at: log, version, was_acknowledged_before, ..self });
@@ -303,8 +304,10 @@ fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
         state.deletion_steps(scope, &mut next);
         state.node_steps(scope, &mut next);
         state.fault_steps(scope, &mut next);
-        let reached = next.drain(..).map(|it| it.reduced(scope));
-        waiting.extend(reached.filter(|it| *it != state && !it.is_settled() && seen.insert(*it)));
+        let reached = next.drain(..).map(|successor| successor.reduced(scope));
+        waiting.extend(reached.filter(|successor| {
+            *successor != state && !successor.is_settled() && seen.insert(*successor)
+        }));
     }
     (seen.len(), None)
 }

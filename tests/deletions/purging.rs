@@ -116,7 +116,8 @@ fn deleted_points_after_the_end_of_a_truncated_group_do_not_return_with_an_old_d
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| config.shard.fold_age_ms = 1_000);
         let (mut cluster, client) = begin(plan, 3913, &["kept"]).await;
-        let (kept, nodes) = (export(&client, "db", None).await.unwrap(), cluster.ids());
+        let kept = export(&client, "db", None).await.unwrap();
+        let nodes = cluster.ids();
         let end = || client.map().shards().next().unwrap().group.end;
         let late = end() - 1;
         let mut batch = Batch::new();
@@ -147,7 +148,7 @@ fn deleted_points_after_the_end_of_a_truncated_group_do_not_return_with_an_old_d
         cluster.wait_healthy(&client, &nodes).await;
         for node in nodes {
             let lines =
-                async || export(&client, "db", Some(node)).await.map_err(|it| it.to_string());
+                async || export(&client, "db", Some(node)).await.map_err(|error| error.to_string());
             assert_eq!(wait_for("a read", TIME_LIMIT, lines).await, kept, "node {node}");
             wait_until("a purge", async || !holds(&cluster, &client, node, "host=late")).await;
         }
@@ -168,7 +169,7 @@ fn a_purge_that_fails_has_a_notice_until_it_succeeds() {
         let notice = async || {
             let report = client.admin().cluster_status(TIME_LIMIT).await.unwrap();
             let mut notices = report.members[0].1.clone().unwrap().notices.unwrap().into_iter();
-            notices.find(|it| it.kind == "purges_failing").ok_or("there is none".to_owned())
+            notices.find(|notice| notice.kind == "purges_failing").ok_or("there is none".to_owned())
         };
         let detail = wait_for("the notice", TIME_LIMIT, notice).await.detail;
         assert!(

@@ -57,7 +57,8 @@ fn what_was_made_while_a_node_was_away_is_not_refused_for_good_when_it_is_back()
         OTHERS.into_iter().for_each(|node| cluster.thaw(node));
         for (gateway, request) in &gateways {
             wait_for("a leader", TIME_LIMIT, async || {
-                let answer = ask(gateway.addr(), request).await.map_err(|it| it.to_string())?;
+                let answer =
+                    ask(gateway.addr(), request).await.map_err(|error| error.to_string())?;
                 // Neither is refused for good meanwhile.
                 assert!(matches!(answer.status, 204 | 503), "{}", answer.text());
                 if answer.status == 204 { Ok(()) } else { Err(answer.text()) }
@@ -84,7 +85,8 @@ fn a_gateway_that_outlives_a_restore_of_all_directories_takes_the_restored_token
         let answers = async |secret: &str, status| {
             let request = write("metrics", "", Some(&format!("Token {secret}")));
             wait_for("the gateway", TIME_LIMIT, async || {
-                let answer = ask(gateway.addr(), &request).await.map_err(|it| it.to_string())?;
+                let answer =
+                    ask(gateway.addr(), &request).await.map_err(|error| error.to_string())?;
                 if answer.status == status { Ok(()) } else { Err(answer.text()) }
             })
             .await;

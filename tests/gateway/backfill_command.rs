@@ -77,7 +77,7 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         let named = said.lines().filter_map(|line| Some(line.split_once("too: quorate ")?.1));
         assert_eq!(named.clone().count(), 2, "{said}");
         for command in named {
-            cluster.quorate(&Vec::from_iter(command.split(' ').chain(["--yes"]))).await;
+            cluster.quorate(&command.split(' ').chain(["--yes"]).collect::<Vec<_>>()).await;
         }
         assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",3"), "{said}");
 

@@ -131,7 +131,10 @@ fn error_faults(error: &str, is_v2: bool, answer: &Answer) -> Vec<String> {
     // Icinga and Go's client read the body only if this is exactly so.
     want("the type", answer.header("content-type"), "application/json");
     want("the error", body["error"].as_str(), error);
-    let line: String = error.chars().map(|it| if it.is_control() { ' ' } else { it }).collect();
+    let line: String = error
+        .chars()
+        .map(|character| if character.is_control() { ' ' } else { character })
+        .collect();
     assert!(line.len() <= MAX_ERROR_HEADER, "the header has a part of it only");
     want("the header", answer.header("x-influxdb-error"), line.trim());
     if is_v2 {

@@ -87,8 +87,8 @@ fn missed_runs_and_late_points_reach_the_end_of_a_chain() {
 fn a_result_outlives_its_source_and_a_query_of_its_own_output_comes_to_rest() {
     simulated(async {
         let (cluster, client) = one_node(5102).await;
-        let (start, first) =
-            (next_round(&client).await, gateway(&client, GatewayConfig::default()).await);
+        let start = next_round(&client).await;
+        let first = gateway(&client, GatewayConfig::default()).await;
         let own = "CREATE CONTINUOUS QUERY own ON metrics BEGIN SELECT sum(v) + 1 AS v INTO long.own FROM long.own GROUP BY time(1m) END";
         ql(&client, &format!("{LONG}; {MINUTELY}; {own}")).await;
         put(&client, "default", &format!("{}m,h=a v=5i {}", minutes(start, 2), start + 10))
@@ -119,8 +119,8 @@ fn a_result_outlives_its_source_and_a_query_of_its_own_output_comes_to_rest() {
 fn a_backfill_writes_the_past_and_a_failure_is_shown_until_it_is_made_up_for() {
     simulated(async {
         let (cluster, client) = one_node(5103).await;
-        let (start, _gateway) =
-            (next_round(&client).await, gateway(&client, GatewayConfig::default()).await);
+        let start = next_round(&client).await;
+        let _gateway = gateway(&client, GatewayConfig::default()).await;
         put(&client, "default", &minutes(start - 3 * 86_400, 3)).await.unwrap();
         ql(&client, &format!("{LONG}; {MINUTELY}")).await;
         let database = "metrics".to_owned();
@@ -170,7 +170,8 @@ fn another_gateway_has_the_turn_within_30_seconds_of_a_death() {
         // The deaths fall at different times between two renewals.
         for tenths in [50, 61, 72] {
             wait_until("a gateway has the turn", async || runner().await.is_some()).await;
-            let (dead, next) = (runner().await, cluster.client().await);
+            let dead = runner().await;
+            let next = cluster.client().await;
             gateways.push(gateway(&next, GatewayConfig::default()).await);
             sleep(Duration::from_millis(100 * tenths)).await;
             // Without its client, a gateway can neither renew its turn nor give it up.

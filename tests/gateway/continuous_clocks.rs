@@ -42,7 +42,8 @@ fn progress_that_an_earlier_release_has_stored_in_the_future_is_corrected() {
         let mut scene = Scene::start(6262).await;
         scene.stop_gateways().await;
         scene.create("c", SUMS).await;
-        let (admin, start) = (scene.client.admin(), scene.next_window(10).await);
+        let admin = scene.client.admin();
+        let start = scene.next_window(10).await;
         let id = admin.definitions().await.unwrap().queries().next().unwrap().id;
         let due = ((start + 24 * HOUR) * SECOND).cast_signed();
         // This is what a gateway of 0.1.3 sends after its clock has jumped.
@@ -81,7 +82,8 @@ fn a_successor_wins_over_a_result_whose_version_a_fast_writer_has_raised() {
         scene.create("c", SUMS).await;
         scene.runner().await;
         scene.add_gateway(0).await;
-        let (fast, start) = (scene.host(55).await, scene.next_window(10).await);
+        let fast = scene.host(55).await;
+        let start = scene.next_window(10).await;
         put(&fast.client, "default", &format!("m v=1i {start}")).await.unwrap();
         // The answer to this write tells the first gateway of the fast version.
         put(&scene.gateways[0].1.client, "default", &format!("other v=1i {start}")).await.unwrap();
@@ -101,7 +103,7 @@ fn every_hour_of_a_day_of_25_hours_has_its_result() {
         let scene = Scene::start(6265).await;
         let lines =
             (0..49).map(|hour| format!("m v=1i {}\n", MIDNIGHT - 24 * HOUR + hour * HOUR + 60));
-        scene.put("default", &String::from_iter(lines)).await;
+        scene.put("default", &lines.collect::<String>()).await;
         // With `fill(0)`, a backfill repeats the scheduled runs one by one.
         let select = "SELECT sum(v) AS v INTO long.sums FROM m GROUP BY time(1h) fill(0) tz('Europe/Berlin')";
         let head = "CREATE CONTINUOUS QUERY c ON metrics RESAMPLE EVERY 1d";
@@ -118,7 +120,8 @@ fn a_measurement_that_overflows_is_named_and_costs_the_others_nothing() {
         let mut scene = Scene::start(6266).await;
         let all = "SELECT sum(*) INTO long.:MEASUREMENT FROM /.*/ GROUP BY time(10s), *";
         scene.create("c", all).await;
-        let (start, others) = (scene.next_window(10).await, "SELECT sum_n FROM long.cpu, long.net");
+        let start = scene.next_window(10).await;
+        let others = "SELECT sum_n FROM long.cpu, long.net";
         for at in [start, start + 1, start + 10] {
             let lines = format!("cpu n=1i {at}\nlimits most={}i {at}\nnet n=2i {at}", i64::MAX - 9);
             scene.put("default", &lines).await;
@@ -175,7 +178,8 @@ fn three_idle_queries_append_at_most_one_entry_a_minute_to_the_metadata_log() {
 fn a_window_that_overflows_in_a_backfill_costs_its_neighbours_nothing() {
     simulated(async {
         let scene = Scene::start(6_293).await;
-        let (start, most) = (scene.next_window(10).await - 600, i64::MAX);
+        let start = scene.next_window(10).await - 600;
+        let most = i64::MAX;
         let lines = format!(
             "m v=1i {start}\nm v={most}i {}\nm v=1i {}\nm v=3i {}",
             start + 10,

@@ -29,7 +29,9 @@ async fn runner(client: &Client, gateways: &[GatewayProcess], except: Option<usi
     wait_for("a gateway with the turn", TIME_LIMIT, async || {
         let known = client.admin().definitions().await.map_err(|error| error.to_string())?;
         let turn = known.runs.turn_at(known.now_ns).ok_or("nobody has it")?;
-        let at = gateways.iter().position(|it| turn.name.starts_with(&format!("{} ", it.addr())));
+        let at = gateways
+            .iter()
+            .position(|gateway| turn.name.starts_with(&format!("{} ", gateway.addr())));
         at.filter(|at| Some(*at) != except).ok_or_else(|| turn.name.clone())
     })
     .await
@@ -40,7 +42,8 @@ async fn runner(client: &Client, gateways: &[GatewayProcess], except: Option<usi
 fn every_target_is_right_after_gateways_and_nodes_were_killed_and_paused() {
     real_within(Duration::from_secs(300), async {
         let mut cluster = start_cluster(3).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         let mut gateways = [
             GatewayProcess::start(&cluster, &[]).await,
             GatewayProcess::start(&cluster, &[]).await,

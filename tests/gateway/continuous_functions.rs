@@ -63,12 +63,12 @@ async fn compare(seed: u64, fill: &str, minutes: u64) -> usize {
     let start = scene.next_window(60).await;
     // Both hosts have a gap, and `b` has no points in the newest windows.
     let windows = (0..9).map(|back| ("a", back)).chain([3, 5, 8].map(|back| ("b", back)));
-    let lines = windows.filter(|it| *it != ("a", 2)).flat_map(|(host, back)| {
+    let lines = windows.filter(|window| *window != ("a", 2)).flat_map(|(host, back)| {
         (1..4).map(move |at| {
             format!("m,h={host} v={} {}\n", 99 - back * back - at * at, start - 60 * back + 15 * at)
         })
     });
-    scene.put("default", &String::from_iter(lines)).await;
+    scene.put("default", &lines.collect::<String>()).await;
     let select = |at: usize, target: &str, condition: &str| {
         let call = CALLS[at];
         format!(
@@ -95,7 +95,8 @@ async fn compare(seed: u64, fill: &str, minutes: u64) -> usize {
         let rows = async |target: &str| {
             scene.ql(&format!("SELECT v FROM long.{target}{at} GROUP BY *")).await
         };
-        let (call, expected) = (CALLS[at], rows("hand").await);
+        let call = CALLS[at];
+        let expected = rows("hand").await;
         assert_eq!(rows("run").await, expected, "{call} with fill({fill})");
         assert_eq!(outcome.is_err(), expected.is_empty(), "{call} with fill({fill}): {outcome:?}");
         assert!(
@@ -107,7 +108,7 @@ async fn compare(seed: u64, fill: &str, minutes: u64) -> usize {
         assert!(state["error"].is_null() && state["warnings"][0].is_null(), "{state}");
     }
     scene.finish().await;
-    outcomes.iter().filter(|it| it.is_err()).count()
+    outcomes.iter().filter(|outcome| outcome.is_err()).count()
 }
 
 macro_rules! fills {
@@ -136,7 +137,7 @@ fn each_run_replaces_the_forecasts_of_the_run_before_and_nothing_else_does() {
         let start = scene.next_window(60).await;
         // The values bend, so that each run forecasts other ones.
         let lines = (0..40).map(|at| format!("m v={} {}\n", at * at, start - 1_200 + 60 * at));
-        scene.put("default", &String::from_iter(lines)).await;
+        scene.put("default", &lines.collect::<String>()).await;
         let select = |target: &str, condition: &str| {
             format!(
                 "SELECT holt_winters(mean(v), 4, 0) AS v INTO long.{target} FROM m {condition} GROUP BY time(1m)"

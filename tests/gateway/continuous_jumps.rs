@@ -84,7 +84,8 @@ fn what_was_created_or_deleted_under_a_fast_clock_freezes_no_later_window() {
         goes_on(&scene, "new").await;
 
         // The versions are still years ahead, and a restore must not take them for dates.
-        let (before, backup) = (goes_on(&scene, "new").await, scene.back_up().await);
+        let before = goes_on(&scene, "new").await;
+        let backup = scene.back_up().await;
         scene.ql("DROP DATABASE metrics").await;
         scene.restore(&backup).await;
         goes_on(&scene, "new").await;

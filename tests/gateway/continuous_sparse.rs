@@ -106,14 +106,15 @@ fn late_points_reach_the_gaps_of_a_look_back_beyond_the_retention() {
 #[test]
 fn the_runs_of_a_backfill_follow_its_points() {
     simulated(async {
-        let (gauges, scene) = (Gauges::install(), Scene::start(9913).await);
+        let gauges = Gauges::install();
+        let scene = Scene::start(9913).await;
         let start = (scene.now() / DAY - 44) * DAY;
         let lines = (0..20).map(|at| format!("m,h=a v=1i {}\n", start + 2 * at * DAY));
-        scene.put("default", &String::from_iter(lines)).await;
+        scene.put("default", &lines.collect::<String>()).await;
         // These are too many for one probe. They are of another host, and of one that the queries read.
         for (host, from) in [("other", start + DAY), ("a", start + 21 * DAY)] {
             let lines = (0..3 * HOUR).map(|at| format!("m,h={host} v=1i {}\n", from + at));
-            scene.put("default", &String::from_iter(lines)).await;
+            scene.put("default", &lines.collect::<String>()).await;
         }
         let points = 20 + 3 * HOUR;
         for (name, fill, results, sum) in [
@@ -140,7 +141,8 @@ fn the_runs_of_a_backfill_follow_its_points() {
 #[ignore = "slow"]
 fn runs_that_cannot_be_joined_share_their_steps_and_keep_their_results() {
     simulated(async {
-        let (gauges, scene) = (Gauges::install(), Scene::start(9915).await);
+        let gauges = Gauges::install();
+        let scene = Scene::start(9915).await;
         let start = (scene.now() / DAY - 8) * DAY;
         let line = |at: u64| {
             format!("m,h={} v={}i,w={at}i {}\n", at % 2, at * 7 % 10, start + at * at * 1_500)
@@ -181,7 +183,7 @@ fn quiet_measurements_share_the_reads_of_their_look_back() {
         let scene = Scene::start(9914).await;
         let end = (scene.now() / HOUR - 1) * HOUR;
         let lines = (0..200).map(|at| format!("m{at:03} v={at} {}\n", end - HOUR - 300 * at));
-        scene.put("default", &String::from_iter(lines)).await;
+        scene.put("default", &lines.collect::<String>()).await;
         let select = format!(
             "SELECT mean(v) FROM /^m/ WHERE time >= {end}s AND time < {}s GROUP BY time(1m) fill(previous, 30d)",
             end + 60
@@ -189,8 +191,11 @@ fn quiet_measurements_share_the_reads_of_their_look_back() {
         let expected = (0..200).map(|at| format!("{at}.0")).collect::<Vec<_>>().join(" ");
         assert_eq!(scene.values(&select).await.unwrap(), expected);
         let plan = scene.ql(&format!("EXPLAIN ANALYZE {select}")).await;
-        let requests =
-            plan.split_once("REQUESTS").unwrap().1.split(|it: char| !it.is_ascii_digit());
+        let requests = plan
+            .split_once("REQUESTS")
+            .unwrap()
+            .1
+            .split(|character: char| !character.is_ascii_digit());
         assert!(requests.flat_map(str::parse::<u32>).next().unwrap() < 50, "{plan}");
 
         // Where none of them has points, the wildcard has no columns. A new continuous query is tried at such a time.

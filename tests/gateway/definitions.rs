@@ -28,7 +28,8 @@ async fn run(cluster: &Processes, args: &[&str]) -> String {
 #[test]
 fn a_restore_brings_everything_back_and_a_copy_under_another_name_runs_nothing() {
     real(async {
-        let (old, new) = (Processes::start(BINARY, 1).await, Processes::start(BINARY, 1).await);
+        let old = Processes::start(BINARY, 1).await;
+        let new = Processes::start(BINARY, 1).await;
         let directory = old.root().join("backup");
         let directory = directory.to_str().unwrap();
         run(&old, &["ql", NAME, SET_UP]).await;
@@ -36,7 +37,7 @@ fn a_restore_brings_everything_back_and_a_copy_under_another_name_runs_nothing()
         assert!(
             ["integer", "1.5", "tel", "READ", "CREATE CONTINUOUS", "udp://"]
                 .iter()
-                .all(|it| before.contains(it)),
+                .all(|text| before.contains(text)),
             "{before}"
         );
         run(&old, &["backup", directory]).await;

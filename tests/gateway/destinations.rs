@@ -93,7 +93,8 @@ async fn write_until(client: &Client, what: &str, holds: impl AsyncFn() -> bool)
 fn the_parameters_of_a_url_are_sent_and_its_password_is_hidden() {
     real(async {
         let cluster = start_cluster(1).await;
-        let (client, server) = (cluster.client().await, Server::start(401, None).await);
+        let client = cluster.client().await;
+        let server = Server::start(401, None).await;
         let gateway = GatewayProcess::start(&cluster, &[]).await;
         let parameters = "u=relay&db=other&p=hunter2@home&precision=s&extra_label=room=a b";
         let url = format!("http://me@{}/relay/?{parameters}", server.addr);
@@ -167,8 +168,8 @@ fn an_impossible_port_or_host_is_refused() {
 fn an_impossible_port_that_an_earlier_version_has_stored_is_a_notice() {
     real(async {
         let cluster = start_cluster(1).await;
-        let (client, _gateway) =
-            (cluster.client().await, GatewayProcess::start(&cluster, &[]).await);
+        let client = cluster.client().await;
+        let _gateway = GatewayProcess::start(&cluster, &[]).await;
         let [database, policy, name] = ["metrics", "autogen", "s"].map(str::to_owned);
         // The host is no name that can be looked up, so even a gateway with this fault would reach nobody.
         let destinations = vec![format!("http://me:hunter2@{}:90922", "a".repeat(64))];
@@ -194,7 +195,8 @@ fn self_signed(pki: &Path) -> TlsAcceptor {
 fn a_self_signed_certificate_works_if_the_system_trusts_it() {
     real(async {
         let cluster = start_cluster(1).await;
-        let (client, other) = (cluster.client().await, cluster.root().join("other"));
+        let client = cluster.client().await;
+        let other = cluster.root().join("other");
         let made =
             cluster.run(&["certs".into(), "ca".into(), "--dir".into(), (&other).into()]).await;
         assert_eq!(made.code, Some(0), "{}", made.stderr);

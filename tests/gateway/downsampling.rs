@@ -35,8 +35,10 @@ pub async fn pass(seconds: u64) {
 
 /// Nodes that remove expired points at once.
 pub fn plan(nodes: u64) -> Plan {
-    Plan::of(nodes)
-        .configured(|_, config| (config.retention_grace_s, config.retention_check_s) = (0, 1))
+    Plan::of(nodes).configured(|_, config| {
+        config.retention_grace_s = 0;
+        config.retention_check_s = 1;
+    })
 }
 
 /// A client and its address.
@@ -122,7 +124,8 @@ impl Scene {
     pub async fn runner(&self) -> usize {
         wait_for("a gateway with the turn", MINUTE, async || {
             let runner = self.states().await?[0]["runner"].to_string();
-            let has_turn = |it: &(Gateway, Host)| runner.contains(&format!("{} ", it.0.addr()));
+            let has_turn =
+                |(gateway, _): &(Gateway, Host)| runner.contains(&format!("{} ", gateway.addr()));
             self.gateways.iter().position(has_turn).ok_or(runner)
         })
         .await
@@ -200,7 +203,7 @@ impl Scene {
     }
 
     pub async fn state(&self, name: &str) -> Value {
-        self.states().await.unwrap().into_iter().find(|it| it["name"] == name).unwrap()
+        self.states().await.unwrap().into_iter().find(|state| state["name"] == name).unwrap()
     }
 
     /// Backfills a query from a time up to now, and waits for the end.

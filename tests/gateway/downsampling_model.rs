@@ -116,7 +116,8 @@ impl World {
         let mut world = Self {
             scene,
             model: Model::new(
-                (old, origin),
+                old,
+                origin,
                 vec![old - 2 * WINDOW..old + 4 * WINDOW, origin..u64::MAX],
             ),
             dice: Dice::new(seed),
@@ -170,10 +171,10 @@ impl World {
         for name in &measurements[..if database == "archive" { 6 } else { 2 }] {
             let select = format!("SELECT v FROM {:?}.{name} GROUP BY h", policy(database));
             for row in try_ql_in(&self.scene.client, database, &select).await?.lines() {
-                let [host, time, value] = Vec::from_iter(row.split(' '))[..] else {
+                let [host, time, value] = row.split(' ').collect::<Vec<_>>()[..] else {
                     panic!("{row}")
                 };
-                let host = ["a", "b", ""].into_iter().find(|it| *it == host).unwrap();
+                let host = ["a", "b", ""].into_iter().find(|known| *known == host).unwrap();
                 found.insert(((*name, host), time.parse().unwrap()), value.parse().unwrap());
             }
         }
@@ -193,7 +194,8 @@ impl World {
             }
             if begun.elapsed() >= MINUTE {
                 let is_known = self.read("metrics").await.as_ref() == Ok(&self.model.points);
-                let (wrong, states) = (wrong.join("\n  "), self.scene.states().await);
+                let wrong = wrong.join("\n  ");
+                let states = self.scene.states().await;
                 panic!(
                     "wrong results:\n  {wrong}\nthe raw points are those of the model: {is_known}\n{states:?}"
                 );
@@ -252,8 +254,9 @@ impl World {
             // A neighbour's point makes a window a candidate, and must change nothing else.
             let host = if host.is_empty() || self.dice.below(3) == 0 { any.1 } else { host };
             let point = ((measurement, host), time - time % WINDOW + self.dice.below(WINDOW));
-            let meets =
-                |it: &Key| it.0.0 == measurement && it.1 / (2 * WINDOW) == time / (2 * WINDOW);
+            let meets = |&((other_measurement, _), other_time): &Key| {
+                other_measurement == measurement && other_time / (2 * WINDOW) == time / (2 * WINDOW)
+            };
             let is_free = may_overwrite || !self.model.points.contains_key(&point);
             if time < before && is_free && !points.iter().any(meets) {
                 points.push(point);
@@ -277,7 +280,7 @@ impl World {
             (None, true) => format!("DROP MEASUREMENT {name}"),
             (Some(own), true) => format!("DROP SERIES FROM {name} WHERE {own}"),
             (own, false) => {
-                let own = own.map(|it| it + " AND ").unwrap_or_default();
+                let own = own.map(|condition| condition + " AND ").unwrap_or_default();
                 let Range { start, end } = times;
                 self.tell(&format!("the times are {}..{}", self.since(*start), self.since(*end)));
                 format!("DELETE FROM {name} WHERE {own}time >= {start}s AND time < {end}s")
@@ -287,7 +290,8 @@ impl World {
     }
 
     async fn delete_points(&mut self) {
-        let (now, (series, time)) = (self.early_in_a_window().await, self.some_point());
+        let now = self.early_in_a_window().await;
+        let (series, time) = self.some_point();
         let named = if self.dice.below(4) == 0 { (series.0, "") } else { series };
         let times = match self.dice.below(3) {
             0 => ALWAYS,
@@ -298,8 +302,9 @@ impl World {
             write(&self.scene.client, "metrics", (series, now), -1, Level::Quorum).await;
         }
         self.delete("metrics", named, &times).await;
-        let touched = SOURCES.into_iter().filter(|it| *it == named || (it.0, "") == named);
-        self.model.lose(&Vec::from_iter(touched), &times, now);
+        let touched =
+            SOURCES.into_iter().filter(|source| *source == named || (source.0, "") == named);
+        self.model.lose(&touched.collect::<Vec<_>>(), &times, now);
         self.focus = Some((series, time));
     }
 
@@ -398,7 +403,7 @@ impl World {
         let index = self.scene.client.map().index;
         wait_until("the newest map on all nodes", async || {
             let all = statuses(&self.scene.client, &nodes).await;
-            all.is_ok_and(|all| all.values().all(|it| it.meta_index >= index))
+            all.is_ok_and(|all| all.values().all(|report| report.meta_index >= index))
         })
         .await;
         pass(2).await;
@@ -487,8 +492,10 @@ impl World {
         let mut taken = vec![now / WINDOW];
         late.retain(|(series, time)| {
             let is_free =
-                series.0 != "mem" || taken.iter().all(|it| it.abs_diff(time / WINDOW) > 1);
-            taken.extend((series.0 == "mem").then_some(time / WINDOW));
+                series.0 != "mem" || taken.iter().all(|window| window.abs_diff(time / WINDOW) > 1);
+            if series.0 == "mem" {
+                taken.push(time / WINDOW);
+            }
             is_free
         });
         match fault {
@@ -539,6 +546,6 @@ fn every_result_follows_the_rule_for_finished_windows() {
         None => FIRST_SEED..FIRST_SEED + soak_or(3, 200),
     };
     let fails = |seed: &u64| catch_unwind(|| simulated(sequence(*seed))).is_err();
-    let failed = Vec::from_iter(seeds.filter(fails));
+    let failed: Vec<_> = seeds.filter(fails).collect();
     assert!(failed.is_empty(), "seeds {failed:?}; QUORATE_SEED=N runs one alone");
 }

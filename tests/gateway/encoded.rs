@@ -64,8 +64,8 @@ pub fn sample(labels: &[(&str, &str)], bits: u64, time: u64) -> Vec<u8> {
 }
 
 /// An `ExportMetricsServiceRequest` with one gauge.
-fn gauge(name: &str, attribute: (&str, &str), value: f64) -> Vec<u8> {
-    let attribute = [field(1, attribute.0), field(2, field(1, attribute.1))].concat();
+fn gauge(name: &str, attribute_key: &str, attribute_value: &str, value: f64) -> Vec<u8> {
+    let attribute = [field(1, attribute_key), field(2, field(1, attribute_value))].concat();
     let point = [fixed(3, TIME * 1_000_000), fixed(4, value.to_bits()), field(7, attribute)];
     let metric = [field(1, name), field(5, field(1, point.concat()))].concat();
     let service = [field(1, "service.name"), field(2, field(1, "shop"))].concat();
@@ -94,7 +94,7 @@ pub async fn check(cluster: &Processes, client: &Client, gateway: SocketAddr) {
     };
     let labels = &[("__name__", "requests_total"), ("code", "200"), ("job", "web")];
     let ended = &[("__name__", "ended_total"), ("job", "web")];
-    let protobuf = gauge("queue.length", ("queue", "mail"), 12.5);
+    let protobuf = gauge("queue.length", "queue", "mail", 12.5);
     for (request, status) in [
         (prometheus("/api/v1/prom/write", labels, 42_f64.to_bits()), 204),
         (prometheus("/api/v1/write", labels, 42_f64.to_bits()), 204),

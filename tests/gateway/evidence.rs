@@ -170,7 +170,8 @@ fn lines_that_do_not_parse_count_as_refused_points() {
         // The first refusal is logged at once, and the others together within a minute or at the stop.
         gateway.terminate().await;
         let log = gateway.log();
-        let lines: Vec<_> = log.lines().filter(|it| it.contains(r#"reason="malformed""#)).collect();
+        let lines: Vec<_> =
+            log.lines().filter(|line| line.contains(r#"reason="malformed""#)).collect();
         let count =
             |line: &&str| line.split_once("refused=")?.1.split(' ').next()?.parse::<u32>().ok();
         assert_eq!(lines.iter().filter_map(count).sum::<u32>(), 104, "{log}");

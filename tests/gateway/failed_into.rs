@@ -67,7 +67,7 @@ fn a_limit_a_deadline_and_a_kill_give_the_count_and_warn_of_a_second_run() {
     simulated(async {
         let scene = Scene::start(10_201).await;
         let lines = (0..30_000).map(|at| format!("m,h={} v=0 {at}\n", at % 30));
-        scene.put("default", &String::from_iter(lines)).await;
+        scene.put("default", &lines.collect::<String>()).await;
         for (field, target, source, deadline, cause) in [
             ("a", "m", "m", 90, "query.timeout_ms"),
             ("b", "autogen.:MEASUREMENT", "(SELECT v FROM /m/)", 20, "deadline"),

@@ -14,7 +14,8 @@ fn a_query_that_reads_its_own_output_never_adds_a_result_to_itself() {
         let mut scene = Scene::start(6201).await;
         scene.create("total", "SELECT sum(v) AS v INTO m FROM m GROUP BY time(10s)").await;
         scene.create("means", "SELECT mean(*) INTO w FROM w GROUP BY time(10s)").await;
-        let (at, total) = (scene.next_window(10).await + 1, "SELECT v FROM m WHERE h = ''");
+        let at = scene.next_window(10).await + 1;
+        let total = "SELECT v FROM m WHERE h = ''";
         scene.put("default", &format!("m,h=a v=1i {at}\nm,h=b v=2i {at}\nw v=1 {at}")).await;
         scene.becomes(total, "3").await;
         scene.restart().await;
@@ -59,7 +60,7 @@ fn queries_that_choose_their_own_rows_are_not_computed_twice() {
         scene.create("sums", SUMS).await;
         let start = scene.next_window(10).await;
         let lines = (1..8).map(|at| format!("m,h={at} v={at}i {}\n", start + at));
-        scene.put("default", &String::from_iter(lines)).await;
+        scene.put("default", &lines.collect::<String>()).await;
         scene.becomes("SELECT top FROM long.high", "6 7").await;
         pass(5).await;
         let all = "SELECT * FROM long.high; SELECT * FROM long.low; SELECT * FROM long.some";
@@ -81,8 +82,8 @@ fn queries_that_choose_their_own_rows_are_not_computed_twice() {
 #[test]
 fn only_results_that_have_changed_are_forwarded_again() {
     simulated(async {
-        let (mut scene, socket) =
-            (Scene::start(6204).await, UdpSocket::bind("127.0.0.1:0").unwrap());
+        let mut scene = Scene::start(6204).await;
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_nonblocking(true).unwrap();
         let forwarded = || {
             let mut datagram = [0; 4_096];

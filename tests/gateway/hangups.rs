@@ -94,7 +94,10 @@ fn who_hangs_up_in_the_middle_of_a_body_stores_nothing_and_takes_no_room_along()
                 if turn % 2 == 0 {
                     connection.finish().await.unwrap();
                     let answer = connection.answer(true).await;
-                    assert!(answer.as_ref().map_or(true, |it| it.status >= 400), "{answer:?}");
+                    assert!(
+                        answer.as_ref().map_or(true, |answer| answer.status >= 400),
+                        "{answer:?}"
+                    );
                 }
             }
         }

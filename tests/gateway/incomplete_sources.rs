@@ -18,7 +18,7 @@ fn a_backfill_respects_deletions_before_the_first_window() {
         let scene = Scene::start(6241).await;
         let start = (scene.now() / HOUR - 72) * HOUR;
         let lines = (0..180).map(|minute| format!("m v=1i {}\n", start + 60 * minute));
-        scene.put("default", &String::from_iter(lines)).await;
+        scene.put("default", &lines.collect::<String>()).await;
         scene.create("c", "SELECT sum(v) AS v INTO long.sums FROM m GROUP BY time(1h), *").await;
         scene.backfill("c", start).await;
         scene.becomes(RESULTS, "60 60 60").await;
@@ -35,7 +35,7 @@ async fn past_day(scene: &Scene) -> (u64, String) {
     let start = (scene.now() / HOUR - 36) * HOUR;
     scene.ql(RAW).await;
     let lines = (0..24).map(|hour| format!("m v=1i {}\n", start + hour * HOUR));
-    scene.put("raw", &String::from_iter(lines)).await;
+    scene.put("raw", &lines.collect::<String>()).await;
     let offset = start / HOUR % 24;
     (start, format!("SELECT sum(v) AS v INTO long.sums FROM raw.m GROUP BY time(1d, {offset}h)"))
 }
@@ -116,7 +116,8 @@ fn a_deletion_keeps_late_points_only_from_the_series_that_it_touched() {
         let all = "SELECT sum(v) AS v INTO long.:MEASUREMENT FROM /.*/ GROUP BY time(10s), *";
         scene.create("c", all).await;
         scene.create("total", "SELECT sum(v) AS v INTO long.total FROM m GROUP BY time(10s)").await;
-        let (start, own) = (scene.next_window(10).await, "SELECT v FROM long.m WHERE h = 'a'");
+        let start = scene.next_window(10).await;
+        let own = "SELECT v FROM long.m WHERE h = 'a'";
         let lines = format!("m,h=a v=1i {start}\nm,h=retired v=5i {start}\ntypo v=1i {start}");
         scene.put("default", &lines).await;
         scene.becomes(own, "1").await;
@@ -180,7 +181,8 @@ fn after_a_restore_an_old_deletion_does_not_keep_out_the_points_of_the_outage() 
 #[ignore = "slow"]
 fn restoring_the_source_leaves_the_results_in_another_database_alone() {
     simulated(async {
-        let (scene, results) = (Scene::start(6249).await, "SELECT v FROM archive..sums");
+        let scene = Scene::start(6249).await;
+        let results = "SELECT v FROM archive..sums";
         create_database(&scene.client, "archive", 1).await;
         scene
             .create("c", "SELECT sum(v) AS v INTO archive..sums FROM m GROUP BY time(30s), *")

@@ -140,11 +140,12 @@ fn a_result_outlives_the_only_copy_of_its_source() {
             config.journal.idle_trim_ms = 1_000;
             config.shard.fold_age_ms = 100;
         });
-        let (mut scene, node) = (Scene::of(plan, 6226).await, NodeId(1));
+        let mut scene = Scene::of(plan, 6226).await;
+        let node = NodeId(1);
         let start = first_result(&scene).await;
         pass(30).await;
         let map = scene.client.map();
-        let shard = map.shards().find(|it| it.policy.name == "default").unwrap().shard.id;
+        let shard = map.shards().find(|place| place.policy.name == "default").unwrap().shard.id;
         scene.cluster.stop(node).await;
         std::fs::remove_dir_all(scene.cluster.data(node).join(format!("shards/{shard}"))).unwrap();
         scene.cluster.restart(node).await;
@@ -173,7 +174,7 @@ fn late_points_of_many_measurements_take_few_requests_and_a_correction_stays() {
     let requests = || {
         let text = recorder.handle().render();
         let count =
-            text.lines().find_map(|it| it.strip_prefix("quorate_client_query_pages_total "));
+            text.lines().find_map(|line| line.strip_prefix("quorate_client_query_pages_total "));
         count.unwrap().parse::<u64>().unwrap()
     };
     simulated(async {

@@ -119,7 +119,9 @@ impl Scene {
             config.future_limit_s = 14 * 86_400;
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
-        for (node, minor) in cluster.ids().into_iter().zip(minors).filter(|it| *it.1 < MINOR) {
+        for (node, minor) in
+            cluster.ids().into_iter().zip(minors).filter(|(_, minor)| **minor < MINOR)
+        {
             cluster.stop(node).await;
             cluster.set_minor(node, *minor);
             cluster.restart(node).await;
@@ -206,7 +208,10 @@ impl Scene {
                 extra = if is_mixed() { ",v=9007199254740993i,t=1" } else { ",v=true,t=1" };
             }
             // These lines need a new group.
-            6..10 => (series, time) = (0, round * WEEK),
+            6..10 => {
+                series = 0;
+                time = round * WEEK;
+            }
             _ => {}
         }
         // Only a node can refuse the first two kinds, and their fields are registered by then.
@@ -239,7 +244,7 @@ impl Scene {
             }
         }
         let is_good = kind >= 6
-            && types.iter().all(|(name, of)| self.types.get(name).is_none_or(|it| it == of));
+            && types.iter().all(|(name, of)| self.types.get(name).is_none_or(|known| known == of));
         if is_good {
             self.types.extend(types);
             self.model.entry((series, time)).or_default().extend(fields);
@@ -344,7 +349,7 @@ impl Scene {
         wait_until("an empty spool", async || writer.spool().points == 0).await;
         wait_healthy(&self.client, &self.cluster.ids()).await;
         let mut files = disk.paths();
-        files.retain(|path| path.extension().is_some_and(|it| it == "lp"));
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "lp"));
         files.sort();
         let saved: Vec<_> = files.iter().flat_map(|path| disk.content(path).unwrap()).collect();
         let saved = String::from_utf8(saved).unwrap();
@@ -392,7 +397,7 @@ fn values_by_point(lines: &str) -> BTreeMap<(&str, &str), Vec<&str>> {
     let mut values = BTreeMap::<_, Vec<_>>::new();
     for line in lines.lines().filter(|line| !line.starts_with('#')) {
         let [series, value] = ["h=", "w"]
-            .map(|start| line.split([' ', ',']).find(|it| it.starts_with(start)).unwrap());
+            .map(|start| line.split([' ', ',']).find(|word| word.starts_with(start)).unwrap());
         values.entry((series, line.rsplit_once(' ').unwrap().1)).or_default().push(value);
     }
     values
@@ -411,7 +416,7 @@ fn dropped(answer: &Answer) -> usize {
 
 /// Pushes all rows before it waits for any. Returns how many have failed.
 async fn push(writer: &Writer, rows: &Batch) -> usize {
-    let pending = Vec::from_iter(rows.points().map(|point| writer.try_push(&point).unwrap()));
+    let pending: Vec<_> = rows.points().map(|point| writer.try_push(&point).unwrap()).collect();
     let mut failed = 0;
     for point in pending {
         failed += usize::from(point.await.is_err());
@@ -457,7 +462,8 @@ fn a_small_request_gets_the_same_report_alone_and_in_company() {
         let lines = &format!(
             "m b={INEXACT} 2\nm v=2 7258118500000000000\nm v=2 3\nm a={INEXACT} 4\nm b=-{INEXACT} 5"
         );
-        let (alone, shared) = (post(&gateway, lines).await, post_in_company(&gateway, lines).await);
+        let alone = post(&gateway, lines).await;
+        let shared = post_in_company(&gateway, lines).await;
         assert_eq!((dropped(&alone), alone.error()), (4, shared.error()));
         cluster.finish().await;
     });
@@ -490,7 +496,7 @@ fn named_rows_take_one_pass_and_rows_that_are_not_judged_are_not_refused() {
                 let error =
                     scene.client.write("metrics", &batch(&text), &options).await.unwrap_err();
                 let steps = error.history().unwrap().entries();
-                let parts = steps.iter().filter(|it| matches!(it.step, Step::Started { .. }));
+                let parts = steps.iter().filter(|event| matches!(event.step, Step::Started { .. }));
                 assert_eq!(parts.count(), 2, "{steps:#?}");
             }
             scene.cluster.finish().await;
@@ -519,7 +525,7 @@ fn a_row_that_only_a_minority_refuses_is_stored() {
         wait_until("a repair", async || client.write("metrics", &first, &all).await.is_ok()).await;
         let rows = batch(&format!("known v=1 {future}\nnew v=1 {past}\nother v=1 {future}"));
         let error = client.write("metrics", &rows, client.options()).await.unwrap_err();
-        assert_eq!(Vec::from_iter(error.rows().map(|row| row.measurement)), [2], "{error:?}");
+        assert_eq!(error.rows().map(|row| row.measurement).collect::<Vec<_>>(), [2], "{error:?}");
         cluster.finish().await;
     });
 }

@@ -46,7 +46,7 @@ fn send(to: SocketAddr, datagram: impl AsRef<[u8]>) {
 async fn dropped(gateway: &GatewayProcess, reason: &str) -> usize {
     let page = ask(gateway.addr(), &Request::new("GET /metrics")).await.unwrap().text();
     let name = format!("quorate_gateway_udp_dropped_total{{reason=\"{reason}\"}} ");
-    page.lines().find_map(|line| line.strip_prefix(&name)).map_or(0, |it| it.parse().unwrap())
+    page.lines().find_map(|line| line.strip_prefix(&name)).map_or(0, |count| count.parse().unwrap())
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_burst_of_datagrams_is_stored_or_counted() {
             let count = format!("SELECT count(v) FROM {name} WHERE time < 500s");
             wait_until("each line to be stored or counted", async || {
                 let stored = ql(&client, &count).await;
-                let stored = stored.strip_prefix("0 ").map_or(0, |it| it.parse().unwrap());
+                let stored = stored.strip_prefix("0 ").map_or(0, |count| count.parse().unwrap());
                 stored + 35 * dropped(&gateway, "overflow").await == 17_500
             })
             .await;
@@ -158,7 +158,7 @@ fn senders_over_tcp_wait_for_room_and_lose_nothing() {
         futures_util::future::join_all(senders).await;
         let count = "SELECT count(value) FROM \"a.rather.long.name\"";
         wait_until("all points", async || {
-            try_ql(&client, count).await.is_ok_and(|it| it == "0 20000")
+            try_ql(&client, count).await.is_ok_and(|answer| answer == "0 20000")
         })
         .await;
         assert!(!gateway.log().contains("has dropped"), "{}", gateway.log());
@@ -179,7 +179,8 @@ fn graphite_reads_all_of_its_connections_and_closes_further_ones() {
         }
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
         let cluster = start_cluster(1).await;
-        let (client, graphite) = (cluster.client().await, free("127.0.0.57"));
+        let client = cluster.client().await;
+        let graphite = free("127.0.0.57");
         let settings = format!(
             "graphite = '{graphite}'\ngraphite_database = 'metrics'\nbuffer_bytes = {buffer_bytes}"
         );
@@ -202,7 +203,7 @@ fn graphite_reads_all_of_its_connections_and_closes_further_ones() {
         }
         let all = format!("0 {most}");
         let count = async || try_ql(&client, "SELECT count(value) FROM load").await;
-        wait_until("every host", async || count().await.is_ok_and(|it| it == all)).await;
+        wait_until("every host", async || count().await.is_ok_and(|answer| answer == all)).await;
         let words = format!("from 127.0.0.1: it serves {most} connections");
         wait_until(&words, async || notices(&client, "listener_loss").await.contains(&words)).await;
     });

@@ -84,7 +84,7 @@ fn a_fleet_costs_one_hash_and_each_new_wrong_password_another() {
 fn right_passwords_that_cannot_be_checked_in_time_are_not_counted_as_wrong() {
     simulated(async {
         let users: Vec<_> = (0..8).map(|at| format!("u{at}")).collect();
-        let create = |it| format!("CREATE USER {it} WITH PASSWORD 'pw' WITH ALL PRIVILEGES;");
+        let create = |user| format!("CREATE USER {user} WITH PASSWORD 'pw' WITH ALL PRIVILEGES;");
         let scene = closed(6502, &users.iter().map(create).collect::<String>()).await;
         let all = async || join_all(users.iter().map(|user| write(&scene, 0, user, "pw"))).await;
         scene.cluster.net().partition(scene.gateways[0].1.addr, host(scene.cluster.ids()[0]));
@@ -94,7 +94,7 @@ fn right_passwords_that_cannot_be_checked_in_time_are_not_counted_as_wrong() {
         scene.cluster.net().heal_all();
         wait_until("all logins", async || {
             let statuses = all().await;
-            assert!(statuses.iter().all(|it| [204, 503].contains(it)), "{statuses:?}");
+            assert!(statuses.iter().all(|status| [204, 503].contains(status)), "{statuses:?}");
             statuses == [204; 8]
         })
         .await;

@@ -89,7 +89,7 @@ fn floats_times_and_errors_are_packed_as_influxdb_packs_them() {
                 (status, Some(MESSAGE_PACK))
             );
             let [got, wanted] =
-                [answer.body, bytes.concat()].map(|it| it.escape_ascii().to_string());
+                [answer.body, bytes.concat()].map(|bytes| bytes.escape_ascii().to_string());
             assert_eq!(got, wanted);
         }
         // The package can read chunks only as JSON.
@@ -114,7 +114,7 @@ fn a_large_answer_is_complete_in_either_format() {
         let answer = ask(addr, &packed(&long(12_000), "")).await.unwrap();
         assert_eq!(answer.header("content-type"), Some(MESSAGE_PACK));
         let head = b"\xa6values\xdc\x2e\xe0";
-        let at = answer.body.windows(head.len()).position(|it| it == head).unwrap();
+        let at = answer.body.windows(head.len()).position(|bytes| bytes == head).unwrap();
         assert_eq!(answer.body.len() - at - head.len(), 12_000 * (1 + 15 + 3 + 1_000));
 
         // This one is too large to hold, and a later statement still fails in the open.
@@ -138,7 +138,7 @@ fn a_large_answer_is_complete_in_either_format() {
         assert!(answer.text().contains("chunked=true"), "{}", answer.text());
         // No chunk is held whole, however large the client allows it to be.
         let answer = ask(addr, &packed(&long(1_000), "&chunked=true")).await.unwrap();
-        assert_eq!(answer.body.windows(7).filter(|it| it == b"results").count(), 4);
+        assert_eq!(answer.body.windows(7).filter(|bytes| bytes == b"results").count(), 4);
 
         // A statement that fails after some rows has only its error.
         let few = Limits { max_rows: 3, ..Limits::default() };

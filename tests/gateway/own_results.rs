@@ -41,7 +41,8 @@ fn a_running_total_goes_on_while_yesterday_expires() {
 #[test]
 fn a_query_that_is_created_again_goes_on_with_the_total_of_today() {
     simulated(async {
-        let (scene, total) = (Scene::start(7402).await, "SELECT sum FROM archive..total");
+        let scene = Scene::start(7402).await;
+        let total = "SELECT sum FROM archive..total";
         create_database(&scene.client, "archive", 1).await;
         let create = running(&scene, "c", "SELECT sum(v) INTO archive..total FROM m");
         scene.ql(&create).await;
@@ -115,7 +116,7 @@ fn a_restore_neither_spoils_nor_skips_a_window_that_ended_during_its_backup() {
             let now = scene.now();
             scene.put(first, &format!("other v=1i {now}")).await;
             let weeks = (1..20).map(|week| format!("other v=1i {}\n", now - week * 168 * HOUR));
-            scene.put("long", &String::from_iter(weeks)).await;
+            scene.put("long", &weeks.collect::<String>()).await;
             scene.put(last, &format!("other v=1i {now}")).await;
             // This query gets no late points, so only its progress can bring a result back.
             scene

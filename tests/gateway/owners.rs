@@ -49,7 +49,7 @@ async fn put(scene: &Scene, value: u32) {
 
 async fn fails_with(scene: &Scene, words: &str) {
     wait_until(words, async || {
-        scene.state("own").await["error"].as_str().is_some_and(|it| it.contains(words))
+        scene.state("own").await["error"].as_str().is_some_and(|error| error.contains(words))
     })
     .await;
 }
@@ -114,7 +114,8 @@ fn only_a_user_with_all_rights_manages_a_database_and_nothing_beyond_it() {
             sleep(Duration::from_secs(1)).await;
             scene.cluster.net().heal_all();
         };
-        assert_eq!(tokio::join!(send(&scene, "DELETE FROM m", APP), heal).0.0, 403);
+        let ((status, _), ()) = tokio::join!(send(&scene, "DELETE FROM m", APP), heal);
+        assert_eq!(status, 403);
 
         // A gateway allows no more than its certificate does.
         scene.ql("GRANT ALL ON metrics TO app").await;

@@ -129,7 +129,8 @@ async fn check_roles(cluster: &Processes) {
             .await;
         format!("Bearer {}", made.stdout.trim())
     };
-    let (reader, writer) = (token("read").await, token("write").await);
+    let reader = token("read").await;
+    let writer = token("write").await;
     cluster.quorate(&["db", "create", "second"]).await;
     let words = ["token", "create", "two", "--database", "metrics", "--database", "second"];
     let two = cluster.quorate(&[&words[..], &["--role", "write"]].concat()).await;

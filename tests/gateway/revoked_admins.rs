@@ -53,7 +53,8 @@ fn a_gateway_that_was_cut_off_makes_no_admin_for_a_revoked_token_or_a_demoted_us
 fn a_node_that_is_cut_off_from_the_others_does_not_keep_a_revocation_from_a_gateway() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6441).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         let rights = TokenRights::default().admin(true);
         let secret = client.admin().create_token("old", &rights).await.unwrap();
         let gate = cluster.client().await;

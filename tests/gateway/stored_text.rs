@@ -67,7 +67,8 @@ fn no_format_passes_control_characters_to_a_terminal() {
             &["export", "metrics"],
             &["write", "metrics", file.to_str().unwrap(), "--dry-run"],
         ] {
-            let (shown, piped) = (on_terminal(&cluster, args).await, cluster.quorate(args).await);
+            let shown = on_terminal(&cluster, args).await;
+            let piped = cluster.quorate(args).await;
             assert!(
                 !shown.contains(['\u{1b}', '\u{9b}', '\u{7}', '\u{202e}']),
                 "{args:?}: {shown:?}"

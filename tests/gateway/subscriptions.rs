@@ -27,13 +27,14 @@ use super::{distance::gateway, http::ask, queries::query};
 
 /// Starts a server that answers with these statuses in turn, and then with the last. Returns its URL and its requests.
 async fn server(statuses: &'static [&'static str]) -> (String, Arc<Mutex<Vec<String>>>) {
-    let (listener, requests) =
-        (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<Mutex<Vec<String>>>::default());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let requests = Arc::<Mutex<Vec<String>>>::default();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let seen = Arc::clone(&requests);
     tokio::spawn(async move {
         for status in statuses.iter().chain(statuses.last().into_iter().cycle()) {
-            let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());
+            let mut stream = listener.accept().await.unwrap().0;
+            let mut request = Vec::new();
             while !request.ends_with(b"000\n") && stream.read_buf(&mut request).await.unwrap() > 0 {
             }
             seen.lock().unwrap().push(String::from_utf8(request).unwrap());
@@ -54,12 +55,11 @@ fn writes_are_forwarded_and_repeated_and_what_is_dropped_is_a_notice() {
         let gateway = gateway(&client, GatewayConfig::default()).await;
         let (flaky, arrived) = server(&["503 Busy", "204 OK"]).await;
         let (moved, refused) = server(&["307 Moved\r\nlocation: /elsewhere"]).await;
-        let (datagrams, silent) = (
-            UdpSocket::bind("127.0.0.1:0").await.unwrap(),
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        );
+        let datagrams = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let flaky = flaky.replace("//", "//token@");
-        let [udp, slow] = [datagrams.local_addr().unwrap(), silent.local_addr().unwrap()];
+        let udp = datagrams.local_addr().unwrap();
+        let slow = silent.local_addr().unwrap();
         let moved = moved.replace("//", "//me:hunter2@");
         let all = format!(
             "CREATE SUBSCRIPTION s ON metrics.\"default\" DESTINATIONS ALL 'http://{slow}', '{flaky}', '{moved}', 'udp://{udp}'"
@@ -95,7 +95,8 @@ fn writes_are_forwarded_and_repeated_and_what_is_dropped_is_a_notice() {
                 .lock()
                 .unwrap()
                 .iter()
-                .all(|it| it.contains("Basic bWU6aHVudGVyMg==") && !it.contains("elsewhere"))
+                .all(|request| request.contains("Basic bWU6aHVudGVyMg==")
+                    && !request.contains("elsewhere"))
         );
 
         ql(&client, "DROP SUBSCRIPTION s ON metrics.\"default\"").await;
@@ -132,8 +133,8 @@ fn the_good_lines_of_a_datagram_are_stored() {
             udp_database: Some("metrics".to_owned()),
             ..GatewayConfig::default()
         };
-        let (_gateway, sender) =
-            (gateway(&client, config).await, UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        let _gateway = gateway(&client, config).await;
+        let sender = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         sender
             .send_to(b"m v=1i 1000000000\n\xff garbage\nm v=2i 2000000000", udp.unwrap())
             .await

@@ -18,10 +18,8 @@ fn a_user_has_the_rights_of_its_grants() {
     real(async {
         let cluster = start_cluster(1).await;
         create_database(&cluster, "other").await;
-        let (gateway, open) = (
-            GatewayProcess::start(&cluster, &[]).await,
-            GatewayProcess::start(&cluster, &["--open"]).await,
-        );
+        let gateway = GatewayProcess::start(&cluster, &[]).await;
+        let open = GatewayProcess::start(&cluster, &["--open"]).await;
         let send = async |request: Request| -> Answer {
             let answer = ask(gateway.addr(), &request).await.unwrap();
             assert!(!answer.text().contains("hunter2"), "{}", answer.text());

@@ -132,7 +132,7 @@ impl Outage {
         let client = &self.world.client;
         let range = DigestRange::default();
         let digests = client.shard_digest(self.world.shard(), BACK, range, TIME_LIMIT).await;
-        digests.unwrap().iter().map(|it| it.values).sum::<u64>() - SERIES
+        digests.unwrap().iter().map(|digest| digest.values).sum::<u64>() - SERIES
     }
 
     /// Reads the last batch, and returns how long that took.
@@ -213,7 +213,7 @@ fn the_limit_holds_after_a_partition_and_for_a_repair_mark() {
         cluster.rejoin(BACK);
         outage.assert_limited(1, 90).await;
         let report = client.admin().cluster_status(seconds(2)).await.unwrap();
-        assert!(report.members.into_iter().all(|(_, it)| it.unwrap().lacking.is_empty()));
+        assert!(report.members.into_iter().all(|(_, report)| report.unwrap().lacking.is_empty()));
         outage.world.finish().await;
     });
 }
@@ -295,7 +295,8 @@ fn a_read_that_cannot_do_without_the_replica_lifts_the_limit() {
                 "dead owner" => cluster.kill(OTHER),
                 "hung owner" => cluster.spoil_disk(OTHER, DiskFault::HungReads),
                 "all" => {}
-                _ => (1..=32).for_each(|it| cluster.net().partition(host(OTHER), client_host(it))),
+                _ => (1..=32)
+                    .for_each(|number| cluster.net().partition(host(OTHER), client_host(number))),
             }
             outage.assert_limited(1, 10).await;
             let took = outage.read(if case == "all" { Level::All } else { Level::Quorum }).await;
@@ -337,7 +338,8 @@ fn a_lost_disk_and_a_repair_by_hand_keep_their_own_limits() {
         let mode = RepairMode::Later;
         let repair =
             Repair { shard, meta_index: map.index, from: 0, to: i64::MAX, up_to, with, mode };
-        let (back, deadline) = (outage.raw.connect(&map, BACK).await, Instant::now() + TIME_LIMIT);
+        let back = outage.raw.connect(&map, BACK).await;
+        let deadline = Instant::now() + TIME_LIMIT;
         back.exchange(&repair, Default::default(), deadline, 1 << 10).await.unwrap();
         sleep(seconds(5)).await;
         assert_eq!(outage.rows().await, ROWS);
@@ -354,8 +356,10 @@ fn a_lost_disk_and_a_repair_by_hand_keep_their_own_limits() {
 fn a_mark_of_a_sick_owner_does_not_hold_up_that_of_another() {
     simulated(async {
         // Without comparisons, only marks bring rows.
-        let only_marks =
-            |_, config: &mut NodeConfig| (config.compare_s, config.drain.rate_limit) = (0, 0);
+        let only_marks = |_, config: &mut NodeConfig| {
+            config.compare_s = 0;
+            config.drain.rate_limit = 0;
+        };
         let outage = Outage::prepare(13, only_marks).await;
         outage.miss(DATABASE, 1..BATCHES + 1, &[]).await;
         outage.world.cluster.spoil_disk(HOLDER, DiskFault::HungReads);
@@ -397,7 +401,7 @@ fn a_node_that_has_started_repairs_itself_and_answers_beside_a_sick_owner() {
                 "late link" => cluster.net().set_uplink(host(HOLDER), Uplink::new(64_000, 700)),
                 _ => cluster.net().set_uplink(host(HOLDER), Uplink::new(256_000, 20)),
             }
-            (1..=32).for_each(|it| cluster.net().partition(host(HOLDER), client_host(it)));
+            (1..=32).for_each(|number| cluster.net().partition(host(HOLDER), client_host(number)));
             sleep(seconds(15)).await;
             outage.restart().await;
             sleep(seconds(8)).await;

@@ -26,7 +26,7 @@ pub async fn settled(client: &Client, data: impl Fn(&Node) -> PathBuf) -> Result
     for node in map.active_nodes() {
         let owned = map.shards().filter(|place| place.shard.owners.contains(&node.id));
         let owned: Vec<String> = owned.map(|place| place.shard.id.to_string()).collect();
-        if plan.draining.iter().any(|it| it.node == node.id) && !owned.is_empty() {
+        if plan.draining.iter().any(|draining| draining.node == node.id) && !owned.is_empty() {
             return Err(format!("node {} is drained, and owns shards {owned:?}", node.id));
         }
         for entry in fs::read_dir(data(node).join("shards")).into_iter().flatten().flatten() {

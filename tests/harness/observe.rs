@@ -114,7 +114,9 @@ pub async fn compared(client: &Client) -> Result<(), String> {
     for (node, said) in report.members {
         let said = said.map_err(|why| format!("node {node}: {why}"))?;
         let mut notices = said.notices.iter().flatten();
-        if let Some(notice) = notices.find(|it| it.stops || NOT_WHOLE.contains(&&it.kind[..])) {
+        if let Some(notice) =
+            notices.find(|notice| notice.stops || NOT_WHOLE.contains(&&notice.kind[..]))
+        {
             return Err(format!("node {node}: {}", notice.detail));
         }
         if said.status.leader.is_none() || !said.lacking.is_empty() {
@@ -122,7 +124,8 @@ pub async fn compared(client: &Client) -> Result<(), String> {
             return Err(format!("node {node} follows {leader:?}, and reports {:?}", said.lacking));
         }
         match said.comparisons {
-            Some(all) if all.unheard.is_empty() && all.shards.iter().all(|it| !it.pending) => {}
+            Some(all)
+                if all.unheard.is_empty() && all.shards.iter().all(|proof| !proof.pending) => {}
             open => return Err(format!("node {node} has not compared everything: {open:?}")),
         }
     }

@@ -81,7 +81,7 @@ fn first_difference(runs: [&[Sent]; 2]) -> String {
     let same = runs[0].iter().zip(runs[1]).take_while(|(a, b)| a == b).count();
     let [first, second] = runs.map(|run| {
         let around = run.iter().enumerate().skip(same.saturating_sub(5)).take(15);
-        Vec::from_iter(around.map(|(number, sent)| format!("{number}: {sent:?}"))).join("\n")
+        around.map(|(number, sent)| format!("{number}: {sent:?}")).collect::<Vec<_>>().join("\n")
     });
     format!("the first {same} datagrams are the same\n{first}\nand\n{second}")
 }

@@ -53,7 +53,7 @@ fn assert_blocked(errors: &[Error], blocked: Blocked, words: &str) {
         let text = error.to_string();
         assert_eq!((error.retryable(), error.blocked()), (false, Some(blocked)), "{call}: {text}");
         let blames =
-            ["are down", "shutting down", "owners", "deadline"].map(|it| text.contains(it));
+            ["are down", "shutting down", "owners", "deadline"].map(|words| text.contains(words));
         assert!(text.contains(words) && !blames.contains(&true), "{call}: {text}");
     }
 }
@@ -94,7 +94,7 @@ fn a_revoked_client_is_locked_out_until_it_is_renewed_and_its_writers_keep_their
         })
         .await;
         wait_until("a lasting error", async || {
-            read(&client).await.is_err_and(|it| !it.retryable())
+            read(&client).await.is_err_and(|error| !error.retryable())
         })
         .await;
         assert_blocked(&failures(&client).await, Blocked::LockedOut, "revoked");

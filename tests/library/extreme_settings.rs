@@ -79,7 +79,7 @@ async fn calls(client: &Client, time: Duration, size: usize) -> Vec<bool> {
             let windows = client.aggregate_every(query, time).await;
             done.push(windows.is_ok());
             if let Ok(windows) = windows {
-                done.push(windows.all(async |it| it.is_ok()).await);
+                done.push(windows.all(async |series| series.is_ok()).await);
             }
         }
     }

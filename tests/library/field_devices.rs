@@ -71,7 +71,8 @@ fn points_wait_for_their_database_their_policy_and_the_right_to_write() {
 fn a_point_that_is_refused_at_once_is_saved_too() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6612).await;
-        let (client, disk) = (cluster.client().await, MemoryDisk::new());
+        let client = cluster.client().await;
+        let disk = MemoryDisk::new();
         create_database(&client, "db", 1).await;
         let writer = client.spooled_writer("db", spool(disk.clone())).unwrap();
         writer.write(&Point::builder("m").field("v", 0.5).at(EPOCH).unwrap()).await.unwrap();

@@ -62,7 +62,7 @@ fn a_revoked_invitation_is_replaced_without_a_restart() {
 fn an_invitation_must_share_a_ca_with_the_one_in_use() {
     let directory = tempfile::tempdir().unwrap();
     let now = UnixTime::now();
-    let [ours, theirs, file] = ["ours", "theirs", "invite"].map(|it| directory.path().join(it));
+    let [ours, theirs, file] = ["ours", "theirs", "invite"].map(|name| directory.path().join(name));
     for dir in [&ours, &theirs] {
         Authority::create(dir, "prod", Config::default(), now, Existing::Refuse).unwrap();
     }

@@ -71,7 +71,8 @@ fn an_application_interrupts_a_load_of_csv_and_resumes_it() {
         assert_eq!(open().unwrap().finished().unwrap().tally, report.tally);
 
         let query = Query::builder("rooms").measurement("room").build().unwrap();
-        let (mut stream, mut times) = (client.query(query).await.unwrap(), Vec::new());
+        let mut stream = client.query(query).await.unwrap();
+        let mut times = Vec::new();
         while let Some(series) = stream.next().await {
             times.extend(series.unwrap().1.times);
         }
@@ -129,7 +130,8 @@ fn a_load_over_a_long_link_keeps_more_than_four_batches_in_flight() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, (0..200).map(|n| format!("m v={n} {n}\n")).collect::<String>()).unwrap();
         let loader = Loader::open(Source::file(file.path()), &LoadOptions::new("far").batch(1));
-        let (mut load, mut most) = (pin!(loader.unwrap().load(&client)), 0);
+        let mut load = pin!(loader.unwrap().load(&client));
+        let mut most = 0;
         while timeout(Duration::from_millis(10), &mut load).await.map(Result::unwrap).is_err() {
             let connection = client.admin().usage().peers[0].connection;
             most = most.max(connection.unwrap_or_default().requests);

@@ -134,7 +134,7 @@ fn every_time_and_value_can_be_serialised() {
     // The last two lie on both sides of the end of a leap day.
     let edges = [i64::MIN, -1, 0, i64::MAX, 951_868_799_999_999_999, 951_868_800_000_000_000];
     let random = (0..1_000).map(|_| dice.below(u64::MAX) as i64);
-    let times = Vec::from_iter(edges.into_iter().chain(random));
+    let times: Vec<_> = edges.into_iter().chain(random).collect();
     let rows = Rows { times, versions: Vec::new(), columns: Vec::new() };
     for row in Row::split(Bytes::from_static(b"m"), rows) {
         let mut expected = Vec::new();
@@ -195,7 +195,7 @@ fn series_of_influxql_that_differ_only_in_bytes_that_are_not_utf8_stay_apart() {
         ]);
         let lists = json!([[one, {}], [other, {}]]);
         let names = |answer: Value, name: &str| {
-            let pair = |it: &Value| json!([it[name], it["tags"]]);
+            let pair = |series: &Value| json!([series[name], series["tags"]]);
             Value::Array(answer.as_array().unwrap().iter().map(pair).collect())
         };
         for (text, expected) in [

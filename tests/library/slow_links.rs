@@ -48,7 +48,9 @@ fn a_client_connects_writes_and_reads_over_slow_and_long_links() {
     simulated(async {
         let (mut cluster, _) = start(Plan::of(3), 1).await;
         let links = [(64_000, 200), (64_000, 20), (1_000_000, 1_200), (64_000, 1_200)];
-        for ((bits_per_s, rtt_ms), seeds) in links.into_iter().flat_map(|it| [(it, 3), (it, 1)]) {
+        for ((bits_per_s, rtt_ms), seeds) in
+            links.into_iter().flat_map(|link| [(link, 3), (link, 1)])
+        {
             let what = format!("{bits_per_s} bit/s, {rtt_ms} ms, {seeds} seeds");
             let host = next_host(&cluster, Uplink::new(bits_per_s, rtt_ms));
             let begun = Instant::now();
@@ -64,8 +66,14 @@ fn a_client_connects_writes_and_reads_over_slow_and_long_links() {
                 "{what}: connected in {connected:?}, first write in {first:?}, {bytes} bytes"
             );
             cluster.wait_up(&client, &cluster.ids()).await;
-            let connections =
-                || client.admin().traffic().iter().map(|it| it.connection).collect::<Vec<_>>();
+            let connections = || {
+                client
+                    .admin()
+                    .traffic()
+                    .iter()
+                    .map(|traffic| traffic.connection)
+                    .collect::<Vec<_>>()
+            };
             let before = connections();
             // A burst fills the link's queue, and that must not make a node look dead.
             let burst = write(&client, 2, 8_000).await;

@@ -48,7 +48,7 @@ async fn fails_with(client: &Client, words: &[&str]) {
     wait_for("the errors", TIME_LIMIT, async || {
         for ended in [write(client).await, read(client).await] {
             let said = ended.expect_err("node 2 is not reached").to_string();
-            if !words.iter().all(|it| said.contains(it)) {
+            if !words.iter().all(|word| said.contains(word)) {
                 return Err(said);
             }
         }
@@ -88,7 +88,7 @@ fn a_node_at_another_address_is_named_and_is_reached_by_a_translation() {
                 "UDP",
                 "--translate",
             ];
-            assert!(words.iter().all(|it| said.contains(it)), "{said}");
+            assert!(words.iter().all(|word| said.contains(word)), "{said}");
         }
         lazy.close().await;
 
@@ -159,7 +159,10 @@ fn a_mistyped_table_is_refused_by_the_command_and_by_from_env() {
             let ended = program.env("QUORATE_TRANSLATE", "n1:7100=7101").output().await.unwrap();
             let said = String::from_utf8_lossy(&ended.stderr);
             let words = [name, "is not HOST:PORT", "ADVERTISED=REACHABLE"];
-            assert!(!ended.status.success() && words.iter().all(|it| said.contains(it)), "{said}");
+            assert!(
+                !ended.status.success() && words.iter().all(|word| said.contains(word)),
+                "{said}"
+            );
         }
     });
 }
@@ -174,7 +177,7 @@ fn the_library_the_command_and_the_gateway_work_through_forwarded_ports() {
         let ids = hosts.ids();
         let published = hosts.publish_ports();
         let pairs = ids.iter().zip(&published).map(|(id, to)| format!("{}={to}", hosts.addr(*id)));
-        let table = Vec::from_iter(pairs).join(",");
+        let table = pairs.collect::<Vec<_>>().join(",");
         let certs = hosts.issue_client("laptop");
 
         let client = Client::builder().seed(&published[0]).certificates(&certs);
@@ -193,7 +196,7 @@ fn the_library_the_command_and_the_gateway_work_through_forwarded_ports() {
         let ended = quorate(&query).output().await.unwrap();
         let said = String::from_utf8_lossy(&ended.stderr);
         let words = ["n2 at 10.77.2.2:7100", "n3 at 10.77.3.2:7100", "QUORATE_TRANSLATE"];
-        assert!(!ended.status.success() && words.iter().all(|it| said.contains(it)), "{said}");
+        assert!(!ended.status.success() && words.iter().all(|word| said.contains(word)), "{said}");
         wait_for("the command's query", TIME_LIMIT, async || {
             let ended = quorate(&query).env("QUORATE_TRANSLATE", &table).output().await.unwrap();
             let has_row = String::from_utf8_lossy(&ended.stdout).contains("north");

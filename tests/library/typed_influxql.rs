@@ -81,7 +81,7 @@ fn windows_tags_and_aggregates_become_structs() {
                 move |(n, mean)| Room { name: name.into(), mean, window: start + MINUTE * n };
             (0_u32..).zip(means).map(room)
         });
-        assert_eq!(query.fetch_all::<Room>().await.unwrap(), Vec::from_iter(expected));
+        assert_eq!(query.fetch_all::<Room>().await.unwrap(), expected.collect::<Vec<_>>());
 
         // A tag is found as a column and in GROUP BY, whether or not its member says that it is one.
         for group in ["", "GROUP BY *"] {
@@ -91,7 +91,7 @@ fn windows_tags_and_aggregates_become_structs() {
             let query = query.bind("name", Parameter::regex("^(it|shed)"));
             let mut found: Vec<Reading> =
                 query.clone().bind("most", 5.5).fetch_all().await.unwrap();
-            found.sort_by_key(|it| it.floor);
+            found.sort_by_key(|row| row.floor);
             let shed = Reading { floor: None, name: "shed".into(), temperature: -3.0 };
             let odd = Reading { floor: Some(2), name: ODD.into(), temperature: 5.0 };
             assert_eq!(found, [shed, odd], "{group}");

@@ -324,7 +324,7 @@ fn a_read_is_a_span_with_its_pages_below_it() {
         let has_ended = |outcome: &str| {
             let all = spans.0.lock().unwrap();
             let reads = all.values().filter(|span| span.name == "read");
-            reads.filter_map(|span| span.fields.get("outcome")).any(|it| it == outcome)
+            reads.filter_map(|span| span.fields.get("outcome")).any(|recorded| recorded == outcome)
         };
         client.query(Query::all("absent")).await.unwrap_err();
         assert!(has_ended("DatabaseNotFound") && !has_ended("dropped"));

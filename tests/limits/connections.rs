@@ -110,7 +110,8 @@ fn a_node_has_256_handshakes_in_progress_and_an_address_twice_64() {
 #[ignore = "slow"]
 fn an_address_begins_50_handshakes_a_second() {
     simulated(async {
-        let (scene, rate) = (Scene::start(WITH_GATEWAY, |_| {}).await, 50.0);
+        let scene = Scene::start(WITH_GATEWAY, |_| {}).await;
+        let rate = 50.0;
         let [dialer, other] = [0, 1].map(|host| scene.dialer(host, scene.certificate(0)));
         // The first handshake proves the address, and those before that proof count separately.
         dial(&scene, &dialer).await.unwrap();

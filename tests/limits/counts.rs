@@ -46,11 +46,11 @@ fn define(edit: Edit) -> Step {
 }
 
 fn defined(metadata: &Metadata, is_wanted: fn(&Definition) -> bool) -> usize {
-    metadata.definitions.iter().filter(|it| is_wanted(it)).count()
+    metadata.definitions.iter().filter(|definition| is_wanted(definition)).count()
 }
 
 fn database<'m>(metadata: &'m Metadata, name: &str) -> &'m Database {
-    metadata.databases.iter().find(|it| it.name == name).unwrap()
+    metadata.databases.iter().find(|database| database.name == name).unwrap()
 }
 
 /// The tokens, clients and users that name databases, and the databases that each of them names.
@@ -99,8 +99,8 @@ fn most_rights() -> Metadata {
     let databases: Vec<_> = (0..=named).map(database).collect();
     let rights = databases[..named - 1]
         .iter()
-        .map(|it| DatabaseGrant { database: it.id, access: Access::READ });
-    let rights = Vec::from_iter(rights);
+        .map(|database| DatabaseGrant { database: database.id, access: Access::READ });
+    let rights: Vec<_> = rights.collect();
     let user = |n| {
         let rights = Token { name: long(n), databases: rights.clone(), ..Token::lock() };
         Arc::new(Definition::User(User { rights, password: password(n) }))
@@ -136,9 +136,10 @@ fn rights() -> [Count; 3] {
                 })
             },
             remove: Some(|| define(Edit::DropUser { name: long(2) })),
-            taken: |it| {
-                let users = it.definitions.iter().filter_map(|it| it.as_user());
-                users.map(|it| it.rights.databases.len()).sum()
+            taken: |metadata| {
+                let users =
+                    metadata.definitions.iter().filter_map(|definition| definition.as_user());
+                users.map(|user| user.rights.databases.len()).sum()
             },
         },
         Count {
@@ -147,7 +148,7 @@ fn rights() -> [Count; 3] {
             limit: Some((100_000, "100000 databases are granted")),
             add: |n| grant(n % holders().0, Some(long(n / holders().0))),
             remove: Some(|| Step::Change(Change::ForgetGrants { client: short(2) })),
-            taken: |it| it.grants.iter().map(|it| it.databases.len()).sum(),
+            taken: |metadata| metadata.grants.iter().map(|grants| grants.databases.len()).sum(),
         },
         Count {
             what: "databases of tokens",
@@ -162,7 +163,9 @@ fn rights() -> [Count; 3] {
                 }),
             },
             remove: Some(|| Step::Change(Change::RevokeToken { name: short(2) })),
-            taken: |it| it.tokens.iter().filter(|it| !it.databases.is_empty()).count(),
+            taken: |metadata| {
+                metadata.tokens.iter().filter(|token| !token.databases.is_empty()).count()
+            },
         },
     ]
 }
@@ -177,7 +180,7 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
             limit: Some((10_000, "there are 10000 tokens")),
             add: |n| token(n, Access::ALL, 0),
             remove: Some(|| Step::Change(Change::RevokeToken { name: short(holders().0 + 1) })),
-            taken: |it| it.tokens.len(),
+            taken: |metadata| metadata.tokens.len(),
         },
         Count {
             what: "entries of grants",
@@ -185,7 +188,7 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
             limit: Some((10_000, "10000 clients have grants")),
             add: |n| grant(n, None),
             remove: Some(|| Step::Change(Change::ForgetGrants { client: short(holders().0) })),
-            taken: |it| it.grants.len(),
+            taken: |metadata| metadata.grants.len(),
         },
         Count {
             what: "users",
@@ -195,7 +198,7 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
                 define(Edit::CreateUser { name: long(n), password: password(n), admin: false })
             },
             remove: Some(|| define(Edit::DropUser { name: long(holders().0) })),
-            taken: |it| defined(it, |it| it.as_user().is_some()),
+            taken: |metadata| defined(metadata, |definition| definition.as_user().is_some()),
         },
         Count {
             what: "certificates",
@@ -208,11 +211,11 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
                 define(Edit::RecordCertificate(record))
             },
             remove: None,
-            taken: |it| defined(it, |it| it.as_certificate().is_some()),
+            taken: |metadata| defined(metadata, |definition| definition.as_certificate().is_some()),
         },
     ];
     real(async {
-        let table = Vec::from_iter(rights().into_iter().chain(entries));
+        let table: Vec<_> = rights().into_iter().chain(entries).collect();
         let cluster = reach("gateway = \"127.0.0.1:0\"\n", Some(&most_rights()), &table).await;
         // The gateway has followed all of this, and knows the newest token.
         let write = Request::new("POST /write?db=metrics").body("cpu v=2 1");
@@ -249,7 +252,11 @@ fn jobs(size: usize, limit: usize, add: fn(usize) -> Step) -> Count {
         limit: Some((limit, "2000 continuous queries and subscriptions, of 64 KiB each and 4 MiB")),
         add,
         remove: Some(|| define(Edit::DropQuery { database: "metrics".to_owned(), name: long(0) })),
-        taken: |it| defined(it, |it| it.as_query().is_some() || it.as_subscription().is_some()),
+        taken: |metadata| {
+            defined(metadata, |definition| {
+                definition.as_query().is_some() || definition.as_subscription().is_some()
+            })
+        },
     }
 }
 
@@ -272,7 +279,7 @@ fn policies_measurements_fields_and_jobs_reach_their_limits_beside_many_database
                 })
             },
             remove: None,
-            taken: |it| it.databases.len() - 1,
+            taken: |metadata| metadata.databases.len() - 1,
         },
         Count {
             what: "policies",
@@ -286,19 +293,21 @@ fn policies_measurements_fields_and_jobs_reach_their_limits_beside_many_database
             remove: Some(|| {
                 Step::Change(Change::DropPolicy { database: "metrics".to_owned(), name: long(1) })
             }),
-            taken: |it| database(it, "metrics").policies.len(),
+            taken: |metadata| database(metadata, "metrics").policies.len(),
         },
         Count {
             what: "fields, 1,024 at a time",
             size: soak_or(2, 16),
             limit: Some((16, "a measurement may have 16384 fields")),
             add: |n| {
-                let fields = Vec::from_iter(items(n, 16, 1_024).map(|n| format!("f{n}=1")));
+                let fields: Vec<_> = items(n, 16, 1_024).map(|n| format!("f{n}=1")).collect();
                 Step::Write("wide", format!("m,step={n} {} 1", fields.join(",")))
             },
             remove: Some(|| Step::DropField("wide", "m".to_owned(), "f0".to_owned())),
-            taken: |it| {
-                database(it, "wide").measurement(b"m").map_or(0, |it| it.fields.len() / 1_024)
+            taken: |metadata| {
+                database(metadata, "wide")
+                    .measurement(b"m")
+                    .map_or(0, |measurement| measurement.fields.len() / 1_024)
             },
         },
         Count {
@@ -312,7 +321,7 @@ fn policies_measurements_fields_and_jobs_reach_their_limits_beside_many_database
                 )
             },
             remove: Some(|| Step::DropField("metrics", "m0".to_owned(), "v".to_owned())),
-            taken: |it| (database(it, "metrics").measurements.len() - 1) / 271,
+            taken: |metadata| (database(metadata, "metrics").measurements.len() - 1) / 271,
         },
         jobs(soak_or(4, 2_000), 2_000, |n| job(n, 0)),
         Count {
@@ -323,7 +332,9 @@ fn policies_measurements_fields_and_jobs_reach_their_limits_beside_many_database
                 Step::Change(Change::CreateDatabase { name: long(n), policy: policy(long(0)) })
             },
             remove: None,
-            taken: |it| it.databases.iter().filter(|it| it.name.len() == 255).count(),
+            taken: |metadata| {
+                metadata.databases.iter().filter(|database| database.name.len() == 255).count()
+            },
         },
     ];
     real(async { drop(reach("", None, &table).await) });
@@ -338,7 +349,7 @@ fn weight() -> usize {
 fn deletion(n: usize) -> Step {
     let query = DeleteQuery::all("metrics").measurement("cpu").range(..1);
     let hosts = (0..weight() / 1_024).skip(1).map(|host| format!("{n}-{host:x<1016}"));
-    let mut values = Vec::from_iter(hosts.map(|host| host[..1_016].to_owned().into()));
+    let mut values: Vec<_> = hosts.map(|host| host[..1_016].to_owned().into()).collect();
     let with = |values| query.clone().condition(Condition::TagIn { key: "host".into(), values });
     // A record weighs 112 bytes, and each name 8 more than its length.
     let left = weight() - 112 - (8 + "cpu".len()) - weight_of(&with(values.clone()).condition) - 8;
@@ -357,7 +368,7 @@ fn deletions_and_the_texts_of_jobs_reach_their_limits_in_bytes() {
         add: deletion,
         // The refusal suggests a wider deletion.
         remove: Some(|| Step::Delete(DeleteQuery::all("metrics").range(..1))),
-        taken: |it| it.deletions.len(),
+        taken: |metadata| metadata.deletions.len(),
     };
     let texts = jobs(64, 64, |n| job(n, if n < 64 { 64 << 10 } else { 0 }));
     real(async { drop(reach("", None, &[deletions, texts]).await) });

@@ -157,11 +157,11 @@ fn groups_tombstones_conditions_and_times_have_their_stated_bounds() {
             groups(first..first + 32).await.unwrap();
         }
         // The oldest tombstone makes room for the next.
-        let gone: Vec<_> = policy().groups.iter().take(201).map(|it| it.id).collect();
+        let gone: Vec<_> = policy().groups.iter().take(201).map(|group| group.id).collect();
         for group in gone.iter().copied() {
             admin.change_metadata(Change::DeleteGroup { group }).await.unwrap();
         }
-        assert!(policy().deleted.iter().map(|it| &it.group).eq(&gone[1..]));
+        assert!(policy().deleted.iter().map(|tombstone| &tombstone.group).eq(&gone[1..]));
 
         let deletion = |weight: usize| {
             let mut values: Vec<_> = (0..1_023).map(|n| format!("{n:x<1016}").into()).collect();
@@ -188,7 +188,8 @@ fn groups_tombstones_conditions_and_times_have_their_stated_bounds() {
 fn the_list_of_hints_names_eight_measurements_of_each() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6703).await;
-        let (client, target) = (cluster.client().await, NodeId(3));
+        let client = cluster.client().await;
+        let target = NodeId(3);
         create_database(&client, "metrics", 3).await;
         cluster.stop(target).await;
         cluster.wait_up(&client, &[ONE, NodeId(2)]).await;
@@ -200,7 +201,7 @@ fn the_list_of_hints_names_eight_measurements_of_each() {
             let request = Hints { target, quarantined: false, content: false, limit: 0 };
             let mut hints = client.admin().hints(holder, request, TIME_LIMIT).await.unwrap();
             let batch = hints.next().await.and_then(|hint| hint.unwrap().0.batch);
-            listed.extend(batch.map(|it| (it.measurements, it.names.len())));
+            listed.extend(batch.map(|batch| (batch.measurements, batch.names.len())));
         }
         listed.dedup();
         assert_eq!(listed, [(9, 8)]);

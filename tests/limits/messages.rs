@@ -97,7 +97,7 @@ fn a_follow_has_2048_shards() {
             create_groups(&connection, policy, times.to_vec()).await;
         }
         let map = scene.map();
-        let mut ids = Vec::from_iter(map.shards().map(|place| place.shard.id));
+        let mut ids: Vec<_> = map.shards().map(|place| place.shard.id).collect();
         ids.sort_unstable();
         let follow = |count| {
             let wanted = |&shard| FollowShard { shard, after: None, bodies: Bodies::All };

@@ -143,7 +143,8 @@ fn the_file_of_the_metadata_is_reported_until_it_may_grow() {
         let size = Arc::new(AtomicU64::new(8 << 20));
         let setting = Arc::clone(&size);
         let plan = Plan::of(1).configured(move |_, config| {
-            (config.meta.map_size, config.meta.command_bytes) = (setting.load(Relaxed), 64 << 10);
+            config.meta.map_size = setting.load(Relaxed);
+            config.meta.command_bytes = 64 << 10;
         });
         let mut cluster = Cluster::simulated_with(plan, 7344).await;
         let client = cluster.client().await;

@@ -63,7 +63,8 @@ impl Scene {
         });
         let mut cluster = Cluster::simulated_with(plan, 6_700).await;
         cluster.net().set_link(Link { latency: Duration::from_millis(1), ..Link::default() });
-        let (client, gateway) = (cluster.client().await, cluster.gateway(NODE));
+        let client = cluster.client().await;
+        let gateway = cluster.gateway(NODE);
         create_database(&client, "metrics", 1).await;
         store(&client, &[large(0, 1)]).await;
         works(&client).await;

@@ -151,7 +151,8 @@ fn a_query_has_two_minutes() {
 fn a_gateway_has_32_running_and_1024_waiting_queries() {
     simulated(async {
         allow_files();
-        let (mut scene, most) = (Scene::start(WITH_GATEWAY, |_| {}).await, 32 + 1_024);
+        let mut scene = Scene::start(WITH_GATEWAY, |_| {}).await;
+        let most = 32 + 1_024;
         let gateway = gateway(&mut scene).await;
         let small = query("SELECT v FROM small");
         let mut open = Vec::new();

@@ -221,10 +221,11 @@ fn a_certificate_opens_2000_streams_a_second() {
 #[test]
 fn a_certificate_makes_100_000_requests_a_second() {
     simulated(async {
-        let (scene, rate) = (Scene::start(WITH_GATEWAY, |_| {}).await, 100_000);
+        let scene = Scene::start(WITH_GATEWAY, |_| {}).await;
+        let rate = 100_000;
         let mut peer = scene.peer(0, &scene.certificate(0)).await;
         let pings = (1..=rate).map(|id| Frame::new(id, &Ping {}, Bytes::new()).unwrap());
-        let pings = Vec::from_iter(pings);
+        let pings: Vec<_> = pings.collect();
         let seconds_worth = async || {
             let (sent, ()) = tokio::join!(peer.writer.write(&pings), async {
                 for _ in 0..rate {

@@ -206,7 +206,8 @@ fn a_mistyped_address_is_named_and_costs_nothing_and_its_correction_counts() {
             let notices = report.members.iter().filter_map(|(_, said)| said.as_ref().ok());
             let notices: Vec<_> = notices.flat_map(|said| said.notices.clone().unwrap()).collect();
             let named = |detail: &str| detail.contains("n3") && detail.contains("--advertise");
-            let found = notices.iter().any(|it| it.kind == "address" && named(&it.detail));
+            let found =
+                notices.iter().any(|notice| notice.kind == "address" && named(&notice.detail));
             if found { Ok(()) } else { Err(format!("{notices:?}")) }
         })
         .await;

@@ -48,7 +48,7 @@ async fn notices(client: &Client) -> Vec<(NodeId, Notice)> {
 async fn noticed(client: &Client, kind: &str) -> Vec<(NodeId, Notice)> {
     wait_for(kind, TIME_LIMIT, async || {
         let all = notices(client).await;
-        let found: Vec<_> = all.iter().filter(|(_, it)| it.kind == kind).cloned().collect();
+        let found: Vec<_> = all.iter().filter(|(_, notice)| notice.kind == kind).cloned().collect();
         if found.is_empty() { Err(format!("{all:?}")) } else { Ok(found) }
     })
     .await
@@ -59,7 +59,7 @@ async fn noticed_with(client: &Client, kind: &str, says: &str) -> String {
     wait_for(says, TIME_LIMIT, async || {
         let said = noticed(client, kind).await.into_iter().map(|(_, notice)| notice.detail);
         let said: Vec<String> = said.collect();
-        said.iter().find(|it| it.contains(says)).cloned().ok_or_else(|| format!("{said:?}"))
+        said.iter().find(|detail| detail.contains(says)).cloned().ok_or_else(|| format!("{said:?}"))
     })
     .await
 }
@@ -129,7 +129,7 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         cluster.restore(THREE, &old);
         cluster.restart(THREE).await;
         let said = noticed(&client, "old_copy").await;
-        assert!(said.iter().all(|(node, it)| *node == THREE && it.stops), "{said:?}");
+        assert!(said.iter().all(|(node, notice)| *node == THREE && notice.stops), "{said:?}");
         let waits = noticed_with(&client, "old_copy", "upgrade those of an earlier version").await;
         assert!(waits.contains("put that back"), "{waits}");
 
@@ -166,7 +166,7 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         cluster.restart(lead).await;
         wait_for("a leader", TIME_LIMIT, async || {
             let all = statuses(&client, &[ONE, TWO, THREE]).await?;
-            if all.values().all(|it| it.leader.is_some()) {
+            if all.values().all(|report| report.leader.is_some()) {
                 Ok(())
             } else {
                 Err(format!("{all:?}"))
@@ -222,7 +222,7 @@ fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
             let client = cluster.client().await;
             wait_for("a leader", TIME_LIMIT, async || {
                 let all = statuses(&client, restored).await?;
-                if all.values().all(|it| it.leader.is_some()) {
+                if all.values().all(|report| report.leader.is_some()) {
                     Ok(())
                 } else {
                     Err(format!("{all:?}"))
@@ -232,7 +232,7 @@ fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
             ledger.check(&exports(&client, "db", restored).await).assert_whole();
             write_some(&client, 3, &ledger).await;
             sleep(Duration::from_secs(5)).await;
-            assert!(notices(&client).await.iter().all(|(_, it)| it.kind != "old_copy"));
+            assert!(notices(&client).await.iter().all(|(_, notice)| notice.kind != "old_copy"));
             cluster.finish().await;
         });
     }

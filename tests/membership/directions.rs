@@ -105,7 +105,7 @@ impl Site {
     /// The details of the notices of one kind, from all nodes.
     async fn notices(&self, kind: &str) -> String {
         let notices = Snapshot::take(&self.operator).await.survey.notices.into_values().flatten();
-        notices.filter(|it| it.kind == kind).map(|it| it.detail).collect()
+        notices.filter(|notice| notice.kind == kind).map(|notice| notice.detail).collect()
     }
 }
 
@@ -168,7 +168,7 @@ fn a_follower_that_has_no_link_to_the_leader_gets_the_map_through_the_other() {
             site.takes_writes(&site.cluster.ids()).await;
             assert_eq!(site.cluster.node(lead).leads(), term, "no election was needed");
             let failing = Snapshot::take(&site.operator).await.survey.failing;
-            let fails = |from, to| failing.iter().any(|it| (it.from, it.to) == (from, to));
+            let fails = |from, to| failing.iter().any(|link| (link.from, link.to) == (from, to));
             assert!(fails(Dialler::Node(cut), lead) && fails(Dialler::Gateway(cut), lead));
             assert_eq!(fails(Dialler::Node(lead), cut), !is_dialled, "{failing:?}");
             site.heals().await;

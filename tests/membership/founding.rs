@@ -525,9 +525,10 @@ fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
         cluster.respawn(NodeId(1));
         let file = wait_for("the advice", TIME_LIMIT, async || {
             let log = cluster.log(NodeId(1));
-            let advice =
-                log.split_once("stop this node and delete ").and_then(|it| it.1.split_once(';'));
-            advice.map(|it| it.0.to_owned()).ok_or(log.clone())
+            let advice = log
+                .split_once("stop this node and delete ")
+                .and_then(|(_, rest)| rest.split_once(';'));
+            advice.map(|(to_delete, _)| to_delete.to_owned()).ok_or(log.clone())
         })
         .await;
         cluster.kill(NodeId(1)).await;

@@ -238,7 +238,8 @@ fn the_leader_may_leave_and_votes_follow_promote_and_demote() {
 fn writes_go_on_while_an_owner_leaves() {
     simulated(async {
         let mut cluster = Cluster::simulated(4, 515).await;
-        let (client, writes) = (cluster.client().await, cluster.client().await);
+        let client = cluster.client().await;
+        let writes = cluster.client().await;
         let ledger = Arc::new(Ledger::new());
         create_database(&client, "db", 4).await;
         write_some(&client, 1, &ledger).await;
@@ -278,7 +279,8 @@ fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
     for round in 0..soak_or(4, 120) {
         simulated(async {
             let mut cluster = Cluster::simulated(4, 530 + round).await;
-            let (client, ledger) = (cluster.client().await, Ledger::new());
+            let client = cluster.client().await;
+            let ledger = Ledger::new();
             create_database(&client, "db", 4).await;
             write_some(&client, 1, &ledger).await;
             let change = if round % 2 == 0 {

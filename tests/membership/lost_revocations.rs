@@ -25,7 +25,8 @@ const NOTICE: &str = "lost_revocations";
 
 /// A cluster that was recovered by a node which has missed a revocation of each kind, and the revoked certificate.
 async fn recovered(mut cluster: Cluster) -> (Cluster, Client, Credentials) {
-    let (client, former) = (cluster.client().await, cluster.client_credentials("former"));
+    let client = cluster.client().await;
+    let former = cluster.client_credentials("former");
     let admin = client.admin();
     create_database(&client, "metrics", 3).await;
     ql(&client, "CREATE USER root WITH PASSWORD 'old' WITH ALL PRIVILEGES").await;
@@ -66,15 +67,18 @@ async fn access(client: &Client) -> String {
         ["-", "w", "r", "rw"][2 * usize::from(access.read) + usize::from(access.write)]
     };
     let definitions = admin.definitions().await.unwrap();
-    let (clients, tokens) =
-        (admin.grants(TIME_LIMIT).await.unwrap(), admin.tokens(TIME_LIMIT).await.unwrap());
-    let clients = clients.iter().map(|it| format!("client {} {}", it.client, word(it.access(id))));
-    let tokens = tokens.iter().map(|it| format!("token {} {}", it.name, word(it.access(id))));
-    let users = definitions.users().map(|it| {
-        let rights = if it.rights.admin { "admin" } else { word(it.rights.access(id)) };
-        format!("{} {rights}", it.rights.name)
+    let clients = admin.grants(TIME_LIMIT).await.unwrap();
+    let tokens = admin.tokens(TIME_LIMIT).await.unwrap();
+    let clients = clients
+        .iter()
+        .map(|grants| format!("client {} {}", grants.client, word(grants.access(id))));
+    let tokens =
+        tokens.iter().map(|token| format!("token {} {}", token.name, word(token.access(id))));
+    let users = definitions.users().map(|user| {
+        let rights = if user.rights.admin { "admin" } else { word(user.rights.access(id)) };
+        format!("{} {rights}", user.rights.name)
     });
-    Vec::from_iter(clients.chain(tokens).chain(users)).join(", ")
+    clients.chain(tokens).chain(users).collect::<Vec<_>>().join(", ")
 }
 
 async fn wait_access(cluster: &mut Cluster, client: &Client, wanted: &str) {

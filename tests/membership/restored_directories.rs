@@ -188,7 +188,7 @@ fn a_node_rejoins_under_its_id_whichever_small_file_is_cut_or_flipped() {
             let node = NodeId(1 + seed % 2);
             let files = small_files(&world.cluster, node);
             for wanted in [IDENTITY, "marks", "accounts"] {
-                assert!(files.iter().any(|it| name_of(it).starts_with(wanted)), "{files:?}");
+                assert!(files.iter().any(|file| name_of(file).starts_with(wanted)), "{files:?}");
             }
             for (file, round) in files.iter().flat_map(|file| (0..3).map(move |n| (file, n))) {
                 world.cluster.stop(node).await;

@@ -18,7 +18,10 @@ const LOST: usize = 4;
 async fn put(client: &Client, field: &str) {
     let batch = batch_of(&[Point::builder("m").field(field, 1.0).at(EPOCH).unwrap()]);
     wait_for("a write", SOON, async || {
-        client.write("db", &batch, &WriteOptions::default()).await.map_err(|it| it.to_string())
+        client
+            .write("db", &batch, &WriteOptions::default())
+            .await
+            .map_err(|error| error.to_string())
     })
     .await;
 }
@@ -26,7 +29,8 @@ async fn put(client: &Client, field: &str) {
 /// Restores a cluster, and lets the old client back in when the index is `ahead` of the one that it knows.
 async fn restore(nodes: u32, ahead: i64) {
     let mut cluster = Cluster::simulated(nodes.into(), 6_410).await;
-    let (ids, old) = (cluster.ids(), cluster.client().await);
+    let ids = cluster.ids();
+    let old = cluster.client().await;
     let old_host = client_host(2);
     create_database(&old, "db", nodes).await;
     put(&old, "kept").await;
@@ -57,7 +61,7 @@ async fn restore(nodes: u32, ahead: i64) {
     assert_eq!(new.map().index.0, wanted);
     cluster.net().heal_all();
 
-    let read = async |client| export(client, "db", None).await.map_err(|it| it.to_string());
+    let read = async |client| export(client, "db", None).await.map_err(|error| error.to_string());
     let first = wait_for("a read", SOON, async || read(&old).await).await;
     assert_eq!(first, read(&new).await.unwrap(), "{nodes} nodes, {ahead} ahead");
     old.admin().update_definitions(&mut definitions, SOON).await.unwrap();
@@ -91,7 +95,8 @@ fn a_client_follows_the_restored_history_whichever_index_is_higher() {
 fn a_rolling_restart_costs_no_whole_map() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6_411).await;
-        let (ids, client) = (cluster.ids(), cluster.client().await);
+        let ids = cluster.ids();
+        let client = cluster.client().await;
         for id in &ids {
             cluster.wait_up(&client, &ids).await;
             cluster.stop(*id).await;
@@ -107,7 +112,8 @@ fn a_rolling_restart_costs_no_whole_map() {
 fn a_subscription_notices_a_restore_that_has_lost_only_points() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6_412).await;
-        let (id, client) = (cluster.ids()[0], cluster.client().await);
+        let id = cluster.ids()[0];
+        let client = cluster.client().await;
         create_database(&client, "db", 1).await;
         put(&client, "v").await;
         let mut subscription = client.subscribe("db", None).await.unwrap();

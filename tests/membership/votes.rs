@@ -52,7 +52,8 @@ async fn write_new_groups(client: Client, ledger: Arc<Ledger>, stop: Arc<AtomicB
 fn a_rolling_restart_has_metadata_away_for_half_a_second_at_most() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 571).await;
-        let (client, writes) = (cluster.client().await, cluster.client().await);
+        let client = cluster.client().await;
+        let writes = cluster.client().await;
         create_database(&client, "db", 3).await;
         let ledger = Arc::new(Ledger::new());
         let stop = Arc::new(AtomicBool::new(false));

@@ -71,7 +71,7 @@ impl Scene {
         let map = self.client.map();
         let all = &map.database_named("metrics").unwrap().measurements;
         all.iter()
-            .map(|it| String::from_utf8_lossy(&it.name).into_owned())
+            .map(|measurement| String::from_utf8_lossy(&measurement.name).into_owned())
             .collect::<Vec<_>>()
             .join(" ")
     }
@@ -343,9 +343,11 @@ fn a_round_keeps_the_values_that_arrive_during_it() {
         let ids = scene.cluster.ids();
         let member = scene.member();
         let policy = Arc::clone(&scene.before.databases[0].policies[0]);
-        let (policy, group) = (policy.id, policy.groups[0].id);
+        let group = policy.groups[0].id;
+        let policy = policy.id;
         client.admin().change_metadata(Change::DeleteGroup { group }).await.unwrap();
-        let (leading, slow) = (member.connect(&scene.before, ids[0]).await, ids[2]);
+        let leading = member.connect(&scene.before, ids[0]).await;
+        let slow = ids[2];
         let searched = member.connect(&scene.before, slow).await;
         let all = Vec::from(old.map(|name| id(&scene.before, name)));
         let search = async |meta_index: MetaIndex| {

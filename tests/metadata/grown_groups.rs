@@ -110,7 +110,7 @@ fn a_shorter_retention_or_a_chosen_duration_ends_the_grown_group() {
 async fn held(client: &Client) -> String {
     let members = client.survey(TIME_LIMIT).await.unwrap().members.into_iter();
     let notices = members.filter_map(|(_, said)| said.ok()?.notices).flatten();
-    notices.filter(|it| it.kind == "group_held").map(|it| it.detail).collect()
+    notices.filter(|notice| notice.kind == "group_held").map(|notice| notice.detail).collect()
 }
 
 /// The time of a point that a wrong clock has put into the future.
@@ -172,7 +172,7 @@ fn a_point_ahead_holds_a_large_group_until_it_is_deleted() {
         put(&client, "autogen", &format!("m,id=wrong v=1 {AHEAD}")).await.unwrap();
         for second in 0..10 {
             let lines = (0..10).map(|id| format!("m,id={id} v=1 {}\n", MONDAY + second));
-            put(&client, "autogen", &String::from_iter(lines)).await.unwrap();
+            put(&client, "autogen", &lines.collect::<String>()).await.unwrap();
             cluster.node(NodeId(1)).fold().await;
             sleep(Duration::from_secs(6)).await;
             if second == 3 {
@@ -248,7 +248,8 @@ fn a_group_that_nears_the_limit_of_series_ends_after_its_first_week() {
 fn groups_grow_only_once_all_members_know_how_and_earlier_clients_are_not_told() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 8_905).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         for minor in [MINOR - 1, MINOR] {
             cluster.stop(ids[2]).await;
             cluster.set_minor(ids[2], minor);
@@ -269,7 +270,8 @@ fn groups_grow_only_once_all_members_know_how_and_earlier_clients_are_not_told()
         let mut exported = Vec::new();
         for minor in [MINOR - 1, MINOR] {
             raw.set_minor(minor);
-            let (node, deadline) = (raw.connect(&map, ids[0]).await, Instant::now() + TIME_LIMIT);
+            let node = raw.connect(&map, ids[0]).await;
+            let deadline = Instant::now() + TIME_LIMIT;
             let list = ListDefinitions { meta_index: map.index, edition: 0 };
             let (_, list) = node.exchange(&list, Bytes::new(), deadline, 1 << 20).await.unwrap();
             let (_, list): (Runs, Vec<Definition>) = postcard::from_bytes(&list).unwrap();

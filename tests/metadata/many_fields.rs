@@ -21,7 +21,7 @@ fn scrape(fields: Range<usize>) -> String {
 
 /// One point with all of these fields.
 fn point(fields: Range<usize>, time: u32) -> String {
-    let fields = Vec::from_iter(fields.map(|n| format!("f{n:05}={n}i")));
+    let fields: Vec<_> = fields.map(|n| format!("f{n:05}={n}i")).collect();
     format!("m,id=wide {} {time}", fields.join(","))
 }
 
@@ -34,7 +34,8 @@ fn field_count(client: &Client) -> usize {
 fn the_limit_rises_once_every_member_is_upgraded() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6501).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         cluster.stop(ids[2]).await;
         cluster.set_minor(ids[2], 4);
         cluster.restart(ids[2]).await;
@@ -74,7 +75,8 @@ fn the_limit_rises_once_every_member_is_upgraded() {
 fn a_measurement_at_the_limit_is_written_read_and_restored() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6502).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         create_database(&client, "metrics", 1).await;
         put(&client, "default", &point(0..MAX_FIELDS, 2)).await.unwrap();
         put(&client, "default", &scrape(0..2_000)).await.unwrap();
@@ -95,8 +97,8 @@ fn a_measurement_at_the_limit_is_written_read_and_restored() {
         let other = new.client().await;
         let restore = Restore::prepare(&other, dir.path(), RestoreOptions::default());
         restore.await.unwrap().run().await.unwrap();
-        let (stored, restored) =
-            (export(&client, "metrics", None).await, export(&other, "metrics", None).await);
+        let stored = export(&client, "metrics", None).await;
+        let restored = export(&other, "metrics", None).await;
         let stored = stored.unwrap();
         let restored = restored.unwrap();
         assert!(stored == restored && stored.lines().count() == 2_001);

@@ -18,7 +18,7 @@ use quorate_tests::harness::{
 };
 
 async fn fill(client: &Client, names: Range<usize>) -> Result<(), String> {
-    for some in Vec::from_iter(names).chunks(5_000) {
+    for some in names.collect::<Vec<_>>().chunks(5_000) {
         let lines: String = some.iter().map(|n| format!("m{n} v={n}i 1\n")).collect();
         put(client, "default", &lines).await?;
     }
@@ -29,7 +29,8 @@ async fn fill(client: &Client, names: Range<usize>) -> Result<(), String> {
 fn the_limit_rises_once_every_member_is_upgraded() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 7_335).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         cluster.stop(ids[2]).await;
         cluster.set_minor(ids[2], 5);
         cluster.restart(ids[2]).await;
@@ -57,7 +58,8 @@ fn many_measurements_are_listed_after_a_restart_and_a_restore() {
     simulated(async {
         let count = soak_or(MAX_MEASUREMENTS_AT_FIRST + 1, MAX_MEASUREMENTS);
         let mut cluster = Cluster::simulated(1, 7_336).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         create_database(&client, "metrics", 1).await;
         fill(&client, 0..count).await.unwrap();
         cluster.stop(ids[0]).await;

@@ -50,7 +50,8 @@ fn policy<'m>(map: &'m ClusterMap, database: &str) -> &'m Policy {
 fn a_group_keeps_its_copies_unless_existing_groups_are_altered_too() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 4_001).await;
-        let (client, ledger) = (cluster.client().await, Ledger::new());
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
         create_database(&client, "db", 1).await;
         write(&client, "db", &[point(1, EPOCH)], &WriteOptions::default(), &ledger).await.unwrap();
         let written = export(&client, "db", None).await.unwrap();
@@ -87,7 +88,8 @@ fn points_written_while_group_durations_change_are_all_found_again() {
         client.change(alter(length(DAY))).await.unwrap();
         let mut writers = Vec::new();
         for writer in 0..3 {
-            let (client, ledger) = (cluster.client().await, Arc::clone(&ledger));
+            let client = cluster.client().await;
+            let ledger = Arc::clone(&ledger);
             // They walk through the same month, an hour apart.
             writers.push(tokio::spawn(async move {
                 let options = WriteOptions::at(Level::All);
@@ -212,7 +214,8 @@ fn a_boundary_is_crossed_without_a_majority_for_metadata() {
             if groups == 2 { Ok(()) } else { Err(format!("{groups} groups")) }
         })
         .await;
-        let [a, b] = [NodeId(1), NodeId(2)];
+        let a = NodeId(1);
+        let b = NodeId(2);
         cluster.stop(a).await;
         cluster.stop(b).await;
         cluster.wait_up(&client, &[NodeId(3)]).await;

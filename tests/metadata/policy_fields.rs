@@ -52,7 +52,8 @@ fn a_name_has_a_type_in_each_policy_until_the_field_is_dropped() {
 fn shared_fields_are_separated_once_all_members_are_upgraded_and_have_searched() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 5105).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         let restart = async |cluster: &mut Cluster, id, minor| {
             cluster.stop(id).await;
             cluster.set_minor(id, minor);
@@ -86,7 +87,7 @@ fn shared_fields_are_separated_once_all_members_are_upgraded_and_have_searched()
 
         cluster.restart(ids[0]).await;
         wait_until("the end of the inventory", async || {
-            client.map().schemas.iter().all(|it| it.inventory.is_none())
+            client.map().schemas.iter().all(|schema| schema.inventory.is_none())
         })
         .await;
         assert_eq!(fields(&client).await, ["n integer", "late boolean\nmean float"]);

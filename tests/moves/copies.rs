@@ -55,7 +55,8 @@ fn a_finished_shard_moves_as_its_file_and_can_come_back() {
         let mut cluster = Cluster::simulated_with(plan, 1).await;
         let client = cluster.client().await;
         let shard = fill(&client, 1, PAST).await;
-        let (one, two) = (NodeId(1), cluster.join().await);
+        let one = NodeId(1);
+        let two = cluster.join().await;
         cluster.wait_healthy(&client, &[one, two]).await;
         let original = export(&client, "db", None).await.unwrap();
         wait_until("a dense pass", async || gauges.count("quorate_shard_dense_passes_total") > 0)
@@ -78,7 +79,8 @@ fn a_finished_shard_moves_as_its_file_and_can_come_back() {
 fn a_first_group_that_is_committed_during_a_join_gets_its_copies() {
     simulated(async {
         let mut cluster = Cluster::simulated(2, 3).await;
-        let (client, net) = (cluster.client().await, cluster.net().clone());
+        let client = cluster.client().await;
+        let net = cluster.net().clone();
         let admin = client.admin();
         let one = host(NodeId(1));
         let two = host(NodeId(2));
@@ -96,7 +98,7 @@ fn a_first_group_that_is_committed_during_a_join_gets_its_copies() {
             net.heal(one, two);
         };
         tokio::join!(create, join, heal).0.unwrap();
-        let copies = || client.map().shards().map(|it| it.shard.owners.len()).min();
+        let copies = || client.map().shards().map(|place| place.shard.owners.len()).min();
         wait_until("the third copy", async || copies() == Some(3)).await;
         cluster.finish().await;
     });
@@ -107,10 +109,12 @@ fn a_removed_node_that_comes_back_offers_what_only_it_has() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| config.compare_s = 0);
         let mut cluster = Cluster::simulated_with(plan, 2).await;
-        let (client, three) = (cluster.client().await, NodeId(3));
+        let client = cluster.client().await;
+        let three = NodeId(3);
         let shard = fill(&client, 3, EPOCH).await;
         let mut stored = client.stored_rows(shard, i64::MIN..i64::MAX).unwrap();
-        let ((key, mut rows), mut block) = (stored.next().await.unwrap().unwrap(), Vec::new());
+        let (key, mut rows) = stored.next().await.unwrap().unwrap();
+        let mut block = Vec::new();
         rows.times[0] += 1;
         rows.encode(&mut block);
         client.admin().ingest_rows(shard, three, &[(key, block.into())]).await.unwrap();

@@ -72,7 +72,8 @@ fn both_ways_around_a_dead_sole_owner_work() {
         simulated(async {
             let mut operator = Operator::start(4, 2).await;
             operator.create("scratch", 1).await;
-            let (all, scratch) = (lines(&operator, "db").await, lines(&operator, "scratch").await);
+            let all = lines(&operator, "db").await;
+            let scratch = lines(&operator, "scratch").await;
             operator.cluster.stop(NodeId(4)).await;
             let refusal = operator.type_in("node-ctl remove n4 --yes").await.unwrap_err();
             let [drain, delete, remove, start] = &commands(&refusal)[..] else {
@@ -108,7 +109,8 @@ fn both_ways_around_a_dead_sole_owner_work() {
 fn a_drain_and_a_zone_outlive_a_new_disk_and_the_leader() {
     simulated(async {
         let mut operator = Operator::start(5, 3).await;
-        let (all, five) = (lines(&operator, "db").await, NodeId(5));
+        let all = lines(&operator, "db").await;
+        let five = NodeId(5);
         operator.must("node-ctl zone n5 rack").await;
         operator.cluster.stop(five).await;
         operator.must("node-ctl drain n5 --leave").await;
@@ -137,7 +139,8 @@ fn a_drain_and_a_zone_outlive_a_new_disk_and_the_leader() {
 #[ignore = "slow"]
 fn a_node_stays_drained_when_an_old_directory_gives_it_a_new_id() {
     simulated(async {
-        let (mut operator, four) = (Operator::start(4, 4).await, NodeId(4));
+        let mut operator = Operator::start(4, 4).await;
+        let four = NodeId(4);
         let old = operator.cluster.image(four);
         operator.put("db", "v", EPOCH + 1).await.unwrap();
         operator.must("node-ctl drain n4").await;
@@ -152,7 +155,9 @@ fn a_node_stays_drained_when_an_old_directory_gives_it_a_new_id() {
         .await;
         sleep(Duration::from_secs(5)).await;
         operator.create("later", 1).await;
-        assert!(operator.client.map().shards().all(|it| !it.shard.owners.contains(&NodeId(5))));
+        assert!(
+            operator.client.map().shards().all(|place| !place.shard.owners.contains(&NodeId(5)))
+        );
 
         operator.must("node-ctl drain n4 --stop").await;
         operator.cluster.join().await;

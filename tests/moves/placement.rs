@@ -98,15 +98,17 @@ fn a_group_leaves_a_full_node_while_a_member_is_down_and_loses_no_point_of_it() 
             let first = now(&mut cluster);
             let down = NodeId(4);
             let others = [1, 2, 3].map(NodeId);
-            let (group, late) = (write_at(&client, first, Level::All).await, first + WEEK / 168);
+            let group = write_at(&client, first, Level::All).await;
+            let late = first + WEEK / 168;
             assert!(late < group.end);
             for node in others {
                 cluster.stop(node).await;
             }
             cluster.wait_up(&client, &[down]).await;
             write_at(&client, late, Level::Any).await;
-            let count =
-                |lines: String| lines.lines().filter(|it| it.ends_with(&late.to_string())).count();
+            let count = |lines: String| {
+                lines.lines().filter(|line| line.ends_with(&late.to_string())).count()
+            };
             let stored = count(export(&client, "db", Some(down)).await.unwrap());
             assert!((1..40).contains(&stored), "{stored}");
             client.close().await;
@@ -136,7 +138,9 @@ fn a_group_leaves_a_full_node_while_a_member_is_down_and_loses_no_point_of_it() 
                 let mut found = Vec::new();
                 for node in [NodeId(2), down] {
                     found.push(count(
-                        export(&client, "db", Some(node)).await.map_err(|it| it.to_string())?,
+                        export(&client, "db", Some(node))
+                            .await
+                            .map_err(|error| error.to_string())?,
                     ));
                 }
                 let health = cluster.node(down).view().health().to_json();

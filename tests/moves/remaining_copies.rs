@@ -58,7 +58,8 @@ impl Scene {
     /// Flips a bit in the block of a running node, which does not notice.
     fn rot(&self, node: NodeId) {
         let path = self.cluster.data(node).join(format!("shards/{}/data.mdb", self.shard));
-        let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
+        let bytes = fs::read(&path).unwrap();
+        let file = fs::File::options().write(true).open(path);
         let mut places =
             (0..bytes.len()).filter(|at| bytes[*at..].starts_with(TEXT.as_bytes())).peekable();
         assert!(places.peek().is_some(), "the text is not stored as it is");
@@ -133,7 +134,8 @@ fn fewer_copies_keep_no_damaged_one() {
             let admin = scene.client.admin();
             let wish = scene.one_copy();
             let plan = admin.preview_wish(wish).await.unwrap();
-            let stays = |node: &NodeId| plan.moves.iter().all(|it| it.from != Some(*node));
+            let stays =
+                |node: &NodeId| plan.moves.iter().all(|planned| planned.from != Some(*node));
             scene.rot(scene.cluster.ids().into_iter().find(stays).unwrap());
             admin.wish(wish).await.unwrap();
             scene.a_move_waits_for("is damaged").await;

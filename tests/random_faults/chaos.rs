@@ -46,8 +46,9 @@ use crate::{
     },
 };
 
-/// The seed that always runs, and its rounds: all nodes fail, one is restored, the gateway is killed, a file is cut.
-const SHORT: (u64, u64) = (39, 2);
+/// The seed that always runs. In its rounds, all nodes fail, one is restored, the gateway is killed, and a file is cut.
+const SHORT_SEED: u64 = 39;
+const SHORT_ROUNDS: u64 = 2;
 /// The rounds of a seed that was asked for.
 const ROUNDS: u64 = 8;
 /// Small files, and folds, dense passes and verifications that happen within a run.
@@ -116,8 +117,8 @@ async fn start_load(
         Writer::idle(cluster.client().await, 1_000),
         Writer::idle(cluster.client().await, 4_000),
     ];
-    let (deleter, backups) =
-        ([cluster.client().await, client.clone()], cluster.root().join("backups"));
+    let deleter = [cluster.client().await, client.clone()];
+    let backups = cluster.root().join("backups");
     let mut load = Workload::start(writers, deleter, backups, Disks::Lossy, seed);
     load.keep_resending(client.clone(), seed);
     let client = client.clone();
@@ -322,7 +323,7 @@ impl Scene {
         if let Loss::Restore(round) = loss {
             copy(&self.backup(node, round), &data);
         }
-        let others: Vec<NodeId> = self.cluster.ids().into_iter().filter(|it| *it != node).collect();
+        let others: Vec<NodeId> = self.cluster.ids().into_iter().filter(|id| *id != node).collect();
         self.start_all(&others).await;
         self.start_all(&[node]).await;
         self.load.operator.wait(&self.client).await;
@@ -336,8 +337,12 @@ impl Scene {
 
     /// Thaws or starts those of these nodes that need it, all at once.
     async fn start_all(&mut self, nodes: &[NodeId]) {
-        nodes.iter().filter(|it| self.frozen.remove(it)).for_each(|it| self.cluster.thaw(*it));
-        let down: Vec<NodeId> = nodes.iter().copied().filter(|it| self.down.remove(it)).collect();
+        nodes
+            .iter()
+            .filter(|node| self.frozen.remove(node))
+            .for_each(|node| self.cluster.thaw(*node));
+        let down: Vec<NodeId> =
+            nodes.iter().copied().filter(|node| self.down.remove(node)).collect();
         self.tell(&format!("Start({down:?})"));
         down.iter().for_each(|node| self.cluster.respawn(*node));
         for node in down {
@@ -390,7 +395,8 @@ fn time_of_day() -> String {
 
 fn run(seed: u64, rounds: u64, priorities: Priorities) {
     let limit = CONVERGENCE * (u32::try_from(rounds).unwrap() + 2);
-    let nodes = numbers("QUORATE_NODES").map_or(if seed % 2 == 1 { 3 } else { 5 }, |it| it.0);
+    let nodes =
+        numbers("QUORATE_NODES").map_or(if seed % 2 == 1 { 3 } else { 5 }, |(first, _)| first);
     let summary = real_within(limit, async {
         let mut scene = Scene::start(seed, nodes, priorities).await;
         for round in 0..rounds {
@@ -412,11 +418,11 @@ pub(super) fn numbers(name: &str) -> Option<(u64, u64)> {
     )
 }
 
-/// Runs the seeds that were asked for, or else the seed and the rounds of `short`.
-fn run_seeds(short: (u64, u64), priorities: Priorities) {
+/// Runs the seeds that were asked for, or else `short_seed` for `short_rounds` rounds.
+fn run_seeds(short_seed: u64, short_rounds: u64, priorities: Priorities) {
     let number = |name, default| numbers(name).map_or(default, |(first, _)| first);
     let Some((first, last)) = numbers("QUORATE_SEED") else {
-        return run(short.0, short.1, priorities);
+        return run(short_seed, short_rounds, priorities);
     };
     let rounds = number("QUORATE_ROUNDS", ROUNDS);
     let seeds = Mutex::new(first..=last);
@@ -435,5 +441,5 @@ fn run_seeds(short: (u64, u64), priorities: Priorities) {
 #[test]
 #[ignore = "slow"]
 fn registers_keep_their_values_whatever_happens_to_the_processes() {
-    run_seeds(SHORT, Priorities::Equal);
+    run_seeds(SHORT_SEED, SHORT_ROUNDS, Priorities::Equal);
 }

@@ -40,7 +40,7 @@ enum Event {
 /// Half of the events are about the leader, because faults matter most there.
 fn draw(site: &Site, dice: &Dice, number: u8) -> Event {
     let mut nodes = site.cluster.ids();
-    let leader = nodes.iter().copied().find(|it| site.cluster.node(*it).leads().is_some());
+    let leader = nodes.iter().copied().find(|node| site.cluster.node(*node).leads().is_some());
     let one = leader.filter(|_| dice.below(2) == 0).or_else(|| dice.one(&nodes)).unwrap();
     nodes.retain(|node| *node != one);
     let other = dice.one(&nodes).unwrap();

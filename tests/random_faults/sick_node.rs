@@ -198,7 +198,7 @@ fn compare(seed: u64) {
     eprintln!("{scene:?}");
     let sick = simulated(scene.play(scene.fault, &calls));
     // A call that succeeds within the margin passes whatever it would take beside a killed node.
-    let is_quick = |it: &Outcome| it.result.is_ok() && it.ended <= MARGIN;
+    let is_quick = |outcome: &Outcome| outcome.result.is_ok() && outcome.ended <= MARGIN;
     if calls.iter().zip(&sick).all(|(call, outcome)| call.at < GRACE || is_quick(outcome)) {
         return;
     }

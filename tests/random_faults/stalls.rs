@@ -61,7 +61,9 @@ fn draw_stalls(pattern: Pattern, nodes: &[NodeId], dice: &Dice) -> Vec<Stall> {
             while from < LENGTH {
                 let to = from + ms(6_000, 9_000);
                 stalls.push(Stall { node: nodes[turn % nodes.len()], fault, from, to });
-                (turn, fault, from) = (turn + 1, dice.one(&faults).unwrap(), to + ms(0, 4_000));
+                turn += 1;
+                fault = dice.one(&faults).unwrap();
+                from = to + ms(0, 4_000);
             }
         }
         Pattern::Shared => {
@@ -93,7 +95,9 @@ async fn play(seed: u64) {
     let count: u32 = if dice.below(4) == 0 { 5 } else { 3 };
     let plan = SmallLimits::of_hints(seed).apply(Plan::of(count.into()));
     let mut cluster = Cluster::simulated_with(plan, seed).await;
-    let (client, nodes, ledger) = (cluster.client().await, cluster.ids(), Ledger::new());
+    let client = cluster.client().await;
+    let nodes = cluster.ids();
+    let ledger = Ledger::new();
     create_database(&client, "db", count).await;
     write(&client, "db", &[sample(0, 0)], &WriteOptions::at(Level::All), &ledger).await.unwrap();
     // The nodes have only just started, and refuse reads until they have heard each other.
@@ -101,14 +105,16 @@ async fn play(seed: u64) {
 
     let stalls = draw_stalls(pattern, &nodes, &dice);
     eprintln!("seed {seed}: {pattern:?} on {count} nodes: {stalls:?}");
-    let end = stalls.iter().map(|it| it.to).max().unwrap() + 2 * RECOVERY;
+    let end = stalls.iter().map(|stall| stall.to).max().unwrap() + 2 * RECOVERY;
     let ticks = 1..(end.as_millis() / TICK.as_millis()) as u32;
     let levels = [Level::One, Level::Quorum, Level::Quorum, Level::All];
-    let calls = Vec::from_iter(ticks.clone().map(|tick| (tick, dice.one(&levels).unwrap())));
+    let calls: Vec<_> = ticks.clone().map(|tick| (tick, dice.one(&levels).unwrap())).collect();
     let begun = Instant::now();
     let was_well = |node: NodeId| {
         let now = begun.elapsed();
-        !stalls.iter().any(|it| it.node == node && it.from <= now && now < it.to + RECOVERY)
+        !stalls
+            .iter()
+            .any(|stall| stall.node == node && stall.from <= now && now < stall.to + RECOVERY)
     };
 
     let suffering = join_all(stalls.iter().map(async |stall| {

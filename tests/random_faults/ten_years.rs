@@ -110,14 +110,17 @@ impl Life {
     /// Compares the first complete answer with the model.
     async fn check(&self) {
         for database in DATABASES {
-            let read =
-                async || export(&self.client, database, None).await.map_err(|it| it.to_string());
+            let read = async || {
+                export(&self.client, database, None).await.map_err(|error| error.to_string())
+            };
             let text = wait_for("an export", TIME_LIMIT, read).await;
             let own = self.model.iter().filter(|(key, _)| key.database == database);
-            let mut expected = Vec::from_iter(own.map(|(key, value)| {
-                format!("{} {}={value}i {}", key.measurement, key.field, key.time * NS)
-            }));
-            let mut found = Vec::from_iter(text.lines());
+            let mut expected: Vec<_> = own
+                .map(|(key, value)| {
+                    format!("{} {}={value}i {}", key.measurement, key.field, key.time * NS)
+                })
+                .collect();
+            let mut found: Vec<_> = text.lines().collect();
             expected.sort_unstable();
             found.sort_unstable();
             assert_eq!(found, expected, "{database} on day {}", self.age / DAY);
@@ -250,8 +253,9 @@ impl Life {
         assert!(reads + pages > 0);
         let map = self.client.map();
         let database = map.database_named("metrics").unwrap();
-        let groups = database.policies.iter().map(|it| it.groups.len() + it.deleted.len());
-        let fields = database.measurements.iter().map(|it| it.fields.len());
+        let groups =
+            database.policies.iter().map(|policy| policy.groups.len() + policy.deleted.len());
+        let fields = database.measurements.iter().map(|measurement| measurement.fields.len());
         let deletions = self.client.admin().deletions("metrics").await.unwrap();
         [
             ("groups", groups.sum::<usize>() as u64),

@@ -172,7 +172,8 @@ impl Workload {
             tasks.spawn(writer.run(number, checker.clone(), dice(), stop.clone()));
         }
         let reads = disks != Disks::Stale;
-        tasks.spawn(deleter::run(deleter, reads, checker.clone(), dice(), stop.clone()));
+        let [writer, admin] = deleter;
+        tasks.spawn(deleter::run(writer, admin, reads, checker.clone(), dice(), stop.clone()));
         let operator = Operator::new(checker.clone(), backups, disks, dice());
         Self { checker, operator, stop, tasks }
     }

@@ -48,14 +48,14 @@ impl Model {
                 Vec::from_iter(rows.range(10..20).map(|(_, value)| *value).max())
             }),
             (format!("v FROM m WHERE {middle}"), |rows| {
-                rows.range(10..20).map(|it| *it.1).collect()
+                rows.range(10..20).map(|(_, value)| *value).collect()
             }),
             ("last(v) FROM m".to_owned(), |rows| Vec::from_iter(rows.values().last().copied())),
             ("first(v) FROM m".to_owned(), |rows| Vec::from_iter(rows.values().next().copied())),
         ];
         for (question, reduce) in questions {
             let of_hosts = self.0.iter().map(|(host, rows)| (host.clone(), reduce(rows)));
-            let expected = Vec::from_iter(of_hosts.filter(|(_, values)| !values.is_empty()));
+            let expected: Vec<_> = of_hosts.filter(|(_, values)| !values.is_empty()).collect();
             let text = format!("SELECT {question} GROUP BY host");
             assert_eq!(answer(client, database, &text).await, expected, "{text}");
         }
@@ -101,7 +101,8 @@ fn answers_stay_right_during_a_deletion_a_move_a_new_disk_and_a_restore() {
             config.shard.dense_idle_ms = 1_000;
         });
         let mut cluster = Cluster::simulated_with(plan, 5_300).await;
-        let (client, mut model) = (cluster.client().await, Model::new());
+        let client = cluster.client().await;
+        let mut model = Model::new();
         let admin = client.admin();
         create_database(&client, "db", 3).await;
         let all = WriteOptions::at(Level::All);
@@ -119,7 +120,7 @@ fn answers_stay_right_during_a_deletion_a_move_a_new_disk_and_a_restore() {
         let are_purged = async || gauges.count("quorate_shard_purges_total") >= 3;
         model.check_until(&client, "the purges", are_purged).await;
 
-        let owns = |node| client.map().shards().any(|it| it.shard.owners.contains(&node));
+        let owns = |node| client.map().shards().any(|place| place.shard.owners.contains(&node));
         let is_at_rest = async || admin.moves(TIME_LIMIT).await.is_ok_and(|plan| plan.count == 0);
         let fourth = cluster.join().await;
         admin.wish(Wish::Drain { node: NodeId(1), leave: false }).await.unwrap();
@@ -128,7 +129,7 @@ fn answers_stay_right_during_a_deletion_a_move_a_new_disk_and_a_restore() {
         cluster.stop(NodeId(2)).await;
         let new = cluster.replace(NodeId(2)).await;
         let is_rebuilt =
-            async || export(&client, "db", Some(new)).await.is_ok_and(|it| !it.is_empty());
+            async || export(&client, "db", Some(new)).await.is_ok_and(|lines| !lines.is_empty());
         model.check_until(&client, "the rebuild", is_rebuilt).await;
 
         let dir = tempfile::tempdir().unwrap();

@@ -96,7 +96,8 @@ fn a_read_with_a_size_keeps_to_it() {
                 "{piece} of {size}"
             );
 
-            let (mut windows, mut counts) = (small.aggregate(query, 10).await.unwrap(), (0, 0));
+            let mut windows = small.aggregate(query, 10).await.unwrap();
+            let mut counts = (0, 0);
             while let Some(series) = windows.next().await.transpose().unwrap() {
                 for (_, window) in &series.fields[0].windows {
                     counts = (counts.0 + 1, counts.1 + window.count);

@@ -104,8 +104,10 @@ impl World {
             let (request, part) =
                 raw::encode(&map, "db", std::slice::from_ref(&point), self.version);
             let mut owners = map.shard(request.shard).unwrap().shard.owners.clone();
-            owners.remove(owners.iter().position(|it| *it == lacking).unwrap_or(0));
-            for connection in connections.iter().filter(|it| owners.contains(&it.node())) {
+            owners.remove(owners.iter().position(|owner| *owner == lacking).unwrap_or(0));
+            for connection in
+                connections.iter().filter(|connection| owners.contains(&connection.node()))
+            {
                 assert_eq!(raw::send(connection, &request, &part).await.copy.unwrap().error, None);
             }
             self.model.add(&[point]);
@@ -261,7 +263,8 @@ fn answers_that_are_cut_continue_whoever_answers() {
             (all().pick(pick), Form::Rows),
             (all(), Form::Windows(grid)),
         ];
-        let questions = questions.map(|(it, form)| Question { query: it.build().unwrap(), form });
+        let questions =
+            questions.map(|(builder, form)| Question { query: builder.build().unwrap(), form });
         check(&world.client, &world.model, &questions).await;
         assert!(world.metric(COMPARED, "") > 2.0 * 2.0 * 4.0, "too few answers were cut");
 

@@ -64,7 +64,7 @@ impl World {
         let nodes = self.cluster.ids();
         let node = NodeId(1 + self.dice.below(3));
         let map = self.client.map();
-        let shard = map.shards().min_by_key(|it| it.group.start).unwrap().shard.id;
+        let shard = map.shards().min_by_key(|place| place.group.start).unwrap().shard.id;
         wait_for("equal copies", TIME_LIMIT, async || equal(&self.client).await).await;
         self.cluster.node(node).fold().await;
         self.cluster.stop(node).await;
@@ -126,7 +126,7 @@ impl World {
             }
             let expected = windows.iter().map(|((tag, start), rows)| {
                 let count = rows.len();
-                let values = rows.iter().map(|it| it.1);
+                let values = rows.iter().map(|&(_, value)| value);
                 let sum = values.clone().sum::<i64>();
                 let min = values.clone().min().unwrap();
                 let max = values.max().unwrap();
@@ -142,7 +142,7 @@ impl World {
             );
             assert_eq!(
                 ql(&self.client, &text).await,
-                Vec::from_iter(expected).join("\n"),
+                expected.collect::<Vec<_>>().join("\n"),
                 "{text}"
             );
         }

@@ -564,7 +564,10 @@ fn a_slow_consumer_is_told_what_it_missed_and_costs_a_writer_nothing() {
         let mut missed = 0;
         while let Some(event) = stopped.try_next() {
             match event.unwrap() {
-                Event::Batch(batch) => (told, bytes) = (told + 1, bytes + batch.bytes().len()),
+                Event::Batch(batch) => {
+                    told += 1;
+                    bytes += batch.bytes().len();
+                }
                 Event::Gap(Gap { reason: GapReason::Slow, missed: Some(some), .. }) => {
                     missed += some
                 }

@@ -88,7 +88,8 @@ async fn client_without_one(cluster: &mut Cluster) -> Client {
 
 fn digested(metrics: &PrometheusHandle) -> u64 {
     let text = metrics.render();
-    let value = text.lines().find_map(|it| it.strip_prefix("quorate_shard_digested_values_total "));
+    let value =
+        text.lines().find_map(|line| line.strip_prefix("quorate_shard_digested_values_total "));
     value.map_or(0, |value| value.parse().unwrap())
 }
 
@@ -205,7 +206,7 @@ fn a_journal_that_was_cut_after_a_comparison_is_not_trusted() {
         let is_journal = |path: &std::path::PathBuf| path.parent().unwrap().ends_with("journal");
         let disk = world.cluster.memory(THREE).clone();
         let paths = disk.paths().into_iter().filter(is_journal);
-        let earlier: Vec<_> = paths.filter_map(|it| Some((disk.content(&it)?, it))).collect();
+        let earlier: Vec<_> = paths.filter_map(|path| Some((disk.content(&path)?, path))).collect();
         write_and_die(&mut world, &ALL).await;
         // The cursors pass the batch, and the ledger is saved. Then no member remembers how far the journal reached.
         sleep(seconds(25)).await;
@@ -278,7 +279,8 @@ fn a_loss_that_no_log_knows_of_is_found_after_the_dense_pass_and_weekly() {
     // The group is over after six days. In the second case the dense pass never comes.
     for (days, dense_after_ms) in [(6, 1_000), (8, 100 * DAY_MS.cast_unsigned())] {
         simulated(async {
-            let plan = plan(3).configured(move |_, it| it.shard.dense_after_ms = dense_after_ms);
+            let plan =
+                plan(3).configured(move |_, config| config.shard.dense_after_ms = dense_after_ms);
             let mut world = Loaded::start(Cluster::simulated_with(plan, 9).await, 3).await;
             world.fill(0..12, 0..10).await;
             sleep(seconds(40)).await;
@@ -306,8 +308,10 @@ fn a_replica_with_known_damage_does_not_count_for_a_read_at_quorum() {
         world.cluster.kill(ONE);
         let disk = world.cluster.memory(ONE);
         let segments =
-            disk.paths().into_iter().filter(|it| it.parent().unwrap().ends_with("journal"));
-        for (path, mut bytes) in segments.filter_map(|it| Some((it.clone(), disk.content(&it)?))) {
+            disk.paths().into_iter().filter(|path| path.parent().unwrap().ends_with("journal"));
+        for (path, mut bytes) in
+            segments.filter_map(|path| Some((path.clone(), disk.content(&path)?)))
+        {
             let batches: Vec<usize> =
                 (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"QBAT")).collect();
             if let [.., damaged, _] = batches[..] {

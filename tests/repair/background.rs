@@ -36,7 +36,8 @@ async fn notice(client: &Client, node: NodeId, kind: &str) -> Option<Notice> {
 fn after_a_leave_and_a_removal_old_and_new_points_have_all_their_copies() {
     simulated(async {
         let mut cluster = Cluster::simulated(5, 3401).await;
-        let (client, ledger) = (cluster.client().await, Ledger::new());
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
         create_database(&client, "db", 3).await;
         write_all(&client, 0, &ledger).await;
         for (node, is_dead) in [(NodeId(5), false), (NodeId(4), true)] {
@@ -75,7 +76,8 @@ fn background_verification_finds_damage_that_nobody_reads_although_the_node_rest
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| config.shard.verify_interval_s = 300);
         let mut cluster = Cluster::simulated_with(plan, 3402).await;
-        let (client, ledger) = (cluster.client().await, Ledger::new());
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
         create_database(&client, "db", 1).await;
         let point = Point::builder("m").field("text", "rotten".to_owned());
         let point = point.at(EPOCH).unwrap();
@@ -85,7 +87,8 @@ fn background_verification_finds_damage_that_nobody_reads_although_the_node_rest
 
         let shard = client.map().shards().next().unwrap().shard.id;
         let path = cluster.data(ONE).join("shards").join(shard.to_string()).join("data.mdb");
-        let (mut bytes, changed) = (fs::read(&path).unwrap(), path.metadata().unwrap().modified());
+        let mut bytes = fs::read(&path).unwrap();
+        let changed = path.metadata().unwrap().modified();
         let at = bytes.windows(6).position(|window| window == b"rotten").unwrap();
         bytes[at] ^= 1;
         fs::write(&path, bytes).unwrap();
@@ -112,7 +115,8 @@ fn a_shard_at_its_size_limit_is_a_notice_and_a_typed_error() {
             config.shard.max_map_bytes = 128 << 10;
         });
         let mut cluster = Cluster::simulated_with(plan, 3403).await;
-        let (client, ledger) = (cluster.client().await, Ledger::new());
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
         create_database(&client, "db", 1).await;
         let options = WriteOptions::default();
         let mut n = 0;

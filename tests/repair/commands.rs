@@ -112,7 +112,8 @@ fn a_repair_that_is_interrupted_is_finished_by_the_nodes() {
         assert!(said.contains("interrupted") && said.contains("continue by themselves"), "{said}");
         for node in cluster.ids() {
             wait_for("the end of the marks", TIME_LIMIT, async || {
-                let marks = client.marks(node, TIME_LIMIT).await.map_err(|it| it.to_string())?;
+                let marks =
+                    client.marks(node, TIME_LIMIT).await.map_err(|error| error.to_string())?;
                 if marks.is_empty() { Ok(()) } else { Err(format!("{} are left", marks.len())) }
             })
             .await;

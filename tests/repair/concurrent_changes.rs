@@ -42,7 +42,8 @@ fn writes_that_an_owner_stores_late_are_seen_while_another_is_replaced() {
         let mut world = Loaded::start(cluster, 3).await;
         world.fill(0..8, 0..10).await;
         // The third client.
-        let (writer, from) = (world.cluster.client().await, client_host(3));
+        let writer = world.cluster.client().await;
+        let from = client_host(3);
         let all = WriteOptions::at(Level::All);
         write(&writer, DATABASE, &[sample(0, 10)], &all, &world.ledger).await.unwrap();
         let net = world.cluster.net().clone();

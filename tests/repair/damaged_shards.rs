@@ -118,7 +118,8 @@ fn a_shard_whose_directory_is_gone_refuses_reads_until_everything_is_back() {
 fn a_directory_that_is_removed_under_a_running_node_comes_back_without_a_command() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(3), 5403).await;
-        let (client, ledger) = (cluster.client().await, Ledger::new());
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
         create_database(&client, "db", 3).await;
         write_some(&client, 1, &ledger).await;
         sleep(TRIMMED).await;
@@ -179,7 +180,8 @@ fn damaged_files_of_a_shard_are_put_aside_once_its_other_owners_are_there() {
 /// Changes the lowest bit of the last byte of a text, wherever a shard's file has it.
 fn flip(directory: &Path, text: &[u8]) {
     let path = directory.join("data.mdb");
-    let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
+    let bytes = fs::read(&path).unwrap();
+    let file = fs::File::options().write(true).open(path);
     let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text)).collect();
     assert!(!places.is_empty(), "the text is not stored as it is");
     for at in places.into_iter().map(|at| at + text.len() - 1) {

@@ -106,7 +106,7 @@ fn what_a_node_has_lost_of_its_own_is_marked() {
         cluster.wait_up(&client, &[ONE]).await;
         wait_for("a mark for the lost end", TIME_LIMIT, async || {
             let marks = marked(&client, "a lost end", ONE, ONE).await;
-            if marks.iter().any(|it| it.shard == fresh) {
+            if marks.iter().any(|mark| mark.shard == fresh) {
                 Ok(())
             } else {
                 Err(format!("{marks:?}"))

@@ -67,7 +67,7 @@ fn owners(client: &Client, shard: ShardId) -> Vec<NodeId> {
 async fn is_being_refilled(client: &Client, shard: ShardId, owner: NodeId) -> bool {
     let report = client.admin().cluster_status(seconds(2)).await.unwrap();
     let (_, said) = report.members.into_iter().find(|(node, _)| *node == owner).unwrap();
-    said.unwrap().lacking.iter().any(|it| it.owner == owner && it.shard == shard)
+    said.unwrap().lacking.iter().any(|lacking| lacking.owner == owner && lacking.shard == shard)
 }
 
 /// Stores the second batch on these owners only, without a hint for the others.

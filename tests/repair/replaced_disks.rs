@@ -137,7 +137,7 @@ async fn wait_whole(client: &Client, wanted: impl Fn(ShardId) -> bool) {
         let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         for (node, said) in report.members {
             let lacking = said.map(|said| said.lacking).unwrap_or_default();
-            if lacking.iter().any(|it| it.owner == node && wanted(it.shard)) {
+            if lacking.iter().any(|replica| replica.owner == node && wanted(replica.shard)) {
                 return Err(format!("node {node}: {lacking:?}"));
             }
         }
@@ -155,8 +155,8 @@ fn a_shard_that_lost_two_copies_at_once_needs_somebody_who_says_so() {
             let report = world.client.survey(Duration::from_secs(2)).await;
             let members = report.map_err(|error| error.to_string())?.members;
             let said = members.into_iter().filter_map(|(_, said)| said.ok()?.notices).flatten();
-            said.map(|it| it.detail)
-                .find(|it| it.contains("--accept-loss"))
+            said.map(|notice| notice.detail)
+                .find(|detail| detail.contains("--accept-loss"))
                 .ok_or_else(|| "nobody says anything".to_owned())
         });
         let told = told.await;
@@ -203,7 +203,8 @@ fn what_an_owner_has_that_is_up_is_never_given_up() {
         });
         let mut world = Loaded::start(Cluster::simulated_with(plan, 2_472).await, 3).await;
         world.fill(0..25, 0..5).await;
-        let (fast, all) = (world.cluster.client_ahead(55_000).await, WriteOptions::at(Level::All));
+        let fast = world.cluster.client_ahead(55_000).await;
+        let all = WriteOptions::at(Level::All);
         for writer in 0..25 {
             let points = [sample(writer, 9)];
             write(&fast, DATABASE, &points, &all, &world.ledger).await.unwrap();
@@ -327,7 +328,8 @@ async fn empty_directory(cluster: &mut Cluster) -> u128 {
     let files = disk.paths().into_iter().filter_map(|path| disk.content(&path));
     let identities =
         files.filter_map(|file| serde_json::from_slice::<serde_json::Value>(&file).ok());
-    let mut instances = identities.filter_map(|it| it["instance"].as_str().map(str::to_owned));
+    let mut instances =
+        identities.filter_map(|identity| identity["instance"].as_str().map(str::to_owned));
     u128::from_str_radix(&instances.next().unwrap(), 16).unwrap()
 }
 
@@ -339,8 +341,10 @@ fn replace(instance: u128) -> Change {
 
 /// Rows of one node's disk, or of as many owners as a quorum takes.
 async fn rows(client: &Client, node: Option<NodeId>) -> Result<usize, String> {
-    let mut stream =
-        client.query(Query { node, ..Query::all("db") }).await.map_err(|it| it.to_string())?;
+    let mut stream = client
+        .query(Query { node, ..Query::all("db") })
+        .await
+        .map_err(|error| error.to_string())?;
     let mut rows = 0;
     while let Some(series) = stream.next().await {
         rows += series.map_err(|error| error.to_string())?.1.len();
@@ -353,7 +357,8 @@ async fn rows(client: &Client, node: Option<NodeId>) -> Result<usize, String> {
 fn a_lost_owner_is_replaced_while_it_is_written_to_and_read_from() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 601).await;
-        let (client, writes) = (cluster.client().await, cluster.client().await);
+        let client = cluster.client().await;
+        let writes = cluster.client().await;
         create_database(&client, "db", 3).await;
         let ledger = Arc::new(Ledger::new());
         let all = WriteOptions::at(Level::All);

@@ -38,7 +38,8 @@ fn drawn(seed: u64, nodes: &[NodeId]) -> BTreeMap<Place, NodeId> {
 }
 
 /// Whether an export has the row of a series at a time.
-fn has(export: &str, (key, time): &Place) -> bool {
+fn has(export: &str, place: &Place) -> bool {
+    let (key, time) = place;
     let key = format!("{} ", key.escape_ascii());
     let time = format!(" {time}");
     export.lines().any(|line| line.starts_with(&key) && line.ends_with(&time))
@@ -76,7 +77,10 @@ fn points_taken_away_from_random_copies_under_load_all_come_back() {
                 });
             }
             for report in repairs.join_all().await {
-                assert!(report.as_ref().is_ok_and(|it| it.unheard.is_empty()), "{report:?}");
+                assert!(
+                    report.as_ref().is_ok_and(|report| report.unheard.is_empty()),
+                    "{report:?}"
+                );
             }
             for done in world.quiet().await {
                 assert_eq!(done.error, None, "{done:?}");

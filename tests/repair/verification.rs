@@ -42,7 +42,8 @@ async fn stopped_node(count: usize, seed: u64) -> (Cluster, Vec<PathBuf>) {
         config.shard.dense_idle_ms = 86_400_000;
     });
     let mut cluster = Cluster::simulated_with(plan, seed).await;
-    let (client, name) = (cluster.client().await, "default".to_owned());
+    let client = cluster.client().await;
+    let name = "default".to_owned();
     let policy = PolicySpec { name, duration: 0, group_duration: HOUR as u64, replication: 1 };
     client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
     let point = |hour: i64| {
@@ -56,7 +57,8 @@ async fn stopped_node(count: usize, seed: u64) -> (Cluster, Vec<PathBuf>) {
     cluster.node(ONE).fold().await;
     cluster.stop(ONE).await;
     let directories = fs::read_dir(cluster.data(ONE).join("shards")).unwrap();
-    let mut files: Vec<_> = directories.map(|it| it.unwrap().path().join("data.mdb")).collect();
+    let mut files: Vec<_> =
+        directories.map(|entry| entry.unwrap().path().join("data.mdb")).collect();
     files.sort();
     assert_eq!(files.len(), count);
     (cluster, files)
@@ -72,8 +74,8 @@ fn a_pass_verifies_each_of_many_shards_once_and_finds_the_damaged_one() {
         // This is more than a node keeps open, and 2,000 in a soak run.
         let (mut cluster, files) = stopped_node(soak(100), 3611).await;
         let rotten = &files[files.len() / 2];
-        let (mut bytes, modified) =
-            (fs::read(rotten).unwrap(), rotten.metadata().unwrap().modified());
+        let mut bytes = fs::read(rotten).unwrap();
+        let modified = rotten.metadata().unwrap().modified();
         let at = bytes.windows(6).position(|window| window == b"rotten").unwrap();
         bytes[at] ^= 1;
         fs::write(rotten, bytes).unwrap();
@@ -120,7 +122,8 @@ fn a_damaged_progress_file_starts_a_pass_at_once_and_is_replaced() {
             ("intact again", |_| {}, 0.0),
         ];
         for (what, harm, verified) in cases {
-            let (mut bytes, before) = (fs::read(&path).unwrap(), value(&metrics, INTACT));
+            let mut bytes = fs::read(&path).unwrap();
+            let before = value(&metrics, INTACT);
             harm(&mut bytes);
             fs::write(&path, bytes).unwrap();
             cluster.restart(ONE).await;

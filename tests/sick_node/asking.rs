@@ -49,7 +49,8 @@ async fn rows(client: &Client) -> usize {
 
 /// The requests, hedges and probes of all clients so far.
 fn counts(gauges: &Gauges) -> [u64; 3] {
-    ["requests", "hedges", "probes"].map(|it| gauges.count(&format!("quorate_client_{it}_total")))
+    ["requests", "hedges", "probes"]
+        .map(|counter| gauges.count(&format!("quorate_client_{counter}_total")))
 }
 
 /// Asserts that hedges and probes together add at most 5 % to the requests of `load`.
@@ -71,8 +72,8 @@ fn a_read_leaves_a_node_whose_reads_hang_and_returns_when_it_is_well() {
         cluster.spoil_disk(FIRST, DiskFault::HungReads);
         assert_eq!(within(SECOND, "the first read", rows(&client)).await, 40);
         assert_eq!(within(SECOND / 10, "the second read", rows(&client)).await, 40);
-        let (fresh, limited) =
-            (cluster.client().await, Query { limit: Some(39), ..Query::all("db") });
+        let fresh = cluster.client().await;
+        let limited = Query { limit: Some(39), ..Query::all("db") };
         let lines = within(SECOND, "a gathered read", export_query(&fresh, limited)).await;
         assert_eq!(lines.unwrap().lines().count(), 39);
 
@@ -127,7 +128,7 @@ fn the_status_names_a_bad_link_until_it_is_mended_although_the_gateway_is_idle_b
             notices
                 .values()
                 .flatten()
-                .any(|it| it.kind == "slow_node" && it.detail.contains(&finding))
+                .any(|notice| notice.kind == "slow_node" && notice.detail.contains(&finding))
         };
         assert!(!is_named().await);
         cluster.net().spoil_link(host(FIRST), LinkFault::Narrow(256_000));
@@ -164,7 +165,8 @@ fn a_backup_and_the_usage_do_not_wait_for_a_node_whose_reads_hang() {
 fn closing_leaves_a_repair_mark_for_a_node_whose_syncs_hang() {
     simulated(async {
         let (mut cluster, other) = start(4, 1, 10).await;
-        let (client, sick) = (cluster.client().await, NodeId(3));
+        let client = cluster.client().await;
+        let sick = NodeId(3);
         client
             .write("db", &batch_of(&[sample(0, 0)]), &WriteOptions::at(Level::All))
             .await
@@ -176,7 +178,7 @@ fn closing_leaves_a_repair_mark_for_a_node_whose_syncs_hang() {
         assert_eq!(gauges.count("quorate_client_marks_total"), 1);
         cluster.heal_disk(sick);
         wait_until("the node has the point", async || {
-            export(&other, "db", Some(sick)).await.is_ok_and(|it| it.lines().count() == 3)
+            export(&other, "db", Some(sick)).await.is_ok_and(|lines| lines.lines().count() == 3)
         })
         .await;
         cluster.finish().await;

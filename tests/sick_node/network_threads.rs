@@ -67,7 +67,8 @@ async fn traced() -> BTreeSet<String> {
     let mut wrapper: Vec<_> = words.split(' ').map(OsString::from).collect();
     wrapper.push(trace.clone().into());
     cluster.restart_under(ONE, &wrapper).await;
-    let (client, ledger) = (cluster.client().await, Ledger::new());
+    let client = cluster.client().await;
+    let ledger = Ledger::new();
     wait_healthy(&client, &cluster.ids()).await;
     create_database(&client, "db", 3).await;
     cluster.terminate(THREE).await;

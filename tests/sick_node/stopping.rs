@@ -85,7 +85,7 @@ impl Patient {
         kill_process(pid, Signal::TERM).unwrap();
         let status = timeout(TIME_LIMIT, self.child.wait()).await;
         let log = fs::read_to_string(self.dir.path().join("stderr")).unwrap();
-        assert_eq!(status.map(|it| it.unwrap().code()), Ok(Some(code)), "{log}");
+        assert_eq!(status.map(|status| status.unwrap().code()), Ok(Some(code)), "{log}");
         log
     }
 }
@@ -94,7 +94,8 @@ async fn one_node_of_three_amid_writes() {
     let mut cluster = Processes::start(BINARY, 3).await;
     let mut node = Patient::first_of(&mut cluster, &[]).await;
     node.ready().await;
-    let (client, ledger) = (cluster.client().await, Ledger::new());
+    let client = cluster.client().await;
+    let ledger = Ledger::new();
     wait_healthy(&client, &cluster.ids()).await;
     create_database(&client, "db", 3).await;
     write_some(&client, 0, &ledger).await;

@@ -112,7 +112,8 @@ impl Scene {
 
     /// For ten seconds, changes, logins, deletions and current maps through a node each take less than a second.
     async fn assert_quick(&mut self, through: NodeId, case: &str) {
-        let (to, end) = (self.connect(through).await, Instant::now() + 10 * SECOND);
+        let to = self.connect(through).await;
+        let end = Instant::now() + 10 * SECOND;
         let database = self.client.map().database_named("db").unwrap().id;
         while Instant::now() < end {
             let meta_index = timeout(SECOND, self.new_group(&to)).await.expect(case).expect(case);
@@ -148,7 +149,8 @@ fn withdraws_and_returns(fault: DiskFault, cause: &str) {
             assert!(health.contains("unavailable") && health.contains(cause), "{health}");
             assert!(scene.vitals(sick).await.is_withdrawn);
             assert_eq!(scene.cluster.node(sick).leads(), None);
-            let (to, meta_index) = (scene.connect(sick).await, scene.client.map().index);
+            let to = scene.connect(sick).await;
+            let meta_index = scene.client.map().index;
             let waits = timeout(SECOND / 2, ask(&to, Grants { meta_index }, Bytes::new())).await;
             assert!(waits.is_ok(), "the node waits for a map that it cannot store");
 
@@ -208,7 +210,10 @@ fn slow_nodes_that_cannot_be_spared_only_warn() {
             scene.start_load(ONE);
             for _ in 0..200 {
                 sleep(SECOND / 10).await;
-                assert!(!owners.iter().any(|it| scene.is_withdrawn(*it)), "{copies} of {nodes}");
+                assert!(
+                    !owners.iter().any(|owner| scene.is_withdrawn(*owner)),
+                    "{copies} of {nodes}"
+                );
             }
             assert!(scene.health(owners[0]).contains("disk_slow"), "{}", scene.health(owners[0]));
             assert!(write_at(&scene.client, 0, Level::Quorum).await, "{copies} of {nodes}");
@@ -240,7 +245,8 @@ fn a_withdrawn_node_keeps_up_with_the_map_and_so_can_stand_in_for_the_leader() {
         let index = scene.new_group(&scene.connect(THREE).await).await.unwrap();
         sleep(40 * SECOND).await;
         assert!(scene.is_withdrawn(ONE) && scene.vitals(ONE).await.meta_index >= index);
-        let leader = [TWO, THREE].into_iter().find(|it| scene.cluster.node(*it).leads().is_some());
+        let leader =
+            [TWO, THREE].into_iter().find(|node| scene.cluster.node(*node).leads().is_some());
         scene.cluster.kill(leader.unwrap());
         sleep(10 * SECOND).await;
         assert!(write_at(&scene.client, 0, Level::Quorum).await);
@@ -344,7 +350,8 @@ fn a_leader_with_slow_syncs_or_a_slow_link_hands_over() {
                 _ => scene.cluster.net().set_uplink(host(ONE), Uplink::new(256_000, 800)),
             }
             scene.start_load(TWO);
-            let (to, end) = (scene.connect(THREE).await, Instant::now() + 10 * SECOND);
+            let to = scene.connect(THREE).await;
+            let end = Instant::now() + 10 * SECOND;
             while tokio::time::timeout_at(end, scene.new_group(&to)).await.is_ok() {
                 sleep(SECOND / 2).await;
             }

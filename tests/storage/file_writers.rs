@@ -70,11 +70,11 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
     let is_product = |path: &PathBuf| {
         !["tests", "examples", "benches", "target"]
             .iter()
-            .any(|it| path.file_stem().unwrap() == *it)
+            .any(|skipped| path.file_stem().unwrap() == *skipped)
     };
     let below = |path: PathBuf| if path.is_dir() { sources(&path) } else { vec![path] };
     let files = entries.filter(is_product).flat_map(below);
-    files.filter(|path| path.extension().is_some_and(|it| it == "rs")).collect()
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
 }
 
 fn writes_files(source: &Path) -> bool {
@@ -87,8 +87,9 @@ fn writes_files(source: &Path) -> bool {
 #[test]
 fn only_the_listed_files_write_without_the_shared_functions() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let all =
-        ["certs", "client", "node", "protocol"].into_iter().flat_map(|it| sources(&root.join(it)));
+    let all = ["certs", "client", "node", "protocol"]
+        .into_iter()
+        .flat_map(|directory| sources(&root.join(directory)));
     let mut unlisted = Vec::new();
     let mut unused = BTreeSet::from_iter(EXEMPT);
     for source in all.filter(|source| writes_files(source)) {

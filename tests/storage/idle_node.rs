@@ -63,7 +63,8 @@ fn an_idle_node_gives_the_room_of_its_journal_back_and_takes_it_again() {
 fn a_trickle_leaves_the_small_files_alone_for_ten_minutes_and_survives_a_power_cut() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 412).await;
-        let (client, ledger) = (cluster.client().await, Ledger::new());
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
         create_database(&client, "db", 1).await;
         let mut seen = ["compared", "version", "bounds"].map(|name| (name, BTreeSet::new()));
         for n in 0..42 {

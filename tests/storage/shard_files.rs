@@ -108,8 +108,10 @@ fn bytes_changed_anywhere_in_the_file_are_never_served_as_values() {
                 let version = value[0].as_u64().unwrap();
                 let text = value[1].as_str().unwrap();
                 let known = model.get(at_cell);
-                let newest = known.is_some_and(|known| known.0.0 == version && known.1 == text);
-                let older = known.is_some_and(|known| version < known.0.0);
+                let newest = known.is_some_and(|(known_version, known_text)| {
+                    known_version.0 == version && known_text == text
+                });
+                let older = known.is_some_and(|(known_version, _)| version < known_version.0);
                 assert!(newest || older, "a change at {at} invents {at_cell}: {value}");
             }
             match (cells.len() == model.len(), found["damaged"].as_u64().unwrap()) {

@@ -47,7 +47,8 @@ async fn cut(nodes: u32, missing: std::ops::Range<usize>) -> (Loaded, usize, usi
     }
     world.cluster.crash(last, Keep::All);
     let disk = world.cluster.memory(last).clone();
-    let mut segments = disk.paths().into_iter().filter(|it| it.to_string_lossy().contains(JOURNAL));
+    let mut segments =
+        disk.paths().into_iter().filter(|path| path.to_string_lossy().contains(JOURNAL));
     let path = segments.next_back().unwrap();
     let mut bytes = disk.content(&path).unwrap();
     let record = bytes.windows(4).rposition(|magic| magic == b"QREC").unwrap();

@@ -114,7 +114,8 @@ fn rows(section: &str, who: usize) -> Vec<(String, String, String)> {
     let level = &section[..section.find(' ').unwrap() + 1];
     let text = &text[..text.find(level).unwrap()];
     let rows = text.lines().filter(|line| line.starts_with("| "));
-    let rows = rows.map(|line| line.trim_matches('|').split('|').map(|it| it.trim().to_owned()));
+    let rows =
+        rows.map(|line| line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()));
     let rows = rows.map(Iterator::collect::<Vec<String>>).filter(|row| row.len() > who);
     rows.map(|row| (row[0].replace('`', ""), row[1].clone(), row[who].clone())).collect()
 }
@@ -141,8 +142,10 @@ fn requests() -> Vec<(String, Frame, String)> {
         let frame = frames.iter().find(|frame| frame.op == op);
         all.push((name, frame.unwrap().clone(), who));
     }
-    let changes: BTreeMap<u8, Bytes> =
-        vectors("change").into_iter().map(|it| (it.bytes[0], it.bytes.into())).collect();
+    let changes: BTreeMap<u8, Bytes> = vectors("change")
+        .into_iter()
+        .map(|vector| (vector.bytes[0], vector.bytes.into()))
+        .collect();
     let propose = Propose { deadline_ms: 1_000, forwarded: false, after: MetaIndex(0) };
     for (variant, _, who) in rows("\n### Commands", 2) {
         let number = variant.split(' ').next().and_then(|number| number.parse::<u8>().ok());

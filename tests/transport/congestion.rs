@@ -103,7 +103,8 @@ fn a_sender_gives_way_to_congestion_marks() {
         net.set_uplink(host(200), Uplink { marks_after, ..Uplink::new(8_000_000, 40) });
         let download = Download::start(&net, link(0, 0.0, 0)).await;
         net.read_meter(host(200));
-        let (rate, meter) = (download.rate().await, net.read_meter(host(200)));
+        let rate = download.rate().await;
+        let meter = net.read_meter(host(200));
         let seen = format!("{rate} of 8 Mbit/s, {meter:?}");
         assert!(meter.marked > 0 && meter.marked < meter.datagrams / 5 && rate > 4.0, "{seen}");
     });

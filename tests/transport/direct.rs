@@ -66,7 +66,8 @@ fn a_neighbour_that_takes_no_answers_is_closed_and_told_why() {
         net.share_process(&[host(1), host(200)]);
         let node = sim_node(&net, 1);
         let dialer = sim_dialer(&net);
-        let (connection, long) = (connect(&dialer, &node).await, scan(10_000, 100_000));
+        let connection = connect(&dialer, &node).await;
+        let long = scan(10_000, 100_000);
         let _unread = connection.open_stream(&long, Bytes::new(), later()).await.unwrap();
         sleep(Duration::from_secs(1)).await;
         assert!(connection.traffic().received_bytes < 2 << 20, "more than a window");
@@ -81,7 +82,8 @@ async fn lanes_and_streams_in_memory_work_across_threads() {
     let env = Env::system().with_local_delivery();
     let node = Node::start(&env, ([127, 0, 0, 1], 0).into(), 1);
     let dialer = dialer(&env);
-    let (connection, mut calls) = (connect(&dialer, &node).await, JoinSet::new());
+    let connection = connect(&dialer, &node).await;
+    let mut calls = JoinSet::new();
     for number in 0..8_u8 {
         let connection = Arc::clone(&connection);
         calls.spawn(async move {

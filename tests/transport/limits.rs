@@ -212,8 +212,8 @@ fn requests_beyond_the_room_of_a_certificate_hear_busy_or_wait() {
             ..LimitsConfig::default()
         };
         let node = node(&net, 1, limits);
-        let (one, two) =
-            (connect(&sim_dialer(&net), &node).await, connect(&sim_dialer(&net), &node).await);
+        let one = connect(&sim_dialer(&net), &node).await;
+        let two = connect(&sim_dialer(&net), &node).await;
         // Holds 4 MB for three seconds.
         let slow = write_to(shard::SLOW, 3_000);
         let large = Bytes::from(vec![1; 4_000_000]);

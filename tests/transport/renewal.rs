@@ -43,7 +43,8 @@ fn who_is_revoked_is_closed_and_told_why_and_nobody_else_is() {
         let stays = sim_dialer(&net);
         stays.set_credentials(good).unwrap();
         let goes = dialer_with(&net.env(host(201)), bad.clone(), TransportConfig::default());
-        let (stays, other) = (connect(&stays, &node).await, connect(&goes, &node).await);
+        let stays = connect(&stays, &node).await;
+        let other = connect(&goes, &node).await;
         let never = write_to(shard::NEVER, 0);
         let asked = other.request(&never, Bytes::new(), later());
         let asked = async {

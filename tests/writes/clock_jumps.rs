@@ -95,8 +95,8 @@ fn the_first_write_after_the_correction_succeeds_and_is_not_ahead() {
     simulated(async {
         let scene = Scene::new(6601).await;
         let writer = scene.client.writer("db", WriterConfig::default());
-        let (first, begun) =
-            (scene.put("db", point(0, 9), Level::All).await.unwrap(), Instant::now());
+        let first = scene.put("db", point(0, 9), Level::All).await.unwrap();
+        let begun = Instant::now();
         for (value, ahead) in [(8, HOURS), (7, 90 * SECOND), (6, 100_000 * HOURS)] {
             scene.set_clock(ahead);
             let error = scene.put("db", point(0, 99), Level::Quorum).await.unwrap_err();
@@ -181,7 +181,8 @@ fn a_spool_keeps_the_points_of_a_fast_clock_between_the_earlier_and_the_later_wr
 #[test]
 fn the_next_process_sends_the_points_of_a_fast_clock_below_its_own() {
     simulated(async {
-        let (mut scene, disk) = (Scene::new(6605).await, MemoryDisk::new());
+        let mut scene = Scene::new(6605).await;
+        let disk = MemoryDisk::new();
         let writer = scene.writer("db", &disk);
         scene.cut_off();
         spool(&writer, point(0, 9)).await;
@@ -201,7 +202,8 @@ fn the_next_process_sends_the_points_of_a_fast_clock_below_its_own() {
 #[test]
 fn a_new_version_outlives_a_power_cut() {
     simulated(async {
-        let (mut scene, disk) = (Scene::new(6606).await, MemoryDisk::new());
+        let mut scene = Scene::new(6606).await;
+        let disk = MemoryDisk::new();
         // The missing database holds the points back until the clock is corrected.
         let writer = scene.writer("late", &disk);
         scene.set_clock(90 * SECOND);

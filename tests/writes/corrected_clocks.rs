@@ -105,7 +105,8 @@ fn busy_idle_and_new_clients_keep_their_order_from_the_moment_of_the_correction(
     for (nodes, copies, ahead) in [(1, 1, HOURS), (1, 1, 30_000), (3, 3, MONTHS), (3, 1, HOURS)] {
         simulated(async {
             let (mut cluster, busy) = start(nodes, copies, 7321).await;
-            let (idle, sleeper) = (cluster.client().await, cluster.client().await);
+            let idle = cluster.client().await;
+            let sleeper = cluster.client().await;
             write_ahead(&mut cluster, &busy, ahead).await;
             let new = cluster.client().await;
             for value in [90, 80, 70] {
@@ -261,7 +262,8 @@ fn a_client_gains_nothing_by_many_small_steps() {
 fn a_node_that_was_alone_with_a_fast_clock_raises_nothing_until_an_admin_accepts_it() {
     simulated(async {
         let (mut cluster, client) = start(3, 3, 7326).await;
-        let (local, address) = (cluster.client().await, cluster.last_client_host());
+        let local = cluster.client().await;
+        let address = cluster.last_client_host();
         cluster.stop(THREE).await;
         for other in [NodeId(1), NodeId(2)] {
             cluster.net().partition(host(other), host(THREE));
@@ -275,7 +277,11 @@ fn a_node_that_was_alone_with_a_fast_clock_raises_nothing_until_an_admin_accepts
         let is_on_time = async |client: &Client| {
             let version = try_put(client, 90, &WriteOptions::default()).await;
             let limit = Version(client.env().clock.wall_ns() + 61_000_000_000);
-            if version.is_ok_and(|it| it < limit) { Ok(()) } else { Err(format!("{version:?}")) }
+            if version.is_ok_and(|version| version < limit) {
+                Ok(())
+            } else {
+                Err(format!("{version:?}"))
+            }
         };
         for _ in 0..3 {
             is_on_time(&client).await.unwrap();
@@ -331,7 +337,8 @@ fn the_floor_begins_when_the_last_node_is_upgraded() {
 fn a_backup_with_versions_from_the_future_restores_into_a_new_cluster() {
     for (nodes, has_deletion) in [(1, true), (3, false)] {
         simulated(async {
-            let ((mut old, client), dir) = (start(1, nodes, 7327).await, TempDir::new().unwrap());
+            let (mut old, client) = start(1, nodes, 7327).await;
+            let dir = TempDir::new().unwrap();
             write_ahead(&mut old, &client, MONTHS).await;
             if has_deletion {
                 delete_all(&client).await;
@@ -341,7 +348,8 @@ fn a_backup_with_versions_from_the_future_restores_into_a_new_cluster() {
             old.finish().await;
 
             let mut new = Cluster::simulated(nodes.into(), 7328).await;
-            let (client, idle) = (new.client().await, new.client().await);
+            let client = new.client().await;
+            let idle = new.client().await;
             restore(&client, dir.path()).await;
             assert_eq!(values(&client, "db").await, "v=90i");
             wins(&idle, 80).await;

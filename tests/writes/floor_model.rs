@@ -180,7 +180,7 @@ impl State {
     }
 
     fn violation(self, scope: Scope) -> Option<Violation> {
-        let heard = pairs().chain(pairs()).fold(self, |it, (a, b)| it.hear(scope, a, b));
+        let heard = pairs().chain(pairs()).fold(self, |state, (a, b)| state.hear(scope, a, b));
         // After a correction, a start reports the version itself, which may have been ahead of the fast clock.
         let highest = if scope.median == FAST { FAST + SKEW } else { RIGHT };
         if heard.nodes.iter().any(|node| node.known.floor > highest) {
@@ -207,7 +207,7 @@ fn search(scope: Scope) -> Option<Violation> {
             return Some(violation);
         }
         state.steps(scope, &mut next);
-        waiting.extend(next.drain(..).filter(|it| seen.insert(*it)));
+        waiting.extend(next.drain(..).filter(|successor| seen.insert(*successor)));
     }
     println!("{scope:?}: {} states", seen.len());
     None

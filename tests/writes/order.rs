@@ -59,7 +59,8 @@ impl Scene {
             cluster.set_minor(node, minor);
             cluster.restart(node).await;
         }
-        let (busy, idle) = (cluster.client().await, cluster.client().await);
+        let busy = cluster.client().await;
+        let idle = cluster.client().await;
         cluster.wait_healthy(&busy, &cluster.ids()).await;
         create_database(&busy, "db", 3).await;
         write(&idle, "p", 0).await;
@@ -107,7 +108,8 @@ fn a_deletion_that_misses_a_member_puts_no_version_ahead() {
         scene.cluster.isolate(THREE);
         scene.cut_off_idle(&scene.cluster.ids());
         let query = DeleteQuery::all("db").tag("k", "other");
-        let delete = async || scene.busy.admin().delete(&query).await.map_err(|it| it.to_string());
+        let delete =
+            async || scene.busy.admin().delete(&query).await.map_err(|error| error.to_string());
         let deleted = wait_for("a deletion", TIME_LIMIT, delete).await;
         assert!(deleted.version.0 <= scene.busy.env().clock.wall_ns());
         write(&scene.busy, "p", 1).await;
@@ -223,7 +225,11 @@ fn a_write_that_takes_a_new_version_passes_no_later_write_of_its_client() {
             sleep(SECOND).await;
             scene.cluster.net().set_link(Link { jitter: SECOND / 50, ..Link::default() });
             let receipts = join_all((1..=20).map(|value| write(&scene.idle, "p", value))).await;
-            assert!(receipts.iter().all(|it| it.version > earlier && new_versions(it) == 1));
+            assert!(
+                receipts
+                    .iter()
+                    .all(|receipt| receipt.version > earlier && new_versions(receipt) == 1)
+            );
             assert!(receipts.is_sorted_by(|a, b| a.version < b.version));
             scene.ends_with(20).await;
         });
@@ -251,7 +257,7 @@ fn covered_rows_and_resends_keep_their_versions_while_the_other_rows_win() {
                 scene.cluster.net().heal_all();
             });
         let error = result.unwrap_err();
-        let failed: Vec<_> = error.failed.iter().map(|it| (it.code, it.rows.len())).collect();
+        let failed: Vec<_> = error.failed.iter().map(|part| (part.code, part.rows.len())).collect();
         assert_eq!((failed, error.receipt.rows()), (vec![(Code::Deleted, 1)], 1));
         let again = scene.idle.resend("db", &rows, &error, scene.idle.options()).await;
         assert_eq!(again.unwrap_err().failed[0].code, Code::Deleted);
@@ -313,7 +319,8 @@ fn the_successor_of_a_lost_disk_reports_versions_that_only_the_other_owners_have
         let mut scene = Scene::new(4810, MINOR).await;
         // The rows go with their database, so no refill can bring their version.
         create_database(&scene.busy, "scratch", 3).await;
-        let (fast, all) = (scene.cluster.client_ahead(55_000).await, WriteOptions::at(Level::All));
+        let fast = scene.cluster.client_ahead(55_000).await;
+        let all = WriteOptions::at(Level::All);
         let ahead = fast.write("scratch", &batch_of(&[point("p", 1)]), &all).await.unwrap().version;
         scene.busy.admin().drop_database("scratch").await.unwrap();
         scene.cluster.kill(THREE);

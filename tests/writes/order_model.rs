@@ -338,7 +338,9 @@ impl State {
             }
             // The nodes refuse it, and it waits for the time or for a new version.
             Stage::Sent if scope.has_jump() && write.version > self.version_time() + SKEW => {
-                next.extend((CLIENT[at] == 1).then(|| self.take_back(scope)));
+                if CLIENT[at] == 1 {
+                    next.push(self.take_back(scope));
+                }
             }
             Stage::Sent if write.answered.count_ones() < 2 => {
                 let silent = (0..3).filter(|node| write.answered >> node & 1 == 0);
@@ -353,7 +355,9 @@ impl State {
                         .for_each(|node| state.store(scope, at, node));
                     next.push(state);
                 }
-                next.extend((!settled.writes[at].was_sent_twice).then_some(settled));
+                if !settled.writes[at].was_sent_twice {
+                    next.push(settled);
+                }
             }
             Stage::Settled => {
                 let lead = write.version.saturating_sub(self.clock(scope, at));
@@ -395,7 +399,7 @@ impl State {
         }
         if self.fast == 0 && scope.has(Rule::SetBackIsAhead) {
             for node in &mut self.nodes {
-                node.ahead = node.ahead.map(|it| it.max(node.on_time));
+                node.ahead = node.ahead.map(|ahead| ahead.max(node.on_time));
                 node.on_time = 0;
             }
         }
@@ -444,7 +448,11 @@ fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
         next.push(State { fast: 0, ..state });
         next.extend(state.lose_disk(scope));
         next.extend(state.jump(scope));
-        waiting.extend(next.drain(..).map(|it| it.reduced(scope)).filter(|it| seen.insert(*it)));
+        waiting.extend(
+            next.drain(..)
+                .map(|successor| successor.reduced(scope))
+                .filter(|successor| seen.insert(*successor)),
+        );
     }
     (seen.len(), None)
 }

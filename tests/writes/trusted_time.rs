@@ -34,7 +34,10 @@ struct Scene {
 impl Scene {
     /// A cluster that keeps points for 30 days, with one point of today and one that is 20 days old.
     async fn start(plan: Plan, seed: u64) -> Self {
-        let plan = plan.configured(|_, it| (it.retention_check_s, it.expiry_s) = (1, 1));
+        let plan = plan.configured(|_, config| {
+            config.retention_check_s = 1;
+            config.expiry_s = 1;
+        });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         ql(&client, "CREATE DATABASE metrics WITH DURATION 30d SHARD DURATION 1d NAME raw").await;
@@ -215,7 +218,7 @@ fn a_start_before_the_release_makes_retention_wait_for_nothing() {
     // The simulated clocks begin before the release, so the right time of this test lies years ahead of them.
     const RIGHT: i64 = 3 * YEARS;
     simulated(async {
-        let plan = Plan::of(1).configured(|_, it| it.future_limit_s = 365 * 86_400);
+        let plan = Plan::of(1).configured(|_, config| config.future_limit_s = 365 * 86_400);
         let mut scene = Scene::start(plan, 7306).await;
         scene.cluster.set_all_clocks(RIGHT);
         sleep(A_WHILE).await;

@@ -144,7 +144,7 @@ fn a_command_shows_first_and_then_prints_its_backfill_and_its_undo() {
         let asked =
             cluster.spawn_quorate(&words, terminal.into()).wait_with_output().await.unwrap();
         let asked = String::from_utf8(asked.stderr).unwrap();
-        assert!(shown.lines().skip(1).all(|it| asked.contains(it)), "{asked}");
+        assert!(shown.lines().skip(1).all(|line| asked.contains(line)), "{asked}");
         for (slip, text) in [
             ("delete --where x>1", "has no field"),
             ("rewrite", "changes nothing"),
@@ -158,7 +158,7 @@ fn a_command_shows_first_and_then_prints_its_backfill_and_its_undo() {
 
         let done = cluster.quorate(&words).await.stdout;
         let [backfill, undo] =
-            done.lines().filter(|it| it.starts_with("  quorate ")).collect::<Vec<_>>()[..]
+            done.lines().filter(|line| line.starts_with("  quorate ")).collect::<Vec<_>>()[..]
         else {
             panic!("{done}")
         };

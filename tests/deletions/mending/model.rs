@@ -39,13 +39,13 @@ fn number(value: &str) -> i64 {
 }
 
 fn cases() -> [(Job, Effect); 5] {
-    let retag = rewrite(None, |it| it.tags = [("id".into(), Some("y".into()))].into());
-    let relocate = rewrite(Some("v"), |it| {
-        it.policy = Some("b".into());
-        it.measurement = Some("n".into());
-        it.field = Some("u".into());
-        it.scale = "0.5".parse().ok();
-        it.kind = Some(FieldType::Float);
+    let retag = rewrite(None, |change| change.tags = [("id".into(), Some("y".into()))].into());
+    let relocate = rewrite(Some("v"), |change| {
+        change.policy = Some("b".into());
+        change.measurement = Some("n".into());
+        change.field = Some("u".into());
+        change.scale = "0.5".parse().ok();
+        change.kind = Some(FieldType::Float);
     });
     [
         (delete_where(Some("v"), "v > 70"), |at, value| at.field != "v" || number(value) <= 70),
@@ -53,19 +53,20 @@ fn cases() -> [(Job, Effect); 5] {
             at.series = at.series.replace("id=x", "id=y");
             true
         }),
-        (rewrite(Some("v"), |it| it.scale = "3".parse().ok()), |at, value| {
+        (rewrite(Some("v"), |change| change.scale = "3".parse().ok()), |at, value| {
             *value = format!("{}i", number(value) * if at.field == "v" { 3 } else { 1 });
             true
         }),
         (Job { policy: Some("a".into()), ..relocate }, |at, value| {
             if (at.policy, &*at.field) == ("a", "v") {
-                (at.policy, at.series, at.field) =
-                    ("b", at.series.replacen('m', "n", 1), "u".into());
+                at.policy = "b";
+                at.series = at.series.replacen('m', "n", 1);
+                at.field = "u".into();
                 *value = (number(value) as f64 / 2.0).to_string();
             }
             true
         }),
-        (rewrite(Some("w"), |it| it.kind = Some(FieldType::String)), |at, value| {
+        (rewrite(Some("w"), |change| change.kind = Some(FieldType::String)), |at, value| {
             if at.field == "w" {
                 *value = format!("\"{}\"", number(value));
             }
@@ -78,10 +79,10 @@ async fn stored(scene: &Scene) -> Model {
     let mut model = Model::new();
     for policy in ["a", "b"] {
         for line in scene.lines(policy).await.lines() {
-            let [series, fields, time] = Vec::from_iter(line.split(' '))[..] else {
+            let [series, fields, time] = line.split(' ').collect::<Vec<_>>()[..] else {
                 panic!("{line}")
             };
-            for (field, value) in fields.split(',').map(|it| it.split_once('=').unwrap()) {
+            for (field, value) in fields.split(',').map(|pair| pair.split_once('=').unwrap()) {
                 model.insert(
                     Place {
                         policy,
@@ -129,7 +130,8 @@ async fn cut_at_every_step(
 }
 
 async fn run(seed: u64, job: Job, effect: Effect) {
-    let ((mut cluster, scene), dice) = (Scene::start(Plan::of(3), seed).await, Dice::new(seed));
+    let (mut cluster, scene) = Scene::start(Plan::of(3), seed).await;
+    let dice = Dice::new(seed);
     let now = scene.now();
     let ids = cluster.ids();
     for policy in ["a", "b"] {
@@ -150,10 +152,11 @@ async fn run(seed: u64, job: Job, effect: Effect) {
     }
     let before = stored(&scene).await;
     let changed = |(mut at, mut value)| effect(&mut at, &mut value).then_some((at, value));
-    let after = Model::from_iter(before.clone().into_iter().filter_map(changed));
+    let after: Model = before.clone().into_iter().filter_map(changed).collect();
     assert_ne!(before, after);
 
-    let (sender, victim) = (cluster.client().await, dice.one(&ids).unwrap());
+    let sender = cluster.client().await;
+    let victim = dice.one(&ids).unwrap();
     let mut live = Model::new();
     let is_over = Cell::new(false);
     let mut is_dead = false;
@@ -172,7 +175,7 @@ async fn run(seed: u64, job: Job, effect: Effect) {
         let choices = Choices { senders_stopped: true, ..Choices::default() };
         let call = async |progress: Progress<'_>| scene.watched(&job, choices, progress).await;
         cut_at_every_step(&dice, call, |steps| {
-            if !is_dead && steps.iter().any(|it| ["writing", "deleting"].contains(&it.0)) {
+            if !is_dead && steps.iter().any(|(step, _)| ["writing", "deleting"].contains(step)) {
                 cluster.kill(victim);
                 is_dead = true;
             }

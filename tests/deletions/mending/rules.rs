@@ -49,7 +49,7 @@ fn a_flag_decides_each_conflict_and_an_undo_keeps_what_the_target_had() {
     on_one_node(async |scene, none| {
         let lines = "m v=1 1\nm v=2 2\nm,k=1 v=1 1\nm,k=1 v=3 2\nm,k=1 v=4 3\nm,k=2 v=5 3\n";
         scene.put(lines).await;
-        let job = rewrite(None, |it| it.tags = [("k".into(), None)].into());
+        let job = rewrite(None, |change| change.tags = [("k".into(), None)].into());
         stops(scene.mend(&job, none).await, "would become one");
         stops(scene.mend(&job, none).await, "m,k=1 v=3 2000000000; --on-conflict");
         for (way, left, wanted) in [
@@ -61,8 +61,9 @@ fn a_flag_decides_each_conflict_and_an_undo_keeps_what_the_target_had() {
             assert_eq!((outcome.left, &*scene.lines("a").await), (left, wanted));
             undoes_to(scene, lines).await;
         }
-        let scaling = rewrite(Some("v"), |it| {
-            (it.tags, it.scale) = ([("k".into(), None)].into(), "2".parse().ok())
+        let scaling = rewrite(Some("v"), |change| {
+            change.tags = [("k".into(), None)].into();
+            change.scale = "2".parse().ok();
         });
         stops(scene.mend(&scaling, none).await, "both a source and the target");
         scene.put("n v=1i 9").await;
@@ -91,12 +92,15 @@ fn numbers_neither_overflow_nor_round_by_surprise() {
             ("\"True\"", "", Some(Boolean), false, Ok("true")),
         ] {
             scene.put(&format!("m v={old} 1")).await;
-            let job = rewrite(Some("v"), |it| (it.scale, it.kind) = (scale.parse().ok(), kind));
-            let (before, ended) =
-                (scene.lines("a").await, scene.mend(&job, Choices { round, ..none }).await);
+            let job = rewrite(Some("v"), |change| {
+                change.scale = scale.parse().ok();
+                change.kind = kind;
+            });
+            let before = scene.lines("a").await;
+            let ended = scene.mend(&job, Choices { round, ..none }).await;
             assert_eq!(
                 scene.lines("a").await,
-                wanted.map_or(before.clone(), |it| format!("m v={it} 1\n")),
+                wanted.map_or(before.clone(), |value| format!("m v={value} 1\n")),
                 "{ended:?}"
             );
             match wanted {
@@ -140,7 +144,7 @@ fn a_change_of_the_source_stops_its_deletion() {
 fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
     on_one_node(async |scene, none| {
         scene.put("m v=1 1\nm v=1 2").await;
-        let job = rewrite(Some("v"), |it| it.scale = "2".parse().ok());
+        let job = rewrite(Some("v"), |change| change.scale = "2".parse().ok());
         put(&scene.client, "b", "m v=1 1").await.unwrap();
         let mut mend = Mend::open(&scene.client, job.clone(), &scene.roots(), none, &|_, _, _| {})
             .await
@@ -174,7 +178,7 @@ fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
 fn other_selectors_scale_only_what_a_finished_command_has_left() {
     on_one_node(async |scene, none| {
         scene.put("m v=10 1\nm v=30 3\nm v=1 4").await;
-        let all = rewrite(Some("v"), |it| it.scale = "0.1".parse().ok());
+        let all = rewrite(Some("v"), |change| change.scale = "0.1".parse().ok());
         let large = Job { filter: field_condition("v > 5").ok(), ..all.clone() };
         let skip = Choices { skip_scaled: true, ..none };
         stops(scene.mend(&all, Choices { again: Some(2), ..none }).await, "has not run yet");
@@ -190,7 +194,7 @@ fn other_selectors_scale_only_what_a_finished_command_has_left() {
 fn a_run_is_found_wherever_it_was_saved() {
     on_one_node(async |scene, none| {
         scene.put("m v=1 1").await;
-        let job = rewrite(Some("v"), |it| it.scale = "2".parse().ok());
+        let job = rewrite(Some("v"), |change| change.scale = "2".parse().ok());
         let save_in = async |name: &str| {
             let root = scene.root.path();
             let roots = Roots { chosen: root.join(name), usual: vec![root.join("usual")] };
@@ -222,7 +226,7 @@ fn a_value_stays_while_a_sender_with_rounded_times_may_replace_it() {
 #[test]
 fn a_rare_sender_stops_a_change_of_type() {
     on_one_node(async |scene, none| {
-        let job = rewrite(Some("v"), |it| it.kind = Some(FieldType::Float));
+        let job = rewrite(Some("v"), |change| change.kind = Some(FieldType::Float));
         let last = scene.now() - 1_800;
         let sure = Choices { senders_stopped: true, skip_invalid: true, ..none };
         scene.put(&format!("m v=\"off\" {}\nm v=\"2\" {last}", last - 3_600)).await;
@@ -237,7 +241,7 @@ fn a_rare_sender_stops_a_change_of_type() {
 #[test]
 fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sender() {
     on_one_node(async |scene, none| {
-        let job = rewrite(Some("v"), |it| it.kind = Some(FieldType::Float));
+        let job = rewrite(Some("v"), |change| change.kind = Some(FieldType::Float));
         let now = scene.now();
         scene.put(&format!("m v=1i 1\nm v=9i {now}")).await;
         stops(scene.mend(&Job { times: 0..5, ..job.clone() }, none).await, "whole field");
@@ -280,7 +284,7 @@ fn retention_drops_no_moved_value_and_limits_the_backfill() {
         scene.put(&format!("m v=1 1\nm v=2 {}\nm v=3 {}", now - 70 * 3_600, now - 3_600)).await;
         let job = Job {
             policy: Some("a".into()),
-            ..rewrite(Some("v"), |it| it.policy = Some("short".into()))
+            ..rewrite(Some("v"), |change| change.policy = Some("short".into()))
         };
         stops(scene.mend(&job, none).await, "--skip-expired");
         let outcome = scene.mend(&job, Choices { skip_expired: true, ..none }).await.unwrap();
@@ -356,7 +360,7 @@ fn many_series_share_records_and_their_recent_values_stay() {
         let lines = scene.lines("a").await;
         assert!(
             lines.lines().count() == 2_002
-                && lines.lines().all(|it| it.starts_with('n') == it.contains("v=1"))
+                && lines.lines().all(|line| line.starts_with('n') == line.contains("v=1"))
         );
         assert_eq!(scene.client.admin().deletions("metrics").await.unwrap().len(), 1);
     });

@@ -74,7 +74,7 @@ fn a_policy_gets_any_type_after_a_drop_and_the_others_keep_their_values() {
             listed().as_ref(),
             map.schema_named("db", Some("year")).unwrap().field(b"m", b"n")
         );
-        assert!(map.schemas.iter().all(|it| !it.has_other_types));
+        assert!(map.schemas.iter().all(|schema| !schema.has_other_types));
         assert_eq!(stored(&admin, "db").await, ["", "m n=4i 4\n"]);
         drop_n(&admin, "year").await;
         assert_eq!(listed(), None);
@@ -150,7 +150,8 @@ fn a_later_write_with_a_map_from_before_the_drop_is_stored_under_a_new_id() {
 #[test]
 fn a_restored_database_knows_which_policy_has_retired_an_id() {
     simulated(async {
-        let ((cluster, admin, _), dir) = (shared(6215, 0).await, TempDir::new().unwrap());
+        let (cluster, admin, _) = shared(6215, 0).await;
+        let dir = TempDir::new().unwrap();
         backup(&admin, dir.path(), &BackupOptions::default()).await.unwrap();
         drop_n(&admin, "year").await;
         backup(&admin, dir.path(), &BackupOptions::default()).await.unwrap();
@@ -175,7 +176,7 @@ fn the_drop_waits_until_all_members_know_it() {
             cluster.restart(ids[2]).await;
             wait_healthy(&admin, &ids).await;
             let dropped = admin.admin().drop_field_in_policy("db", "year", "m", "n").await;
-            assert_eq!(dropped.err().map(|it| it.code()), code);
+            assert_eq!(dropped.err().map(|error| error.code()), code);
         }
         cluster.finish().await;
     });
@@ -185,12 +186,12 @@ fn the_drop_waits_until_all_members_know_it() {
 fn the_advice_for_a_result_that_has_changed_its_type_spares_the_raw_points() {
     real(async {
         let cluster = commands::start().await;
-        let (client, _gateway) =
-            (cluster.client().await, GatewayProcess::start(&cluster, &[]).await);
+        let client = cluster.client().await;
+        let _gateway = GatewayProcess::start(&cluster, &[]).await;
         script(&cluster, "rp create m year").await;
         let now = client.env().clock.wall_ns();
         let raw = (0..90).map(|at| format!("m n={at}i {}\n", now + at * 1_000_000_000));
-        let raw = String::from_iter(raw);
+        let raw: String = raw.collect();
         put(&client, "m", "autogen", &raw).await;
         ql(&client, "SELECT max(n) AS n INTO m.year.m FROM m.autogen.m").await;
         let mean = "CREATE CONTINUOUS QUERY c ON m BEGIN SELECT mean(n) AS n INTO year.m FROM m GROUP BY time(1s) END";
@@ -199,7 +200,7 @@ fn the_advice_for_a_result_that_has_changed_its_type_spares_the_raw_points() {
         wait_until("the advice", async || script(&cluster, "cq ls").await.1.contains(advice)).await;
 
         for (words, cause) in [("--rp yaer m m n", "no policy"), ("--rp year m m x", "no field")] {
-            let words = Vec::from_iter(["drop-field"].into_iter().chain(words.split(' ')));
+            let words: Vec<_> = ["drop-field"].into_iter().chain(words.split(' ')).collect();
             assert!(cluster.quorate(&words).await.stderr.contains(cause), "{words:?}");
         }
         let counted = script(&cluster, &format!("{advice} --dry-run")).await.0;

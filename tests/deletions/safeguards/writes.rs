@@ -97,7 +97,8 @@ fn a_later_write_with_a_map_from_before_a_drop_registers_its_field_again() {
             // The clock of the client is ahead, so the write is newer than the drop.
             let receipt = stale.write("db", &batch(line), &options).await.unwrap();
             let steps = receipt.history.unwrap().entries();
-            let was_rerouted = steps.iter().any(|it| matches!(it.step, Step::Rerouted { .. }));
+            let was_rerouted =
+                steps.iter().any(|event| matches!(event.step, Step::Rerouted { .. }));
             assert_eq!(was_rerouted, measurement == "m", "{steps:#?}");
             sleep(Duration::from_secs(1)).await;
         }

@@ -50,7 +50,8 @@ impl World {
         let restore = Restore::prepare(&self.scene.client, dir.path(), RestoreOptions::default());
         restore.await.unwrap().run().await.unwrap();
         self.tell(&format!("a slow backup from {} is restored", self.since(begun)));
-        let (points, results) = (self.read("metrics").await, self.read("archive").await);
+        let points = self.read("metrics").await;
+        let results = self.read("archive").await;
         self.model.restore_both(points.unwrap(), &results.unwrap(), begun);
         self.backup = None;
         self.focus = Some(last[0].0);

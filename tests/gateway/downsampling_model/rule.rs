@@ -49,15 +49,23 @@ impl Default for Cell {
 pub struct Model {
     pub points: BTreeMap<Key, i64>,
     results: BTreeMap<Key, Cell>,
-    /// The start of the first window of the other queries, and of `steps`.
-    first: (u64, u64),
+    /// The start of the first window of every query but `steps`.
+    first_window: u64,
+    /// The start of the first window of `steps`.
+    first_steps_window: u64,
     /// The times at which points may be written.
     used: Vec<Range<u64>>,
     /// A restored result of the open window, which stays if it was written during the backup.
     restored_total: Option<i64>,
 }
 
-pub fn length((measurement, _): Series) -> u64 {
+fn measurement_of(key: &Key) -> &'static str {
+    let ((measurement, _), _) = *key;
+    measurement
+}
+
+pub fn length(series: Series) -> u64 {
+    let (measurement, _) = series;
     if measurement == "chained" { 2 * WINDOW } else { WINDOW }
 }
 
@@ -66,7 +74,8 @@ fn window(series: Series, time: u64) -> Key {
 }
 
 /// The results that a raw point belongs to.
-fn of_point((series, time): Key) -> Vec<Key> {
+fn of_point(point: Key) -> Vec<Key> {
+    let (series, time) = point;
     let others = match series.0 {
         "cpu" => vec![(("total", ""), time)],
         _ => vec![(("steps", ""), time), (("steps", ""), time + WINDOW)],
@@ -75,12 +84,13 @@ fn of_point((series, time): Key) -> Vec<Key> {
 }
 
 /// The result that another result belongs to.
-fn of_result(((measurement, host), time): Key) -> Option<Key> {
+fn of_result(result: Key) -> Option<Key> {
+    let ((measurement, host), time) = result;
     (measurement == "cpu").then(|| window(("chained", host), time))
 }
 
 fn running_total(found: &BTreeMap<Key, i64>) -> Option<i64> {
-    found.iter().find(|(key, _)| key.0.0 == "running").map(|(_, value)| *value)
+    found.iter().find(|(key, _)| measurement_of(key) == "running").map(|(_, value)| *value)
 }
 
 fn add(a: Option<i64>, b: Option<i64>) -> Option<i64> {
@@ -88,8 +98,8 @@ fn add(a: Option<i64>, b: Option<i64>) -> Option<i64> {
 }
 
 impl Model {
-    pub fn new(first: (u64, u64), used: Vec<Range<u64>>) -> Self {
-        Self { first, used, ..Self::default() }
+    pub fn new(first_window: u64, first_steps_window: u64, used: Vec<Range<u64>>) -> Self {
+        Self { first_window, first_steps_window, used, ..Self::default() }
     }
 
     fn cell(&mut self, key: Key) -> &mut Cell {
@@ -98,7 +108,7 @@ impl Model {
 
     /// What the query would compute from its present source.
     fn computed(&self, key: Key) -> Values {
-        if key.0.0 != "chained" {
+        if measurement_of(&key) != "chained" {
             let own = self.points.iter().filter(|(point, _)| of_point(**point).contains(&key));
             let signed =
                 own.map(|(point, value)| Some(if point.1 < key.1 { -value } else { *value }));
@@ -112,7 +122,11 @@ impl Model {
 
     /// The source of a result has got a value, or perhaps has.
     fn compute(&mut self, key: Key, got: Is) {
-        let first = if key.0.0 == "steps" { self.first.1 } else { self.first.0 };
+        let first = if measurement_of(&key) == "steps" {
+            self.first_steps_window
+        } else {
+            self.first_window
+        };
         let new = self.computed(key);
         let is_early = key.1 < first;
         let cell = self.cell(key).clone();
@@ -166,9 +180,10 @@ impl Model {
         found: &BTreeMap<Key, i64>,
         begun: u64,
     ) {
-        (self.points, self.restored_total) = (points, running_total(found));
+        self.points = points;
+        self.restored_total = running_total(found);
         let mut keys: Vec<_> = self.results.keys().copied().filter(|key| key.1 >= begun).collect();
-        keys.sort_by_key(|key| key.0.0 == "chained");
+        keys.sort_by_key(|key| measurement_of(key) == "chained");
         for key in keys {
             let (values, frozen) = match found.get(&key) {
                 Some(value) => ([Some(*value)].into(), Is::Yes),
@@ -204,8 +219,10 @@ impl Model {
 
     /// The starts of the short windows that overlap these times, and that begin before `end`.
     fn starts(&self, times: &Range<u64>, end: u64) -> Vec<u64> {
-        let used =
-            self.used.iter().flat_map(|it| (it.start..it.end.min(end)).step_by(WINDOW as usize));
+        let used = self
+            .used
+            .iter()
+            .flat_map(|range| (range.start..range.end.min(end)).step_by(WINDOW as usize));
         used.filter(|start| *start < times.end && start + WINDOW > times.start).collect()
     }
 
@@ -241,7 +258,7 @@ impl Model {
     pub fn delete_results(&mut self, series: Series, times: &Range<u64>, now: u64) {
         let has_ended = |key: &Key| key.1 + length(key.0) <= now;
         let keys = self.starts(times, now).into_iter().map(|start| window(series, start));
-        for key in BTreeSet::from_iter(keys.filter(has_ended)) {
+        for key in keys.filter(has_ended).collect::<BTreeSet<_>>() {
             let cell = self.cell(key);
             let existed = if cell.values.contains(&None) { Is::Perhaps } else { Is::Yes };
             cell.deleted = cell.deleted.max(existed);
@@ -255,17 +272,19 @@ impl Model {
 
     /// A result that may be missing may still be written, and then from the source as it is now.
     fn reconsider(&mut self) {
-        let open =
-            self.results.iter().filter(|(_, it)| it.values.len() > 1 && it.values.contains(&None));
-        for key in Vec::from_iter(open.map(|(key, _)| *key)) {
+        let open = self
+            .results
+            .iter()
+            .filter(|(_, cell)| cell.values.len() > 1 && cell.values.contains(&None));
+        for key in open.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.compute(key, Is::Perhaps);
         }
     }
 
     /// One line for each result that the rule does not permit.
     pub fn differences(&self, found: &BTreeMap<Key, i64>, origin: u64) -> Vec<String> {
-        let keys = BTreeSet::from_iter(found.keys().chain(self.results.keys()));
-        let lines = keys.into_iter().filter(|key| key.0.0 != "running").filter_map(|key| {
+        let keys: BTreeSet<_> = found.keys().chain(self.results.keys()).collect();
+        let lines = keys.into_iter().filter(|key| measurement_of(key) != "running").filter_map(|key| {
             let cell = self.results.get(key).cloned().unwrap_or_default();
             let found = found.get(key);
             (!cell.values.contains(&found.copied())).then(|| {
@@ -275,8 +294,8 @@ impl Model {
             })
         });
         // The open window follows its source, whatever that has lost. An empty one keeps its result.
-        let points = self.points.iter().filter(|(point, _)| point.0.0 == "mem");
-        let sum = points.map(|it| Some(*it.1)).fold(None, add);
+        let points = self.points.iter().filter(|(point, _)| measurement_of(point) == "mem");
+        let sum = points.map(|(_, value)| Some(*value)).fold(None, add);
         let total = running_total(found);
         let is_right =
             sum.is_none() || total == sum || total.is_some() && total == self.restored_total;
@@ -286,7 +305,7 @@ impl Model {
 
     /// How many results there may be, and how many of them have more than one permitted value.
     pub fn counts(&self) -> (usize, usize) {
-        let cells = || self.results.values().filter(|it| it.values.iter().any(Option::is_some));
-        (cells().count(), cells().filter(|it| it.values.len() > 1).count())
+        let cells = || self.results.values().filter(|cell| cell.values.iter().any(Option::is_some));
+        (cells().count(), cells().filter(|cell| cell.values.len() > 1).count())
     }
 }

@@ -32,7 +32,7 @@ fn parsed(parse: impl FnOnce(&mut dyn FnMut(Point)) -> usize) -> (String, usize)
 fn with_templates(templates: &[&str]) -> GatewayConfig {
     GatewayConfig {
         graphite: "127.0.0.1:0".parse().ok(),
-        graphite_templates: templates.iter().map(|it| (*it).to_owned()).collect(),
+        graphite_templates: templates.iter().map(|template| (*template).to_owned()).collect(),
         graphite_separator: "_".to_owned(),
         ..GatewayConfig::default()
     }

@@ -113,7 +113,7 @@ fn a_name_in_a_file_is_kept_and_an_ip_address_fills_the_released_field() {
     let text = "udp = ':8089'\ngraphite = 'localhost:2003'\ncollectd = '0.0.0.0:25826'";
     let config: GatewayConfig = toml::from_str(text).unwrap();
     assert_eq!(config.collectd, "0.0.0.0:25826".parse().ok());
-    let addresses = config.listener_addresses().map(|it| it.unwrap().to_string());
+    let addresses = config.listener_addresses().map(|address| address.unwrap().to_string());
     assert_eq!(addresses, [":8089", "localhost:2003", "0.0.0.0:25826"]);
     assert_eq!(toml::Table::try_from(&config).unwrap().try_into(), Ok(config));
     let wrong = toml::from_str::<GatewayConfig>("graphite = '2003'").unwrap_err();

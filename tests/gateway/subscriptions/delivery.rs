@@ -99,7 +99,16 @@ async fn forwarding(refuses: &'static [&'static str]) -> (Cluster, Client, Gatew
 }
 
 pub async fn dropped(client: &Client) -> u64 {
-    client.admin().definitions().await.unwrap().runs.progress.iter().map(|it| it.dropped).sum()
+    client
+        .admin()
+        .definitions()
+        .await
+        .unwrap()
+        .runs
+        .progress
+        .iter()
+        .map(|progress| progress.dropped)
+        .sum()
 }
 
 #[test]
@@ -139,7 +148,7 @@ fn the_lines_of_a_request_are_in_the_order_of_their_times() {
     real(async {
         let (cluster, client, _gateway, receiver) = forwarding(&[]).await;
         let round =
-            |at| String::from_iter(["a", "b", "c"].map(|it| format!("cpu,c={it} v=1 {at}\n")));
+            |at| String::from_iter(["a", "b", "c"].map(|tag| format!("cpu,c={tag} v=1 {at}\n")));
         let closed = receiver.gate.lock().await;
         for times in [[110, 120, 130], [115, 100, 125], [1, 2, 3]] {
             put(&client, "default", &String::from_iter(times.map(round))).await.unwrap();
@@ -148,7 +157,7 @@ fn the_lines_of_a_request_are_in_the_order_of_their_times() {
         receiver.wait("cpu", 27).await;
         for (_, body) in receiver.accepted.lock().unwrap().iter() {
             let times =
-                body.lines().map(|it| it.rsplit(' ').next().unwrap().parse::<i64>().unwrap());
+                body.lines().map(|line| line.rsplit(' ').next().unwrap().parse::<i64>().unwrap());
             assert!(times.is_sorted(), "{body}");
         }
         cluster.finish().await;
@@ -241,7 +250,8 @@ fn a_subscription_for_which_there_is_no_memory_is_a_notice_until_there_is() {
 fn a_gap_in_following_is_not_blamed_on_the_destination() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 841).await;
-        let (client, forwarder) = (cluster.client().await, cluster.client().await);
+        let client = cluster.client().await;
+        let forwarder = cluster.client().await;
         create_database(&client, "metrics", 1).await;
         let write =
             async || client.write_lines("metrics", "m v=1 1", &LineOptions::default()).await;

@@ -42,7 +42,8 @@ impl Scene {
     async fn start(plan: Plan, seed: u64) -> Self {
         let copies = u32::try_from(plan.nodes).unwrap();
         let mut cluster = Cluster::simulated_with(plan, seed).await;
-        let (client, (receiver, url)) = (cluster.client().await, Receiver::start(&[]).await);
+        let client = cluster.client().await;
+        let (receiver, url) = Receiver::start(&[]).await;
         create_database(&client, "metrics", copies).await;
         put(&client, "default", "before v=1 1\nm n=0i,pad=\"\" 1").await.unwrap();
         let mut scene = Self { cluster, client, gateways: BTreeMap::new(), receiver };
@@ -64,10 +65,12 @@ impl Scene {
     /// The node whose gateway has the turn.
     async fn runner(&self) -> NodeId {
         wait_for("a gateway with the turn", MINUTE, async || {
-            let known = self.client.admin().definitions().await.map_err(|it| it.to_string())?;
+            let known =
+                self.client.admin().definitions().await.map_err(|error| error.to_string())?;
             let name = &known.runs.turn_at(known.now_ns).ok_or("none has it")?.name;
             let mut gateways = self.gateways.iter();
-            let found = gateways.find(|(_, it)| name.starts_with(&format!("{} ", it.0.addr())));
+            let found = gateways
+                .find(|(_, (gateway, _))| name.starts_with(&format!("{} ", gateway.addr())));
             found.map(|(node, _)| *node).ok_or_else(|| name.clone())
         })
         .await
@@ -152,7 +155,8 @@ fn losses(gauges: &Gauges) -> u64 {
 #[ignore = "slow"]
 fn every_write_arrives_although_the_forwarding_node_dies_again_and_again() {
     simulated(async {
-        let (gauges, mut scene) = (Gauges::install(), Scene::start(Plan::of(3), 7_701).await);
+        let gauges = Gauges::install();
+        let mut scene = Scene::start(Plan::of(3), 7_701).await;
         let faults = async |scene: &mut Scene| {
             // The second node is back before the takeover, and knows no position. The last takeover meets a jump of the clocks.
             for (down_for, ahead_ms) in [(25, 0), (1, 0), (25, 30_000)] {
@@ -179,7 +183,8 @@ fn every_write_arrives_although_the_forwarding_node_dies_again_and_again() {
 #[ignore = "slow"]
 fn a_rolling_restart_loses_and_repeats_nothing() {
     simulated(async {
-        let (gauges, mut scene) = (Gauges::install(), Scene::start(Plan::of(3), 7_702).await);
+        let gauges = Gauges::install();
+        let mut scene = Scene::start(Plan::of(3), 7_702).await;
         // This destination never answers, and must not make the other one get anything twice.
         let (silent, url) = Receiver::start(&[]).await;
         let faults = async |scene: &mut Scene| {
@@ -211,7 +216,8 @@ fn a_stopping_gateway_leaves_to_the_next_what_its_destination_has_not_taken() {
     simulated(async {
         let mut scene = Scene::start(Plan::of(3), 7_703).await;
         let faults = async |scene: &mut Scene| {
-            let (receiver, runner) = (Arc::clone(&scene.receiver), scene.runner().await);
+            let receiver = Arc::clone(&scene.receiver);
+            let runner = scene.runner().await;
             let _closed = receiver.gate.lock().await;
             pass(6).await;
             scene.stop(runner).await;
@@ -249,7 +255,8 @@ fn neither_a_hung_disk_nor_a_deletion_costs_writes_at_a_change_of_the_turn() {
 #[test]
 fn a_single_node_goes_on_after_a_restart_and_reports_a_crash() {
     simulated(async {
-        let (mut scene, node) = (Scene::start(Plan::of(1), 7_704).await, NodeId(1));
+        let mut scene = Scene::start(Plan::of(1), 7_704).await;
+        let node = NodeId(1);
         let write = async |client: &Client, n| {
             put(client, "default", &format!("m n={n}i {n}")).await.unwrap()
         };
@@ -299,7 +306,8 @@ fn a_single_node_goes_on_after_a_restart_and_reports_a_crash() {
 fn a_backlog_that_the_nodes_could_not_keep_is_a_notice() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| config.feed.shard_bytes = 20_000);
-        let (gauges, mut scene) = (Gauges::install(), Scene::start(plan, 7_705).await);
+        let gauges = Gauges::install();
+        let mut scene = Scene::start(plan, 7_705).await;
         let faults = async |scene: &mut Scene| {
             let runner = scene.runner().await;
             scene.kill(runner).await;
@@ -316,7 +324,8 @@ fn a_backlog_that_the_nodes_could_not_keep_is_a_notice() {
 fn successive_writes_arrive_in_order_although_an_owner_stores_the_later_one_first() {
     simulated(async {
         let mut scene = Scene::start(Plan::of(3), 7_706).await;
-        let (other, address) = (scene.cluster.client().await, scene.cluster.last_client_host());
+        let other = scene.cluster.client().await;
+        let address = scene.cluster.last_client_host();
         // One of the three owners is the source.
         for node in scene.cluster.ids() {
             let n = 2 * node.0;
@@ -336,7 +345,8 @@ fn successive_writes_arrive_in_order_although_an_owner_stores_the_later_one_firs
 fn a_write_that_an_owner_stores_after_a_clean_stop_is_not_repeated() {
     simulated(async {
         let mut scene = Scene::start(Plan::of(3), 7_707).await;
-        let (other, address) = (scene.cluster.client().await, scene.cluster.last_client_host());
+        let other = scene.cluster.client().await;
+        let address = scene.cluster.last_client_host();
         scene.cluster.net().block(address, host(NodeId(3)));
         put(&other, "default", "m n=1i 1").await.unwrap();
         let runner = scene.runner().await;
@@ -364,7 +374,7 @@ fn the_lines_of_a_small_request_stay_together() {
         };
         write("m n=1i 1\nm n=2i 2\nm n=3i 3").await;
         let event = batches.next().await.unwrap().unwrap();
-        assert!(matches!(&event, Event::Batch(it) if it.header().rows == 3), "{event:?}");
+        assert!(matches!(&event, Event::Batch(batch) if batch.header().rows == 3), "{event:?}");
         // The line in the middle has to wait for its new field.
         write("m n=4i 4\nm n=5i,new=1 5\nm n=6i 6").await;
         pass(5).await;

@@ -149,7 +149,9 @@ fn an_administrative_call_that_is_cancelled_leaves_nothing_held_and_can_be_made_
         };
 
         // A cancelled call has taken effect or not, so the next one ends like a first call or like a second.
-        let (shard, mut usual, mut refused) = (write(0).await, Vec::new(), Vec::new());
+        let shard = write(0).await;
+        let mut usual = Vec::new();
+        let mut refused = Vec::new();
         let pairs = calls(&client, &engine, shard, "usual")
             .into_iter()
             .zip(calls(&client, &engine, shard, "usual"));
@@ -163,7 +165,8 @@ fn an_administrative_call_that_is_cancelled_leaves_nothing_held_and_can_be_made_
         let dice = Dice::new(9_120);
         let mut cancelled = 0;
         for round in 1..=soak_or(2, 20) {
-            let (shard, name) = (write(round).await, format!("round{round}"));
+            let shard = write(round).await;
+            let name = format!("round{round}");
             let pairs = calls(&client, &engine, shard, &name)
                 .into_iter()
                 .zip(calls(&client, &engine, shard, &name));
@@ -194,7 +197,8 @@ fn an_administrative_call_that_is_cancelled_leaves_nothing_held_and_can_be_made_
 fn cancelled_calls_about_users_and_addresses_change_nothing_and_a_cancelled_report_is_written() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 9_123).await;
-        let (client, dice) = (cluster.client().await, Dice::new(9_123));
+        let client = cluster.client().await;
+        let dice = Dice::new(9_123);
         create_database(&client, "db", 3).await;
         let admin = client.admin();
 

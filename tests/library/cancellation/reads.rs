@@ -70,7 +70,8 @@ impl Read {
             Kind::Stored => {
                 let map = client.map();
                 let groups = &map.databases[0].policies[0].groups;
-                let group = groups.iter().find(|it| it.start <= EPOCH && EPOCH < it.end).unwrap();
+                let group =
+                    groups.iter().find(|group| group.start <= EPOCH && EPOCH < group.end).unwrap();
                 let rows = client.stored_rows(group.shards[0].id, i64::MIN..i64::MAX)?;
                 return Ok(Self::Stored(Box::new(rows)));
             }
@@ -86,7 +87,10 @@ impl Read {
             Kind::Windows => {
                 let windows = client.aggregate(all, 0).await?;
                 windows
-                    .map_ok(|it| format!("{:?} {}", it.key, it.fields[0].windows[0].1.count))
+                    .map_ok(|series| {
+                        let (_, window) = &series.fields[0].windows[0];
+                        format!("{:?} {}", series.key, window.count)
+                    })
                     .boxed()
             }
             Kind::Reduced => {
@@ -120,7 +124,8 @@ impl Read {
 }
 
 async fn read_all(kind: Kind, client: &Client, engine: &Engine) -> Result<Vec<String>, Error> {
-    let (mut read, mut items) = (Read::open(kind, client, engine).await?, Vec::new());
+    let mut read = Read::open(kind, client, engine).await?;
+    let mut items = Vec::new();
     while let Some(item) = read.next().await? {
         items.push(item);
     }
@@ -305,7 +310,7 @@ fn a_cancelled_wait_for_memory_or_for_a_turn_keeps_neither() {
         while seen.len() < 20 {
             seen.extend(impatience.attempt(1, steps.next()).await.map(Option::unwrap));
         }
-        assert_eq!(seen, Vec::from_iter(0..20_u32));
+        assert_eq!(seen, (0..20_u32).collect::<Vec<_>>());
     });
 }
 

@@ -34,7 +34,8 @@ fn a_restore_whose_steps_are_cancelled_and_made_again_ends_with_one_whole_copy()
                 config.shard.dense_idle_ms = 1_000;
             });
             let mut cluster = Cluster::simulated_with(plan, 9_130 + seed).await;
-            let (client, dice) = (cluster.client().await, Dice::new(9_130 + seed));
+            let client = cluster.client().await;
+            let dice = Dice::new(9_130 + seed);
             let admin = client.admin();
             create_database(&client, "db", 3).await;
             let point = |time: i64| Point::builder("cpu").field("load", 0.5).at(time).unwrap();
@@ -112,7 +113,8 @@ fn a_restore_whose_steps_are_cancelled_and_made_again_ends_with_one_whole_copy()
 
             assert_eq!(client.current_map(WAIT).await.unwrap().databases.len(), 2);
             assert_eq!(admin.definitions().await.unwrap().users().count(), 1);
-            let (nodes, original) = (cluster.ids(), export(&client, "db", None).await.unwrap());
+            let nodes = cluster.ids();
+            let original = export(&client, "db", None).await.unwrap();
             assert_eq!(original.lines().count(), 3);
             wait_healthy(&client, &nodes).await;
             for (node, copy) in exports(&client, "copy", &nodes).await {
@@ -128,7 +130,8 @@ fn a_cancelled_recovery_has_taken_effect_or_can_be_made_again() {
     for seed in 0..soak_or(2, 20) {
         simulated(async {
             let mut cluster = Cluster::simulated(3, 9_150 + seed).await;
-            let (client, dice) = (cluster.client().await, Dice::new(9_150 + seed));
+            let client = cluster.client().await;
+            let dice = Dice::new(9_150 + seed);
             let admin = client.admin();
             let ids = cluster.ids();
             create_database(&client, "db", 3).await;
@@ -142,7 +145,7 @@ fn a_cancelled_recovery_has_taken_effect_or_can_be_made_again() {
             let old = client.map().cluster;
             ids[..2].iter().for_each(|id| cluster.crash(*id, Keep::Synced));
             wait_until("the loss of the majority", async || {
-                admin.recovery_status(WAIT).await.is_ok_and(|(it, _)| it.refused.is_none())
+                admin.recovery_status(WAIT).await.is_ok_and(|(status, _)| status.refused.is_none())
             })
             .await;
             // An early drop tends to come before the node has the request, and a late one after its work.

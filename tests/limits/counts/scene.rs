@@ -142,7 +142,8 @@ async fn fill(cluster: &Processes, client: &Client, count: &Count) {
 /// Gives a new cluster databases without points, and their users and grants.
 async fn begin_with(client: &Client, start: &Metadata) {
     let admin = client.admin();
-    let sources: Vec<_> = start.databases.iter().map(|it| (&**it, &it.name[..], 1)).collect();
+    let sources: Vec<_> =
+        start.databases.iter().map(|database| (&**database, &database.name[..], 1)).collect();
     let restores = admin.begin_restores(start, &sources).await.unwrap();
     admin.restore_definitions(&restores, start, true).await.unwrap();
     admin.finish_restores(&restores, Some(start)).await.unwrap();
@@ -188,7 +189,7 @@ pub async fn reach(settings: &str, start: Option<&Metadata>, table: &[Count]) ->
     let other = new.client().await;
     let restore = Restore::prepare(&other, &directory, RestoreOptions::default());
     restore.await.unwrap().run().await.unwrap();
-    let in_backups = table.iter().filter(|it| it.what != "certificates");
+    let in_backups = table.iter().filter(|limit| limit.what != "certificates");
     check_sizes(&metadata(&new, &other, FIRST).await, in_backups);
     small_requests(&other, 5).await;
     other.close().await;

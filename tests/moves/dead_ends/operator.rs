@@ -44,7 +44,8 @@ pub fn commands(message: &str) -> Vec<String> {
 impl Operator {
     pub async fn start(nodes: u64, seed: u64) -> Self {
         let mut cluster = Cluster::simulated(nodes, seed).await;
-        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        let dir = TempDir::new().unwrap();
         let roles = [Role::Admin].into_iter().collect();
         let now = UnixTime::now();
         let authority = cluster.authority();
@@ -73,7 +74,8 @@ impl Operator {
             let lost = self.member(name).unwrap();
             return self.cluster.try_replace(lost).await.1.map_err(|error| error.to_string());
         }
-        let mut words = Vec::from_iter(format!("quorate {command}").split(' ').map(str::to_owned));
+        let mut words: Vec<_> =
+            format!("quorate {command}").split(' ').map(str::to_owned).collect();
         if command == "restore" {
             words.push(self.backups().display().to_string());
             words.extend(["--database", "db", "--as", "copy"].map(str::to_owned));
@@ -120,7 +122,11 @@ impl Operator {
     pub async fn obstacle(&self, words: &str) -> String {
         wait_for(words, TIME_LIMIT, async || {
             let plan = self.plan().await;
-            plan.obstacles.iter().find(|it| it.contains(words)).cloned().ok_or(format!("{plan:?}"))
+            plan.obstacles
+                .iter()
+                .find(|obstacle| obstacle.contains(words))
+                .cloned()
+                .ok_or(format!("{plan:?}"))
         })
         .await
     }
@@ -145,6 +151,6 @@ impl Operator {
         let ended = timeout(Duration::from_secs(3), restore.run()).await;
         assert!(ended.is_err(), "{ended:?}");
         let map = self.client.map();
-        map.databases.iter().find_map(|it| Some(Unfinished::of(it)?.working_name()))
+        map.databases.iter().find_map(|database| Some(Unfinished::of(database)?.working_name()))
     }
 }

@@ -50,7 +50,7 @@ impl Sequence {
     async fn type_in(&mut self, command: &str) -> Result<(), String> {
         let ended = self.operator.type_in(command).await;
         self.story.tell(format!("quorate {command}: {ended:?}"));
-        match Vec::from_iter(command.split(' '))[..] {
+        match command.split(' ').collect::<Vec<_>>()[..] {
             _ if ended.is_err() => {}
             ["node-ctl", "drain", name, "--stop"] => drop(self.drains.remove(name)),
             ["node-ctl", "drain", name, ref leave @ ..] => {
@@ -63,12 +63,12 @@ impl Sequence {
 
     /// Whether most voters are still up if this node stops, even after the nodes that are to leave have gone.
     fn may_stop(&self, members: &[Node], node: NodeId) -> bool {
-        let votes = |it: &&Node| it.state == NodeState::Active;
-        let is_up = |it: &&Node| it.id != node && self.operator.cluster.runs(it.id);
-        let stays = |it: &&Node| self.drains.get(&it.name) != Some(&true);
+        let votes = |member: &&Node| member.state == NodeState::Active;
+        let is_up = |member: &&Node| member.id != node && self.operator.cluster.runs(member.id);
+        let stays = |member: &&Node| self.drains.get(&member.name) != Some(&true);
         let voters = || members.iter().filter(votes);
         2 * voters().filter(is_up).count() > voters().count()
-            && voters().filter(is_up).any(|it| stays(&it))
+            && voters().filter(is_up).any(|voter| stays(&voter))
     }
 
     /// Makes a wish, which may be refused, or causes a fault.
@@ -162,7 +162,11 @@ impl Sequence {
             if plan.is_settled() {
                 return;
             }
-            let steps: Vec<_> = plan.moves.iter().map(|it| (it.shard, it.to, it.step)).collect();
+            let steps: Vec<_> = plan
+                .moves
+                .iter()
+                .map(|planned| (planned.shard, planned.to, planned.step))
+                .collect();
             let state = Some((steps, plan.obstacles.clone()));
             if state != last {
                 last = state;
@@ -188,7 +192,10 @@ impl Sequence {
         for (name, leave) in &self.drains {
             let id = self.operator.member(name).unwrap();
             assert!(!leave, "{name} has not left");
-            assert!(map.shards().all(|it| !it.shard.owners.contains(&id)), "{name} owns shards");
+            assert!(
+                map.shards().all(|place| !place.shard.owners.contains(&id)),
+                "{name} owns shards"
+            );
         }
         for node in map.nodes.iter().filter(|node| !node.is_member()) {
             if self.operator.cluster.runs(node.id) {
@@ -221,8 +228,8 @@ fn every_wish_ends_or_its_obstacle_names_a_command_that_helps() {
     if let Ok(seeds) = std::env::var("QUORATE_SEED") {
         let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
         let seeds = first.parse::<u64>().unwrap()..=last.parse().unwrap();
-        let failed =
-            Vec::from_iter(seeds.filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err()));
+        let failed: Vec<_> =
+            seeds.filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err()).collect();
         return assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
     }
     let followed: usize = (1..=soak_or(3, 100)).map(run).sum();

@@ -86,7 +86,8 @@ impl Scene {
         let moving = self.reach(self.case.step).await;
         let old = moving.from.unwrap();
         let new = moving.to.unwrap();
-        let other = self.owners(&moving).into_iter().find(|it| ![old, new].contains(it)).unwrap();
+        let other =
+            self.owners(&moving).into_iter().find(|owner| ![old, new].contains(owner)).unwrap();
         let node = |role| match role {
             Role::New => new,
             Role::Old => old,
@@ -145,8 +146,10 @@ impl Scene {
         for node in self.cluster.ids() {
             self.cluster.net().block(host(node), client_host(3));
         }
-        self.watch("end of the move", |it| it.map().move_of(moving.shard).is_none().then_some(()))
-            .await;
+        self.watch("end of the move", |scene| {
+            scene.map().move_of(moving.shard).is_none().then_some(())
+        })
+        .await;
         let epochs =
             [stale.map(), self.map()].map(|map| map.shard(moving.shard).unwrap().shard.epoch);
         assert_eq!(epochs[0].0 + 2, epochs[1].0);
@@ -168,7 +171,10 @@ impl Scene {
         sleep(A_WHILE).await;
         wait_for("a reason for each move that waits", A_WHILE, async || {
             let plan = self.client.admin().moves(A_WHILE).await.map_err(|why| why.to_string())?;
-            let silent = plan.moves.iter().find(|it| it.step.is_some() && it.waits_for.is_none());
+            let silent = plan
+                .moves
+                .iter()
+                .find(|planned| planned.step.is_some() && planned.waits_for.is_none());
             silent.map_or(Ok(()), |silent| Err(format!("{silent:?}")))
         })
         .await;
@@ -180,7 +186,9 @@ impl Scene {
         // While a node that is down counts, one more fault would stop the writes.
         wait_for("a quorum that needs no dead new owner", CONVERGENCE, async || {
             let counting = self.map().move_at(moving.shard, MoveStep::Counting).copied();
-            counting.filter(|it| it.to == Some(node)).map_or(Ok(()), |it| Err(format!("{it:?}")))
+            counting
+                .filter(|pending| pending.to == Some(node))
+                .map_or(Ok(()), |pending| Err(format!("{pending:?}")))
         })
         .await;
         self.cluster.restart(node).await;
@@ -202,7 +210,10 @@ impl Scene {
         self.stop_load().await;
         let accept = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
         let map = self.map();
-        let lost = map.shards().map(|it| it.shard).filter(|it| !map.is_enough(it, &it.owners));
+        let lost = map
+            .shards()
+            .map(|place| place.shard)
+            .filter(|shard| !map.is_enough(shard, &shard.owners));
         for shard in lost {
             wait_for("an accepted loss", CONVERGENCE, async || {
                 let done = self.client.repair(shard.id, shard.owners[0], accept, |_| {}).await;
@@ -240,9 +251,9 @@ impl Scene {
             let (term, leader) = self.watch("leader", Self::leader).await;
             self.story.tell(format!("node {leader} is deposed while {before:?}"));
             self.cut_from_nodes(leader);
-            self.watch("new leader", |it| it.leader().filter(|(next, _)| *next > term)).await;
+            self.watch("new leader", |scene| scene.leader().filter(|(next, _)| *next > term)).await;
             self.cluster.net().heal_all();
-            self.watch("next step", |it| (step(it) != Some(before)).then_some(())).await;
+            self.watch("next step", |scene| (step(scene) != Some(before)).then_some(())).await;
         }
     }
 
@@ -266,7 +277,8 @@ impl Scene {
         let name = "default".to_owned();
         let truncate = Change::TruncateGroups { database, name, at: EPOCH + 20_000_000 };
         self.client.admin().change_metadata(truncate).await.unwrap();
-        let has_next = |it: &Self| (it.map().policies().next()?.groups.len() > 2).then_some(());
+        let has_next =
+            |scene: &Self| (scene.map().policies().next()?.groups.len() > 2).then_some(());
         self.watch("group behind the truncated one", has_next).await;
     }
 
@@ -276,7 +288,7 @@ impl Scene {
         self.fixed.retain(|line| line.starts_with("past") && !line.contains("t=3"));
         let read = export(&self.client, DATABASE, None).await.unwrap();
         assert_eq!(
-            read.lines().filter(|it| !it.starts_with("cpu")).collect::<Vec<_>>(),
+            read.lines().filter(|line| !line.starts_with("cpu")).collect::<Vec<_>>(),
             self.fixed
         );
     }
@@ -289,7 +301,7 @@ impl Scene {
             let altered = self.client.admin().alter_policy(DATABASE, "default", &week).await;
             altered.map_err(|error| error.to_string())?;
             sleep(Duration::from_secs(1)).await;
-            let group = self.map().policies().next().unwrap().group_at(PAST).map(|it| it.id);
+            let group = self.map().policies().next().unwrap().group_at(PAST).map(|group| group.id);
             group.map_or(Ok(()), |group| Err(format!("group {group} is there")))
         })
         .await;

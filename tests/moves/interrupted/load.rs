@@ -55,7 +55,8 @@ impl Load {
         client: &Client,
         ledger: &Arc<Ledger>,
         wires: Wires,
-        (seed, pause): (u64, Duration),
+        seed: u64,
+        pause: Duration,
     ) -> Self {
         let stop = CancellationToken::new();
         let writer = Writer::start(client, DATABASE, 1, 2, pause, WriteOptions::default(), ledger);

@@ -54,7 +54,8 @@ impl Scene {
             config.shard.dense_idle_ms = 1_000;
         });
         let mut cluster = Cluster::simulated_with(plan, case.seed).await;
-        let (client, ledger) = (cluster.client().await, Arc::new(Ledger::new()));
+        let client = cluster.client().await;
+        let ledger = Arc::new(Ledger::new());
         create_database(&client, DATABASE, case.copies).await;
         let fixed = fill(&client, &ledger).await;
         for node in cluster.ids() {
@@ -122,7 +123,7 @@ impl Scene {
         // Faults take long in virtual time, and each write costs processor time.
         let pause = Duration::from_millis(if self.case.fault.is_harmless() { 25 } else { 400 });
         let wires = self.wires.clone();
-        self.load = Some(Load::start(&self.client, &self.ledger, wires, (self.case.seed, pause)));
+        self.load = Some(Load::start(&self.client, &self.ledger, wires, self.case.seed, pause));
         let found = self.watch(step.name(), |scene| at(scene, step)).await;
         self.story.tell(format!("{found:?}, owners {:?}", self.owners(&found)));
         found

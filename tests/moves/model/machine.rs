@@ -148,7 +148,8 @@ impl State {
             let key = self.nodes[at].key();
             let mut to = at;
             while to > 0 && keys[to - 1] < key {
-                (keys[to], self.nodes[to]) = (keys[to - 1], self.nodes[to - 1]);
+                keys[to] = keys[to - 1];
+                self.nodes[to] = self.nodes[to - 1];
                 to -= 1;
             }
             keys[to] = key;
@@ -432,7 +433,8 @@ impl State {
             if !node.silent && !scope.moves && scope.keeps(Rule::LeaverIsSilent) {
                 node.end();
             } else if node.silent && !scope.keeps(Rule::ReplacedStaysSilent) {
-                (node.silent, node.knows) = (false, node.first());
+                node.silent = false;
+                node.knows = node.first();
             }
         }
         next

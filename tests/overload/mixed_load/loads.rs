@@ -119,7 +119,7 @@ pub async fn dashboard(scene: &Scene, viewer: u64) {
     while scene.goes_on() {
         let next = Instant::now() + 5 * SECOND;
         for ended in
-            join_all(panels.iter().map(|it| exchange(scene.gateway, query("live", it)))).await
+            join_all(panels.iter().map(|panel| exchange(scene.gateway, query("live", panel)))).await
         {
             scene.tally.add("dashboard", ended);
         }

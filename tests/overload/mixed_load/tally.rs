@@ -69,10 +69,11 @@ type Seen = (u64, String);
 pub struct Tally(RefCell<BTreeMap<(&'static str, Outcome), Seen>>);
 
 impl Tally {
-    pub fn add(&self, load: &'static str, (outcome, text): (Outcome, String)) -> Outcome {
+    pub fn add(&self, load: &'static str, ended: (Outcome, String)) -> Outcome {
+        let (outcome, text) = ended;
         let mut all = self.0.borrow_mut();
         let (count, last) = all.entry((load, outcome)).or_default();
-        *count = *count + 1;
+        *count += 1;
         *last = text;
         outcome
     }
@@ -84,7 +85,8 @@ impl Tally {
             let error = last.rfind("\"error\":").and_then(|at| last[at..].lines().next());
             println!("{load:>16} {count:>6} {outcome:?} {}", error.unwrap_or_default());
         }
-        let wrong: Vec<_> = all.iter().filter(|((_, it), _)| *it == Outcome::Wrong).collect();
+        let wrong: Vec<_> =
+            all.iter().filter(|((_, outcome), _)| *outcome == Outcome::Wrong).collect();
         assert!(wrong.is_empty(), "{wrong:#?}");
         for load in ["steady write", "dashboard", "operator"] {
             assert!(all.contains_key(&(load, Outcome::Done)), "no {load} has succeeded");

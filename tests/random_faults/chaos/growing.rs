@@ -66,7 +66,8 @@ impl Scene {
 
 async fn grow_and_shrink(seed: u64) -> String {
     let mut scene = Scene::start(seed, 3, Priorities::Equal).await;
-    let (first, archive) = (scene.cluster.ids(), scene.fill_archive().await);
+    let first = scene.cluster.ids();
+    let archive = scene.fill_archive().await;
     let mut added = Vec::new();
     for _ in 0..2 {
         let node = scene.cluster.join();

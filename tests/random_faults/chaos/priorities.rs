@@ -23,8 +23,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{Loss, Outage, Scene, run_seeds};
 
-/// The seed that always runs, and its rounds: one node is frozen, the others are killed, and one is erased.
-const SHORT: (u64, u64) = (5, 1);
+/// The seed that always runs. In its round, one node is frozen, the others are killed, and one is erased.
+const SHORT_SEED: u64 = 5;
+const SHORT_ROUNDS: u64 = 1;
 /// How long a wait goes on with low priorities, even if the threads are starved.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// The threads count as starved once they have together waited this long for a processor, during one wait of the test.
@@ -87,9 +88,11 @@ impl Scene {
         if self.priorities == Priorities::Equal {
             return;
         }
-        let times = || self.threads().into_iter().filter_map(|it| Some((it.clone(), waited(&it)?)));
+        let times = || {
+            self.threads().into_iter().filter_map(|thread| Some((thread.clone(), waited(&thread)?)))
+        };
         let begun = Instant::now();
-        let before = BTreeMap::from_iter(times());
+        let before: BTreeMap<_, _> = times().collect();
         // Threads of repairs come and go, so the last figure of each is kept.
         let mut seen = before.clone();
         let is_starved = wait_for("the work of low priority", CONVERGENCE, async || {
@@ -144,5 +147,5 @@ impl Scene {
 #[test]
 #[ignore = "slow"]
 fn registers_keep_their_values_with_the_default_priorities() {
-    run_seeds(SHORT, Priorities::Low);
+    run_seeds(SHORT_SEED, SHORT_ROUNDS, Priorities::Low);
 }

@@ -79,7 +79,7 @@ impl World {
             0..4 => Event::Harm(victim?, self.dice.below(2) == 0, Harm::draw(&self.dice)),
             4..6 => {
                 let images = self.losses.images.get(self.cluster.data(victim?))?;
-                Event::Restore(victim?, *self.dice.one(&Vec::from_iter(images.keys()))?)
+                Event::Restore(victim?, *self.dice.one(&images.keys().collect::<Vec<_>>())?)
             }
             6 => Event::Erase(victim?),
             7..11 => self.lost().map(|_| Event::Recover)?,

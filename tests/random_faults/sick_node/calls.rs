@@ -178,7 +178,7 @@ impl Callers {
             lines += &format!("spread,row={row} v=\"{text}\" {then}\n");
         }
         write(client, PANELS, lines).await.unwrap();
-        let of = |kind| calls.iter().filter(move |it| it.kind == kind).map(|it| it.number);
+        let of = |kind| calls.iter().filter(move |call| call.kind == kind).map(|call| call.number);
         let doomed = of(Kind::Deletion).map(|n| format!("m,call={n} v=1 {EPOCH}\n"));
         write(client, LIVE, doomed.collect()).await.unwrap();
         write(client, LOAD, format!("m v=\"\" {EPOCH}")).await.unwrap();
@@ -250,19 +250,19 @@ impl Callers {
                 (request.header("Content-Type", "application/x-www-form-urlencoded"), rows)
             }
         };
-        let answer = ask(self.gateway.addr(), &request).await.map_err(|it| it.to_string())?;
+        let answer = ask(self.gateway.addr(), &request).await.map_err(|error| error.to_string())?;
         let result = &answer.json()["results"][0];
         if answer.status >= 300 || !result["error"].is_null() {
             return Err(format!("{} {:.300}", answer.status, answer.text().trim()));
         }
         let series = result["series"].as_array().into_iter().flatten();
-        is_complete(series.map(|it| it["values"].as_array().unwrap().len()).sum(), rows)
+        is_complete(series.map(|series| series["values"].as_array().unwrap().len()).sum(), rows)
     }
 
     /// Checks that every acknowledged write and deletion holds.
     pub(super) async fn check(&self, client: &Client, calls: &[Call], outcomes: &[Outcome]) {
         let stored = export(client, LIVE, None).await.unwrap();
-        for (call, _) in calls.iter().zip(outcomes).filter(|(_, it)| it.result.is_ok()) {
+        for (call, _) in calls.iter().zip(outcomes).filter(|(_, outcome)| outcome.result.is_ok()) {
             match call.action() {
                 Action::Write(line) => assert!(stored.contains(&line), "{call:?} is lost"),
                 _ => assert!(!stored.contains(&format!("call={} ", call.number)), "{call:?}"),

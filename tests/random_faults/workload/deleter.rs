@@ -54,9 +54,12 @@ impl Removal {
         }
     }
 
-    fn covers(&self, (series, time, field): &Cell) -> bool {
+    fn covers(&self, cell: &Cell) -> bool {
+        let (series, time, field) = cell;
         match self {
-            Self::Points(one, times) => one.is_none_or(|it| it == *series) && times.contains(time),
+            Self::Points(one, times) => {
+                one.is_none_or(|deleted| deleted == *series) && times.contains(time)
+            }
             Self::Field => *field == FIELDS[1],
             Self::Measurement => true,
         }
@@ -126,7 +129,9 @@ impl Model {
             let allowed = self.allowed(cell, &during);
             (!allowed.contains(&found)).then(|| {
                 let deletions = self.steps[..during.end].iter().enumerate();
-                let deletions = deletions.filter(|(_, it)| matches!(it, Step::Remove(it) if it.covers(cell)));
+                let deletions = deletions.filter(|(_, step)| {
+                    matches!(step, Step::Remove(removal) if removal.covers(cell))
+                });
                 let deletions: Vec<_> = deletions.rev().take(3).collect();
                 format!("{cell:?} is {found:?} during steps {during:?}, not one of {allowed:?}; its last deletions are {deletions:?}")
             })
@@ -157,7 +162,7 @@ impl Model {
 
 /// The values of a line such as `doomed,s=1 kept=3i,retyped=3 1700000000`.
 fn parse(line: &str) -> impl Iterator<Item = (Cell, usize)> {
-    let [key, fields, time] = Vec::from_iter(line.split(' '))[..] else { panic!("{line}") };
+    let [key, fields, time] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
     let series = key.split_once("s=").unwrap().1.parse().unwrap();
     let time = time.parse().unwrap();
     fields.split(',').map(move |field| {
@@ -184,7 +189,8 @@ async fn write(client: &Client, checker: &Checker, dice: &Dice, writes_floats: b
         }
         Step::Write(cells)
     };
-    let (number, mut batch) = (checker.models.locked().deletions.begun(), Batch::new());
+    let number = checker.models.locked().deletions.begun();
+    let mut batch = Batch::new();
     let value = number as i64;
     let second = if writes_floats { Value::Float(value as f64) } else { value.into() };
     for (series, time) in &places {
@@ -221,7 +227,8 @@ async fn read(client: &Client, checker: &Checker) {
 
 /// Writes and deletes until `stop`. The last deletion may still be pending then.
 pub(super) async fn run(
-    [writer, admin]: [Client; 2],
+    writer: Client,
+    admin: Client,
     reads: bool,
     checker: Checker,
     dice: Dice,
@@ -251,10 +258,12 @@ fn the_model_finds_values_that_are_missing_or_have_come_back() {
     let steps = vec![write(true), write(true), Step::Remove(Removal::Measurement), write(false)];
     let model = Model { steps, ended: 4 };
     let allowed = |during: Range<usize>| -> Vec<Option<usize>> {
-        let line = |value: Option<usize>| value.map(|it| format!("doomed,s=0 kept={it}i 7"));
+        let line = |value: Option<usize>| value.map(|value| format!("doomed,s=0 kept={value}i 7"));
         let values = [None].into_iter().chain((0..5).map(Some));
         values
-            .filter(|it| model.faults(during.clone(), &line(*it).unwrap_or_default()).is_empty())
+            .filter(|value| {
+                model.faults(during.clone(), &line(*value).unwrap_or_default()).is_empty()
+            })
             .collect()
     };
     assert_eq!(allowed(2..2), [Some(1)]);

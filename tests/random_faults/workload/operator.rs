@@ -224,7 +224,8 @@ impl Desk {
 async fn drop_restored(client: &Client) {
     wait_for("the end of the restored databases", TIME_LIMIT, async || {
         let map = client.current_map(PATIENCE).await.map_err(|error| error.to_string())?;
-        for database in map.databases.iter().filter(|it| it.name.starts_with(RESTORED)) {
+        for database in map.databases.iter().filter(|database| database.name.starts_with(RESTORED))
+        {
             client.admin().drop_database(&database.name).await.map_err(|why| why.to_string())?;
         }
         Ok(())

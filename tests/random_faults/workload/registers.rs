@@ -92,7 +92,9 @@ impl Model {
             has_failed_definitely: false,
             outcome: String::new(),
         });
-        registers.iter().for_each(|it| self.written.entry(*it).or_default().push(value));
+        registers
+            .iter()
+            .for_each(|register| self.written.entry(*register).or_default().push(value));
         value
     }
 
@@ -158,7 +160,9 @@ impl Model {
         for (register, values) in &self.written {
             let mut due = values.iter().copied().filter(is_due);
             faults.extend(match found.get(register) {
-                None => due.next_back().map(|it| format!("{register:?} lacks {}", describe(it))),
+                None => {
+                    due.next_back().map(|value| format!("{register:?} lacks {}", describe(value)))
+                }
                 Some(&value) => due.rfind(|later| self.must_beat(*later, value)).map(|later| {
                     format!(
                         "{register:?} is {}, not the later {}",
@@ -192,7 +196,8 @@ fn time_of(step: u64) -> i64 {
     EPOCH + step.cast_signed().min(LONG_STEPS) * STEP + step.cast_signed()
 }
 
-fn line((series, time): Register, value: usize) -> String {
+fn line(register: Register, value: usize) -> String {
+    let (series, time) = register;
     format!("{MEASUREMENT},s={series} v={value}i {time}")
 }
 
@@ -225,7 +230,8 @@ impl Route {
                 })
             }
             Self::Gateway(addr) => {
-                let lines: Vec<_> = registers.iter().map(|it| line(*it, value)).collect();
+                let lines: Vec<_> =
+                    registers.iter().map(|register| line(*register, value)).collect();
                 let post = Request::new(&format!("POST /write?db={DATABASE}&consistency=quorum"));
                 let answer = ask(*addr, &post.body(lines.join("\n"))).await;
                 let status = answer.map_err(|error| Failure::indefinite(error.to_string()))?.status;
@@ -334,7 +340,9 @@ fn the_model_allows_exactly_the_values_that_no_acknowledged_write_must_beat() {
         acknowledged.into_iter().for_each(|end| model.acknowledge(value, &registers, at(end)));
     }
     let allowed = |began| -> Vec<usize> {
-        (0..9).filter(|it| model.faults(at(began), &line((1, 7), *it), start).is_empty()).collect()
+        (0..9)
+            .filter(|value| model.faults(at(began), &line((1, 7), *value), start).is_empty())
+            .collect()
     };
     assert_eq!(allowed(21), [1, 5, 6]);
     assert_eq!(allowed(18), [1, 2, 3, 4, 5, 6]);

@@ -70,8 +70,8 @@ fn a_series_has_one_table_although_its_shards_have_different_fields() {
             "2022-01-01T00:00:00Z  4",
         ];
         for line in ["query db m", "query db m --every 1d --agg max"] {
-            let ended = cluster.quorate(&Vec::from_iter(line.split(' '))).await;
-            assert_eq!(Vec::from_iter(ended.stdout.lines()), expected, "{line}");
+            let ended = cluster.quorate(&line.split(' ').collect::<Vec<_>>()).await;
+            assert_eq!(ended.stdout.lines().collect::<Vec<_>>(), expected, "{line}");
         }
     });
 }

@@ -76,11 +76,11 @@ impl Source for Asked {
             return match query.pick {
                 Some(_) => self
                     .rows(query)
-                    .map_ok(|(key, it)| (key.clone(), Reduced::Rows(key, it)))
+                    .map_ok(|(key, rows)| (key.clone(), Reduced::Rows(key, rows)))
                     .boxed(),
                 None => self
                     .windows(query, grouping.grid)
-                    .map_ok(|it| (it.key.clone(), Reduced::Windows(it)))
+                    .map_ok(|series| (series.key.clone(), Reduced::Windows(series)))
                     .boxed(),
             };
         };
@@ -92,8 +92,9 @@ impl Source for Asked {
             } else {
                 &mut sent.series
             } += 1;
-            if let Reduced::Windows(it) = item {
-                sent.windows += it.fields.iter().map(|field| field.windows.len()).sum::<usize>();
+            if let Reduced::Windows(series) = item {
+                sent.windows +=
+                    series.fields.iter().map(|field| field.windows.len()).sum::<usize>();
             }
         };
         self.client.groups(query, Grouping { bytes, ..grouping }).inspect_ok(count).boxed()
@@ -271,7 +272,7 @@ fn only_the_groups_and_windows_that_differ_are_read_by_series() {
 fn a_read_that_overflows_within_a_table_continues_in_portions() {
     // The rows lie in three shards.
     super::in_world_of(6_311, HOUR, async |world| {
-        let points = (0..400 * 30).map(|it| report(it % 400, it / 400 * 6, it % 17));
+        let points = (0..400 * 30).map(|index| report(index % 400, index / 400 * 6, index % 17));
         world.write_all(&points.collect::<Vec<_>>()).await;
         world.write_without([(world.owners()[0], report(204, 6, 900))]).await;
         let end = EPOCH + 3 * HOUR;
@@ -295,7 +296,7 @@ fn a_read_that_overflows_within_a_table_continues_in_portions() {
 fn the_limit_of_series_counts_each_series_of_all_shards_once() {
     super::in_world_of(6_316, HOUR, async |world| {
         // Each of three shards has 20 hosts, and shares ten of them with the next.
-        let points = (0..60).map(|it| report(it / 20 * 10 + it % 20, it / 20 * 60, 1));
+        let points = (0..60).map(|index| report(index / 20 * 10 + index % 20, index / 20 * 60, 1));
         world.write_all(&points.collect::<Vec<_>>()).await;
         let asked = Asked::new(&world.client, Some(AMPLE));
         let most = |max_series| Limits { max_series, ..Limits::default() };
@@ -350,7 +351,8 @@ fn tables_leave_out_what_a_deletion_covers_although_an_owner_has_missed_it() {
 fn owners_of_the_last_release_answer_by_series() {
     in_world(6_314, async |world| {
         world.fill().await;
-        let (answers, owners) = (expected(world, 25).await, world.owners());
+        let answers = expected(world, 25).await;
+        let owners = world.owners();
         let downgrade = async |world: &mut World, node| {
             world.cluster.stop(node).await;
             world.cluster.set_minor(node, 4);
@@ -381,7 +383,9 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
         let client = cluster.client().await;
         create_database(&client, "metrics", 1).await;
         let second = EPOCH / 1_000_000_000;
-        let line = |it: i64| format!("cpu,host=h{} n={it}i {}\n", it % 3_000, second + it / 3_000);
+        let line = |index: i64| {
+            format!("cpu,host=h{} n={index}i {}\n", index % 3_000, second + index / 3_000)
+        };
         let policy = client.map().databases[0].policies[0].name.clone();
         put(&client, &policy, &(0..12_000).map(line).collect::<String>()).await.unwrap();
         let shard = client.map().shards().next().unwrap().shard.clone();
@@ -416,7 +420,7 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
 #[test]
 fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
     super::in_world_of(6_316, HOUR, async |world| {
-        let points = (0..150 * 8).map(|it| report(it % 8, -60 * (it / 8), it));
+        let points = (0..150 * 8).map(|index| report(index % 8, -60 * (index / 8), index));
         world.write_all(&points.collect::<Vec<_>>()).await;
         let asked = Asked::new(&world.client.with_read_bytes(0), Some(AMPLE));
         for hours in [8, 13, 62, 66, 150] {
@@ -456,7 +460,7 @@ fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
                 let again = Point::builder("cpu").tag("host", "h3").field("n", 7_i64);
                 (NodeId(1 + dice.below(3)), again.at(point.time()).unwrap())
             });
-            world.write_without(Vec::from_iter(overwrites)).await;
+            world.write_without(overwrites.collect::<Vec<_>>()).await;
             assert!(nodes == 3 || world.client.map().shards().count() > 128);
             texts = (0..8).map(|_| statement(&dice)).collect::<Vec<_>>();
             texts.extend(UNREDUCED.map(str::to_owned));
@@ -507,7 +511,10 @@ fn nodes_limit_and_reduce_more_fields_than_a_request_can_name() {
         world.write_all(&[other(0).unwrap(), other(1).unwrap(), tagged.unwrap()]).await;
         for (text, lines) in answers {
             let values = |lines: &[String]| {
-                lines.iter().map(|it| it.split_once("] ").unwrap().1.to_owned()).collect::<Vec<_>>()
+                lines
+                    .iter()
+                    .map(|line| line.split_once("] ").unwrap().1.to_owned())
+                    .collect::<Vec<_>>()
             };
             assert_eq!(values(&ask(world, text).await.0), values(&lines), "{text}");
         }
@@ -517,8 +524,8 @@ fn nodes_limit_and_reduce_more_fields_than_a_request_can_name() {
 #[test]
 fn windows_that_do_not_fit_into_one_table_come_in_a_few() {
     in_world(6_319, async |world| {
-        let points = (0..20 * 160).map(|it| report(it % 20, it / 20, it));
-        world.write_all(&Vec::from_iter(points)).await;
+        let points = (0..20 * 160).map(|index| report(index % 20, index / 20, index));
+        world.write_all(&points.collect::<Vec<_>>()).await;
         let end = EPOCH + 160 * HOUR / 60;
         for (tags, tables) in [("none", 2..8), ("rack", 2..100)] {
             let text = format!(
@@ -537,7 +544,7 @@ fn windows_that_do_not_fit_into_one_table_come_in_a_few() {
 #[test]
 fn the_requests_for_tables_grow_evenly_with_the_windows() {
     in_world(6_329, async |world| {
-        world.write_all(&(0..900).map(|it| report(0, it, it)).collect::<Vec<_>>()).await;
+        world.write_all(&(0..900).map(|index| report(0, index, index)).collect::<Vec<_>>()).await;
         let mut most = f64::MAX;
         for minutes in (400..=900).step_by(40) {
             let end = EPOCH + minutes * HOUR / 60;
@@ -558,7 +565,11 @@ fn the_requests_for_tables_grow_evenly_with_the_windows() {
 #[test]
 fn a_list_that_is_too_long_for_one_request_is_read_in_parts() {
     in_world(6_320, async |world| {
-        world.write_all(&(0..60).map(|it| report(it * 100, it % 7, it)).collect::<Vec<_>>()).await;
+        world
+            .write_all(
+                &(0..60).map(|index| report(index * 100, index % 7, index)).collect::<Vec<_>>(),
+            )
+            .await;
         let hosts = (0..5_000).map(|host| format!("h{host:02}")).collect::<Vec<_>>().join("|");
         let listed = format!("host =~ /^({hosts})$/");
         let same = "n < 50";

@@ -83,11 +83,14 @@ fn shards_without_the_measurement_leave_their_memory_to_the_one_that_has_it() {
             let point = Point::builder("cpu").tag("host", format!("h{}", n % 20)).field("n", n * n);
             point.at(EPOCH - DAY + n).unwrap()
         };
-        world.write_all(&Vec::from_iter((2..40).map(other).chain((0..12_000).map(reading)))).await;
+        world
+            .write_all(&(2..40).map(other).chain((0..12_000).map(reading)).collect::<Vec<_>>())
+            .await;
         let before = world.metric(PAGES, "");
         let small = world.client.with_read_bytes(2 << 20);
         let query = Query::builder("db").measurement("cpu").level(Level::One).build().unwrap();
-        let (mut stream, mut count) = (small.query(query).await.unwrap(), 0);
+        let mut stream = small.query(query).await.unwrap();
+        let mut count = 0;
         while let Some(series) = stream.next().await {
             count += series.unwrap().1.len();
         }
@@ -102,7 +105,7 @@ fn shards_that_an_outline_rules_out_leave_their_memory_too() {
     in_world_of(3_954, DAY, async |world| {
         let other = |day| Point::builder("other").field("n", 1).at(EPOCH - day * DAY).unwrap();
         let hosts = (0..2_000).map(|host| row(&format!("host number {host:040}"), 1, host));
-        world.write_all(&Vec::from_iter((2..30).map(other).chain(hosts))).await;
+        world.write_all(&(2..30).map(other).chain(hosts).collect::<Vec<_>>()).await;
         for node in world.cluster.ids() {
             world.cluster.node(node).fold().await;
         }
@@ -147,7 +150,7 @@ fn series_that_do_not_fit_into_one_sweep_come_whole_and_in_order() {
         for day in 1..=45 {
             let hosts = i64::from(day > 40)..150;
             let points = hosts.map(|host| row(&format!("h{host:03}"), day, host * day));
-            world.write_all(&Vec::from_iter(points)).await;
+            world.write_all(&points.collect::<Vec<_>>()).await;
         }
         let query = || Query::builder("db").field("n").level(Level::All);
         world.client = world.client.with_read_bytes(0);

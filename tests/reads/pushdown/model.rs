@@ -62,13 +62,17 @@ impl Model {
             query.fields.is_empty() || query.fields.contains(name) || picking.contains(name)
         };
         let rows = self.0[key].range(query.from..query.to);
-        rows.filter(|_| query.measurement.as_ref().is_none_or(|it| it == tags.measurement()))
-            .filter(|(_, row)| query.condition.as_ref().is_none_or(|it| holds(it, &tags, row)))
-            .map(|(time, row)| -> Row {
-                (*time, row.clone().into_iter().filter(|(name, _)| is_wanted(name)).collect())
-            })
-            .filter(|(_, row)| !row.is_empty())
-            .collect()
+        rows.filter(|_| {
+            query.measurement.as_ref().is_none_or(|measurement| measurement == tags.measurement())
+        })
+        .filter(|(_, row)| {
+            query.condition.as_ref().is_none_or(|condition| holds(condition, &tags, row))
+        })
+        .map(|(time, row)| -> Row {
+            (*time, row.clone().into_iter().filter(|(name, _)| is_wanted(name)).collect())
+        })
+        .filter(|(_, row)| !row.is_empty())
+        .collect()
     }
 }
 
@@ -132,7 +136,8 @@ fn ordered(mut rows: Vec<Row>, query: &Query) -> Vec<Row> {
     if let Some(Pick { selector, fields, grid }) = &query.pick {
         let all = windows(&rows, grid).into_values().flatten();
         let picking = all.filter(|(name, _)| fields.is_empty() || fields.contains(name));
-        let times: BTreeSet<i64> = picking.map(|(_, it)| selected(&it, *selector).0).collect();
+        let times: BTreeSet<i64> =
+            picking.map(|(_, values)| selected(&values, *selector).0).collect();
         rows.retain(|(time, _)| times.contains(time));
     }
     if query.newest_first {
@@ -157,7 +162,10 @@ fn aggregated(key: &Bytes, rows: &[Row], grid: &Grid) -> Vec<Vec<String>> {
     };
     let windows = windows(rows, grid);
     let lines = windows.iter().map(|(start, fields)| {
-        fields.iter().map(|(name, it)| window_line(key, *start, name, &results(it))).collect()
+        fields
+            .iter()
+            .map(|(name, values)| window_line(key, *start, name, &results(values)))
+            .collect()
     });
     lines.collect()
 }

@@ -158,7 +158,8 @@ impl Question {
             Form::Rows => {
                 let line = |row: Row| {
                     let fields = row.fields();
-                    let fields = fields.map(|(name, it)| (name.into_owned().into(), it.to_value()));
+                    let fields =
+                        fields.map(|(name, value)| (name.into_owned().into(), value.to_value()));
                     row_line(row.series_key(), row.time(), &fields.collect())
                 };
                 client.query_as::<Row>(query).await?.map_ok(line).try_collect().await
@@ -174,11 +175,13 @@ impl Question {
                     let mut windows = BTreeMap::new();
                     for field in &series.fields {
                         for (start, partial) in &field.windows {
-                            let results = FUNCTIONS.map(|it| partial.result(it).unwrap());
+                            let results =
+                                FUNCTIONS.map(|function| partial.result(function).unwrap());
                             windows.insert((*start, &field.name), results);
                         }
                     }
-                    let line = |((start, name), it)| window_line(&series.key, start, name, &it);
+                    let line =
+                        |((start, name), results)| window_line(&series.key, start, name, &results);
                     lines.extend(windows.into_iter().map(line));
                 }
                 Ok(lines)

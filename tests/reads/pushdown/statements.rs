@@ -86,7 +86,8 @@ fn a_statement_over_many_measurements_takes_few_requests_while_replicas_differ()
         let late = [0, 2, 3, 4, 5].map(late);
         points.extend(late.iter().map(|(_, point)| point.clone()));
         world.write_without(late).await;
-        let (reference, limits) = (reference(&points).await, Limits::default());
+        let reference = reference(&points).await;
+        let limits = Limits::default();
         let from = "FROM /^s[^u]*$/";
         let day = "time > now() - 1d";
         for text in [

@@ -91,7 +91,7 @@ async fn watch(client: &Client, text: &str, arriving: &str) -> (Vec<String>, usi
     let mut rows = Vec::new();
     for chunk in &chunks {
         for row in 0..chunk.len() {
-            let values: Vec<_> = chunk.columns.iter().map(|it| it.value(row)).collect();
+            let values: Vec<_> = chunk.columns.iter().map(|column| column.value(row)).collect();
             rows.push(format!("{:?} {values:?}", chunk.series));
         }
     }
@@ -190,7 +190,8 @@ fn a_wildcard_of_a_wide_measurement_has_only_the_fields_of_its_range() {
 fn a_list_of_many_pages_has_every_measurement_and_tag_key() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 7_334).await;
-        let (client, ids) = (cluster.client().await, cluster.ids());
+        let client = cluster.client().await;
+        let ids = cluster.ids();
         create_database(&client, "metrics", 1).await;
         // These names sort differently in the index and with their tag keys, and the index truncates the last.
         let long = "x".repeat(200);
@@ -202,7 +203,7 @@ fn a_list_of_many_pages_has_every_measurement_and_tag_key() {
         let small = client.with_read_bytes(1);
         for (listed, end) in [(Listed::Measurements, ""), (Listed::TagKeys, ",t")] {
             let mut expected: Vec<_> =
-                names.iter().map(|it| Bytes::from(format!("{it}{end}"))).collect();
+                names.iter().map(|name| Bytes::from(format!("{name}{end}"))).collect();
             expected.sort();
             let found: Vec<Bytes> =
                 Source::list(&small, Query::all("metrics"), listed).try_collect().await.unwrap();

@@ -54,9 +54,9 @@ fn a_follower_that_does_not_read_costs_its_node_no_more_than_the_bound() {
         while told + missed < WRITES {
             let (followed, body) = answer(&mut stream).await;
             assert_eq!(followed.length as usize, body.len());
-            told = told + 1;
-            missed = missed + followed.missed;
-            bytes = bytes + body.len() as u64;
+            told += 1;
+            missed += followed.missed;
+            bytes += body.len() as u64;
         }
         assert_eq!(told + missed, WRITES);
         // The window of the stream, what was on its way, and what was kept.

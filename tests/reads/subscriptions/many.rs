@@ -29,10 +29,16 @@ fn two_thousand_subscriptions_take_no_places_of_requests() {
             write(&client, database, &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
         }
         let group = Arc::new(Group::new(&client, SubscribeOptions::default()));
-        let starts = Vec::from_iter(databases.iter().cycle().take(2_000).cloned().map(|name| {
-            let group = Arc::clone(&group);
-            tokio::spawn(async move { group.subscribe(&name, None).await })
-        }));
+        let starts: Vec<_> = databases
+            .iter()
+            .cycle()
+            .take(2_000)
+            .cloned()
+            .map(|name| {
+                let group = Arc::clone(&group);
+                tokio::spawn(async move { group.subscribe(&name, None).await })
+            })
+            .collect();
         let mut subscriptions = Vec::new();
         for start in starts {
             subscriptions.push(start.await.unwrap().unwrap());

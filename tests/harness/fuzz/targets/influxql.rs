@@ -53,8 +53,9 @@ pub(super) fn read(input: &[u8]) {
     let bound = Bound::read(&parameters).unwrap_or_default();
     let Ok(statements) = parse(&text, &bound) else { return };
     // Of an unsupported statement, only the first words are printed. Escapes in JSON can make a value that no literal spells.
-    let is_printable =
-        |it: &&Statement| !matches!(it, Statement::Unsupported(_)) && !parameters.contains('\\');
+    let is_printable = |statement: &&Statement| {
+        !matches!(statement, Statement::Unsupported(_)) && !parameters.contains('\\')
+    };
     for statement in statements.iter().filter(is_printable) {
         let again = parse(&statement.to_string(), &Bound::default());
         assert_eq!(again.as_deref(), Ok(std::slice::from_ref(statement)));

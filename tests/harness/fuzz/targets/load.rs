@@ -46,7 +46,7 @@ fn table(input: &[u8]) {
         input.split_at(input.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1));
     let mut csv = CsvOptions::new().measurement("m");
     for (flag, value) in
-        String::from_utf8_lossy(flags).trim_end().split(';').filter_map(|it| it.split_once('='))
+        String::from_utf8_lossy(flags).trim_end().split(';').filter_map(|pair| pair.split_once('='))
     {
         csv = match flag {
             "tags" => csv.tags(value.split(',')),

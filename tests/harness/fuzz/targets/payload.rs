@@ -249,7 +249,8 @@ fn usage(input: &[u8]) {
 }
 
 fn some_lists() -> Vec<Vec<u8>> {
-    let (mut token, mut grants) = (Token::lock(), ClientGrants::nothing("gate"));
+    let mut token = Token::lock();
+    let mut grants = ClientGrants::nothing("gate");
     token.set(DatabaseId(2), Access::WRITE);
     grants.set(DatabaseId(3), Access::ALL);
     let zeros = Bytes::from_static(&[0; 32]);
