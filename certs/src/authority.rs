@@ -1,9 +1,10 @@
-//! The cluster's certificate authority: creates its own certificate and issues those of nodes and clients.
+//! The cluster's certificate authority (CA): creates its own certificate, and issues the certificates of nodes and
+//! clients.
 //!
-//! Invariant: everything it signs names its own cluster, ends no later than it does, and says by
-//! its extended key usage on which side of a connection it may stand: nodes on both, clients only
-//! on the dialling one, so a client's key cannot pose as a node. Called by `quorate certs`, by
-//! `quorate demo` and, without a disk, by tests and simulations.
+//! Invariant: every certificate that the CA signs names the CA's cluster, and expires no later than the CA. Its
+//! extended key usage lets a node both dial and accept connections, but lets a client only dial, so a client's key
+//! cannot pose as a node. `quorate certs` and `quorate demo` use this module, and tests and simulations use it without
+//! a disk.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,11 +1,12 @@
-//! What a process presents and what it trusts, ready for TLS.
+//! The certificate that a process presents and the CAs that it trusts, as configurations for mutual TLS.
 //!
-//! Invariant: every configuration made here is TLS 1.3 only, demands a certificate of the same CA
-//! from the other side, and offers neither resumption (a resumed session would outlive the check of
-//! its certificate) nor early data (writes could be replayed). Made by `load` and `authority`; used
-//! by the node's endpoint and the client's pool, which must also call [`Credentials::verify_peer`]
-//! or [`Credentials::verify_node`] on what the connection presented, and [`Credentials::still_accepts`]
-//! about open connections when they take new credentials.
+//! Invariant: every configuration made here allows only TLS 1.3, and requires a certificate from the same CA from the
+//! peer. It offers no session resumption, because a resumed session would outlive the check of its certificate. It
+//! offers no early data (0-RTT), because writes could be replayed.
+//!
+//! `load` and `authority` create credentials. The node's endpoint and the client's pool use them, and must also call
+//! [`Credentials::verify_peer`] or [`Credentials::verify_node`] on the certificates that the peer presented. When they
+//! take new credentials, they must call [`Credentials::still_accepts`] for each open connection.
 
 use std::fmt;
 use std::path::Path;

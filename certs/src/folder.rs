@@ -1,4 +1,4 @@
-//! A directory of certificates, or the file of an invitation, that a running process polls for changes.
+//! Reloads certificates: a running process polls a directory of certificates, or an invitation file, for changes.
 //!
 //! Invariants: the credentials in use are replaced only by files that are complete, belong together and are for the
 //! same holder, so a poll in the middle of a renewal changes nothing. Unusable files are reported only if two polls in

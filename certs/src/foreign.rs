@@ -1,7 +1,8 @@
 //! TLS to servers outside the cluster, such as the source of an import or the destination of a subscription.
 //!
-//! Invariant: the server is always verified. Its certificate is either valid for its name under a trusted certificate, or is
-//! itself a trusted one. In both cases the server must prove that it has the key.
+//! Invariant: the server is always verified. Either its certificate is valid for its name and chains to a trusted
+//! certificate, or it is itself one of the trusted certificates (certificate pinning). In both cases the server must
+//! prove that it has the key.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! Certificates that everybody must refuse: for tests, behind the feature `forge`.
+//! Creates invalid certificates that every peer must refuse. Only the behaviour tests use it, through the feature
+//! `forge`.
 //!
-//! [`Authority`] cannot make any of these, and [`Credentials::load`] would refuse to start with them, but an attacker
-//! would use neither. Used by the behaviour tests only.
+//! [`Authority`] cannot issue such certificates, and [`Credentials::load`] would refuse to start with them, but an
+//! attacker is bound by neither.
 
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType};
 use rustls_pki_types::{PrivateKeyDer, UnixTime};

@@ -1,8 +1,8 @@
-//! Who a certificate says its holder is: one URI among the subject alternative names.
+//! The identity of a certificate's holder, which is one URI among the subject alternative names.
 //!
-//! Invariant: there is exactly one spelling of an identity. `parse` accepts only what `Display`
-//! prints, so URIs can be compared as bytes and nothing is decoded, trimmed or case-folded. Called
-//! by everything that issues, loads or accepts a certificate.
+//! Invariant: an identity has exactly one spelling. `parse` accepts only the text that `Display` prints, so URIs can be
+//! compared as bytes, and nothing is decoded, trimmed or case-folded. All code that issues, loads or accepts a
+//! certificate uses this module.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,7 @@
-//! Invitations: one line of text with an identity, its key, and the addresses of its cluster.
+//! Invitations (join tokens): one line of text with a certificate, its key, and the addresses of its cluster.
 //!
-//! Invariants: no error and no `Debug` output has any part of an invitation. A line that was changed on its way is refused.
-//! `SPEC.md`, section 2, has the format.
+//! Invariants: errors and `Debug` output never contain any part of an invitation. A line that was corrupted in transit
+//! fails its checksum and is refused. `SPEC.md`, section 2, describes the format.
 
 use std::{
     fmt, fs,

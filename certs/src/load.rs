@@ -1,8 +1,8 @@
 //! Reads the certificates that a process starts with, and reports problems before any peer connects.
 //!
-//! Invariant: credentials that load are accepted at that time by every peer with the same CA. Any others fail with the
-//! file's name and advice on what to do. The size of a file is checked before it is read. Called by `quorate` at start
-//! and by `authority` to open a CA.
+//! Invariant: if credentials load, every peer with the same CA accepts them at that time. Otherwise the error names the
+//! file and says what to do. The size of a file is checked before it is read. `quorate` calls this module at start, and
+//! `authority` calls it to open a CA.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -1,8 +1,8 @@
-//! Puts finished files into a directory, whole or not at all.
+//! Writes files into a directory, each one atomically.
 //!
-//! Invariant: a file appears under its name only when all its bytes are on the disk, and it has its final mode from the
-//! start. Without [`Existing::Replace`], an existing file is never touched, even if another process is writing at the
-//! same time. Called by `authority`.
+//! Invariant: a file appears under its name only when all its bytes are on the disk, and it has its final permissions
+//! from the start. Without [`Existing::Replace`], an existing file is never touched, even if another process is writing
+//! at the same time. `authority` uses this module.
 
 use std::fs;
 use std::io;

@@ -1,8 +1,9 @@
-//! Certificates for keys that never leave their host: a request is made there, and signed elsewhere.
+//! Certificate signing requests (CSRs), for keys that never leave their host. The host creates the request, and the CA
+//! signs it elsewhere.
 //!
 //! Invariant: the CA takes only the public key, the name, and the DNS names and addresses from a request, and checks
 //! them like command-line input. The signer decides whether the requester becomes a node or a client, and with which
-//! roles. Called by `quorate certs request|sign`.
+//! roles. `quorate certs request|sign` uses this module.
 
 use std::fs;
 use std::net::IpAddr;

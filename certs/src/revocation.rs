@@ -1,4 +1,4 @@
-//! Revoked certificates: the lists in `ca.crl`.
+//! Reads the certificate revocation lists (CRLs) in `ca.crl`.
 //!
 //! Invariants: a list counts only if a CA in the `ca.crt` beside it has signed it. A list still counts after its
 //! `nextUpdate`, because the lack of a newer list is no reason to accept a revoked certificate. Serial numbers are

@@ -1,4 +1,4 @@
-//! Checks this crate against the vectors in its specification, encoding and decoding where both apply.
+//! Checks this crate against the test vectors in its specification, by both encoding and decoding where possible.
 
 use std::sync::Arc;
 use std::time::Duration;

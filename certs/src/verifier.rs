@@ -1,7 +1,8 @@
-//! Verifies a peer's certificate during the handshake: first by the usual rules, then against the revocations.
+//! Verifies a peer's certificate during the handshake: first by the usual X.509 rules, then against the revocation
+//! lists.
 //!
 //! Invariant: a peer that the wrapped verifier refuses is never accepted. A revoked peer gets the TLS alert
-//! `certificate_revoked`. Made by `credentials` for every configuration.
+//! `certificate_revoked`. `credentials` puts such a verifier into every configuration.
 
 use std::sync::Arc;
 

@@ -1,11 +1,11 @@
-//! Makes a CA, and the certificates whose keys lie beside its own, valid at all times.
+//! Removes the time limits from a CA, and from the certificates whose keys are stored beside the CA's key.
 //!
-//! Dates protect little there, because whoever can take those keys can take the CA's too. Without dates, neither age nor a
-//! wrong clock stops their holders, and nothing needs renewing while they run.
+//! Expiry protects little there, because an attacker who can take those keys can take the CA's key too. Without time
+//! limits, neither age nor a wrong clock stops the holders, and nothing needs renewing while they run.
 //!
-//! Invariants: no key changes, so whatever the CA has signed stays valid, including its revocation list. A holder keeps its
-//! serial number, so a revocation covers its old and its new certificate. Old and new files work together, and a repetition
-//! finishes an interrupted run.
+//! Invariants: no key changes, so everything that the CA has signed stays valid, including its revocation list. A
+//! holder keeps its serial number, so a revocation covers both its old and its new certificate. Old and new files work
+//! together, and a second run finishes an interrupted one.
 
 use std::path::{Path, PathBuf};
 

@@ -1,7 +1,7 @@
-//! Adds host names to the certificate of a node's invitation, and to a directory in which that invitation is installed.
+//! Adds host names to the certificate of a node's invitation, also in a directory where that invitation is installed.
 //!
-//! Invariant: the key, the serial number and the dates stay. So this makes no new credential, and a revocation covers the
-//! certificate with and without the names, whether it comes before or after.
+//! Invariant: the key, the serial number and the dates do not change. The result is therefore not a new credential: an
+//! earlier or later revocation covers the certificate both with and without the names.
 
 use std::path::Path;
 

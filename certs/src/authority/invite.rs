@@ -1,7 +1,7 @@
-//! Makes invitations, and installs them as directories of certificates.
+//! Creates invitations, and installs them as directories of certificates.
 //!
-//! Invariants: the CA's directory keeps the certificate of an invitation, so that it can be renewed and revoked, but never its
-//! key. An invitation replaces no certificate of another CA.
+//! Invariants: the CA's directory keeps the certificate of an invitation, so that it can be renewed and revoked, but
+//! never keeps its key. Installing an invitation never replaces a certificate from another CA.
 
 use std::path::Path;
 

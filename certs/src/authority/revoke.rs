@@ -1,8 +1,8 @@
-//! Revokes certificates: `quorate certs revoke`.
+//! Revokes certificates by adding them to the certificate revocation list (CRL): `quorate certs revoke`.
 //!
-//! Invariant: the revocation list only grows. A certificate that was revoked once, even by an earlier CA, is on every
-//! later list. The list is valid for as long as the CA is, because a process that gets no newer list must keep refusing
-//! the certificates on it.
+//! Invariant: the list only grows. A certificate that was revoked once, even by an earlier CA, is on every later list.
+//! The list is valid for as long as the CA is, because a process that gets no newer list must keep refusing the
+//! certificates on it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
