@@ -1,14 +1,15 @@
-//! Group commit: many callers, one writer, one sync for whatever is waiting.
+//! Group commit: a single writer takes the waiting items of many callers, and makes them durable with one sync.
 //!
 //! Invariants: a caller is answered only after its item's group was committed. Groups are committed one after another,
 //! in the order of submission. The queue is bounded in bytes. Closing commits everything that was submitted before.
 //!
-//! The log runs on its own thread, so that the disk never blocks the runtime. When it is idle, it may run in the caller
-//! instead, which saves waking two threads. In simulations it always runs in the caller, so that virtual time cannot
-//! jump past disk work. Used by the journal, the hint queues and the repair marks.
+//! The log runs on its own thread, so that the disk never blocks the runtime. When the log is idle, it may run in the
+//! caller instead, which saves waking two threads. In simulations it always runs in the caller, so that virtual time
+//! cannot jump past disk work. The journal, the hint queues and the repair marks use this module.
 //!
-//! When no group follows a sync, the thread has the log write its proof of that sync. While groups keep coming, the thread
-//! only looks at the clock, and no commit waits for it or wakes it. A simulation has no such thread, and proves at once.
+//! When no further group follows a sync, the thread tells the log to write a proof, which records that the sync
+//! completed. While groups keep coming, the thread only checks the clock for this, and no commit waits for it or wakes
+//! it. A simulation has no such thread, and writes the proof at once.
 
 use std::collections::VecDeque;
 use std::io;

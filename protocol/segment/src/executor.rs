@@ -1,7 +1,7 @@
-//! Where blocking work runs. One choice applies to the whole node: journal, hint queues, shard store and
-//! metadata.
+//! Decides where blocking work runs. One choice applies to the whole node: the journal, the hint queues, the shard
+//! store and the metadata.
 //!
-//! Invariant: with [`Executor::Inline`] nothing ever leaves the caller's thread, so that the virtual clock of a
+//! Invariant: with [`Executor::Inline`] no work ever leaves the caller's thread, so that the virtual clock of a
 //! simulation cannot run ahead of a disk.
 
 use std::{

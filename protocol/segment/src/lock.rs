@@ -1,7 +1,7 @@
-//! A lock that lets one process at a time use a directory.
+//! A file lock that lets only one process at a time use a directory.
 //!
-//! Invariant: the lock ends when it is dropped, or with its process, however that ends. Locks are the operating
-//! system's and not the disk's: this one file is outside the seam of [`crate::disk`].
+//! Invariant: the lock is released when it is dropped, or when its process ends in any way. The operating system
+//! manages the lock, so the lock file does not go through the traits of [`crate::disk`].
 
 use std::{
     fs::{File, OpenOptions},

@@ -1,8 +1,10 @@
-//! Proofs of how far a segment was durable.
+//! Proofs, which record the offset up to which a segment was synced.
 //!
-//! Invariant: a proof is written only after a sync has returned, and claims no more than that sync covered. A disk stores
-//! the sectors of an unfinished write in any order, so nothing else shows that a record was ever whole. Each record has a
-//! proof in its upper flag bits. When no record follows a sync, a mark stands where the next record will overwrite it.
+//! A disk stores the sectors of an unfinished write in any order, so only a proof shows that a record was ever
+//! complete. Each record carries a proof in its upper flag bits. When no record follows a sync, the writer appends a
+//! proof mark, which the next record overwrites.
+//!
+//! Invariant: a proof is written only after a sync has returned, and claims no more than that sync covered.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! Reads a segment record by record, past damage, to the last intact record.
+//! Reads a segment record by record, skipping damage, up to the last intact record.
 //!
-//! Invariant: every intact record is found, in order, whatever was done to the bytes around it;
-//! memory stays within the largest intact record plus a fixed window. What follows the last intact
-//! record is damage if an end mark or a proof shows that a record stood there, else a torn tail
-//! (or nothing). In the last segment of a log, `tail` first finds what of that is only an unfinished write.
+//! Invariants: every intact record is found, in order, whatever happened to the bytes around it. Memory stays within
+//! the largest intact record plus a fixed window. The bytes after the last intact record count as damage if an end mark
+//! or a proof shows that a record was there. Otherwise they are a torn write, or unused. In the last segment of a log,
+//! `tail` first determines which of those bytes are only an unfinished write.
 
 use std::io;
 use std::ops::Range;

@@ -1,8 +1,8 @@
-//! One record: a 44-byte header, the payload, padding to 8 bytes, and an end mark.
+//! The format of a record: a 44-byte header, the payload, padding to 8 bytes, and an end mark.
 //!
-//! Invariant: records start at multiples of 8; header and payload have checksums of their own, so
-//! that a flipped length does not decide where the next record is looked for. End marks count the
-//! records in damaged bytes. In segments without proofs, they also tell a damaged record from an unfinished one.
+//! Invariants: records start at multiples of 8. The header and the payload have separate checksums, so that a corrupt
+//! length cannot mislead the search for the next record. End marks let a reader count the records in a damaged range.
+//! In segments without proofs, they also distinguish a damaged record from an unfinished one.
 
 use bytes::Bytes;
 

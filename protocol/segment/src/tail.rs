@@ -1,9 +1,10 @@
-//! Finds the end of a log's last segment, and clears away the write that a crash has left unfinished there.
+//! Crash recovery for a log: finds the end of its last segment, and removes an unfinished (torn) write from there.
 //!
-//! Invariants: a fault before the last [proof](crate::proof) is damage, and stays as it is for the log's readers. A fault
-//! after it is an unfinished write. [`Tail::settle`] leaves a segment that is durable, ends with a proof, and has no
-//! unfinished write, so that later starts and earlier releases reach the same verdict. A crash in the middle of that
-//! changes no verdict either. Called when a log is opened, before it begins another segment.
+//! Invariants: a fault before the last [proof](crate::proof) is damage, and is left in place for the log's readers. A
+//! fault after that proof is an unfinished write. [`Tail::settle`] leaves a segment that is durable, ends with a proof,
+//! and has no unfinished write, so that later starts and earlier releases reach the same verdict. A crash during
+//! recovery does not change the verdict either. A log uses this module when it is opened, before it begins another
+//! segment.
 
 use std::io;
 use std::ops::Range;

@@ -1,7 +1,6 @@
-//! Holds the file formats against the vectors of the specification, in both directions.
+//! Checks the file formats against the test vectors of the specification, by both encoding and decoding.
 //!
-//! Invariant: a vector never changes while the format version stays. The vectors were made by a
-//! program of their own, not by this crate.
+//! Invariant: a vector never changes within a format version. A separate program generated the vectors, not this crate.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
-//! A disk that fails on purpose, around any other disk.
+//! Fault injection: a wrapper around any other disk that fails on purpose.
 //!
-//! Invariant: each fault happens exactly when planned, and counts when it happens, so a test can assert that it
-//! tested something. Faults can be limited to paths with a given part.
+//! Invariant: each fault happens exactly when planned, and is counted, so a test can assert that the fault happened.
+//! Faults can be limited to paths that contain a given string.
 
 use std::io;
 use std::path::Path;

@@ -1,9 +1,9 @@
-//! A file system in memory that can lose power.
+//! A file system in memory that simulates crashes and power cuts.
 //!
-//! Invariant: it distinguishes what was synced from what was only written. [`MemoryDisk::crash`] builds what a
-//! machine could find after a kill (everything written is there), or after a power cut (any part of what was not
-//! synced is gone, including directory entries). It is also much faster than a real disk. Directories count as
-//! durable once created.
+//! Invariant: it distinguishes synced data from data that was only written. [`MemoryDisk::crash`] builds a state that a
+//! machine could find afterwards. After a kill, everything written is there. After a power cut, any part of the
+//! unsynced data may be gone, including directory entries. Directories count as durable once created. This disk is also
+//! much faster than a real one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

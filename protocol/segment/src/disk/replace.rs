@@ -1,7 +1,8 @@
-//! Writes a file for later use: under a temporary name, synced, and then renamed.
+//! Replaces a file atomically: writes it under a temporary name, syncs it, and then renames it.
 //!
-//! Invariant: a crash leaves the old content or the new one. When a function here has succeeded, it leaves the new one.
-//! Nodes, clients and commands write all such files through this module.
+//! Invariant: a crash leaves either the old content or the new content. Once a function here has succeeded, a crash
+//! leaves the new content. Nodes, clients and commands use this module for all files that they write whole and read
+//! later.
 
 use std::fs::{self, OpenOptions};
 use std::io;
