@@ -1,7 +1,7 @@
-//! Exponential backoff, for everything that is tried again after a failure.
+//! Exponential backoff with jitter, for everything that is retried after a failure.
 //!
-//! Invariant: a delay `d` doubles from `min` to `max`, and with jitter it lies in `[d/2, d]`. The jitter keeps peers that
-//! lost the same node from reconnecting at the same moment. This module does no I/O.
+//! Invariant: a delay `d` doubles from `min` to `max`, and with jitter it lies in `[d/2, d]`. The jitter keeps peers
+//! that lost the same node from reconnecting at the same moment (a thundering herd). This module does no I/O.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Watches a certificate directory, so that renewed certificates apply from the next handshake on.
 //!
 //! Invariants: files that are unusable in two checks in a row are logged once, and the current certificates stay in
-//! use. No content of the directory can end the watch. A client watches the directory or the invitation's file that its builder
-//! was given, and a node watches its own directory.
+//! use. Nothing in the directory can end the watch. A client watches the directory or the invitation file that its
+//! builder was given, and a node watches its own directory.
 
 use std::time::Duration;
 

@@ -1,12 +1,13 @@
-//! Congestion control: CUBIC, kept between two bounds that follow from the measured path.
+//! Congestion control: CUBIC, with its window kept between two bounds that follow from the bandwidth-delay product.
 //!
-//! CUBIC takes every lost packet for congestion, so it crawls on a long link that loses packets by chance. It also fills
-//! any queue, which delays small requests. This controller therefore estimates how many bytes the [path] holds without a
-//! queue, and keeps the window near that. quinn's own BBR is no alternative: it overruns a slow link, and loses half of its
-//! packets there.
+//! CUBIC treats every lost packet as congestion, so it is very slow on a long link with random loss. It also fills any
+//! queue (bufferbloat), which delays small requests. This controller therefore estimates the bandwidth-delay product,
+//! the number of bytes that the [path] holds without a queue, and keeps the window near that. quinn's own BBR is no
+//! alternative: it overruns a slow link, and loses half of its packets there.
 //!
-//! Invariants: near hosts get plain CUBIC. For others, the window is at least CUBIC's, unless that would only lengthen a queue.
-//! A path that marks congestion (ECN) gets no more than CUBIC's window. Time comes only from quinn's calls, so a simulation can drive the controller.
+//! Invariants: a path with a very short round trip gets plain CUBIC. On other paths the window is at least CUBIC's,
+//! unless that would only lengthen a queue. A path that marks congestion (ECN) gets no more than CUBIC's window. Time
+//! comes only from quinn's calls, so a simulation can drive the controller.
 
 mod path;
 

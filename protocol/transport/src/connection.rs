@@ -1,9 +1,12 @@
 //! An established QUIC connection to one node, from the arrival of `Welcome` on.
 //!
-//! Invariants: permits bound the credit and the number of open requests, and only an answer releases the permit of a
-//! sent request. The connection is closed if the peer owes answers and stays silent for `mute_after`. Every request
-//! ends in exactly one of three ways: an answer, a typed failure, or a lost connection. No lock is held across an
-//! await.
+//! The connection uses credit-based flow control: each request needs a permit, which reserves a request slot and credit
+//! for its payload.
+//!
+//! Invariants: permits bound the credit in use and the number of open requests, and only an answer releases the permit
+//! of a sent request. The connection is closed if the peer owes answers and stays silent for `mute_after`. Every
+//! request ends in exactly one of three ways: an answer, a typed failure, or a lost connection. No lock is held across
+//! an await.
 //!
 //! [`Dialer::dial`] creates connections and [`crate::pool`] keeps them. Writes, hint delivery, Raft and queries use
 //! them.

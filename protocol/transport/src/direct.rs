@@ -1,11 +1,12 @@
-//! Opens and accepts the streams of a connection: in memory if both of its ends share a process, and otherwise in QUIC.
+//! Opens and accepts the streams of a connection: in memory if both ends are in one process, and otherwise over QUIC.
 //!
-//! A *direct* connection still makes its handshake over QUIC, and is closed there. Its requests need no packets, encryption
-//! or acknowledgements. Everything above the streams is the same for both kinds, including the node's session with its
-//! permissions and limits.
+//! A connection with streams in memory is called *direct*. Its handshake and its close still go over QUIC, but its
+//! requests need no packets, encryption or acknowledgements. Everything above the streams is the same for both kinds,
+//! including the node's session with its permissions and limits.
 //!
-//! Invariants: the two ends find each other by a secret of their TLS session, so a pipe leads to the peer whose certificate
-//! was checked. The dialler offers before `Hello`, and the node accepts before `Welcome`, so both agree on the kind.
+//! Invariants: the two ends find each other by a secret that they export from their TLS session (exported keying
+//! material), so a pipe leads to the peer whose certificate was checked. The dialler offers a direct connection before
+//! `Hello`, and the node accepts it before `Welcome`, so both agree on the kind.
 
 pub(crate) mod half;
 mod pipe;

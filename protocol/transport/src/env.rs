@@ -1,8 +1,9 @@
 //! The process's access to its environment: wall clock, randomness and sockets.
 //!
-//! Invariant: clients and nodes read the wall clock, draw random numbers and open sockets only through an [`Env`]. A
-//! whole cluster can therefore run in one process, under a paused clock and from one seed. Monotonic time is always
-//! `tokio::time::Instant`, which a test can pause. Applications use [`Env::system`]; simulations build their own.
+//! Invariant: clients and nodes read the wall clock, draw random numbers and open sockets only through an [`Env`]. This
+//! allows deterministic simulation testing, in which a whole cluster runs in one process, under a paused clock and from
+//! one seed. Monotonic time is always `tokio::time::Instant`, which a test can pause. Applications use [`Env::system`],
+//! and simulations build their own environment.
 
 mod local;
 mod system;

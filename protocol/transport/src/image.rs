@@ -1,8 +1,8 @@
-//! Moves the file of a finished shard out of a node or into one, piece by piece.
+//! Downloads the file of a finished shard from a node, or uploads it to one, in pieces with a sliding window.
 //!
-//! Invariants: a transfer has at most `WINDOW` pieces in memory. Each piece is a request of the lowest priority, and
-//! a task reads its answer at once, so that the node never takes a slow caller for a stalled peer. A download yields
-//! its last piece only if the whole file has the checksum that its node has computed. Dropping a transfer ends it.
+//! Invariants: a transfer has at most `WINDOW` pieces in memory. Each piece is a request of the lowest priority, and a
+//! task reads its answer at once, so that the node never mistakes a slow caller for a stalled peer. A download yields
+//! its last piece only if the whole file matches the checksum that the node has computed. Dropping a transfer ends it.
 
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 

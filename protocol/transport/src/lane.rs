@@ -5,8 +5,8 @@
 //! requests that were not.
 //!
 //! `table` holds the state and does no I/O, [`framed`] moves frames over a stream, and the tasks here join the two.
-//! [`crate::connection`] opens one lane per traffic class, so that classes do not wait for each other. One pipelined
-//! stream carries small requests two to four times as fast as one stream per request.
+//! [`crate::connection`] opens one lane per traffic class, which avoids head-of-line blocking between classes. One
+//! pipelined stream carries small requests two to four times as fast as one stream per request.
 
 pub mod framed;
 mod table;

@@ -1,7 +1,7 @@
-//! The node that shares a process or a host with a client, which can reach it without its advertised address.
+//! Lets a client reach a node in its own process or on its own host without using the node's advertised address.
 //!
-//! Invariant: the local address is only another way. The node that answers there must still prove its identity, and the pool and
-//! the map keep the advertised address.
+//! Invariant: the local address is only an alternative route. The node that answers there must still prove its
+//! identity, and the pool and the map keep the advertised address.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

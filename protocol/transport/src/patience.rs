@@ -1,7 +1,7 @@
-//! Fits waits for a peer to a slow or long link.
+//! Adaptive timeouts: scales the waits for a peer to the round trip time of a slow or long link.
 //!
-//! Invariant: every such wait is chosen for round trips of up to 100 ms, and is never changed on such a link. On a slower
-//! link it grows in proportion to the round trip, to at most [`MOST`] times its length.
+//! Invariant: every such timeout is chosen for round trips of up to 100 ms, and is unchanged on such a link. On a
+//! slower link it grows in proportion to the round trip time, to at most [`MOST`] times its length.
 
 use std::time::Duration;
 

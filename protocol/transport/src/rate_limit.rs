@@ -1,8 +1,10 @@
-//! Spreads work over time, for everything that has a limit per second.
+//! A rate limiter, for all work that has a limit per second.
 //!
-//! This is the generic cell rate algorithm, whose only state is the time up to which the rate is used up. Invariant: in any
-//! period, at most what the rate allows passes, plus the burst and one amount. So work does not catch up after a pause. The
-//! caller provides the time and does the waiting.
+//! It uses the generic cell rate algorithm (GCRA), which behaves like a token bucket. Its only state is the time up to
+//! which the rate is used up. The caller provides the time and does the waiting.
+//!
+//! Invariant: the work that passes in any period is at most the rate times that period, plus the burst and one
+//! reservation. Work therefore does not catch up after a pause.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! Any number of calls with endless answers, on one stream that they share.
+//! Multiplexes any number of calls with endless answers, such as subscriptions, on one shared stream.
 //!
-//! Invariants: the stream is always read, because no listener may wait. A listener is not called after its call was dropped.
-//! A call holds a request slot for as long as the peer counts it as a request, and only a few calls do so at a time.
+//! Invariants: the stream is always read, because listeners must not block. A listener is not called after its call was
+//! dropped. A call holds a request slot for as long as the peer counts it as a request, and only a few calls hold one
+//! at a time.
 
 use std::{
     collections::BTreeMap,

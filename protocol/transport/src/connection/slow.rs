@@ -1,8 +1,8 @@
-//! Keeps slow queries from taking all the streams of a connection.
+//! Keeps slow queries from taking all the streams of a connection, by a separate limit for each kind (a bulkhead).
 //!
-//! Invariant: each kind of slow query has places for at most a third of the streams that queries may use. A slow query
-//! without a place keeps its stream only while other streams are free. A quick query therefore never waits for a slow one
-//! to end, and a slow one never waits for a very slow one.
+//! Invariant: slow and very slow queries each have slots, called places, for at most a third of the streams that
+//! queries may use. A slow query without a place keeps its stream only while other streams are free. A quick query
+//! therefore never waits for a slow one to end, and a slow one never waits for a very slow one.
 
 use std::{sync::Arc, time::Duration};
 

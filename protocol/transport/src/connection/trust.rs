@@ -1,8 +1,8 @@
-//! Disconnects from a peer that reloaded credentials reject: its certificate was revoked, or its CA is no longer
-//! trusted.
+//! Disconnects from a peer that is no longer accepted after the credentials were reloaded, because its certificate was
+//! revoked or its CA is no longer trusted.
 //!
 //! Invariants: a revoked peer is disconnected at once. If only the peer's CA is no longer trusted, the connection lives
-//! for at most `connect_timeout` more; in that time [`crate::pool`] can replace it if the peer has a new certificate.
+//! for at most `connect_timeout` more. In that time [`crate::pool`] can replace it if the peer has a new certificate.
 //! The expiry of a certificate closes no connection. [`super::Connection`] starts one such task per connection.
 
 use std::{sync::Arc, time::Duration};

@@ -1,4 +1,5 @@
-//! Closes the connection to a silent peer: soon if it owes answers (it is mute), and otherwise after `idle_timeout`.
+//! A failure detector that closes the connection to a silent peer. A silent peer that owes answers is *mute*, and is
+//! disconnected soon. Any other silent peer is disconnected after `idle_timeout`.
 //!
 //! Invariants: any packet from the peer counts as a sign of life, and a silent peer is probed, so a peer that is only
 //! slow to answer is never mute. A peer that owes nothing is never mute. Silence is counted in timer ticks instead of

@@ -1,6 +1,6 @@
-//! The two halves of a stream of either kind.
+//! The sending and the receiving half of a stream, which is either a QUIC stream or a pipe in memory.
 //!
-//! Invariant: each method means what the method of quinn with its name does. [`crate::lane::framed`] builds on them.
+//! Invariant: each method behaves like quinn's method of the same name. [`crate::lane::framed`] builds on these halves.
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::Either};

@@ -1,8 +1,8 @@
-//! One direction of a stream in memory, which behaves like that of a QUIC stream.
+//! A bounded pipe in memory, which behaves like one direction of a QUIC stream.
 //!
-//! Invariants: at most a window of bytes is unread. An end whose connection is closed tells the other end nothing more, so
-//! that one learns the reason from the close and not from a stream that ends. Bytes that were written stay readable until
-//! the stream is reset or stopped.
+//! Invariants: the unread bytes never exceed the window. After its connection has closed, an end neither finishes nor
+//! resets the stream, so the other end learns the reason from the connection's close. Bytes that were written stay
+//! readable until the stream is reset or stopped.
 
 use std::{
     collections::VecDeque,

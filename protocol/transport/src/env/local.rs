@@ -1,9 +1,11 @@
-//! The sockets of a node and a client that share a process. They hand their datagrams to each other in memory, so the client
-//! reaches its node whatever the firewall allows, and whichever addresses the host has. Those datagrams are only the handshake,
-//! keep-alives and the close, because [`crate::direct`] carries the streams.
+//! Sockets for a node and a client that share a process.
 //!
-//! Invariants: a datagram goes through memory only if its address means this host, and the receiving socket listens there. Like
-//! the system, a socket drops what its queue has no room for.
+//! The sockets pass datagrams to each other in memory, so the client reaches its node regardless of the firewall and of
+//! the host's addresses. Those datagrams are only the handshake, keep-alives and the close, because [`crate::direct`]
+//! carries the streams.
+//!
+//! Invariants: a datagram goes through memory only if it is addressed to this host, and the receiving socket listens at
+//! that address. Like a UDP socket of the operating system, a socket drops datagrams when its queue is full.
 
 use std::{
     io::{self, IoSliceMut},

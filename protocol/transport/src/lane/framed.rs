@@ -1,4 +1,4 @@
-//! Frames over the two halves of a stream.
+//! Reads and writes frames on the two halves of a stream.
 //!
 //! Invariants: a stream that ends inside a frame is an error. A writer that is dropped inside a frame resets its
 //! stream, because a dropped `SendStream` otherwise looks like a clean end. Large payloads are handed to QUIC without

@@ -4,8 +4,8 @@
 //!
 //! - The breaker opens after one suspicious loss of the connection, or after `failures` consecutive answers that the
 //!   node cannot store.
-//! - It closes gradually. After a successful ping it allows one write at a time, then two, four and so on. Each step
-//!   needs as many successes as it allows writes. Any failure opens the breaker again.
+//! - It closes gradually, through a half-open state. After a successful ping it allows one write at a time, then two,
+//!   four and so on. Each step needs as many successes as it allows writes. Any failure opens the breaker again.
 //! - If it opens twice without a stable period in between, it allows one write at a time until such a period has
 //!   passed. Each further failure of the node then costs only one write.
 //! - An outcome counts only in the state in which its write was admitted.

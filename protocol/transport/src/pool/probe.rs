@@ -1,7 +1,7 @@
-//! Finds out whether a pool reaches a node now.
+//! Checks whether a pool can reach a node now.
 //!
-//! Invariant: a node counts as reached only if it has answered a ping over the pool's own connection, after the call
-//! began. So the next request of the pool's owner finds that connection.
+//! Invariant: a node counts as reached only if it has answered a ping over the pool's own connection, after the check
+//! began. The pool's next request to the node therefore finds that connection open.
 
 use std::time::Duration;
 

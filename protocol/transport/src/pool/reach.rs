@@ -1,9 +1,9 @@
-//! Dials a node that may be at several addresses.
+//! Dials a node that may be at several addresses. The dials race with staggered starts, as in Happy Eyeballs.
 //!
 //! Invariants: the first address gets a head start, so no other address is dialled if it answers promptly. A new
-//! address or a nudge adds dials and cancels none, so frequent updates cannot starve a slow dial. A peer is accepted
-//! only if it proves to be the node ([`Dialer::dial_named`]), so a false address cannot lead to another node.
-//! [`super::worker`] uses this module.
+//! address or a nudge (evidence that the node is alive) adds dials and cancels none, so frequent updates cannot starve
+//! a slow dial. A peer is accepted only if it proves to be the node ([`Dialer::dial_named`]), so a false address cannot
+//! lead to another node. [`super::worker`] uses this module.
 
 use std::{
     future::{Future, poll_fn},

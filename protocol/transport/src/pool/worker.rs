@@ -3,8 +3,8 @@
 //! Invariants:
 //!
 //! - One task dials a node, however many addresses the node has. [`super::Pool`] starts one task per peer.
-//! - The delay between dials grows with failures, and resets once a connection has lasted. A nudge skips the delay.
-//!   An idle client adds a rest to it.
+//! - The delay between dials is an exponential backoff, which resets once a connection has lasted. A nudge (evidence
+//!   that the node is alive) skips the delay. An idle client adds a further delay, called a rest.
 //! - While a node's circuit breaker is open, a new connection is published only after the node has answered a ping.
 //! - A connection is replaced when this side's certificate is renewed, the peer's CA is no longer trusted, or the map
 //!   gives the node another address. The new connection is up first, and the old one closes after its last use.

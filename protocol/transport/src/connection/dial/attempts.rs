@@ -1,8 +1,10 @@
-//! Tries the addresses of a name and of a [`LocalNode`], and limits the time of a dial.
+//! Tries the addresses of a host name and of a [`LocalNode`], and limits the time of a dial.
 //!
-//! Invariants: an address that does not answer is given up after `connect_timeout`, unless this side is a client that knows
-//! its link to be slow. A dial that is answered goes on for as long as a link with that delay may need, and its error does not
-//! blame the firewall. A later address ends no earlier attempt.
+//! The attempts race with staggered starts, as in Happy Eyeballs. Starting a later attempt cancels no earlier one.
+//!
+//! Invariants: an address that does not answer is given up after `connect_timeout`, unless this side is a client that
+//! knows its link to be slow. Once the node has answered, the time limit grows with the delay of that answer, and a
+//! timeout no longer blames the firewall.
 
 use std::{
     net::SocketAddr,
