@@ -46,23 +46,28 @@ use crate::{
     shard::ShardStore,
 };
 
-/// The state of all comparisons of a node.
+/// The state of anti-entropy on this node.
 pub(crate) struct AntiEntropy {
     cx: Arc<Context>,
+    /// The log of what has entered each shard, and this node's cursors into the logs of its
+    /// co-owners.
     ledger: Arc<Ledger>,
     shards: ShardStore,
     /// Compares values and pulls the missing rows.
     repairs: Arc<Repairs>,
-    /// Hints go before comparisons, so each answer says which hints this node keeps for the asker.
+    /// The hint queues. Each answer reports the hints that this node holds for the asking node,
+    /// which then waits for them instead of pulling the same rows.
     handoff: Arc<Handoff>,
     started: Instant,
+    /// The comparisons that are still to be done with each co-owner.
     backlogs: Mutex<BTreeMap<NodeId, Backlog>>,
-    /// Wakes the task of [`rounds`] when a read waits for it.
+    /// Wakes the task in [`rounds`] when a read is waiting for a comparison.
     wake: Notify,
     /// When each co-owner was last told that a read waits for a comparison.
     hurried_co_owners: Mutex<BTreeMap<NodeId, Instant>>,
-    /// The shards that have a gauge.
-    published: Mutex<BTreeSet<ShardId>>,
+    /// The shards for which a metric was last published, so that it can be cleared when a shard
+    /// goes.
+    published_shards: Mutex<BTreeSet<ShardId>>,
 }
 
 impl AntiEntropy {
@@ -77,26 +82,30 @@ impl AntiEntropy {
             backlogs: Mutex::default(),
             wake: Notify::new(),
             hurried_co_owners: Mutex::default(),
-            published: Mutex::default(),
+            published_shards: Mutex::default(),
         }
     }
 }
 
-/// Whether the node compares its replicas. A node that stands in for an earlier version in a simulation does not.
-fn is_on(cx: &Context) -> bool {
+/// Whether anti-entropy runs on this node. It is off if `compare_s` is 0, or if a simulation makes
+/// the node act as a release without it.
+fn is_enabled(cx: &Context) -> bool {
     cx.config.compare_s > 0 && cx.pool.dialer().local().minor >= Arrivals::MINOR
 }
 
-/// Stands behind the list in the answer to [`Arrivals`], from [`hint_limit::MINOR`] on.
+/// The part of the answer to [`Arrivals`] that follows the list of arrivals. It is sent since
+/// protocol minor version [`hint_limit::MINOR`].
 #[derive(Debug, Serialize, Deserialize)]
 struct HintReport {
-    /// The hints that the answering node keeps for the asker.
+    /// The hints that the answering node holds for the asking node.
     held: Held,
-    /// The listed shards in which the answering node itself waits for limited hints.
+    /// The shards in the list for which the answering node is itself still waiting for rate-limited
+    /// hints.
     awaited: BTreeSet<ShardId>,
 }
 
-/// Answers [`Arrivals`]. This needs no metadata majority, and does not wait for a map.
+/// Answers an [`Arrivals`] request with the log entries after the asking node's cursors. It works
+/// without a Raft majority, and never waits for a newer map.
 pub(crate) fn answer(
     anti_entropy: &AntiEntropy,
     asker: NodeId,

@@ -36,9 +36,9 @@ pub(crate) use self::log::Extent;
 const FILE: &str = "compared";
 const FORMAT: u32 = 1;
 /// A start skips this many positions, because peers may have seen positions that were not saved.
-const UNSAVED: u64 = 1 << 30;
+const POSITIONS_SKIPPED_AT_START: u64 = 1 << 30;
 /// The number of positions that a cursor keeps while they wait for a fold.
-const UNFOLDED: usize = 8;
+const MAX_UNFOLDED_POSITIONS: usize = 8;
 
 /// The arrivals of each shard that has some.
 pub(crate) type ShardArrivals = Vec<(ShardId, Vec<Arrival>)>;
@@ -156,7 +156,7 @@ impl Ledger {
         };
         let state = LedgerState {
             // The clock keeps the positions of a restored directory ahead of those that it has forgotten.
-            position: wall_ns.max(position + UNSAVED),
+            position: wall_ns.max(position + POSITIONS_SKIPPED_AT_START),
             through,
             has_gap,
             repairs: 0,
@@ -280,7 +280,7 @@ impl Ledger {
         while cursor.waiting.get(1).is_some_and(|(_, needs)| *needs <= own.folded) {
             cursor.waiting.pop_front();
         }
-        cursor.waiting.truncate(UNFOLDED - 1);
+        cursor.waiting.truncate(MAX_UNFOLDED_POSITIONS - 1);
         cursor.waiting.push_back((position, own.last));
     }
 

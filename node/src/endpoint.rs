@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 pub use self::{port::Port, reset::ResetKey};
 
 /// How long a port that is in use is waited for, and how often it is tried meanwhile.
-const IN_USE: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_millis(20);
+const BIND_TIMEOUT: Duration = Duration::from_secs(1);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why the node cannot listen.
 #[derive(Debug, thiserror::Error)]
@@ -106,10 +106,12 @@ pub fn bind_with(
 /// Binds a port that may become free only in a moment. A node of this process may just have had it, and a child process
 /// that another thread is starting holds a copy of every socket until it runs its program.
 pub(crate) async fn once_free<T>(bind: impl Fn() -> Result<T, BindError>) -> Result<T, BindError> {
-    let until = Instant::now() + IN_USE;
+    let until = Instant::now() + BIND_TIMEOUT;
     loop {
         match bind() {
-            Err(BindError::InUse { .. }) if Instant::now() < until => sleep(AGAIN).await,
+            Err(BindError::InUse { .. }) if Instant::now() < until => {
+                sleep(BIND_RETRY_INTERVAL).await
+            }
             bound => return bound,
         }
     }
@@ -158,7 +160,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_port_is_waited_for_a_moment_and_no_longer() {
         let addr = SocketAddr::from(([127, 0, 0, 1], 7100));
-        for (held, is_bound) in [(IN_USE / 2, true), (IN_USE * 2, false)] {
+        for (held, is_bound) in [(BIND_TIMEOUT / 2, true), (BIND_TIMEOUT * 2, false)] {
             let free = Instant::now() + held;
             let bind = || (Instant::now() >= free).then_some(()).ok_or(BindError::InUse { addr });
             assert_eq!(once_free(bind).await.is_ok(), is_bound);

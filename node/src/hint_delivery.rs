@@ -44,16 +44,16 @@ use crate::{
     replica::Replicas,
 };
 
-/// The number of a busy shard's hints that are sent to probe it.
+/// How many hints are sent to test whether a busy shard accepts writes again.
 const PROBE_HINTS: usize = 16;
 
-/// The delivery of this node's hints, and the handles that it uses.
+/// The state that the delivery tasks of all targets share.
 pub(crate) struct Deliveries {
     cx: Arc<Context>,
     handoff: Arc<Handoff>,
-    /// Stores the hints whose shard this node owns by now.
+    /// Stores a hint locally if this node has since become an owner of its shard.
     replicas: Arc<Replicas>,
-    /// Writes the hints again that their shard can no longer take.
+    /// Provides the client that rewrites a hint whose shard can no longer take its rows.
     membership: Arc<Membership>,
     config: watch::Sender<DrainConfig>,
 }
@@ -74,7 +74,7 @@ impl Deliveries {
         }
     }
 
-    /// The most bytes per second for one target; 0 for no limit.
+    /// The rate limit for each target, in bytes per second. 0 means no limit.
     pub(crate) fn rate_limit(&self) -> u64 {
         self.config.borrow().rate_limit
     }
@@ -85,7 +85,7 @@ impl Deliveries {
     }
 }
 
-/// Runs a delivery for every target that has a queue.
+/// Spawns one delivery task for every target node that has a hint queue.
 pub(crate) async fn run(deliveries: Arc<Deliveries>) {
     let mut running: BTreeMap<NodeId, ()> = BTreeMap::new();
     let mut tasks = JoinSet::new();
@@ -102,24 +102,30 @@ pub(crate) async fn run(deliveries: Arc<Deliveries>) {
     }
 }
 
-/// One target's delivery.
+/// The task that delivers the queued hints of one target node.
 struct Delivery {
     deliveries: Arc<Deliveries>,
     target: NodeId,
     config: watch::Receiver<DrainConfig>,
+    /// Limits the rate of sending, and lowers it while the target is busy.
     pace: Pace,
+    /// The hints that are skipped for now, because their shard is busy on the target.
     aside: Aside,
-    /// `None` until something fails, so that it begins with the settings of that moment.
+    /// The backoff between failed attempts. It is created at the first failure, so that it uses the
+    /// settings of that moment.
     backoff: Option<Backoff>,
+    /// Signals each change of the cluster map.
     maps: watch::Receiver<MetaIndex>,
+    /// Signals each change of the hint queues.
     hints: watch::Receiver<u64>,
-    /// The shards that the target owned at the last sweep of the queue; `None` before the first.
-    swept: Option<Arc<BTreeSet<ShardId>>>,
+    /// The shards that the target owned when the queue was last checked against the map. `None`
+    /// forces a new check.
+    checked_shards: Option<Arc<BTreeSet<ShardId>>>,
 }
 
 /// Why the delivery over one connection ended.
-enum End {
-    /// Nothing is pending.
+enum DeliveryEnd {
+    /// The queue has no more hints to send.
     Empty,
     /// The target cannot take hints now.
     Failed,
@@ -129,7 +135,7 @@ impl Delivery {
     fn new(deliveries: Arc<Deliveries>, target: NodeId) -> Self {
         let config = deliveries.config.subscribe();
         let mut maps = deliveries.cx.routing.changes();
-        // The map of this moment counts as new.
+        // Treat the current map as changed, so that the queue is checked against it at once.
         maps.mark_changed();
         Self {
             pace: Pace::new(config.clone()),
@@ -137,7 +143,7 @@ impl Delivery {
             backoff: None,
             maps,
             hints: deliveries.handoff.changed(),
-            swept: None,
+            checked_shards: None,
             deliveries,
             target,
             config,
@@ -157,31 +163,32 @@ impl Delivery {
                 }
                 continue;
             }
-            let Some(connection) = self.connected().await else { continue };
+            let Some(connection) = self.wait_for_target().await else { continue };
             let end = self.deliver(&connection).await;
             self.aside.clear();
             match end {
-                End::Empty => self.backoff = None,
-                End::Failed => {
+                DeliveryEnd::Empty => self.backoff = None,
+                DeliveryEnd::Failed => {
                     self.deliveries.handoff.rewind(self.target);
-                    sleep(self.backoff()).await;
+                    sleep(self.next_backoff()).await;
                 }
             }
         }
     }
 
-    /// Waits until the target is up. Meanwhile it ends or retargets hints as the map changes, so that a target that
-    /// never returns does not keep them for ever.
-    async fn connected(&mut self) -> Option<Arc<Connection>> {
+    /// Waits until the target is up, and returns its connection. While waiting, it checks the queue
+    /// after each change of the map, and drops or redirects the hints that the target no longer
+    /// needs. Otherwise the hints for a target that never returns would be kept for ever.
+    async fn wait_for_target(&mut self) -> Option<Arc<Connection>> {
         loop {
             let changed = tokio::select! {
                 biased;
                 changed = self.maps.changed() => changed,
-                connection = up(&self.deliveries.cx, self.target) => {
+                connection = wait_until_up(&self.deliveries.cx, self.target) => {
                     if connection.is_none() && self.deliveries.cx.pool.peer(self.target).is_none() {
-                        // The target is no member, so the hints that an older map has added meanwhile must be
-                        // retargeted too.
-                        self.swept = None;
+                        // The target is no longer a member. Check the whole queue again, because
+                        // writers with an older map may have added hints since the last check.
+                        self.checked_shards = None;
                         self.recheck_queue().await;
                     }
                     return connection;
@@ -190,24 +197,24 @@ impl Delivery {
             // The channel closes only when the node stops.
             changed.ok()?;
             if !self.recheck_queue().await {
-                // The sweep is repeated after a backoff.
-                self.swept = None;
-                sleep(self.backoff()).await;
+                // The check was incomplete, so repeat it after a pause.
+                self.checked_shards = None;
+                sleep(self.next_backoff()).await;
                 self.maps.mark_changed();
             }
         }
     }
 
-    /// Checks the whole queue against the map, if the target has lost a shard since the last check. Returns false if
-    /// some hints could not be handled now.
+    /// Checks the whole queue against the map, if the target has stopped owning a shard since the
+    /// last check. Returns false if some hints could not be handled now.
     async fn recheck_queue(&mut self) -> bool {
         let owned = retarget::owned(&self.deliveries.cx.routing.current(), self.target);
         let owned = Arc::new(owned);
-        let swept = self.swept.replace(Arc::clone(&owned));
-        if swept.is_some_and(|swept| swept.is_subset(&owned)) {
+        let previous = self.checked_shards.replace(Arc::clone(&owned));
+        if previous.is_some_and(|previous| previous.is_subset(&owned)) {
             return true;
         }
-        let mut whole = true;
+        let mut is_complete = true;
         let mut next = None;
         loop {
             let picked = self.deliveries.handoff.pick(self.target, Arc::clone(&owned), next);
@@ -219,39 +226,42 @@ impl Delivery {
                 }
             };
             if !picked.records.is_empty() {
-                let all: Vec<_> = picked.records.iter().map(|record| record.sequence).collect();
-                whole &=
+                let sequences: Vec<_> =
+                    picked.records.iter().map(|record| record.sequence).collect();
+                is_complete &=
                     retarget::sort(&self.deliveries, self.target, picked.records).await.is_some();
-                // The hints that have ended are not put back.
-                self.deliveries.handoff.put_back(self.target, &all);
+                // Return the hints to the queue. The queue ignores those that were just dropped or
+                // redirected.
+                self.deliveries.handoff.put_back(self.target, &sequences);
             }
             next = picked.next;
             if next.is_none() {
-                return whole;
+                return is_complete;
             }
         }
     }
 
-    /// The pause after a failure. It doubles with each failure in a row, and up to half of it is jitter.
-    fn backoff(&mut self) -> Duration {
+    /// Returns the pause after a failure: exponential backoff, of which up to half is jitter.
+    fn next_backoff(&mut self) -> Duration {
         let config = self.config();
         let [min, max] = [config.backoff_min_ms, config.backoff_max_ms].map(Duration::from_millis);
         self.backoff.get_or_insert(Backoff::new(min, max)).failed(&*self.deliveries.cx.env.entropy)
     }
 
-    /// Delivers until nothing is left or something fails.
-    async fn deliver(&mut self, connection: &Arc<Connection>) -> End {
-        let mut under_way = JoinSet::new();
+    /// Sends hints until the queue is empty or a failure occurs, with up to `window` messages in
+    /// flight.
+    async fn deliver(&mut self, connection: &Arc<Connection>) -> DeliveryEnd {
+        let mut in_flight = JoinSet::new();
         let mut failed = false;
         loop {
             let config = self.config();
             self.retry_busy_shards(Instant::now());
             self.hints.mark_unchanged();
             while !failed
-                && under_way.len() < config.window.max(1)
+                && in_flight.len() < config.window.max(1)
                 && self.aside.count() < config.aside_records.max(1)
             {
-                match self.next(&config).await {
+                match self.next_records(&config).await {
                     Some(records) if records.is_empty() => break,
                     Some(records) => {
                         let bytes = records.iter().map(|record| record.bytes.len()).sum();
@@ -260,31 +270,32 @@ impl Delivery {
                         let connection = Arc::clone(connection);
                         let target = self.target;
                         let timeout_ms = config.timeout_ms;
-                        under_way
+                        in_flight
                             .spawn(send::send(deliveries, connection, target, records, timeout_ms));
                     }
                     None => failed = true,
                 }
             }
-            let waits = !failed && self.aside.count() > 0;
-            if under_way.is_empty() && !waits {
+            let has_deferred = !failed && self.aside.count() > 0;
+            if in_flight.is_empty() && !has_deferred {
                 break;
             }
             let due = self.aside.next_due();
             tokio::select! {
                 biased;
-                Some(sent) = under_way.join_next() => {
-                    failed |= self.take_answer(sent.unwrap_or_else(|_| Sent { stop: true, ..Sent::default() }));
+                Some(sent) = in_flight.join_next() => {
+                    failed |= self.handle_answer(sent.unwrap_or_else(|_| Sent { stop: true, ..Sent::default() }));
                 }
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if waits && due.is_some() => {}
-                changed = self.hints.changed(), if waits => failed |= changed.is_err(),
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if has_deferred && due.is_some() => {}
+                changed = self.hints.changed(), if has_deferred => failed |= changed.is_err(),
             }
         }
-        if failed { End::Failed } else { End::Empty }
+        if failed { DeliveryEnd::Failed } else { DeliveryEnd::Empty }
     }
 
-    /// The next records to send. The list is empty if there are none, and `None` means a failure on this node.
-    async fn next(&mut self, config: &DrainConfig) -> Option<Vec<HintRecord>> {
+    /// Takes the next hints to send from the queue, and sets aside those whose shard is busy.
+    /// Returns an empty list if there are none, and `None` after a failure on this node.
+    async fn next_records(&mut self, config: &DrainConfig) -> Option<Vec<HintRecord>> {
         loop {
             let bytes = self.pace.message_bytes(config.message_bytes);
             let records = self.deliveries.handoff.peek(self.target, config.records(), bytes).await;
@@ -317,12 +328,14 @@ impl Delivery {
         }
     }
 
-    /// Resumes a few hints of each shard whose wait is over.
+    /// Returns a few hints of each busy shard to the queue once the shard's backoff has passed, to
+    /// test whether it accepts them now.
     fn retry_busy_shards(&mut self, now: Instant) {
         if self.aside.next_due().is_none_or(|due| due > now) {
             return;
         }
-        // Some may have ended meanwhile: they were too old, or an operator has dropped them.
+        // Forget the hints that have left the queue while they were set aside, because they expired
+        // or an operator dropped them.
         self.deliveries.handoff.look_aside(self.target, |count, is_left| {
             if count != self.aside.count() {
                 self.aside.retain(is_left);
@@ -334,13 +347,14 @@ impl Delivery {
         }
     }
 
-    /// Handles the result of a message. Returns whether to stop.
-    fn take_answer(&mut self, sent: Sent) -> bool {
+    /// Applies the target's answer to one message: adjusts the rate, and sets hints aside or
+    /// resumes them. Returns true if the delivery must stop.
+    fn handle_answer(&mut self, sent: Sent) -> bool {
         self.pace.answered(sent.bytes);
         if sent.refused.values().any(|refused| refused.busy) {
             self.pace.busy();
         }
-        // A target that accepts some hints is not failing, however long it refuses others.
+        // Any accepted hint resets the backoff, even if the target keeps refusing others.
         if !sent.taken.is_empty() {
             self.backoff = None;
         }
@@ -348,14 +362,15 @@ impl Delivery {
             self.deliveries.handoff.set_aside(self.target, &refused.sequences);
             self.aside.refused(shard, refused, Instant::now());
         }
-        // A shard that has accepted a hint has room again, even if it refused others.
+        // A shard that has accepted a hint has capacity again, even if it refused other hints of
+        // the same message.
         for shard in sent.taken {
             self.resume_shard(shard);
         }
         sent.stop
     }
 
-    /// Resumes the hints of a shard that were set aside.
+    /// Returns all hints of a shard that were set aside to the queue.
     fn resume_shard(&mut self, shard: ShardId) {
         let sequences = self.aside.taken(shard);
         if !sequences.is_empty() {
@@ -364,11 +379,13 @@ impl Delivery {
     }
 }
 
-/// Waits until a node is up. Returns `None` if the pool does not have the node, so that the caller checks again.
-async fn up(cx: &Context, target: NodeId) -> Option<Arc<Connection>> {
+/// Waits until a node is up, and returns its connection. Returns `None` if the connection pool does
+/// not know the node, so that the caller checks the map again.
+async fn wait_until_up(cx: &Context, target: NodeId) -> Option<Arc<Connection>> {
     match cx.pool.peer(target) {
         Some(peer) => peer.wait_up().await,
-        // The map does not have the target, or not yet. The pool changes when that does.
+        // The target has left the map, or is not in it yet. The pool follows the map, so wait for
+        // the pool to change.
         None => {
             let mut changes = cx.pool.changes();
             let _ = tokio::time::timeout(Duration::from_secs(1), changes.changed()).await;

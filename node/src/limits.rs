@@ -34,7 +34,7 @@ pub(crate) use peer::{Held, Quota, Share};
 pub(crate) use window::{LEAST as LEAST_WINDOW, Window};
 
 /// From this many connections on, a new one is refused while the process is short of memory.
-const MANY: u32 = 256;
+const MANY_CONNECTIONS: u32 = 256;
 
 /// The decision on an incoming connection.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl Limits {
 
     /// Decides on an incoming connection. `proven` says that the peer has proved its address, and `may_retry` that it
     /// can be asked to.
-    pub(crate) fn knock(
+    pub(crate) fn admit_connection(
         self: &Arc<Self>,
         addr: SocketAddr,
         proven: bool,
@@ -106,7 +106,7 @@ impl Limits {
         if self.connections() >= self.max_connections {
             return Verdict::Refuse("max_connections");
         }
-        if self.connections() >= MANY && !can_allocate(Purpose::Write, LEAST_WINDOW) {
+        if self.connections() >= MANY_CONNECTIONS && !can_allocate(Purpose::Write, LEAST_WINDOW) {
             return Verdict::Refuse("memory");
         }
         let shaking = self.handshakes.load(Ordering::Relaxed);

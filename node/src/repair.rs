@@ -69,7 +69,7 @@ use self::{
     hint_limit::{HintLimit, Pacing},
     moves::Fills,
     narrow::Region,
-    reconcile::AgreeError,
+    reconcile::ReconcileError,
     refill::Refill,
     surplus::Kept,
     verify_remaining::Readings,
@@ -145,21 +145,21 @@ async fn request_repair(
     cx: &Context,
     owner: NodeId,
     task: Task,
-) -> Result<(Repaired, Unheard), AgreeError> {
-    let connection = cx.connection(owner).ok_or(AgreeError::Down)?;
+) -> Result<(Repaired, Unheard), ReconcileError> {
+    let connection = cx.connection(owner).ok_or(ReconcileError::Down)?;
     if connection.welcome().minor < Repair::MINOR {
-        return Err(AgreeError::Old);
+        return Err(ReconcileError::Old);
     }
     // An owner whose disk hangs goes on reporting its progress.
     let repaired = follow_repair(cx, &connection, task);
-    cx.unless_peer_is(Condition::Withdrawn, owner, repaired).await.ok_or(AgreeError::Sick)?
+    cx.unless_peer_is(Condition::Withdrawn, owner, repaired).await.ok_or(ReconcileError::Sick)?
 }
 
 async fn follow_repair(
     cx: &Context,
     connection: &Arc<Connection>,
     task: Task,
-) -> Result<(Repaired, Unheard), AgreeError> {
+) -> Result<(Repaired, Unheard), ReconcileError> {
     let request = Repair {
         shard: task.shard,
         meta_index: cx.routing.index(),
@@ -178,14 +178,15 @@ async fn follow_repair(
     };
     let mut last = (Repaired::default(), Bytes::new());
     while let Some(frame) =
-        timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| AgreeError::Silent)??
+        timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| ReconcileError::Silent)??
     {
         last = frame;
     }
     let (far, unheard) = last;
     Ok((
         far,
-        postcard::from_bytes(&unheard).map_err(|_| AgreeError::Malformed("it lists no owners"))?,
+        postcard::from_bytes(&unheard)
+            .map_err(|_| ReconcileError::Malformed("it lists no owners"))?,
     ))
 }
 
@@ -256,7 +257,7 @@ impl Repairs {
         mut task: Task,
         progress: &watch::Sender<Repaired>,
     ) -> Result<Unheard, Failure> {
-        let postponed = || self.cx.failure(Code::Busy, AgreeError::Postponed.to_string());
+        let postponed = || self.cx.failure(Code::Busy, ReconcileError::Postponed.to_string());
         if task.pacing != Pacing::Exempt {
             task.pacing = self.hint_limit.pacing(task.shard).ok_or_else(postponed)?;
         }
@@ -285,9 +286,9 @@ impl Repairs {
         // The first owner supplies most of the rows.
         others.sort_by_cached_key(|owner| self.cx.condition_of(*owner));
         for owner in others {
-            match reconcile::agree(self, owner, task, region, progress).await {
+            match reconcile::reconcile(self, owner, task, region, progress).await {
                 Ok(()) => {}
-                Err(AgreeError::Postponed) => return Err(postponed()),
+                Err(ReconcileError::Postponed) => return Err(postponed()),
                 Err(why) => unheard.push((owner, why.to_string())),
             }
         }

@@ -125,7 +125,7 @@ impl Server {
         self.shared.stop.cancel();
         self.tasks.close();
         // A session bounds its own end; this bound only guards against a service that blocks.
-        let bound = self.shared.config.drain_timeout + session::FAREWELL * 3;
+        let bound = self.shared.config.drain_timeout + session::CLOSE_GRACE * 3;
         if timeout(bound, self.tasks.wait()).await.is_err() {
             tracing::warn!("sessions did not end in time; leaving them");
         }
@@ -200,7 +200,7 @@ async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTrack
         let remote = canonical(incoming.remote_address());
         let proven = incoming.remote_address_validated();
         let may_retry = incoming.may_retry();
-        match shared.limits.knock(remote, proven, may_retry) {
+        match shared.limits.admit_connection(remote, proven, may_retry) {
             Verdict::Enter(handshake) => {
                 tasks.spawn(serve(incoming, remote, Arc::clone(&shared), handshake).boxed());
             }

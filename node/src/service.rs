@@ -65,7 +65,8 @@ use crate::{
     },
 };
 
-/// The parts of a running node. Only `start`, which builds it, and the service, which answers from it, see all of them.
+/// All components of a running node. Only two modules see them all: `start` builds this struct, and
+/// `service` answers requests from it.
 pub(crate) struct Core {
     pub(crate) cx: Arc<Context>,
     pub(crate) shards: ShardStore,
@@ -87,13 +88,18 @@ pub(crate) struct Core {
     pub(crate) transfers: image::Transfers,
     pub(crate) limit_watch: health::limits::LimitWatch,
     pub(crate) reports: reports::Reports,
-    /// What the program around the node has found wrong with the machine.
+    /// A problem with the machine that the program hosting this node has reported, shown as a
+    /// notice.
     pub(crate) host_notice: std::sync::OnceLock<quorate_protocol::message::Notice>,
-    pub(crate) measuring: query::usage::Permits,
+    /// Limits how many requests for disk usage run at once.
+    pub(crate) usage_permits: query::usage::Permits,
+    /// The renewals of the lease that lets one gateway run the continuous queries and
+    /// subscriptions.
     pub(crate) renewals: turn::Renewals,
-    /// Held while a password is hashed, so that logins take one core at most.
-    pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
-    /// The last field, so that the lock of the directory is released after the stores are dropped.
+    /// This lock is held while a password is hashed, so that logins use at most one CPU core.
+    pub(crate) password_hashing: Arc<tokio::sync::Mutex<()>>,
+    /// The data directory. It must be the last field, so that its lock is released only after the
+    /// stores are dropped.
     pub(crate) data: Arc<DataDir>,
 }
 
@@ -150,25 +156,27 @@ impl Service for NodeService {
 
     fn knock<'a>(
         &'a self,
-        who: &'a Identity,
+        identity: &'a Identity,
         hello: &'a Hello,
         addr: SocketAddr,
     ) -> BoxFuture<'a, Result<(), String>> {
-        self.core.membership.sought(who, hello, addr);
+        self.core.membership.sought(identity, hello, addr);
         let mut verdict = Ok(());
-        if who.is_node() {
+        if identity.is_node() {
             addresses::call_back(&self.core.cx, hello, addr);
             verdict = self.core.membership.meet_relative(hello, addr);
         }
         Box::pin(std::future::ready(verdict))
     }
 
-    /// A node that has restarted usually dials this node before this node's next dial is due.
+    /// Records the address and version of a peer that has connected. This is how the node usually
+    /// learns of a peer's restart, because the peer dials before this node's next dial is due.
     fn seen(&self, peer: &Peer) {
         addresses::seen(&self.core.cx, peer);
         let node = peer.node;
         let minor = peer.minor;
-        // Such a member is still served, because a refusal could cost the cluster its majority.
+        // A member that is too old is still served, because refusing it could cost the cluster its
+        // majority.
         if node != NodeId(0) && self.core.cx.is_too_old(minor) {
             tracing::warn!(
                 %node,
@@ -191,14 +199,15 @@ impl Service for NodeService {
 
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
         let core = Arc::clone(&self.core);
-        // Followers stay by the thousand, so they do not get the large state that fits every op.
+        // Thousands of `Follow` requests may stay open at once. They get a small future of their
+        // own, because the general one below is as large as the largest op needs.
         if request.op == Follow::OP {
             return Box::pin(async move {
-                if let Some(refused) = Box::pin(refusal(&core, &peer, &request)).await {
+                if let Some(refused) = Box::pin(refusal_for(&core, &peer, &request)).await {
                     return reply.fail(refused).await;
                 }
                 let body = request.message::<Follow>();
-                // The frame would keep the whole receive buffer alive.
+                // The frame is dropped early, because it would keep the whole receive buffer alive.
                 drop(request);
                 match body {
                     Ok(body) => core.follow(&peer, body, reply).await,
@@ -207,10 +216,10 @@ impl Service for NodeService {
             });
         }
         Box::pin(async move {
-            if let Some(refused) = refusal(&core, &peer, &request).await {
+            if let Some(refused) = refusal_for(&core, &peer, &request).await {
                 return reply.fail(refused).await;
             }
-            // These ops answer with many frames.
+            // Decodes a request, and calls a handler that streams its reply in many frames.
             macro_rules! stream {
                 ($request:ty, $answer:ident $(, $peer:expr)?) => {
                     match request.message::<$request>() {
@@ -219,7 +228,7 @@ impl Service for NodeService {
                     }
                 };
             }
-            // These name the epoch of their shard behind their body.
+            // Like `stream!`, for requests that carry the epoch of their shard after the body.
             macro_rules! stream_in_epoch {
                 ($request:ty, $answer:ident) => {
                     match request.message_with_more::<$request, Epoch>() {
@@ -228,7 +237,8 @@ impl Service for NodeService {
                     }
                 };
             }
-            // These may serve a node that makes up for a lost copy.
+            // Like `stream!`, for requests that a peer may send to rebuild a lost replica. The work
+            // then gets the share of this node that is reserved for such repairs.
             macro_rules! stream_for_repair {
                 ($request:ty, $answer:ident) => {
                     match request.message::<$request>() {
@@ -292,8 +302,9 @@ impl Service for NodeService {
     }
 }
 
-/// Why a request is not served at all, if it is not.
-async fn refusal(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
+/// Runs the checks that apply to every request. Returns the failure to reply with if the request
+/// must be refused.
+async fn refusal_for(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
     if core.membership.is_outlived() {
         let detail = "this node starts again; its log says why";
         return Some(core.cx.failure(Code::ShuttingDown, detail));
@@ -311,13 +322,15 @@ async fn refusal(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
         let why = core.membership.duplicates.taken().unwrap_or_default();
         return Some(core.cx.failure(Code::NotReady, why));
     }
-    // With the map of an old copy, a client would read nothing of later shards and notice nothing.
+    // A node that was restored from an old copy must not hand out its map. A client with that map
+    // would silently miss all shards that were created later.
     if matches!(request.op, MetaGet::OP | MetaSync::OP | MetaWatch::OP) {
         return core.membership.replaced().map(|why| core.cx.failure(Code::NotReady, why));
     }
     None
 }
 
+/// Builds the failure for a request that cannot be decoded.
 fn malformed(core: &Core, error: &FrameError) -> Failure {
     core.cx.failure(Code::Malformed, error.to_string())
 }

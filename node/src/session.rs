@@ -52,7 +52,7 @@ pub(crate) fn count_denied(why: &'static str) {
 }
 
 /// How long a closing session waits for its peer to take the last answers.
-pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// How often the service hears of the open session of a node.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -202,7 +202,7 @@ pub(crate) async fn run(
             tracing::warn!("requests of {} did not finish in {limit:?}", session.peer);
         }
         // The peer gives up the connection when a lane ends, so the answers on other streams must arrive before that.
-        let farewell = Instant::now() + FAREWELL;
+        let farewell = Instant::now() + CLOSE_GRACE;
         let _ = timeout_at(farewell, session.finished.wait()).await;
         session.end.cancel();
         // Closing discards what the peer has not acknowledged, so its streams end first.
@@ -216,7 +216,7 @@ pub(crate) async fn run(
         session.streams.wait().await;
         session.requests.wait().await;
     };
-    if timeout(FAREWELL, all).await.is_err() {
+    if timeout(CLOSE_GRACE, all).await.is_err() {
         tracing::warn!("requests of {} cannot be stopped; leaving them", session.peer);
     }
 }

@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// How often the node checks whether Raft's group still has a member that has left.
-const LINGER: Duration = Duration::from_millis(500);
+const LEFT_MEMBER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the node checks whether a clock is due to be read.
 const CLOCK_POLL: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,7 @@ pub(crate) async fn follow_map(cx: Arc<Context>) {
         tokio::select! {
             biased;
             changed = watch.changed() => if changed.is_err() { return },
-            () = sleep(LINGER), if lingering => {}
+            () = sleep(LEFT_MEMBER_CHECK_INTERVAL), if lingering => {}
         }
     }
 }

@@ -8,7 +8,7 @@ use quorate_node::shard::further_shard_files;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors that are reserved for the process itself: sockets, segments, and the files of the first 256 shards.
-const OWN: u64 = 1_024;
+const RESERVED_DESCRIPTORS: u64 = 1_024;
 
 /// Raises the soft limit to the hard limit.
 pub(crate) fn raise() {
@@ -46,7 +46,7 @@ fn divide(room: u32, for_http: u32, has_graphite: bool) -> (u32, u32) {
 
 /// The descriptors that all connections may take.
 fn room(limit: Option<u64>) -> u32 {
-    let own = OWN + further_shard_files(limit);
+    let own = RESERVED_DESCRIPTORS + further_shard_files(limit);
     let room = limit.map(|limit| limit.saturating_sub(own).max(limit / 2));
     room.and_then(|room| u32::try_from(room).ok()).unwrap_or(u32::MAX)
 }

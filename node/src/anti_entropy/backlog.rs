@@ -31,9 +31,9 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_sec
 /// earlier failure may be a passing one, and the co-owner may be the only one with a write that this node has lost.
 const EXCUSED_AT: Duration = Duration::from_secs(4);
 /// A replica whose sums have differed for this long no longer counts as compared.
-const OVERDUE: Duration = Duration::from_secs(120);
+const OVERDUE_AFTER: Duration = Duration::from_secs(120);
 /// Ranges of time that are closer than this, in ns, are compared as one.
-const NEAR: u64 = 60_000_000_000;
+const JOIN_GAP_NS: u64 = 60_000_000_000;
 
 /// A range of time: the first ns, and the one behind the last.
 pub(super) type Times = (i64, i64);
@@ -336,7 +336,7 @@ impl Backlog {
     pub(super) fn is_pending(&self, shard: ShardId) -> bool {
         let counts = |comparison: &PendingComparison| {
             let is_overdue = !comparison.arrivals.is_empty()
-                && comparison.since.elapsed() >= OVERDUE
+                && comparison.since.elapsed() >= OVERDUE_AFTER
                 && !self.awaited.contains(&shard);
             comparison.cause != Cause::Routine || comparison.last_failure.is_some() || is_overdue
         };
@@ -362,7 +362,7 @@ fn ranges(arrivals: &[Arrival]) -> Vec<Times> {
     let mut all: Vec<Times> = arrivals.iter().map(|arrival| (arrival.from, arrival.to)).collect();
     all.cold_sort();
     let end = all.iter().map(|(_, to)| *to).max().unwrap_or_default();
-    let near = all.first().map_or(0, |(from, _)| end.abs_diff(*from) / 4).max(NEAR);
+    let near = all.first().map_or(0, |(from, _)| end.abs_diff(*from) / 4).max(JOIN_GAP_NS);
     all.dedup_by(|next, last| {
         let joins = next.0 <= last.1.saturating_add_unsigned(near);
         if joins {

@@ -23,7 +23,7 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, sleep};
 
-use super::{AntiEntropy, backlog::Times, is_on, rounds::comparable};
+use super::{AntiEntropy, backlog::Times, is_enabled, rounds::comparable};
 use crate::{context::peer_health::Condition, notice::notice, repair::hint_limit};
 
 /// For this long after the start, a member whose first dial is still open may be up. A dial whose first packet is lost
@@ -31,15 +31,15 @@ use crate::{context::peer_health::Condition, notice::notice, repair::hint_limit}
 const FIRST_DIAL: Duration = Duration::from_secs(2);
 /// How long a read waits here. A client of this version asks other owners then, and comes back if it needs this one. An
 /// earlier client does not come back, so it waits for longer.
-const WAIT: Duration = Duration::from_secs(1);
-const WAIT_OF_RELEASED: Duration = Duration::from_secs(30);
+const READ_WAIT: Duration = Duration::from_secs(1);
+const READ_WAIT_OF_OLD_CLIENTS: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
 /// When a reader may come back, in ms.
 const RETRY_MS: u32 = 200;
 /// How long repairs keep normal priority after a read has waited. A reader that goes on waiting renews that.
 const HURRIED_FOR: Duration = Duration::from_secs(3);
 /// A comparison that fails for this long becomes a notice.
-const STUCK: Duration = Duration::from_secs(60);
+const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// Whether a member can be compared with, or may be in a moment. One in a worse condition than `worst` counts as dead.
 pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId, worst: Condition) -> bool {
@@ -65,7 +65,8 @@ impl AntiEntropy {
         times: Times,
         reader_minor: u16,
     ) -> Result<(), Failure> {
-        let wait = if reader_minor >= Arrivals::MINOR { WAIT } else { WAIT_OF_RELEASED };
+        let wait =
+            if reader_minor >= Arrivals::MINOR { READ_WAIT } else { READ_WAIT_OF_OLD_CLIENTS };
         let deadline = Instant::now() + wait;
         while self.is_uncompared(shard, times) {
             // An earlier client cannot say whether it has another owner to ask.
@@ -131,7 +132,7 @@ impl AntiEntropy {
 
     fn is_uncompared(&self, shard: ShardId, times: Times) -> bool {
         // A new owner is not compared before it is whole, and no quorum relies on its older rows until then.
-        if !is_on(&self.cx) || self.cx.routing.current().map.is_lacking(shard, self.cx.node) {
+        if !is_enabled(&self.cx) || self.cx.routing.current().map.is_lacking(shard, self.cx.node) {
             return false;
         }
         let mut owners = self.co_owners(shard);
@@ -165,7 +166,7 @@ impl AntiEntropy {
 
     /// How far each replica of this node is compared; none if the node does not compare.
     pub(crate) fn comparisons(&self) -> Option<Comparisons> {
-        if !is_on(&self.cx) {
+        if !is_enabled(&self.cx) {
             return None;
         }
         let map = &self.cx.routing.current().map;
@@ -218,11 +219,11 @@ impl AntiEntropy {
                 .set(seconds);
         };
         let live: BTreeSet<ShardId> = shards.iter().map(|proof| proof.shard).collect();
-        let mut published = self.published.locked();
+        let mut published_shards = self.published_shards.locked();
         // The last time of a shard that is no longer compared would raise alerts. NaN ends its line in `/metrics`.
-        published.difference(&live).for_each(|shard| set(*shard, f64::NAN));
+        published_shards.difference(&live).for_each(|shard| set(*shard, f64::NAN));
         shards.iter().for_each(|proof| set(proof.shard, (proof.proved_ms / 1_000) as f64));
-        *published = live;
+        *published_shards = live;
     }
 
     /// Reports a comparison that keeps failing on this node's side.
@@ -235,7 +236,11 @@ impl AntiEntropy {
         let mut stuck = pending.filter_map(|(node, (shard, comparison))| {
             let last_failure =
                 comparison.last_failure.as_ref().filter(|last_failure| !last_failure.is_excused)?;
-            (comparison.since.elapsed() >= STUCK).then_some((node, shard, &last_failure.reason))
+            (comparison.since.elapsed() >= STUCK_AFTER).then_some((
+                node,
+                shard,
+                &last_failure.reason,
+            ))
         });
         let (node, shard, reason) = stuck.next()?;
         let name = self.cx.routing.current().map.node(*node)?.name.clone();

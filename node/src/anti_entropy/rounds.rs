@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     AntiEntropy, HintReport,
     backlog::{Cause, Job},
-    is_on,
+    is_enabled,
     readiness::is_awaited,
 };
 use crate::{
@@ -45,14 +45,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const LIMITED_PAUSE: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Co-owners whose round trips differ by less than this are equally near. The nearest is compared with first.
-const NEAR: Duration = Duration::from_millis(20);
+const ROUND_TRIP_TOLERANCE: Duration = Duration::from_millis(20);
 const MAX_ANSWER: usize = 256 << 20;
 /// The number of comparisons of one kind that run at once. Each kind has its own places, so that a long comparison of a whole
 /// shard delays no other.
 const AT_ONCE: usize = 2;
 /// How often every shard is compared as a whole, and how soon that is tried again if no owner could be compared.
-const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-const HOUR: Duration = Duration::from_secs(3600);
+const FULL_COMPARISON_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
+const FULL_COMPARISON_RETRY: Duration = Duration::from_secs(3600);
 /// The comparison after a dense pass waits this long for the dense passes of the other owners, which store their digests.
 const AFTER_DENSE: Duration = Duration::from_secs(120);
 /// The number of whole shards that become due in one round.
@@ -91,7 +91,7 @@ struct Rounds {
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
-    if !is_on(&anti_entropy.cx) {
+    if !is_enabled(&anti_entropy.cx) {
         return;
     }
     let mut timer = anti_entropy.cx.ticks().every(TICK);
@@ -311,7 +311,7 @@ impl Rounds {
         });
         // A narrow link need not look sick, because its queue stays short. But it lengthens the round trips of large packets.
         jobs.min_by_key(|(owner, job)| {
-            let distance = owner.rtt().as_millis() / NEAR.as_millis();
+            let distance = owner.rtt().as_millis() / ROUND_TRIP_TOLERANCE.as_millis();
             (sick.contains(&owner.node()), job.cause, job.is_whole, distance)
         })
     }
@@ -376,7 +376,9 @@ impl Rounds {
             self.keep(&connection, job.shard, cursor);
         }
         if job.is_whole {
-            self.anti_entropy.ledger.plan(job.shard, self.now_ms() + WEEK.as_millis() as u64);
+            self.anti_entropy
+                .ledger
+                .plan(job.shard, self.now_ms() + FULL_COMPARISON_INTERVAL.as_millis() as u64);
         }
     }
 
@@ -396,9 +398,10 @@ impl Rounds {
         }
         let mut backlogs = anti_entropy.backlogs.locked();
         backlogs.retain(|node, _| !anti_entropy.cx.has_left(*node));
-        for shard in ledger.due(now_ms, WEEK, DUE_AT_ONCE) {
+        for shard in ledger.due(now_ms, FULL_COMPARISON_INTERVAL, DUE_AT_ONCE) {
             let owners = snapshot.shard(shard).map_or(&[][..], |place| &place.owners);
-            let again = if owners.len() > 1 { HOUR } else { WEEK };
+            let again =
+                if owners.len() > 1 { FULL_COMPARISON_RETRY } else { FULL_COMPARISON_INTERVAL };
             ledger.plan(shard, now_ms + again.as_millis() as u64);
             for owner in owners.iter().filter(|owner| **owner != anti_entropy.cx.node) {
                 backlogs.entry(*owner).or_default().add_whole(shard);

@@ -14,10 +14,10 @@ use tokio::time::Instant;
 /// batches in different orders, but they all put a batch into the same entry.
 const INTERVAL_BITS: u32 = 31;
 /// The number of entries that keep their sums: nine minutes of steady writing.
-const RECENT: usize = 256;
+const RECENT_ENTRIES: usize = 256;
 /// The number of separate ranges of times that a recent entry keeps, so that one late batch does not stand for all times
 /// between it and the others.
-const RANGES: usize = 4;
+const MAX_RANGES: usize = 4;
 
 /// The rows of a batch, or those that a repair has brought.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,9 +119,9 @@ impl Log {
             entry.times = known.times;
         }
         entry.times.add(extent.from..extent.to);
-        entry.times.coarsen(RANGES);
+        entry.times.coarsen(MAX_RANGES);
         self.recent.push_back(entry);
-        if self.recent.len() > RECENT
+        if self.recent.len() > RECENT_ENTRIES
             && let Some(oldest) = self.recent.pop_front()
         {
             self.history.push(&oldest);

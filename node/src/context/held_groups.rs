@@ -24,12 +24,13 @@ impl HeldGroups {
     }
 
     pub(crate) fn notice(&self) -> Option<Notice> {
-        const NAMED: usize = 3;
+        const MAX_NAMED: usize = 3;
         let all = self.0.locked();
         let texts: BTreeMap<_, _> = all.values().rev().flatten().collect();
-        let mut parts: Vec<_> = texts.values().take(NAMED).map(|text| (*text).clone()).collect();
-        if texts.len() > NAMED {
-            parts.push(format!("and {} more", texts.len() - NAMED));
+        let mut parts: Vec<_> =
+            texts.values().take(MAX_NAMED).map(|text| (*text).clone()).collect();
+        if texts.len() > MAX_NAMED {
+            parts.push(format!("and {} more", texts.len() - MAX_NAMED));
         }
         (!parts.is_empty()).then(|| notice("group_held", false, parts.join("; ")))
     }

@@ -25,7 +25,7 @@ use super::Context;
 const INTERVAL: Duration = Duration::from_millis(400);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// An answer that is older than this says nothing about the present.
-const OUTDATED: Duration = Duration::from_secs(3);
+const MAX_ANSWER_AGE: Duration = Duration::from_secs(3);
 /// A peer is slow if its answers take this long, and this many times as long as those of another peer.
 const SLOW_ANSWER: Duration = Duration::from_millis(500);
 const SLOW_FACTOR: u32 = 8;
@@ -123,7 +123,7 @@ impl Context {
     fn probe_peers(&self, all: &mut BTreeMap<NodeId, Probes>) {
         all.retain(|node, probes| {
             let is_same = |connection: Arc<Connection>| connection.stable_id() == probes.connection;
-            self.connection(*node).is_some_and(is_same) && !probes.has_rested(OUTDATED)
+            self.connection(*node).is_some_and(is_same) && !probes.has_rested(MAX_ANSWER_AGE)
         });
         for connection in self.pool.peers().iter().filter_map(|peer| peer.connection()) {
             let probes = all.entry(connection.node()).or_default();

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Context;
 
 /// How long a request with an incredible version waits for the floors of the other members.
-const ASKING: Duration = Duration::from_millis(500);
+const FLOOR_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Context {
     /// The version that a client with a right clock gives now.
@@ -79,7 +79,7 @@ impl Context {
     /// Asks the other members for their floor, until a version is credible or all have answered.
     pub(crate) async fn learn_floor_for(&self, version: Version) {
         if version > self.highest_credible() {
-            let deadline = Instant::now() + ASKING;
+            let deadline = Instant::now() + FLOOR_TIMEOUT;
             // Without answers, the floor that is known decides. The box keeps the future of every write small.
             let _ = timeout_at(deadline, Box::pin(self.ask_for_floor(version, deadline))).await;
         }

@@ -22,7 +22,7 @@ use quorate_transport::connection::close_code;
 use tokio::time::{sleep, timeout};
 
 /// The longest wait for the close frames to be sent.
-const GOODBYE: Duration = Duration::from_millis(100);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Longest wait for the port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the node checks whether the port is free.
@@ -41,7 +41,7 @@ impl Port {
     #[boxed]
     pub async fn release(self, endpoint: quinn::Endpoint) {
         endpoint.close(close_code(Close::Done), b"");
-        let _ = timeout(GOODBYE, endpoint.wait_idle()).await;
+        let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         let left = Self::cut_off(&endpoint);
         drop(endpoint);
         let free = async {

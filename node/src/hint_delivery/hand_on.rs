@@ -24,9 +24,9 @@ use crate::{
 };
 
 /// The most hints in flight.
-const RECORDS: usize = 256;
+const MAX_RECORDS_IN_FLIGHT: usize = 256;
 /// The most bytes in flight.
-const BYTES: usize = 4 << 20;
+const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
 /// The pause while the deliveries have all hints in flight, or no node accepts any.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -54,13 +54,14 @@ impl Deliveries {
 
 /// Gives some hints for one target to other holders. Returns their number.
 async fn hand_on(deliveries: &Arc<Deliveries>, target: NodeId, deadline: Instant) -> u64 {
-    let records = match deliveries.handoff.peek(target, RECORDS, BYTES).await {
-        Ok(records) => records,
-        Err(error) => {
-            tracing::warn!(%target, %error, "hints cannot be read");
-            return 0;
-        }
-    };
+    let records =
+        match deliveries.handoff.peek(target, MAX_RECORDS_IN_FLIGHT, MAX_BYTES_IN_FLIGHT).await {
+            Ok(records) => records,
+            Err(error) => {
+                tracing::warn!(%target, %error, "hints cannot be read");
+                return 0;
+            }
+        };
     let all: Vec<Sequence> = records.iter().map(|record| record.sequence).collect();
     if all.is_empty() {
         return 0;

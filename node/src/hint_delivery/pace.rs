@@ -20,12 +20,12 @@ const BURST: Duration = Duration::from_millis(100);
 /// How often the speed is measured. Busy answers within one interval count once.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The factor by which a lowered rate grows after an interval without busy answers.
-const RECOVERY: f64 = 1.5;
+const INCREASE_FACTOR: f64 = 1.5;
 /// The rate for a busy target, as a share of the speed at which it has just accepted hints. It is below 1, so that the
 /// target's backlog shrinks.
-const SHARE: f64 = 0.9;
+const BUSY_RATE_FACTOR: f64 = 0.9;
 /// One busy answer lowers the rate at most to this share.
-const RETREAT: f64 = 0.5;
+const MIN_DECREASE_FACTOR: f64 = 0.5;
 /// Bytes per second at which an unlimited delivery counts as recovered.
 const UNLIMITED: f64 = 1e11;
 
@@ -131,7 +131,7 @@ impl Pace {
         let quiet = self.busy.is_none_or(|busy| busy + SAMPLE_INTERVAL <= now);
         if let Some(slowed) = self.slowed.filter(|_| quiet) {
             let rate = self.rate();
-            let faster = slowed * RECOVERY;
+            let faster = slowed * INCREASE_FACTOR;
             let most = if self.limit > 0 { self.limit as f64 } else { UNLIMITED };
             self.slowed = (faster < most).then_some(faster);
             if let Some(rate) = rate {
@@ -156,8 +156,8 @@ impl Pace {
         let speed = self.speed(now);
         let before = self.rate();
         // The rate falls in steps, because the target may have lacked room only for a moment.
-        let least = before.map_or(0.0, |rate| rate * RETREAT);
-        let slowed = (speed * SHARE).max(least).max(self.floor as f64);
+        let least = before.map_or(0.0, |rate| rate * MIN_DECREASE_FACTOR);
+        let slowed = (speed * BUSY_RATE_FACTOR).max(least).max(self.floor as f64);
         self.slowed = Some(before.map_or(slowed, |rate| slowed.min(rate.max(self.floor as f64))));
         if let Some(before) = before {
             self.shorten_wait(before);
@@ -242,7 +242,7 @@ mod tests {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             pace.answered(1);
             let now = pace.rate().unwrap();
-            assert!(now >= before && now <= before * RECOVERY + 1.0, "{before} {now}");
+            assert!(now >= before && now <= before * INCREASE_FACTOR + 1.0, "{before} {now}");
             before = now;
         }
         assert_eq!(pace.rate(), Some(1_000_000.0));

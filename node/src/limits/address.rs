@@ -16,7 +16,7 @@ use super::LimitsConfig;
 
 /// The shortest time between two sweeps of unused addresses. It is no setting, because it only bounds the cost of a
 /// sweep.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An address, or an IPv6 network of one customer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -76,7 +76,7 @@ impl Addresses {
         let most = limits.addresses.max(1) as usize;
         if self.all.len() >= most && !self.all.contains_key(&key) {
             // A sweep for every new address would cost more than a handshake.
-            if self.swept.is_none_or(|swept| now - swept >= SWEEP) {
+            if self.swept.is_none_or(|swept| now - swept >= SWEEP_INTERVAL) {
                 self.swept = Some(now);
                 self.all.retain(|_, counts| {
                     counts.fill(rate, full, now);

@@ -14,7 +14,7 @@ use std::sync::{
 pub(crate) const LEAST: u64 = 256 << 10;
 /// A connection gets this fraction of the remaining pool. It is no setting, because `window_bytes` bounds the sum in
 /// any case.
-const PART: u64 = 16;
+const POOL_DIVISOR: u64 = 16;
 
 /// A pool of windows, in bytes.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl Windows {
     pub(crate) fn open(self: &Arc<Self>, want: u64) -> Window {
         let mut left = self.0.load(Ordering::Relaxed);
         loop {
-            let taken = (left / PART).min(want);
+            let taken = (left / POOL_DIVISOR).min(want);
             let taken = if taken < LEAST { 0 } else { taken };
             let swap = self.0.compare_exchange_weak(
                 left,

@@ -48,11 +48,11 @@ const UNDECIDED: &str = "undecided.txt";
 /// The pause before another attempt, and between two looks at the files with doubts.
 const PAUSE: Duration = Duration::from_secs(1);
 /// How often the node looks whether it has the map of its cluster yet.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a change of metadata may take, in ms.
 const PROPOSE_MS: u32 = 10_000;
 /// The most doubts that a notice quotes.
-const QUOTED: usize = 3;
+const MAX_QUOTED_DOUBTS: usize = 3;
 
 /// How far this node is with the revocations of its old metadata.
 #[derive(Debug, Default)]
@@ -146,8 +146,8 @@ fn directories(data: &DataDir) -> Vec<PathBuf> {
 fn doubts_in(file: &Path) -> Option<String> {
     let bytes = fs::read(file).ok()?;
     let text = String::from_utf8_lossy(&bytes);
-    let mut quoted = text.lines().take(QUOTED).collect::<Vec<_>>().join("; ");
-    if let Some(more) = text.lines().count().checked_sub(QUOTED + 1) {
+    let mut quoted = text.lines().take(MAX_QUOTED_DOUBTS).collect::<Vec<_>>().join("; ");
+    if let Some(more) = text.lines().count().checked_sub(MAX_QUOTED_DOUBTS + 1) {
         quoted += &format!("; and {} more", more + 1);
     }
     Some(format!(
@@ -195,7 +195,7 @@ async fn bring(membership: &Membership, former: &Former) -> Result<Vec<String>, 
         return Ok(Vec::new());
     }
     while cx.meta.map().index.0 == 0 && membership.lost_revocations.refused_by.get().is_none() {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     let mut doubts = revoke_certificates(membership, &former.map).await?;
     let map = cx.meta.map();

@@ -15,7 +15,7 @@ use quorate_protocol::{
 use super::{Plan, Planned};
 
 /// The moves that a node takes part in at a time.
-const MOVES: u64 = 2;
+const MAX_MOVES_PER_NODE: u64 = 2;
 /// A shard of this size or more takes a full slot. Smaller ones take a share, so that they do not wait for the leader.
 const FULL_TURN_BYTES: u64 = 64 << 20;
 /// The least share of a slot, as a size.
@@ -36,7 +36,7 @@ impl Slots {
     fn is_free(&self, planned: &Planned<'_>) -> bool {
         planned.from.into_iter().chain(planned.to).all(|node| {
             let as_urgent = self.0.range((node, MoveReason::LostCopy)..=(node, planned.reason));
-            as_urgent.map(|(_, bytes)| bytes).sum::<u64>() < MOVES * FULL_TURN_BYTES
+            as_urgent.map(|(_, bytes)| bytes).sum::<u64>() < MAX_MOVES_PER_NODE * FULL_TURN_BYTES
         })
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 /// The least weight of a series, which stands for its key and its index entries.
 const SERIES_BYTES: u64 = 256;
 /// How long a new group waits for the sizes of its neighbours.
-const PATIENCE: Duration = Duration::from_millis(500);
+const SIZES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The weight at which a grown group ends early, 64 MiB by default. With 0, the leader lets no group grow.
 pub(crate) const fn limit(config: &NodeConfig) -> u64 {
@@ -51,7 +51,7 @@ async fn learn_sizes(cx: &Context, deadline: Instant) {
     let mut collected = cx.reported.lead.subscribe();
     if *collected.borrow() != lead(cx) {
         cx.reported.wanted.notify_one();
-        let patience = PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let patience = SIZES_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let _ = timeout(patience, collected.wait_for(|collected| *collected == lead(cx))).await;
     }
 }

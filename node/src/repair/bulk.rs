@@ -20,12 +20,12 @@ use super::{
     Repairs,
     fetch::Source,
     narrow::{Grid, Region},
-    reconcile::{AgreeError, ask, digests, values},
+    reconcile::{ReconcileError, ask, count_values, digests},
 };
 use crate::shard::BucketDigest;
 
 /// The most ranges in the result. Comparing a range visits every series, however short the range is.
-const RANGES: usize = 4;
+const MAX_RANGES: usize = 4;
 
 /// Fetches from the owner with the most values. Returns the times that are left to agree on.
 pub(super) async fn fetch(
@@ -33,33 +33,35 @@ pub(super) async fn fetch(
     shard: ShardId,
     others: &[NodeId],
     progress: &watch::Sender<Repaired>,
-) -> Result<Vec<Range<i64>>, AgreeError> {
+) -> Result<Vec<Range<i64>>, ReconcileError> {
     let _permit = repairs.take_permit().await;
     let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
     let sources = try_join_all(sources).await?;
     let own = repairs.replicas.span(Span { shard, meta_index: repairs.cx.routing.index() }).await;
     let spans = sources.iter().map(|source| source.span);
-    let Spanned { from, to, .. } = spans.fold(own.map_err(AgreeError::Here)?, Spanned::join);
+    let Spanned { from, to, .. } = spans.fold(own.map_err(ReconcileError::Here)?, Spanned::join);
     let Some(first) = sources.first().filter(|_| from < to) else { return Ok(Vec::new()) };
 
     let grid = Grid::over_times(Region { from, to, slice: Slice::ALL });
     let request = digests(first, grid.region, grid.bucket, grid.parts, Version(u64::MAX));
     let digest_here =
-        || async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
+        || async { repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here) };
     let theirs = try_join_all(sources.iter().map(|source| ask(source, request)));
     let (mut here, mut copies) = tokio::try_join!(digest_here(), theirs)?;
 
     if let Some((source, there)) =
-        sources.iter().zip(&copies).max_by_key(|(_, there)| values(there))
+        sources.iter().zip(&copies).max_by_key(|(_, there)| count_values(there))
     {
         let found = grid.compare(&here, there);
         progress.send_modify(|so_far| {
-            so_far.compared += values(there);
+            so_far.compared += count_values(there);
             so_far.lacking += found.lacking;
         });
         if !found.fetch.is_empty() {
             let wanted: u64 = found.fetch.iter().map(|(_, values)| values).sum();
-            repairs.refill.expect(source.span.rows as f64 * wanted as f64 / values(there) as f64);
+            repairs
+                .refill
+                .expect(source.span.rows as f64 * wanted as f64 / count_values(there) as f64);
             tracing::info!(%shard, from = %source.connection.node(), values = wanted, "fetching what this copy lacks");
             for (region, _) in found.fetch {
                 source.fetch(region).await?;
@@ -85,7 +87,7 @@ fn differing(grid: &Grid, copies: &[Vec<BucketDigest>]) -> Vec<Range<i64>> {
     ranges.dedup();
     while let Some((gap, at)) =
         ranges.windows(2).map(|two| two[1].start.abs_diff(two[0].end)).zip(0..).min()
-        && (gap == 0 || ranges.len() > RANGES)
+        && (gap == 0 || ranges.len() > MAX_RANGES)
     {
         ranges[at].end = ranges.remove(at + 1).end;
     }
@@ -117,13 +119,13 @@ mod tests {
                 }
             }
             let ranges = differing(&grid, &copies);
-            prop_assert!(ranges.len() <= RANGES);
+            prop_assert!(ranges.len() <= MAX_RANGES);
             for at in changes.keys() {
                 let covers = |range: &Range<i64>| range.start <= start(*at) && start(at + 1) <= range.end;
                 prop_assert!(ranges.iter().any(covers), "{} in {:?}", at, ranges);
             }
             let length: i64 = ranges.iter().map(|range| range.end - range.start).sum();
-            prop_assert!(changes.len() > RANGES || length == 10 * changes.len() as i64);
+            prop_assert!(changes.len() > MAX_RANGES || length == 10 * changes.len() as i64);
         }
     }
 }

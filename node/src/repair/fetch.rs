@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Repairs, compressed, hint_limit::Pacing, narrow::Region, reconcile::AgreeError};
+use super::{Repairs, compressed, hint_limit::Pacing, narrow::Region, reconcile::ReconcileError};
 use crate::{context::peer_health::Condition, shard::SeriesRows};
 
 /// How long the other owner may be silent while it sends rows.
@@ -65,9 +65,16 @@ enum End {
 
 impl Source<'_> {
     /// Waits for an answer of the owner, unless its reads hang. Other repairs need this one's place.
-    pub(super) async fn answer<T>(&self, answer: impl Future<Output = T>) -> Result<T, AgreeError> {
+    pub(super) async fn answer<T>(
+        &self,
+        answer: impl Future<Output = T>,
+    ) -> Result<T, ReconcileError> {
         let owner = self.connection.node();
-        self.repairs.cx.unless_peer_is(Condition::Hung, owner, answer).await.ok_or(AgreeError::Sick)
+        self.repairs
+            .cx
+            .unless_peer_is(Condition::Hung, owner, answer)
+            .await
+            .ok_or(ReconcileError::Sick)
     }
 
     /// Counts bytes that have come from the owner.
@@ -78,7 +85,7 @@ impl Source<'_> {
 
     /// Ingests all rows that the source has in a region. Returns the number of rows left out because they are ahead of
     /// this node's clock.
-    pub(super) async fn fetch(&self, region: Region) -> Result<u64, AgreeError> {
+    pub(super) async fn fetch(&self, region: Region) -> Result<u64, ReconcileError> {
         let _claim = self.repairs.shards.claim(self.shard);
         let mut open = vec![Stretch { region, after: None }];
         let run = Run::new(self.repairs.cx.config.shard.repair_run_bytes());
@@ -103,7 +110,7 @@ impl Source<'_> {
     }
 
     /// Reads one page without decoding it. After a failure, `frames` has the frames that arrived whole.
-    async fn page(&self, stretch: &Stretch, frames: &mut Page) -> Result<End, AgreeError> {
+    async fn page(&self, stretch: &Stretch, frames: &mut Page) -> Result<End, ReconcileError> {
         let Region { from, to, slice } = stretch.region;
         let allowed = self.repairs.hint_limit.admit(self.shard, self.pacing).await?;
         let request = Pull {
@@ -126,11 +133,11 @@ impl Source<'_> {
         while let Some((Pulled { complete, .. }, payload)) = self
             .answer(timeout(IDLE_TIMEOUT, stream.next()))
             .await?
-            .map_err(|_| AgreeError::Silent)??
+            .map_err(|_| ReconcileError::Silent)??
         {
             self.count(payload.len());
             let payload = compressed::expand(payload)
-                .ok_or(AgreeError::Malformed("it does not decompress"))?;
+                .ok_or(ReconcileError::Malformed("it does not decompress"))?;
             bytes += payload.len();
             frames.extend(Some(payload).filter(|payload| !payload.is_empty()));
             if complete {
@@ -147,7 +154,7 @@ impl Source<'_> {
     }
 
     /// Adds the rows of a page to a run, and ingests the run whenever it is full. Returns the number of rows left out.
-    async fn take_in(&self, mut page: Page, run: &mut Run) -> Result<u64, AgreeError> {
+    async fn take_in(&self, mut page: Page, run: &mut Run) -> Result<u64, ReconcileError> {
         let mut early = 0;
         while !page.is_empty() {
             let shards = &self.repairs.shards;
@@ -161,7 +168,7 @@ impl Source<'_> {
     }
 
     /// Ingests the rows whose versions are credible. Returns the number of the others.
-    async fn make_live(&self, rows: Vec<SeriesRows>) -> Result<u64, AgreeError> {
+    async fn make_live(&self, rows: Vec<SeriesRows>) -> Result<u64, ReconcileError> {
         let highest = rows.iter().flat_map(|series| &series.rows.versions).copied().max();
         self.repairs.cx.learn_floor_for(highest.unwrap_or_default()).await;
         let (rows, early) = credible(rows, self.repairs.cx.highest_credible());
@@ -171,7 +178,7 @@ impl Source<'_> {
         }
         self.repairs.wait_for_room(self.shard).await?;
         let taken =
-            self.repairs.replicas.take_in(self.shard, rows).await.map_err(AgreeError::Here)?;
+            self.repairs.replicas.take_in(self.shard, rows).await.map_err(ReconcileError::Here)?;
         self.progress.send_modify(|so_far| so_far.rows += taken.rows);
         Ok(early)
     }
@@ -179,11 +186,11 @@ impl Source<'_> {
 
 impl Repairs {
     /// Waits while the merges of a shard are too far behind.
-    pub(super) async fn wait_for_room(&self, shard: ShardId) -> Result<(), AgreeError> {
+    pub(super) async fn wait_for_room(&self, shard: ShardId) -> Result<(), ReconcileError> {
         let until = Instant::now() + ROOM_TIMEOUT;
         while !self.shards.has_room(shard) {
             if Instant::now() >= until {
-                return Err(AgreeError::Full);
+                return Err(ReconcileError::Full);
             }
             sleep(PAUSE).await;
         }
@@ -193,12 +200,12 @@ impl Repairs {
 
 impl Stretch {
     /// The stretches that remain after a page. A page that ends within a series loses its last piece, which comes again.
-    fn rest(self, end: End, page: &mut Page) -> Result<Vec<Self>, AgreeError> {
+    fn rest(self, end: End, page: &mut Page) -> Result<Vec<Self>, ReconcileError> {
         if matches!(end, End::Complete) {
             return Ok(Vec::new());
         }
         let LastPiece { key, from, offset } =
-            last_piece(page)?.ok_or(AgreeError::Malformed("a page without rows"))?;
+            last_piece(page)?.ok_or(ReconcileError::Malformed("a page without rows"))?;
         let hash = series_hash(&key);
         let region = self.region;
         let mut rest = vec![Self { region, after: Some(key) }];
@@ -231,7 +238,7 @@ impl Run {
     }
 
     /// Decodes rows of a page until a run is full, and returns that run. Returns no rows if the page ends first.
-    pub(super) fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, AgreeError> {
+    pub(super) fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, ReconcileError> {
         while let Some(frame) = page.front_mut() {
             let (key, block) = entry(frame)?;
             if frame.is_empty() {
@@ -264,7 +271,7 @@ struct LastPiece {
     offset: usize,
 }
 
-fn last_piece(page: &Page) -> Result<Option<LastPiece>, AgreeError> {
+fn last_piece(page: &Page) -> Result<Option<LastPiece>, ReconcileError> {
     let Some(frame) = page.back() else { return Ok(None) };
     let mut rest = frame.clone();
     loop {
@@ -278,14 +285,15 @@ fn last_piece(page: &Page) -> Result<Option<LastPiece>, AgreeError> {
 }
 
 /// The next entry of a frame: a series key and a block of rows.
-fn entry(payload: &mut Bytes) -> Result<(Bytes, Bytes), AgreeError> {
+fn entry(payload: &mut Bytes) -> Result<(Bytes, Bytes), ReconcileError> {
     Ok((piece(payload)?, piece(payload)?))
 }
 
-fn piece(payload: &mut Bytes) -> Result<Bytes, AgreeError> {
-    let length = payload.try_get_u32_le().map_err(|_| AgreeError::Malformed("it is cut off"))?;
+fn piece(payload: &mut Bytes) -> Result<Bytes, ReconcileError> {
+    let length =
+        payload.try_get_u32_le().map_err(|_| ReconcileError::Malformed("it is cut off"))?;
     if payload.len() < length as usize {
-        return Err(AgreeError::Malformed("it is cut off"));
+        return Err(ReconcileError::Malformed("it is cut off"));
     }
     Ok(payload.split_to(length as usize))
 }

@@ -17,7 +17,7 @@ use quorate_transport::{connection::Connection, rate_limit::RateLimiter};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::reconcile::AgreeError;
+use super::reconcile::ReconcileError;
 use crate::{
     context::Context, handoff::DrainConfig, hint_delivery::Deliveries,
     replica::hint_admission::Intake,
@@ -212,7 +212,11 @@ impl HintLimit {
     }
 
     /// Waits until a repair may send its next request. Returns the most bytes that it should ask for.
-    pub(super) async fn admit(&self, shard: ShardId, pacing: Pacing) -> Result<u32, AgreeError> {
+    pub(super) async fn admit(
+        &self,
+        shard: ShardId,
+        pacing: Pacing,
+    ) -> Result<u32, ReconcileError> {
         if pacing == Pacing::Exempt {
             return Ok(u32::MAX);
         }
@@ -220,7 +224,7 @@ impl HintLimit {
             let rate = match self.demand_on_repairs(shard) {
                 None => return Ok(u32::MAX),
                 Some(Demand::Rate(rate)) if pacing == Pacing::Limited => rate,
-                Some(_) => return Err(AgreeError::Postponed),
+                Some(_) => return Err(ReconcileError::Postponed),
             };
             let wait = self.state.locked().limiter.map_or(Duration::ZERO, |(limiter, used_at)| {
                 // A limit that has risen counts at once.

@@ -20,7 +20,7 @@ use super::{
     Repairs,
     fetch::Source,
     narrow::Region,
-    reconcile::{AgreeError, ask, digests},
+    reconcile::{ReconcileError, ask, digests},
 };
 use crate::shard::Incoming;
 
@@ -31,7 +31,7 @@ pub(super) async fn fill(
     shard: ShardId,
     others: &[NodeId],
     progress: &watch::Sender<Repaired>,
-) -> Result<bool, AgreeError> {
+) -> Result<bool, ReconcileError> {
     let now = repairs.cx.clocks.now().cast_signed();
     if repairs.cx.routing.current().shard(shard).is_none_or(|place| place.end > now) {
         return Ok(false);
@@ -44,8 +44,8 @@ pub(super) async fn fill(
             Ok(true) => return are_equal(first, sources).await,
             Ok(false) => {}
             // Rows would take even more room.
-            Err(AgreeError::Here(full)) if full.code == Code::DiskFull => {
-                return Err(AgreeError::Here(full));
+            Err(ReconcileError::Here(full)) if full.code == Code::DiskFull => {
+                return Err(ReconcileError::Here(full));
             }
             Err(why) => tracing::info!(%shard, %why, "the file of a shard could not be copied"),
         }
@@ -55,7 +55,7 @@ pub(super) async fn fill(
 }
 
 /// Returns false if the source has no file in a format that all members know, or this node has stored rows.
-async fn copy(source: &Source<'_>) -> Result<bool, AgreeError> {
+async fn copy(source: &Source<'_>) -> Result<bool, ReconcileError> {
     let Source { repairs, shard, .. } = *source;
     if repairs.shards.has_runs(shard) {
         return Ok(false);
@@ -67,17 +67,18 @@ async fn copy(source: &Source<'_>) -> Result<bool, AgreeError> {
     let Some(mut download) = download.filter(is_allowed) else { return Ok(false) };
     let image = *download.image();
     let replicas = &repairs.replicas;
-    let incoming = replicas.receive_image(shard, image.bytes).await.map_err(AgreeError::Here)?;
+    let incoming =
+        replicas.receive_image(shard, image.bytes).await.map_err(ReconcileError::Here)?;
     let Some(incoming) = incoming else { return Ok(false) };
     let mut offset = 0;
     while let Some(piece) = download.next().await? {
         let bytes = piece.len() as u64;
         // The next piece is asked for only after this one is stored, so its pace is also that of the download.
-        repairs.store_piece(&incoming, offset, piece).await.map_err(AgreeError::Here)?;
+        repairs.store_piece(&incoming, offset, piece).await.map_err(ReconcileError::Here)?;
         source.progress.send_modify(|so_far| so_far.bytes += bytes);
         offset += bytes;
     }
-    replicas.install_image(incoming, image.checksum).await.map_err(AgreeError::Here)?;
+    replicas.install_image(incoming, image.checksum).await.map_err(ReconcileError::Here)?;
     Ok(true)
 }
 
@@ -106,10 +107,10 @@ impl Repairs {
 }
 
 /// Compares the digests of whole copies, which finished shards have stored.
-async fn are_equal(any: &Source<'_>, sources: &[Source<'_>]) -> Result<bool, AgreeError> {
+async fn are_equal(any: &Source<'_>, sources: &[Source<'_>]) -> Result<bool, ReconcileError> {
     let region = Region { from: i64::MIN, to: i64::MAX, slice: Slice::ALL };
     let request = digests(any, region, 0, 1, Version(u64::MAX));
-    let here = any.repairs.replicas.compare_of(request).await.map_err(AgreeError::Here)?;
+    let here = any.repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here)?;
     for source in sources {
         if ask(source, request).await? != here {
             return Ok(false);

@@ -8,7 +8,7 @@ use quorate_protocol::{code::Code, id::ShardId, message::Failure};
 use super::{
     Repairs,
     fetch::{Page, Run},
-    reconcile::AgreeError,
+    reconcile::ReconcileError,
 };
 use crate::shard::SeriesRows;
 
@@ -18,14 +18,16 @@ impl Repairs {
         let _permit = self.take_permit().await;
         let page = Page::from_iter(Some(payload).filter(|payload| !payload.is_empty()));
         self.ingest_page(shard, page).await.map_err(|error| match error {
-            AgreeError::Here(failure) => failure,
-            AgreeError::Full => self.cx.failure(Code::Busy, "the merges of the shard are behind"),
-            AgreeError::Stopped(_) => self.cx.failure(Code::ShuttingDown, ""),
+            ReconcileError::Here(failure) => failure,
+            ReconcileError::Full => {
+                self.cx.failure(Code::Busy, "the merges of the shard are behind")
+            }
+            ReconcileError::Stopped(_) => self.cx.failure(Code::ShuttingDown, ""),
             _ => self.cx.failure(Code::Corrupt, format!("rows for shard {shard} cannot be read")),
         })
     }
 
-    async fn ingest_page(&self, shard: ShardId, mut page: Page) -> Result<(), AgreeError> {
+    async fn ingest_page(&self, shard: ShardId, mut page: Page) -> Result<(), ReconcileError> {
         let mut run = Run::new(self.cx.config.shard.repair_run_bytes());
         while !page.is_empty() {
             let full;
@@ -40,12 +42,15 @@ impl Repairs {
         &self,
         shard: ShardId,
         mut rows: Vec<SeriesRows>,
-    ) -> Result<(), AgreeError> {
+    ) -> Result<(), ReconcileError> {
         if rows.is_empty() {
             return Ok(());
         }
         self.wait_for_room(shard).await?;
-        self.replicas.replace_forgotten_ids(shard, &mut rows).await.map_err(AgreeError::Here)?;
-        self.replicas.take_in(shard, rows).await.map(drop).map_err(AgreeError::Here)
+        self.replicas
+            .replace_forgotten_ids(shard, &mut rows)
+            .await
+            .map_err(ReconcileError::Here)?;
+        self.replicas.take_in(shard, rows).await.map(drop).map_err(ReconcileError::Here)
     }
 }

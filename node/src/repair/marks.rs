@@ -31,7 +31,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Repairs, Task, hint_limit::Pacing, reconcile::AgreeError, request_repair};
+use super::{Repairs, Task, hint_limit::Pacing, reconcile::ReconcileError, request_repair};
 use crate::{
     context::{Context, peer_health::Condition},
     marks::{Mark, MarkReason, SeenMark},
@@ -269,10 +269,10 @@ async fn settle(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> Outcome 
     Outcome::Unsettled
 }
 
-fn is_busy(error: &AgreeError) -> bool {
+fn is_busy(error: &ReconcileError) -> bool {
     match error {
-        AgreeError::Here(failure) => failure.code == Code::Busy,
-        AgreeError::There(error) => error.code() == Code::Busy,
+        ReconcileError::Here(failure) => failure.code == Code::Busy,
+        ReconcileError::There(error) => error.code() == Code::Busy,
         _ => false,
     }
 }
@@ -321,7 +321,7 @@ async fn repair(
     repairs: &Arc<Repairs>,
     owner: NodeId,
     mark: &Mark,
-) -> Result<Repaired, AgreeError> {
+) -> Result<Repaired, ReconcileError> {
     let is_exempt = matches!(mark.reason, MarkReason::Damaged | MarkReason::Asked);
     let task = Task {
         shard: mark.shard,
@@ -336,7 +336,7 @@ async fn repair(
         return request_repair(&repairs.cx, owner, task).await.map(|(done, _)| done);
     }
     let (progress, seen) = watch::channel(Repaired::default());
-    repairs.pull_missing(task, &progress).await.map_err(AgreeError::Here)?;
+    repairs.pull_missing(task, &progress).await.map_err(ReconcileError::Here)?;
     let done = *seen.borrow();
     Ok(done)
 }

@@ -29,7 +29,7 @@ use super::{
     Repairs, bulk, image,
     pause::Pause,
     rebuild::{fence, propose},
-    reconcile::AgreeError,
+    reconcile::ReconcileError,
 };
 
 /// The number of shards that fill at once, so that one file travels while the sender verifies another and this node a third.
@@ -41,7 +41,7 @@ const CLOSE_ENOUGH: Duration = Duration::from_secs(10);
 /// A round that has not failed within this time counts as advancing.
 const FAILS_WITHIN: Duration = Duration::from_secs(15);
 /// The most passes over a shard that is being written. The owners bring the rest after the node has begun to count.
-const PASSES: u32 = 4;
+const MAX_PASSES: u32 = 4;
 
 /// What this node knows about the moves that it drives.
 #[derive(Debug, Default)]
@@ -225,7 +225,7 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     for source in &sources {
         match copy_from(repairs, known, *source).await {
             Ok(()) => return Ok(()),
-            Err(AgreeError::Here(failure)) => {
+            Err(ReconcileError::Here(failure)) => {
                 let node = snapshot.map.name_of(repairs.cx.node);
                 why = match failure.code {
                     Code::DiskFull => format!("the disk of node {node} is full"),
@@ -245,12 +245,16 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
 
 /// Copies the file of a finished shard. Otherwise it pulls the rows until a pass is so short that few writes have come
 /// meanwhile.
-async fn copy_from(repairs: &Arc<Repairs>, known: &Move, source: NodeId) -> Result<(), AgreeError> {
+async fn copy_from(
+    repairs: &Arc<Repairs>,
+    known: &Move,
+    source: NodeId,
+) -> Result<(), ReconcileError> {
     let progress = repairs.fills.with(known, |fill| fill.progress.clone());
     let from = [source];
     if !measured(repairs, known, image::fill(repairs, known.shard, &from, &progress)).await? {
         let _alone = repairs.fills.rows.lock().await;
-        for _ in 0..PASSES {
+        for _ in 0..MAX_PASSES {
             let began = Instant::now();
             let pass = bulk::fetch(repairs, known.shard, &from, &progress);
             if measured(repairs, known, pass).await?.is_empty() || began.elapsed() <= CLOSE_ENOUGH {

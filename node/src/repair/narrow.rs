@@ -1,6 +1,6 @@
 //! Narrows down the times and series in which two copies of a shard differ.
 //!
-//! A comparison divides a region into [`DIVISIONS`] ranges of time and as many slices of series, and compares the
+//! A comparison divides a region into [`FAN_OUT`] ranges of time and as many slices of series, and compares the
 //! digests of both copies cell by cell. A cell that differs is fetched if that costs no more than a finer comparison,
 //! and is divided again otherwise. So the work follows the difference: a lost batch narrows the times, and a lost
 //! series the slices. Invariants: every cell that differs and has values on the other side is fetched or divided. A
@@ -13,12 +13,12 @@ use quorate_protocol::{aggregate::Windows, cold::ColdSort, hash::Slice, message:
 use crate::shard::BucketDigest;
 
 /// Into how many times, and into how many slices, a region is divided at once.
-const DIVISIONS: u32 = 16;
+const FAN_OUT: u32 = 16;
 /// A region with at most this many values is fetched at once, because a finer comparison would cost about as many
 /// bytes.
-const FEW: u64 = 1_024;
+const FETCH_AT_ONCE_VALUES: u64 = 1_024;
 /// Differences are scattered if they are in at least this many cells, and in three quarters of all cells.
-const SCATTERED: usize = 64;
+const MIN_SCATTERED_CELLS: usize = 64;
 /// Scattered differences are fetched with everything between them if one value in this many is missing, as after an
 /// interrupted refill. Finding each of them would read the region many times.
 const DENSE: u64 = 32;
@@ -58,14 +58,14 @@ impl Grid {
     pub(super) fn over(region: Region) -> Self {
         let span = region.to.abs_diff(region.from);
         let width = (region.slice.last - region.slice.first).saturating_add(1);
-        let parts = u32::try_from(width.min(DIVISIONS.into())).unwrap_or(DIVISIONS);
-        Self { region, bucket: span.div_ceil(DIVISIONS.into()).max(1), parts }
+        let parts = u32::try_from(width.min(FAN_OUT.into())).unwrap_or(FAN_OUT);
+        Self { region, bucket: span.div_ceil(FAN_OUT.into()).max(1), parts }
     }
 
     /// As many cells as [`Self::over`] makes, each with all series.
     pub(super) fn over_times(region: Region) -> Self {
         let span = region.to.abs_diff(region.from);
-        Self { region, bucket: span.div_ceil((DIVISIONS * DIVISIONS).into()).max(1), parts: 1 }
+        Self { region, bucket: span.div_ceil((FAN_OUT * FAN_OUT).into()).max(1), parts: 1 }
     }
 
     fn is_one_cell(&self) -> bool {
@@ -106,7 +106,7 @@ impl Grid {
         };
         let cells: Vec<Cell> =
             differing.iter().map(|(region, values, _)| (*region, *values)).collect();
-        let is_scattered = cells.len() >= SCATTERED.max(there.len() * 3 / 4);
+        let is_scattered = cells.len() >= MIN_SCATTERED_CELLS.max(there.len() * 3 / 4);
         let values: u64 = cells.iter().map(|(_, values)| values).sum();
         let (few, many): (Vec<_>, Vec<_>) = if is_scattered && less(&self.region) >= values / DENSE
         {
@@ -119,7 +119,9 @@ impl Grid {
                 true => joined.max_by(|a, b| unevenness(a, less).total_cmp(&unevenness(b, less))),
                 false => joined.min_by_key(Vec::len),
             };
-            best.unwrap_or(cells).into_iter().partition(|(_, values)| *values <= FEW)
+            best.unwrap_or(cells)
+                .into_iter()
+                .partition(|(_, values)| *values <= FETCH_AT_ONCE_VALUES)
         };
         lacking += few.iter().map(|(region, _)| less(region)).sum::<u64>();
         missing.extend(few);

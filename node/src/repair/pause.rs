@@ -1,14 +1,14 @@
 //! The pause after a failed attempt that may have read a whole shard.
 //!
-//! Invariant: each pause is twice as long as the one before, up to [`LONGEST`].
+//! Invariant: each pause is twice as long as the one before, up to [`MAX_PAUSE`].
 
 use std::time::Duration;
 
 use quorate_transport::backoff::Backoff;
 use tokio::time::Instant;
 
-const SHORTEST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_secs(15);
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 /// The default is over, and has no failure before it.
 #[derive(Clone, Copy, Debug)]
@@ -19,7 +19,7 @@ pub(super) struct Pause {
 
 impl Default for Pause {
     fn default() -> Self {
-        Self { until: None, lengths: Backoff::new(SHORTEST, LONGEST) }
+        Self { until: None, lengths: Backoff::new(MIN_PAUSE, MAX_PAUSE) }
     }
 }
 

@@ -16,7 +16,7 @@ use super::{
     Repairs, Task,
     fetch::Source,
     narrow::Region,
-    reconcile::{self, AgreeError},
+    reconcile::{self, ReconcileError},
 };
 
 /// Why a comparison did not reach its end.
@@ -29,14 +29,14 @@ pub(crate) struct Incomplete {
     pub(crate) is_postponed: bool,
 }
 
-impl From<AgreeError> for Incomplete {
-    fn from(error: AgreeError) -> Self {
+impl From<ReconcileError> for Incomplete {
+    fn from(error: ReconcileError) -> Self {
         let is_theirs = match &error {
-            AgreeError::There(error) => matches!(error.code(), Code::Io | Code::Poisoned),
-            AgreeError::Early(_) => true,
+            ReconcileError::There(error) => matches!(error.code(), Code::Io | Code::Poisoned),
+            ReconcileError::Early(_) => true,
             _ => false,
         };
-        let is_postponed = matches!(error, AgreeError::Postponed);
+        let is_postponed = matches!(error, ReconcileError::Postponed);
         Self { reason: error.to_string(), is_theirs, is_postponed }
     }
 }
@@ -60,12 +60,12 @@ pub(crate) async fn include(
     let (progress, seen) = watch::channel(Repaired::default());
     let source = Source::reach(repairs, owner, task.shard, &progress).await?;
     let request = reconcile::digests(&source, region, 0, 1, task.up_to);
-    let here = async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
+    let here = async { repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here) };
     let (here, there) = tokio::try_join!(here, reconcile::ask(&source, request))?;
     if here == there {
         return Ok(None);
     }
-    reconcile::agree(repairs, owner, task, region, &progress).await?;
+    reconcile::reconcile(repairs, owner, task, region, &progress).await?;
     let Repaired { rows, lacking, .. } = *seen.borrow();
     if rows > 0 {
         tracing::info!(shard = %task.shard, %owner, lacking, rows, "a comparison has pulled missing rows");

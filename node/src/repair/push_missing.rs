@@ -21,7 +21,7 @@ use super::{
     Repairs,
     fetch::Source,
     narrow::{Grid, Region},
-    reconcile::{AgreeError, ask, digests},
+    reconcile::{ReconcileError, ask, digests},
 };
 use crate::shard::{BUNDLES_MINOR, ScanError, ScanFilter, ScanItem, SeriesRows};
 
@@ -48,7 +48,7 @@ pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
                 // An owner of an earlier version never takes rows in this way, so it is not asked again.
                 is_taken |= matches!(
                     push_missing(repairs, shard, *owner).await,
-                    Ok(()) | Err(AgreeError::Old)
+                    Ok(()) | Err(ReconcileError::Old)
                 );
             }
             if !is_taken {
@@ -70,7 +70,7 @@ pub(super) async fn push_missing(
     repairs: &Arc<Repairs>,
     shard: ShardId,
     owner: NodeId,
-) -> Result<(), AgreeError> {
+) -> Result<(), ReconcileError> {
     let Some((from, to)) =
         repairs.cx.routing.current().shard(shard).map(|place| (place.start, place.end))
     else {
@@ -81,14 +81,15 @@ pub(super) async fn push_missing(
     let progress = watch::Sender::new(Repaired::default());
     let target = Source::reach(repairs, owner, shard, &progress).await?;
     if target.connection.welcome().minor < DescribeImage::MINOR {
-        return Err(AgreeError::Old);
+        return Err(ReconcileError::Old);
     }
     // The owner's later writes are left out, because they cannot be in this copy.
     let up_to = repairs.shards.highest_version();
     let target = &target;
     let both = |region, bucket, parts| async move {
         let request = digests(target, region, bucket, parts, up_to);
-        let here = async { repairs.replicas.compare_copy(request).await.map_err(AgreeError::Here) };
+        let here =
+            async { repairs.replicas.compare_copy(request).await.map_err(ReconcileError::Here) };
         tokio::try_join!(here, ask(target, request))
     };
     // Finished shards have stored the digest of everything.
@@ -107,10 +108,10 @@ pub(super) async fn push_missing(
 }
 
 /// Sends all rows of a region, frame by frame.
-async fn send(target: &Source<'_>, region: Region) -> Result<(), AgreeError> {
+async fn send(target: &Source<'_>, region: Region) -> Result<(), ReconcileError> {
     let Region { from, to, slice } = region;
     let Source { repairs, shard, .. } = *target;
-    let failed = |error: ScanError| AgreeError::Here(repairs.replicas.scan_failure(&error));
+    let failed = |error: ScanError| ReconcileError::Here(repairs.replicas.scan_failure(&error));
     let takes_bundles = target.connection.welcome().minor >= BUNDLES_MINOR;
     let filter = ScanFilter { from, to, slice, takes_bundles, ..ScanFilter::default() };
     let scan = repairs.shards.repair_scan(shard, filter).await;
@@ -133,7 +134,7 @@ async fn send(target: &Source<'_>, region: Region) -> Result<(), AgreeError> {
     }
 }
 
-async fn ingest(target: &Source<'_>, rows: Bytes) -> Result<(), AgreeError> {
+async fn ingest(target: &Source<'_>, rows: Bytes) -> Result<(), ReconcileError> {
     let request = Ingest { shard: target.shard, meta_index: target.repairs.cx.routing.index() };
     let bytes = rows.len() as u64;
     exchange_patiently(&target.connection, &request, rows, INGEST_TIMEOUT).await?;

@@ -46,31 +46,33 @@ use crate::{
 
 /// The pause before the first retry.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// The longest pause after running owners have failed to agree. It is long because each attempt reads all their data.
+/// The longest backoff after owners that are up could not be reconciled. It is long because each
+/// attempt reads all their data.
 const MAX_DISAGREE_BACKOFF: Duration = Duration::from_secs(60);
-/// The longest pause after a failure that may pass at any moment, such as a missing leader.
+/// The longest backoff after a transient failure, such as a missing Raft leader.
 const MAX_FAILURE_BACKOFF: Duration = Duration::from_secs(15);
-/// How long an owner may take to end its writes in progress.
+/// How long an owner may take to finish the writes that are in progress when it is fenced.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest time for finding out that an owner is down.
+/// How long to try to connect to an owner before it counts as down.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the leader may take for the command.
-const COMMAND_MS: u32 = 10_000;
+/// The timeout for the Raft leader to commit a proposed change, in ms.
+const PROPOSE_TIMEOUT_MS: u32 = 10_000;
 
-/// A shard that is to be made whole.
+/// A shard whose replicas this node must bring back in sync.
 #[derive(Clone, Debug)]
-struct Work {
+struct RebuildJob {
     shard: ShardId,
     epoch: Epoch,
-    /// All owners but this one.
+    /// The shard's owners, without this node.
     others: Vec<NodeId>,
-    /// The node that a move is releasing, if it is up. The owners pull from it, and it takes nothing.
+    /// The former owner from which the shard is being moved away, if it is up. It supplies rows to
+    /// the owners, but receives none.
     former: Option<NodeId>,
-    /// The shard as the map of the round has it.
+    /// The shard's entry in the map that this round uses.
     place: Shard,
 }
 
-impl Work {
+impl RebuildJob {
     const fn key(&self) -> (ShardId, Epoch) {
         (self.shard, self.epoch)
     }
@@ -87,6 +89,7 @@ impl Work {
     }
 }
 
+/// The node from which the shard is being moved away, if that node is up.
 fn leaving_owner(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<NodeId> {
     map.releasing(shard).filter(|node| repairs.cx.is_up(*node))
 }
@@ -95,48 +98,52 @@ fn leaving_owner(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<
 struct Postponed {
     until: Instant,
     backoff: Backoff,
-    /// The reason for the notice, if the owners did not agree.
+    /// The reason to show to operators, if the attempt failed because the owners could not be
+    /// reconciled.
     why: Option<String>,
 }
 
-/// Why a shard is not whole yet.
+/// Why a round could not bring the replicas of a shard in sync.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error("its owners have changed")]
-    Changed,
-    /// Too few sound owners are up, or too few of them agree.
+    OwnersChanged,
+    /// Too few owners with complete data are up, or too few of them could be reconciled. `there` of
+    /// them took part, and `needed` are required.
     #[error("{there} of the {needed} sound ones that it takes agree{}", .why.as_deref().unwrap_or_default())]
-    TooFew { there: usize, needed: usize, why: Option<String> },
-    /// An operator has accepted the loss of the owners that are down, but this owner is up.
+    TooFewOwners { there: usize, needed: usize, why: Option<String> },
+    /// An operator has accepted losing the data of the owners that are down. But this owner is up
+    /// and cannot be compared, so its data would be lost too.
     #[error(
         "node {owner} is up, and what only it has would be given up, since its copy cannot be compared ({why}): see to \
          that, or stop the node if its copy is lost"
     )]
-    Unheard { owner: String, why: String },
+    LiveOwnerNotCompared { owner: String, why: String },
     #[error("{0}")]
     Failed(String),
 }
 
-/// Makes shards whole for as long as the node runs.
-pub(crate) async fn restore(repairs: Arc<Repairs>) {
+/// The background task that brings the replicas of incomplete shards back in sync. It runs until
+/// the node stops.
+pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
     let mut maps = repairs.cx.routing.changes();
     let mut postponed: BTreeMap<(ShardId, Epoch), Postponed> = BTreeMap::new();
     loop {
         maps.borrow_and_update();
         let map = Arc::clone(&repairs.cx.routing.current().map);
-        let work = work(&repairs, &map);
+        let jobs = pending_jobs(&repairs, &map);
         if !postponed.is_empty() {
-            let keys: BTreeSet<_> = work.iter().map(Work::key).collect();
+            let keys: BTreeSet<_> = jobs.iter().map(RebuildJob::key).collect();
             postponed.retain(|key, _| keys.contains(key));
         }
-        let mut left = work.len();
+        let mut left = jobs.len();
         repairs.refill.left(left);
         let mut stuck = None;
-        for one in work {
-            let last = postponed.get(&one.key());
+        for job in jobs {
+            let last = postponed.get(&job.key());
             if let Some(last) = last.filter(|last| Instant::now() < last.until) {
                 if let Some(why) = &last.why {
-                    stuck.get_or_insert((one.shard, Some(why.clone())));
+                    stuck.get_or_insert((job.shard, Some(why.clone())));
                 }
                 continue;
             }
@@ -144,56 +151,58 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
             let round = Round {
                 repairs: &repairs,
                 map: &map,
-                work: &one,
+                work: &job,
                 progress,
-                accepts: false,
+                accepts_loss: false,
                 why: None,
             };
-            let result = repairs.on_behalf_of(repairs.cx.node, one.shard, round.run()).await;
+            let result = repairs.on_behalf_of(repairs.cx.node, job.shard, round.run()).await;
             let mut backoff =
                 last.map_or(Backoff::new(RETRY_PAUSE, MAX_DISAGREE_BACKOFF), |last| last.backoff);
-            if let Err(why @ (RoundError::TooFew { why: Some(_), .. } | RoundError::Failed(_))) =
-                &result
+            if let Err(
+                why @ (RoundError::TooFewOwners { why: Some(_), .. } | RoundError::Failed(_)),
+            ) = &result
             {
-                repairs.fills.note_wait(&map, one.shard, why.to_string(), backoff.peek());
+                repairs.fills.note_wait(&map, job.shard, why.to_string(), backoff.peek());
             }
             match result {
                 Ok(()) => {
                     left -= 1;
                     repairs.refill.done();
                 }
-                Err(RoundError::TooFew { why: None, .. }) => {
-                    stuck.get_or_insert((one.shard, None));
+                Err(RoundError::TooFewOwners { why: None, .. }) => {
+                    stuck.get_or_insert((job.shard, None));
                 }
-                Err(why @ RoundError::TooFew { .. }) => {
+                Err(why @ RoundError::TooFewOwners { .. }) => {
                     let until = Instant::now() + backoff.step();
                     let why = why.to_string();
-                    stuck.get_or_insert((one.shard, Some(why.clone())));
-                    postponed.insert(one.key(), Postponed { until, backoff, why: Some(why) });
+                    stuck.get_or_insert((job.shard, Some(why.clone())));
+                    postponed.insert(job.key(), Postponed { until, backoff, why: Some(why) });
                 }
-                Err(RoundError::Changed) => {}
+                Err(RoundError::OwnersChanged) => {}
                 Err(why) => {
-                    tracing::debug!(shard = %one.shard, %why, "a shard is not whole yet");
+                    tracing::debug!(shard = %job.shard, %why, "a shard is not whole yet");
                     // The attempt may have read the whole shard before it failed, for example for lack of a leader.
                     let until = Instant::now() + backoff.step().min(MAX_FAILURE_BACKOFF);
-                    postponed.insert(one.key(), Postponed { until, backoff, why: None });
+                    postponed.insert(job.key(), Postponed { until, backoff, why: None });
                 }
             }
         }
         repairs.refill.left(left);
         repairs.refill.stuck(stuck);
         let map = Arc::clone(&repairs.cx.routing.current().map);
-        let waits = !map.not_whole.is_empty() || !map.moves.is_empty();
+        let has_open_work = !map.not_whole.is_empty() || !map.moves.is_empty();
         tokio::select! {
             biased;
             changed = maps.changed() => if changed.is_err() { return },
-            () = sleep(RETRY_PAUSE), if waits => {}
+            () = sleep(RETRY_PAUSE), if has_open_work => {}
         }
     }
 }
 
-/// Makes a shard whole with the owners that are up, even if none of them has some acknowledged write. An operator has
-/// declared the other owners lost. This is refused if an owner is up and cannot be compared.
+/// Reconciles the owners of a shard that are up, and declares the shard whole, even if acknowledged
+/// writes are lost by that. An operator asks for this after giving up the other owners. It fails if
+/// an owner is up but cannot be compared.
 pub(crate) async fn accept(
     repairs: &Arc<Repairs>,
     shard: ShardId,
@@ -217,38 +226,41 @@ pub(crate) async fn accept(
     if map.not_whole_of(shard).is_none() {
         return Ok(());
     }
-    let work = Work::of(repairs, &map, &place);
-    // An owner that came up a moment ago counts too.
+    let work = RebuildJob::of(repairs, &map, &place);
+    // Try to connect to every other owner first, so that one that has only just restarted is not
+    // given up.
     for peer in work.others.iter().filter_map(|other| repairs.cx.pool.peer(*other)) {
         let _ = reach(&peer, Instant::now() + REACH_TIMEOUT).await;
     }
-    let round = Round { repairs, map: &map, work: &work, progress, accepts: true, why: None };
+    let round = Round { repairs, map: &map, work: &work, progress, accepts_loss: true, why: None };
     round
         .run()
         .await
         .map_err(|why| repairs.cx.failure(Code::NotReady, format!("shard {shard}: {why}")))
 }
 
-/// The shards that this node shall gather, oldest first.
-fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
+/// Lists the shards for which this node must run a round: shards in the middle of a move first,
+/// then the oldest.
+fn pending_jobs(repairs: &Repairs, map: &ClusterMap) -> Vec<RebuildJob> {
     if map.not_whole.is_empty() && map.moves.is_empty() || repairs.membership.freshness.is_old() {
         return Vec::new();
     }
-    let mut all: Vec<(i64, Work)> = Vec::new();
-    // While all lacking owners are down, an agreement would add nothing to the map.
-    let is_worth_it = |known: &NotWhole| {
-        known.gone > 0 || known.lacking.iter().any(|owner| repairs.cx.is_up(*owner))
+    let mut all: Vec<(i64, RebuildJob)> = Vec::new();
+    // A round is useful only if an owner was removed, or an owner that lacks data is up. Otherwise
+    // it would change nothing in the map.
+    let is_useful = |state: &NotWhole| {
+        state.gone > 0 || state.lacking.iter().any(|owner| repairs.cx.is_up(*owner))
     };
     let wanted = |place: &ShardPlace<'_>| {
         let shard = place.shard.id;
-        map.not_whole_of(shard).is_some_and(is_worth_it)
+        map.not_whole_of(shard).is_some_and(is_useful)
             || leaving_owner(repairs, map, shard).is_some()
     };
     for place in map.shards().filter(wanted) {
         let owners: Vec<NodeId> =
             place.shard.owners.iter().copied().filter(|owner| repairs.cx.is_up(*owner)).collect();
         if gatherer(map, &place, &owners) == Some(repairs.cx.node) {
-            all.push((place.group.start, Work::of(repairs, map, &place)));
+            all.push((place.group.start, RebuildJob::of(repairs, map, &place)));
         }
     }
     // A shard in the middle of a move goes first, because its round is short and its writes need an additional owner.
@@ -258,21 +270,23 @@ fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
     all.into_iter().map(|(_, work)| work).collect()
 }
 
-/// The owner that gathers: the first lacking owner, because it needs the most, or else the first owner.
+/// Chooses the owner that runs the round and collects the rows of the others. This is the first
+/// owner that is up and lacks data, because it must fetch the most anyway, or else the first owner
+/// that is up.
 fn gatherer(map: &ClusterMap, place: &ShardPlace<'_>, up: &[NodeId]) -> Option<NodeId> {
     let mut lacking = up.iter().filter(|owner| map.is_lacking(place.shard.id, **owner));
     lacking.next().or(up.first()).copied()
 }
 
-/// One attempt to make a shard whole.
+/// One attempt to bring the replicas of a shard in sync.
 struct Round<'a> {
     repairs: &'a Arc<Repairs>,
     map: &'a ClusterMap,
-    work: &'a Work,
+    work: &'a RebuildJob,
     progress: &'a watch::Sender<Repaired>,
-    /// Whether rows that no running owner has are given up.
-    accepts: bool,
-    /// The first reason why a running owner has not agreed.
+    /// Whether an operator has accepted losing the rows that no running owner has.
+    accepts_loss: bool,
+    /// The reason why the first owner that is up could not be reconciled, for the error message.
     why: Option<String>,
 }
 
@@ -283,23 +297,25 @@ impl Round<'_> {
         let work = self.work;
         let epoch = repairs.cx.routing.current().shard(work.shard).map(|place| place.epoch);
         if epoch != Some(work.epoch) {
-            return Err(RoundError::Changed);
+            return Err(RoundError::OwnersChanged);
         }
         let owners = std::iter::once(repairs.cx.node).chain(work.others.iter().copied());
         let mut agreed = self.fence(owners.chain(work.former).collect()).await?;
         self.verify_remaining_copies(&agreed).await?;
-        let refilled = repairs.damage_of_only_owner(work.shard);
+        let own_damage = repairs.damage_of_only_owner(work.shard);
         for times in self.fetch_bulk(&agreed).await {
             let gathered = self.gather(agreed, &times).await?;
             agreed = self.distribute(gathered, &times).await?;
         }
-        // That may have taken hours, and an owner that has restarted meanwhile may have lost data.
+        // Fence the owners again. Copying may have taken hours, and an owner that has restarted
+        // meanwhile may have lost data.
         let mut agreed = self.fence(agreed).await?;
         agreed.cold_sort();
         if let Some(former) = work.former.filter(|former| !agreed.contains(former))
             && self.map.not_whole_of(work.shard).is_none()
         {
-            // The shard is whole already, so the command would change nothing.
+            // The round's only purpose was to release the former owner, so without it the command
+            // would change nothing.
             let node = self.map.name_of(former);
             let why = self.why.unwrap_or_default();
             return Err(RoundError::Failed(format!(
@@ -307,7 +323,7 @@ impl Round<'_> {
             )));
         }
         if let Some(damage) =
-            refilled.filter(|_| work.former.is_some_and(|former| agreed.contains(&former)))
+            own_damage.filter(|_| work.former.is_some_and(|former| agreed.contains(&former)))
             && !repairs.end_damage(damage).await
         {
             return Err(RoundError::Failed(
@@ -316,32 +332,38 @@ impl Round<'_> {
         }
         self.mark_others(&agreed).await?;
         let shards = vec![(work.shard, work.epoch)];
-        let change = Change::Whole { shards, agreed, confirmed: self.accepts };
+        let change = Change::Whole { shards, agreed, confirmed: self.accepts_loss };
         let done = propose(&repairs.cx, change).await;
         done.map(drop).map_err(|failure| RoundError::Failed(failure.detail))
     }
 
-    /// Fences the owners. Returns those that have ended the writes of older maps and vouch for their data.
+    /// Fences the owners: waits until each has finished the writes that it admitted under older
+    /// maps. Returns the owners that confirmed this, and so vouch for their data.
     async fn fence(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, RoundError> {
-        let mut there = Vec::new();
+        let mut fenced = Vec::new();
         for owner in owners {
             match fence(self.repairs, owner, self.map.index).await {
-                Ok(()) => there.push(owner),
-                Err(why) if self.accepts && self.repairs.cx.is_up(owner) => {
-                    return Err(RoundError::Unheard { owner: self.map.name_of(owner), why });
+                Ok(()) => fenced.push(owner),
+                Err(why) if self.accepts_loss && self.repairs.cx.is_up(owner) => {
+                    return Err(RoundError::LiveOwnerNotCompared {
+                        owner: self.map.name_of(owner),
+                        why,
+                    });
                 }
                 Err(why) if owner == self.repairs.cx.node => return Err(RoundError::Failed(why)),
                 Err(why) => tracing::debug!(%owner, why, "an owner cannot vouch for anything"),
             }
         }
-        self.require_enough(there)
+        self.require_enough(fenced)
     }
 
-    /// Has the owners among these nodes read their copies, if the round lets a move take a copy away.
+    /// If this round will let a move delete a replica, first makes the remaining owners among
+    /// `nodes` verify their replicas by reading them.
     async fn verify_remaining_copies(&self, nodes: &[NodeId]) -> Result<(), RoundError> {
-        let known =
+        let active_move =
             self.map.move_of(self.work.shard).filter(|running| running.step != MoveStep::Filling);
-        let Some(from) = known.and_then(|running| running.from).filter(|from| nodes.contains(from))
+        let Some(from) =
+            active_move.and_then(|running| running.from).filter(|from| nodes.contains(from))
         else {
             return Ok(());
         };
@@ -350,7 +372,8 @@ impl Round<'_> {
         read.map_err(|why| RoundError::Failed(why.to_string()))
     }
 
-    /// Fetches most of the missing rows. Returns the times at which the owners may still differ.
+    /// Fetches most of the missing rows in one pass. Returns the time ranges in which the owners
+    /// may still differ.
     async fn fetch_bulk(&self, owners: &[NodeId]) -> Vec<Range<i64>> {
         let repairs = self.repairs;
         let shard = self.work.shard;
@@ -361,7 +384,8 @@ impl Round<'_> {
             as_file => as_file.map(|_| Vec::new()),
         };
         fetched.unwrap_or_else(|why| {
-            // Comparing in pairs finds the owner that fails, and shows whether the others are enough.
+            // Fall back to comparing all times with one owner after another. That shows which owner
+            // fails, and whether the remaining owners are enough.
             tracing::debug!(%shard, %why, "owners could not be compared all at once");
             std::iter::once(i64::MIN..i64::MAX).collect()
         })
@@ -375,16 +399,18 @@ impl Round<'_> {
     ) -> Result<Vec<NodeId>, RoundError> {
         let mut gathered = vec![self.repairs.cx.node];
         for other in owners.into_iter().filter(|owner| *owner != self.repairs.cx.node) {
-            let unheard = self.repairs.pull_missing(self.task(other, times), self.progress).await;
-            match unheard.map_err(|failure| RoundError::Failed(failure.detail))?.pop() {
+            let failed_owners =
+                self.repairs.pull_missing(self.task(other, times), self.progress).await;
+            match failed_owners.map_err(|failure| RoundError::Failed(failure.detail))?.pop() {
                 None => gathered.push(other),
-                Some((_, why)) => self.disagrees(other, why)?,
+                Some((_, why)) => self.note_disagreement(other, why)?,
             }
         }
         self.require_enough(gathered)
     }
 
-    /// Has the other owners pull from this node, so that all have the rows of each. Returns those that did.
+    /// Makes the other owners pull from this node, which by now has the rows of all of them.
+    /// Returns the owners that are now in sync.
     async fn distribute(
         &mut self,
         owners: Vec<NodeId>,
@@ -392,24 +418,25 @@ impl Round<'_> {
     ) -> Result<Vec<NodeId>, RoundError> {
         let node = self.repairs.cx.node;
         let former = self.work.former;
-        let (mut agreed, takers): (Vec<NodeId>, Vec<NodeId>) =
+        let (mut agreed, receivers): (Vec<NodeId>, Vec<NodeId>) =
             owners.into_iter().partition(|owner| *owner == node || Some(*owner) == former);
-        for other in takers {
+        for other in receivers {
             let asked =
                 ask_for_repair(&self.repairs.cx, other, self.task(self.repairs.cx.node, times))
                     .await;
-            match asked.map(|(_, unheard)| unheard.into_iter().next()) {
+            match asked.map(|(_, failed_owners)| failed_owners.into_iter().next()) {
                 Ok(None) => agreed.push(other),
-                Ok(Some((_, why))) | Err(why) => self.disagrees(other, why)?,
+                Ok(Some((_, why))) | Err(why) => self.note_disagreement(other, why)?,
             }
         }
         self.require_enough(agreed)
     }
 
-    /// Marks the owners that count as complete but were not compared, so that they are compared when they return.
+    /// Adds a repair mark for each owner that the map lists as complete but that took no part in
+    /// this round, so that it is compared when it returns.
     async fn mark_others(&self, agreed: &[NodeId]) -> Result<(), RoundError> {
         let snapshot = self.repairs.cx.routing.current();
-        let place = snapshot.shard(self.work.shard).ok_or(RoundError::Changed)?;
+        let place = snapshot.shard(self.work.shard).ok_or(RoundError::OwnersChanged)?;
         let shard = self.work.shard;
         let from = place.start;
         let to = place.end - 1;
@@ -422,12 +449,14 @@ impl Round<'_> {
         Ok(())
     }
 
+    /// Builds the repair task that pulls the rows of a time range from the node `with`.
     fn task(&self, with: NodeId, times: &Range<i64>) -> Task {
         Task {
             shard: self.work.shard,
             from: times.start,
             to: times.end,
-            // A write that was acknowledged may have a version that is ahead of this node's clock.
+            // Include all versions, because an acknowledged write may have a version that is ahead
+            // of this node's clock.
             up_to: Version(u64::MAX),
             with: Some(with),
             dry_run: false,
@@ -435,29 +464,32 @@ impl Round<'_> {
         }
     }
 
-    /// Returns these owners if enough of them are not lacking by the map.
+    /// Returns `owners` if they include enough complete replicas to hold every acknowledged write,
+    /// or if an operator has accepted the loss. Fails otherwise.
     fn require_enough(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, RoundError> {
         let shard = &self.work.place;
-        if self.map.is_enough(shard, &owners) || self.accepts {
+        if self.map.is_enough(shard, &owners) || self.accepts_loss {
             return Ok(owners);
         }
         let there = self.map.trusted(shard).filter(|owner| owners.contains(owner)).count();
         let needed = self.map.may_lack(shard) + 1;
-        Err(RoundError::TooFew { there, needed, why: self.why.clone() })
+        Err(RoundError::TooFewOwners { there, needed, why: self.why.clone() })
     }
 
-    /// Records why a running owner does not agree. The copy of such an owner is never given up.
-    fn disagrees(&mut self, owner: NodeId, why: String) -> Result<(), RoundError> {
+    /// Records why an owner that is up could not be reconciled. When accepting a loss, this fails
+    /// the round instead, because the data of a running owner is never given up.
+    fn note_disagreement(&mut self, owner: NodeId, why: String) -> Result<(), RoundError> {
         tracing::debug!(shard = %self.work.shard, %owner, why, "not compared");
-        if self.accepts {
-            return Err(RoundError::Unheard { owner: self.map.name_of(owner), why });
+        if self.accepts_loss {
+            return Err(RoundError::LiveOwnerNotCompared { owner: self.map.name_of(owner), why });
         }
         self.why.get_or_insert_with(|| format!(" (node {}: {why})", self.map.name_of(owner)));
         Ok(())
     }
 }
 
-/// Has an owner end the writes that maps before `index` admitted.
+/// Fences one owner: waits until it has finished all writes that it admitted under maps older than
+/// `index`.
 pub(crate) async fn fence(
     repairs: &Arc<Repairs>,
     owner: NodeId,
@@ -476,9 +508,9 @@ pub(crate) async fn fence(
     answer.map(drop).map_err(|error| error.to_string())
 }
 
-/// Proposes a change. Returns the index of the map that has it.
+/// Proposes a change of the metadata. Returns the index of the first map that includes it.
 pub(crate) async fn propose(cx: &Context, change: Change) -> Result<MetaIndex, Failure> {
-    let proposed = proposals::propose(cx, change, COMMAND_MS).await?;
+    let proposed = proposals::propose(cx, change, PROPOSE_TIMEOUT_MS).await?;
     match proposed.outcome {
         Outcome::Refused { code, detail } | Outcome::Partly { code, detail } => {
             Err(cx.failure(code, detail))

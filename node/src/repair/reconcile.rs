@@ -29,19 +29,22 @@ use super::{
 };
 use crate::{context::peer_health::Condition, executor::Stopped, shard::BucketDigest};
 
-/// The timeout of one comparison, for which the owner reads a whole region.
+/// The base timeout of one request for digests. It is long because the other owner reads the whole
+/// region.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The timeout grows by one second for this many rows of the owner's copy.
-const ROWS_A_SECOND: u64 = 20_000;
-/// The size of a cell in an answer, and the largest answer, in bytes.
+/// The read speed that the timeout assumes: it grows by one second for this many rows in the other
+/// owner's copy.
+const ROWS_PER_SECOND: u64 = 20_000;
+/// The encoded size of one cell's digest in an answer.
 const CELL_BYTES: usize = 36;
-const MAX_ANSWER: usize = 1 << 20;
-/// How often a region is fetched if it still lacks values afterwards.
+/// The size of the largest answer that this node accepts.
+const MAX_ANSWER_BYTES: usize = 1 << 20;
+/// How many times a region is fetched before the repair gives up on values that are still missing.
 const TRIES: u32 = 3;
 
-/// Why a comparison of two copies did not reach its end.
+/// Why reconciling with another owner failed. In the messages, "it" is that owner.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AgreeError {
+pub(super) enum ReconcileError {
     #[error("it is not connected")]
     Down,
     #[error("its disk has failed or hangs; see 'quorate status'")]
@@ -72,42 +75,44 @@ pub(super) enum AgreeError {
     Early(u64),
 }
 
-/// Compares a region with the copy of `owner`, narrows the differences down, and fetches them.
-pub(super) async fn agree(
+/// Makes this node's copy of a region include the rows of `owner`: compares both copies, narrows
+/// down where they differ, and fetches those rows.
+pub(super) async fn reconcile(
     repairs: &Arc<Repairs>,
     owner: NodeId,
     task: Task,
     region: Region,
     progress: &watch::Sender<Repaired>,
-) -> Result<(), AgreeError> {
+) -> Result<(), ReconcileError> {
     let _claim = repairs.hint_limit.claim(task.shard, task.pacing).await;
     let source = Source::reach(repairs, owner, task.shard, progress).await?;
     let source = Source { pacing: task.pacing, ..source };
     match region.within(source.span) {
-        Some(region) => agree_with(&source, task, region).await,
+        Some(region) => reconcile_with(&source, task, region).await,
         None => Ok(()),
     }
 }
 
 impl<'a> Source<'a> {
-    /// Asks another owner which times it has.
+    /// Prepares another owner as a source of rows: checks its connection and version, and asks for
+    /// the time range that its copy covers.
     pub(super) async fn reach(
         repairs: &'a Arc<Repairs>,
         owner: NodeId,
         shard: ShardId,
         progress: &'a watch::Sender<Repaired>,
-    ) -> Result<Self, AgreeError> {
+    ) -> Result<Self, ReconcileError> {
         let connection = repairs.cx.connection(owner);
-        let connection = connection.ok_or(AgreeError::Down)?;
+        let connection = connection.ok_or(ReconcileError::Down)?;
         let span = match connection.welcome().minor {
-            minor if minor < Compare::MINOR => return Err(AgreeError::Old),
+            minor if minor < Compare::MINOR => return Err(ReconcileError::Old),
             minor if minor < Span::MINOR => Spanned::UNKNOWN,
             _ => {
                 let request = Span { shard, meta_index: repairs.cx.routing.index() };
                 let span =
                     connection.request(&request, Bytes::new(), Instant::now() + IDLE_TIMEOUT);
                 let span = repairs.cx.unless_peer_is(Condition::Hung, owner, span).await;
-                span.ok_or(AgreeError::Sick)??.0
+                span.ok_or(ReconcileError::Sick)??.0
             }
         };
         let page_bytes = repairs.cx.config.shard.repair_page_bytes();
@@ -115,57 +120,73 @@ impl<'a> Source<'a> {
     }
 }
 
-async fn agree_with(source: &Source<'_>, task: Task, region: Region) -> Result<(), AgreeError> {
-    let mut open = vec![region];
-    let mut is_whole = true;
-    let mut early = 0;
-    while let Some(region) = open.pop() {
+/// Compares a region cell by cell. Each cell that differs is either fetched, or subdivided and
+/// compared again.
+async fn reconcile_with(
+    source: &Source<'_>,
+    task: Task,
+    region: Region,
+) -> Result<(), ReconcileError> {
+    let mut pending = vec![region];
+    let mut is_first_pass = true;
+    let mut future_rows = 0;
+    while let Some(region) = pending.pop() {
         source.repairs.hint_limit.admit(source.shard, source.pacing).await?;
         let grid = Grid::over(region);
         let request = digests(source, region, grid.bucket, grid.parts, task.up_to);
-        let here =
-            async { source.repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
-        let (here, there) = tokio::try_join!(here, ask(source, request))?;
-        let found = grid.compare(&here, &there);
-        source.progress.send_modify(|so_far| {
-            if is_whole {
-                so_far.compared += values(&there);
+        let local = async {
+            source.repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here)
+        };
+        let (local, remote) = tokio::try_join!(local, ask(source, request))?;
+        let found = grid.compare(&local, &remote);
+        source.progress.send_modify(|totals| {
+            if is_first_pass {
+                totals.compared += count_values(&remote);
             }
-            so_far.lacking += found.lacking;
+            totals.lacking += found.lacking;
         });
-        is_whole = false;
-        open.extend(found.divide);
+        is_first_pass = false;
+        pending.extend(found.divide);
         if !task.dry_run {
             for (region, values) in found.fetch {
-                early += fetch(source, region, values).await?;
+                future_rows += fetch(source, region, values).await?;
             }
         }
     }
-    if early > 0 { Err(AgreeError::Early(early)) } else { Ok(()) }
+    if future_rows > 0 { Err(ReconcileError::Early(future_rows)) } else { Ok(()) }
 }
 
-/// Fetches a region until this copy has the `had` values that the other owner had, or as many as it has now. Returns the
-/// number of rows that are ahead of this node's clock.
-async fn fetch(source: &Source<'_>, region: Region, had: u64) -> Result<u64, AgreeError> {
-    // Another version of a value may have won meanwhile.
+/// Fetches a region, and repeats that until this copy has `expected` values in it, or as many as
+/// the other owner has by now. Returns the number of rows that were skipped because their versions
+/// are ahead of this node's clock.
+async fn fetch(source: &Source<'_>, region: Region, expected: u64) -> Result<u64, ReconcileError> {
+    // Count values of all versions, because a newer write may have replaced a value since the
+    // comparison.
     let request = || digests(source, region, 0, 1, Version(u64::MAX));
     for _ in 0..TRIES {
-        let early = source.fetch(region).await?;
-        let here = source.repairs.replicas.compare_of(request()).await.map_err(AgreeError::Here)?;
-        // A deletion may have taken values from both copies meanwhile. The other owner answers by a map that has it.
-        let here = values(&here);
-        if early > 0 || here >= had || here >= values(&ask(source, request()).await?) {
-            return Ok(early);
+        let future_rows = source.fetch(region).await?;
+        let local =
+            source.repairs.replicas.compare_of(request()).await.map_err(ReconcileError::Here)?;
+        // A deletion may have removed values from both copies meanwhile. So if this copy has fewer
+        // than expected, ask the other owner again: its answer reflects that deletion too.
+        let local = count_values(&local);
+        if future_rows > 0
+            || local >= expected
+            || local >= count_values(&ask(source, request()).await?)
+        {
+            return Ok(future_rows);
         }
     }
-    Err(AgreeError::Lacking)
+    Err(ReconcileError::Lacking)
 }
 
-pub(super) fn values(cells: &[BucketDigest]) -> u64 {
+/// The total number of values that these digests cover.
+pub(super) fn count_values(cells: &[BucketDigest]) -> u64 {
     cells.iter().map(|cell| cell.cells).sum()
 }
 
-/// Builds the request for the digests of a region, in cells of `bucket` ns and `parts` slices.
+/// Builds the request for the digests of a region, divided into time buckets of `bucket` ns and
+/// into `parts` slices of series. Versions above `up_to` are left out.
 pub(super) fn digests(
     source: &Source<'_>,
     region: Region,
@@ -183,25 +204,25 @@ pub(super) fn digests(
 pub(super) async fn ask(
     source: &Source<'_>,
     request: Compare,
-) -> Result<Vec<BucketDigest>, AgreeError> {
+) -> Result<Vec<BucketDigest>, ReconcileError> {
     let deadline =
-        Instant::now() + COMPARE_TIMEOUT + Duration::from_secs(source.span.rows / ROWS_A_SECOND);
-    let answer = source.connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER);
+        Instant::now() + COMPARE_TIMEOUT + Duration::from_secs(source.span.rows / ROWS_PER_SECOND);
+    let answer = source.connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER_BYTES);
     let (Compared { cells }, mut payload) = source.answer(answer).await??;
     if payload.len() != cells as usize * CELL_BYTES {
-        return Err(AgreeError::Malformed("digests of another length"));
+        return Err(ReconcileError::Malformed("digests of another length"));
     }
     source.count(payload.len());
-    let mut all = Vec::with_capacity(cells as usize);
+    let mut decoded = Vec::with_capacity(cells as usize);
     while payload.has_remaining() {
-        all.push(BucketDigest {
+        decoded.push(BucketDigest {
             part: payload.get_u32_le(),
             start: payload.get_i64_le(),
             cells: payload.get_u64_le(),
             digest: payload.get_u128_le(),
         });
     }
-    Ok(all)
+    Ok(decoded)
 }
 
 #[cfg(test)]

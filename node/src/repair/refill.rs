@@ -19,7 +19,7 @@ use crate::notice::notice;
 /// How long owners may be down before the notice says that they may be lost.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// The share of a shard's work that is done once its rows have arrived. The final comparison is the rest.
-const FETCHED: f64 = 0.8;
+const FETCH_SHARE: f64 = 0.8;
 
 /// The progress of the present refill.
 #[derive(Debug)]
@@ -170,7 +170,7 @@ impl Refill {
         let megabytes = bytes as f64 / 1e6;
         let rate = megabytes / took.as_secs_f64().max(1.0);
         let part = fetching.map_or(0.0, |(before, all)| rows.saturating_sub(before) as f64 / all);
-        let back = (done as f64 + FETCHED * part.min(1.0)) / shards as f64;
+        let back = (done as f64 + FETCH_SHARE * part.min(1.0)) / shards as f64;
         let left = match took.as_secs_f64() * (1.0 - back) / back {
             left if left.is_finite() => format!("about {:.0} s left", left.max(1.0)),
             _ => "the time left is not known yet".to_owned(),

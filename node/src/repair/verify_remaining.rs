@@ -37,7 +37,7 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 const MARKS_TIMEOUT: Duration = Duration::from_secs(10);
 const MARKS_BYTES: usize = 16 << 20;
 /// How long the leader waits for readings before it goes on with the other moves.
-const BRIEFLY: Duration = Duration::from_secs(1);
+const LEADER_WAIT: Duration = Duration::from_secs(1);
 /// How long the result of a reading answers the leader. A failed reading is repeated after that.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
@@ -168,7 +168,7 @@ impl Repairs {
             (new, goes.map(|from| self.begin_reading(map, (new.shard, new.epoch, from))))
         };
         let begun: Vec<_> = moves.into_iter().map(begin).collect();
-        let deadline = Instant::now() + BRIEFLY;
+        let deadline = Instant::now() + LEADER_WAIT;
         let mut ready = Vec::new();
         for (new, reading) in begun {
             if let Some(mut reading) = reading {

@@ -26,9 +26,9 @@ use tokio::{
 use crate::config::NodeConfig;
 
 /// How long after a live write clients count as writing.
-const LIVE: Duration = Duration::from_secs(1);
+const LIVE_WRITE_WINDOW: Duration = Duration::from_secs(1);
 /// The longest pause after a message.
-const REST: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 const BYTES: &str = "quorate_deliveries_bytes";
 
@@ -87,7 +87,7 @@ impl Intake {
 
     /// Records a live write.
     pub(crate) fn live(&self) {
-        self.live_until.store(self.at(LIVE), Ordering::Relaxed);
+        self.live_until.store(self.at(LIVE_WRITE_WINDOW), Ordering::Relaxed);
     }
 
     /// Whether clients are writing.
@@ -129,7 +129,7 @@ impl Intake {
         if !self.is_live() {
             return Duration::ZERO;
         }
-        (used.saturating_mul(self.pause_percent) / 100).min(REST)
+        (used.saturating_mul(self.pause_percent) / 100).min(MAX_PAUSE)
     }
 
     /// Gives the room to the next message, at once or after a rest.
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(waited().await, Duration::ZERO);
         intake.live();
         assert_eq!(waited().await, Duration::from_millis(20));
-        sleep(LIVE).await;
+        sleep(LIVE_WRITE_WINDOW).await;
         assert_eq!(waited().await, Duration::ZERO);
     }
 }

@@ -2,7 +2,7 @@
 //! sync waits for that of a piece.
 //!
 //! Invariants: while clients write to this node, all files that leave or enter it move at most `transfer_bytes_per_s`
-//! together, one [`PORTION`] at a time. Otherwise no piece waits or is cut.
+//! together, one [`CHUNK_BYTES`] at a time. Otherwise no piece waits or is cut.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use super::hint_admission::Intake;
 
 /// As much as one transaction of a fold writes by default, which has to keep out of the way of the journal too.
-const PORTION: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 pub(crate) struct Pace {
     intake: Arc<Intake>,
@@ -44,7 +44,7 @@ impl Pace {
             let rate = self.bytes_per_s as f64;
             let mut limiter = self.limiter.locked();
             let begins = limiter.reserve(piece.len(), rate, Instant::now());
-            (begins, Duration::from_secs_f64(PORTION as f64 / rate))
+            (begins, Duration::from_secs_f64(CHUNK_BYTES as f64 / rate))
         });
         Portions { rest: piece, due }
     }
@@ -61,7 +61,7 @@ impl Portions {
         if let Some((due, step)) = &mut self.due {
             sleep_until(*due).await;
             *due += *step;
-            length = length.min(PORTION);
+            length = length.min(CHUNK_BYTES);
         }
         (self.rest.split_to(length), self.rest.is_empty())
     }

@@ -17,7 +17,7 @@ use quorate_protocol::{
 use super::{
     Replicas,
     check::{CheckedRows, Violation},
-    store::{Refusal, fits},
+    store::{Refusal, check_time_range},
 };
 use crate::{
     routing::{ShardRoute, Snapshot},
@@ -144,7 +144,7 @@ fn may_enter(
     first: i64,
     last: i64,
 ) -> Result<(), Refusal> {
-    fits(owned(snapshot, node, shard)?, first, last)
+    check_time_range(owned(snapshot, node, shard)?, first, last)
 }
 
 /// Checks that a version is not from the future.

@@ -23,8 +23,8 @@ use crate::{
     shard::AdmitError,
 };
 
-/// The pause, in ms, before a write retries a group that is being truncated. Nodes answer a truncation in a few round
-/// trips.
+/// How long a writer is told to wait, in ms, before it retries a shard group that is being
+/// truncated. It is short because a truncation takes only a few round trips.
 const CLOSING_RETRY_MS: u32 = 100;
 
 /// Why a batch was refused.
@@ -40,19 +40,23 @@ impl From<Code> for Refusal {
     }
 }
 
-/// The source of a batch. Live writes are checked against the clock, and hints are not.
+/// Where a batch comes from: a client's live write, or a delivered hint. Only live writes are
+/// checked against the clock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Live {
-        /// The refusal by the limit on series, if there is one.
+        /// The error code if the batch would exceed the limit on the number of series.
         refused: Option<Code>,
-        /// The shard's epoch in the sender's map. The epoch in the batch may be earlier.
+        /// The shard's epoch in the sender's current map. The epoch that is encoded in the batch
+        /// may be older.
         epoch: Epoch,
     },
     Hint,
 }
 
 impl Replicas {
+    /// Checks that this node may store the batch, reserves memory for it, and appends it to the
+    /// journal.
     pub(crate) async fn store(
         &self,
         snapshot: &Snapshot,
@@ -61,7 +65,8 @@ impl Replicas {
     ) -> Result<Appended, Refusal> {
         let header = batch.header();
         let part = header.part;
-        // The epoch comes first, because released clients turn to the present owners only when they hear of another one.
+        // The epoch is checked before ownership, because released clients look up the shard's new
+        // owners only after a `StaleEpoch`.
         if let Origin::Live { epoch, .. } = origin
             && snapshot.shard(part.shard).is_some_and(|place| place.epoch != epoch)
             && !self.cx.has_left(self.cx.node)
@@ -76,12 +81,13 @@ impl Replicas {
             }
         }
         let size = batch.bytes().len() as u64;
-        // The reservation lasts until the journal has handed the batch to the store.
-        let room = match origin {
+        // Reserve memory in the shard store. The reservation is held until the journal has handed
+        // the batch to the store.
+        let reservation = match origin {
             Origin::Live { .. } => self.shards.admit_live(part.shard, size).await,
             Origin::Hint => self.shards.admit_hint(part.shard, size),
         };
-        let _room = room.map_err(|e| match e {
+        let _reservation = reservation.map_err(|error| match error {
             AdmitError::Busy { retry_after_ms } | AdmitError::Unread { retry_after_ms, .. } => {
                 Refusal { code: Code::Busy, retry_after_ms }
             }
@@ -90,13 +96,16 @@ impl Replicas {
             AdmitError::Gone(_) => Code::ShardGone.into(),
             _ => Code::Poisoned.into(),
         })?;
-        // The batch is a slice of a buffer that may be many times as large, and would keep all of it until its fold.
+        // Copy the batch, because it is a slice of a much larger receive buffer, which would
+        // otherwise stay in memory until the batch is folded into the shard's file.
         let bytes = Bytes::copy_from_slice(batch.bytes());
-        // This comes after all other checks, because a noted time counts as accepted.
-        let note = self.accepted.accept(part.shard, header.max_time, || {
+        // Record the batch's latest time, so that a truncation of the group does not cut before it.
+        // This must follow all other checks, because a recorded time counts as accepted.
+        let recorded_time = self.accepted.accept(part.shard, header.max_time, || {
             self.check_ownership(&self.cx.routing.current(), header)
         })?;
-        // The version is raised before the record can be folded and released, because it must outlive the record.
+        // Raise the node's highest version before appending. Afterwards the journal may release the
+        // record at any time, and the node must still remember its version.
         match origin {
             Origin::Live { .. } => self.saw_version(part.version),
             Origin::Hint => self.saw_passed_on(part.version),
@@ -104,11 +113,13 @@ impl Replicas {
         self.cx.disk.simulate_sync().await;
         let appended = match origin {
             Origin::Live { .. } => self.journal.append(part.shard, bytes).await,
-            // The holder deletes the hint after the answer, so it is always synced.
+            // A hint is always synced to disk, because the node that sent it deletes its copy once
+            // this node answers.
             Origin::Hint => self.journal.append_durable(part.shard, bytes).await,
         };
+        // If it is unknown whether the batch reached the journal, its time stays recorded.
         if appended.as_ref().err().is_none_or(JournalError::definite) {
-            note.end();
+            recorded_time.end();
         }
         appended.map_err(|error| Refusal {
             code: error.code(),
@@ -119,11 +130,13 @@ impl Replicas {
         })
     }
 
-    /// Stores a hint that another node, an earlier version or this node has accepted, without the values that deletions
-    /// cover. Returns its sequence in the journal, or 0 if no value was left. The holder quarantines a hint that is
-    /// refused for good, but gets only the code, so this node logs the rule.
+    /// Checks and stores a hint, leaving out the values that have been deleted since. The hint may
+    /// have been queued by any node, including this one or an earlier release. Returns its sequence
+    /// number in the journal, or 0 if all of its values were deleted. If the hint is refused
+    /// permanently, this node logs the violated rule, because the sender gets only the error code
+    /// when it quarantines the hint.
     pub(crate) async fn take_hint(&self, batch: EncodedBatch) -> Result<Sequence, Refusal> {
-        let _under_way = self.passed_on.enter();
+        let _in_flight = self.passed_on.enter();
         let snapshot = &self.cx.routing.current();
         let part = batch.header().part;
         let checked = self.check_part(snapshot, batch).await;
@@ -153,19 +166,22 @@ impl Replicas {
     /// Checks that this node owns the batch's shard, and that the batch belongs there.
     fn check_ownership(&self, snapshot: &Snapshot, header: &BatchHeader) -> Result<(), Refusal> {
         let part = header.part;
-        let place = snapshot.shard(part.shard).ok_or_else(|| absent(snapshot, part.meta_index))?;
+        let place = snapshot
+            .shard(part.shard)
+            .ok_or_else(|| missing_shard_code(snapshot, part.meta_index))?;
         if !place.owners.contains(&self.cx.node) {
             return Err(Code::NotOwner.into());
         }
         if place.database != part.database || place.policy != part.policy {
             return Err(Code::Corrupt.into());
         }
-        fits(place, header.min_time, header.max_time)
+        check_time_range(place, header.min_time, header.max_time)
     }
 }
 
-/// Checks that a range of times lies in the shard's group, and before the end that a truncation may give the group.
-pub(crate) fn fits(place: &ShardRoute, first: i64, last: i64) -> Result<(), Refusal> {
+/// Checks that the times `first..=last` lie within the shard's group. While the group is being
+/// truncated, they must also lie before the proposed end.
+pub(crate) fn check_time_range(place: &ShardRoute, first: i64, last: i64) -> Result<(), Refusal> {
     if first < place.start || last >= place.end {
         return Err(Code::OutOfGroup.into());
     }
@@ -175,10 +191,12 @@ pub(crate) fn fits(place: &ShardRoute, first: i64, last: i64) -> Result<(), Refu
     Ok(())
 }
 
-/// The code for a shard that the map lacks: it is gone, or not known yet. The index in the batch decides, because the
-/// request may carry the index of a holder that is behind itself.
-pub(crate) fn absent(snapshot: &Snapshot, resolved: MetaIndex) -> Code {
-    if snapshot.map.index >= resolved { Code::ShardGone } else { Code::StaleMeta }
+/// The error code for a shard that is missing from this node's map: either the shard was deleted,
+/// or the map is too old to know it. `batch_index` is the index of the map that the batch was
+/// encoded with. The request's own index cannot decide this, because a hint's holder may have an
+/// outdated map too.
+pub(crate) fn missing_shard_code(snapshot: &Snapshot, batch_index: MetaIndex) -> Code {
+    if snapshot.map.index >= batch_index { Code::ShardGone } else { Code::StaleMeta }
 }
 
 #[cfg(test)]
@@ -195,7 +213,7 @@ mod tests {
         let routing = RoutingTable::new(NodeId(1));
         routing.install(Arc::new(ClusterMap { index: MetaIndex(5), ..ClusterMap::default() }));
         let snapshot = routing.current();
-        assert_eq!(absent(&snapshot, MetaIndex(5)), Code::ShardGone);
-        assert_eq!(absent(&snapshot, MetaIndex(6)), Code::StaleMeta);
+        assert_eq!(missing_shard_code(&snapshot, MetaIndex(5)), Code::ShardGone);
+        assert_eq!(missing_shard_code(&snapshot, MetaIndex(6)), Code::StaleMeta);
     }
 }

@@ -96,7 +96,7 @@ impl Core {
             return Ok((PasswordChecked { stamp: None }, Bytes::new()));
         };
         // The work goes on when its request has gone, so it keeps the turn itself.
-        let turn = Arc::clone(&self.hashing).lock_owned().await;
+        let turn = Arc::clone(&self.password_hashing).lock_owned().await;
         let checked = self.replicas.executor.run(move || {
             let _turn = turn;
             is_password(&hash, &password).then_some(hash.stamp)

@@ -32,7 +32,7 @@ use crate::{
 /// The longest time that a deletion may take.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a member may take to report its highest version.
-const ANSWER: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a deletion that a quorum knows waits for the other members that are up.
 const GRACE: Duration = Duration::from_millis(200);
 /// The pause before a member that has failed a fence is asked again.
@@ -74,7 +74,7 @@ impl Core {
         self.check_all_speak(map, request.minor())?;
         // A spool may hold batches of any version up to now, which no node has seen.
         let now = self.cx.version_now();
-        let limit = deadline.min(Instant::now() + ANSWER);
+        let limit = deadline.min(Instant::now() + ANSWER_TIMEOUT);
         let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
         let ask = |node| async move { Some((node, self.highest_of(node, limit).await?)) };
         let mut answers: FuturesUnordered<_> = members.into_iter().map(ask).collect();

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::notice::notice;
 
 /// The most reports that are kept. Those that end first make room.
-const MOST: usize = 16;
+const MAX_REPORTS: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct Reports(Mutex<Vec<Report>>);
@@ -40,7 +40,7 @@ impl Reports {
         all.retain(|report| report.source != source);
         all.push(Report { source, until: Instant::now() + time, kind, detail });
         all.cold_sort_by_key(|report| std::cmp::Reverse(report.until));
-        all.truncate(MOST);
+        all.truncate(MAX_REPORTS);
     }
 
     pub(super) fn notices(&self) -> Vec<Notice> {
@@ -73,7 +73,7 @@ mod tests {
             );
         }
         let notices = reports.notices();
-        assert_eq!(notices.len(), MOST);
+        assert_eq!(notices.len(), MAX_REPORTS);
         assert_eq!(notices[0].detail, format!("on the gateway g, {}", " ".repeat(1_000)));
         tokio::time::advance(Duration::from_secs(600)).await;
         assert!(reports.notices().is_empty());

@@ -35,7 +35,7 @@ use crate::{data::DataDir, notice::notice};
 
 const LEASE: Duration = Duration::from_nanos(KeepTurn::LEASE_NS);
 /// The most ranges of one policy in an answer to [`ListArrivedTimes`].
-const RANGES: usize = 64;
+const MAX_RANGES: usize = 64;
 /// The file that keeps the handover from a clean stop to the next start.
 const FILE: &str = "handover";
 
@@ -231,7 +231,7 @@ fn joined(mut all: Vec<ArrivedTimes>) -> Vec<ArrivedTimes> {
         let mut gaps: Vec<_> =
             list.windows(2).map(|pair| pair[1].from.saturating_sub(pair[0].to)).collect();
         gaps.cold_sort();
-        if let Some(surplus) = gaps.len().checked_sub(RANGES) {
+        if let Some(surplus) = gaps.len().checked_sub(MAX_RANGES) {
             join_within(&mut list, gaps[surplus]);
         }
         list
@@ -255,7 +255,7 @@ mod tests {
                 ArrivedTimes { policy: PolicyId(policy), from, to: from + length, age_ms }
             }).collect();
             let list = joined(all.clone());
-            prop_assert!(list.chunk_by(|a, b| a.policy == b.policy).all(|ranges| ranges.len() <= RANGES));
+            prop_assert!(list.chunk_by(|a, b| a.policy == b.policy).all(|ranges| ranges.len() <= MAX_RANGES));
             for one in all {
                 let covers = |range: &ArrivedTimes| {
                     range.policy == one.policy && range.from <= one.from && one.to <= range.to && range.age_ms <= one.age_ms

@@ -21,7 +21,7 @@ use crate::session::{Gone, Peer, ReplySink};
 const WATCHERS: &str = "quorate_meta_watchers";
 const SENT: &str = "quorate_meta_news_bytes_total";
 /// How often a watch looks whether its node has a leader. It ends if there is none twice in a row.
-const LOOK: Duration = Duration::from_secs(2);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Core {
     /// Returns the updates since the requester's map.
@@ -39,14 +39,14 @@ impl Core {
         let leaderless = async {
             let mut looks = 0;
             while looks < 2 {
-                sleep(LOOK).await;
+                sleep(LEADER_CHECK_INTERVAL).await;
                 looks = if self.cx.meta.leaderless().is_some() { looks + 1 } else { 0 };
             }
         };
         let resigned = async {
             // A client that knows only this node needs a first map to find the others.
             if request.after == MetaIndex(0) {
-                sleep(2 * LOOK).await;
+                sleep(2 * LEADER_CHECK_INTERVAL).await;
             }
             loop {
                 self.cx.meta.resigned().await;
@@ -54,7 +54,7 @@ impl Core {
                 if self.withdrawal.is_sick() {
                     break;
                 }
-                sleep(LOOK).await;
+                sleep(LEADER_CHECK_INTERVAL).await;
             }
         };
         let code = tokio::select! {

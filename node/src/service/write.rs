@@ -30,7 +30,7 @@ use crate::{
     replica::{
         check::{Checked, CheckedPart},
         forgotten_fields::ROUTE_AGAIN,
-        store::{Origin, Refusal, absent, fits},
+        store::{Origin, Refusal, check_time_range, missing_shard_code},
     },
     routing::Snapshot,
     session::Peer,
@@ -380,7 +380,7 @@ impl Core {
     ) -> Result<(), Refusal> {
         let shard = batch.header().part.shard;
         let resolved = batch.header().part.meta_index;
-        let place = snapshot.shard(shard).ok_or_else(|| absent(snapshot, resolved))?;
+        let place = snapshot.shard(shard).ok_or_else(|| missing_shard_code(snapshot, resolved))?;
         let part = batch.header().part;
         // The grants were checked for the shard's database.
         if place.database != part.database {
@@ -401,6 +401,6 @@ impl Core {
         if !place.owners.contains(&target) {
             return Err(Code::NotOwner.into());
         }
-        fits(place, batch.header().min_time, batch.header().max_time)
+        check_time_range(place, batch.header().min_time, batch.header().max_time)
     }
 }

@@ -31,15 +31,15 @@ use crate::{
 };
 
 /// Answers that may wait for a stream's writer.
-const ANSWERS: usize = 64;
+const MAX_QUEUED_ANSWERS: usize = 64;
 /// The number of requests that a stream remembers before it first removes those that have ended.
-const SWEEP: usize = 64;
+const SWEEP_THRESHOLD: usize = 64;
 /// When a peer that has too many open requests may come back, in milliseconds.
 const BUSY_MS: u32 = 20;
 
 /// Serves a stream.
 pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameReader) {
-    let (answers, queued) = mpsc::channel(ANSWERS);
+    let (answers, queued) = mpsc::channel(MAX_QUEUED_ANSWERS);
     let gone = session.end.child_token();
     let (class, chosen) = tokio::sync::oneshot::channel();
     session.streams.spawn(write(Arc::clone(session), writer, queued, gone.clone(), chosen));
@@ -49,7 +49,7 @@ pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameRe
         outlet: Arc::default(),
         gone,
         running: BTreeMap::new(),
-        sweep_at: SWEEP,
+        sweep_at: SWEEP_THRESHOLD,
         partial: None,
         class: Some(class),
     };
@@ -253,7 +253,7 @@ impl Stream {
         if self.running.len() > self.sweep_at {
             self.running.retain(|_, (_, open)| open.strong_count() > 0);
             // Doubling the threshold keeps the cost of a sweep constant for each request.
-            self.sweep_at = SWEEP.max(2 * self.running.len());
+            self.sweep_at = SWEEP_THRESHOLD.max(2 * self.running.len());
         }
         let reused = self.running.get(&request.id);
         if reused.is_some_and(|(_, open)| open.upgrade().is_some_and(|open| !open.is_answered())) {
@@ -378,7 +378,7 @@ async fn write(
         let pace = pace(&session);
         let mut answers = Vec::new();
         let mut frames = Vec::new();
-        while queued.recv_many(&mut answers, ANSWERS).await > 0 {
+        while queued.recv_many(&mut answers, MAX_QUEUED_ANSWERS).await > 0 {
             if let Some(Ok(class)) = class.take().map(|mut class| class.try_recv()) {
                 writer.set_priority(class.priority());
             }

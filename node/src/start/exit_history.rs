@@ -13,7 +13,7 @@ const FILE: &str = "running";
 /// The file that records when the node last stopped in order to be restarted.
 const RESTARTED: &str = "restarted";
 /// Crashes within this time count together.
-const TOGETHER: Duration = Duration::from_secs(600);
+const CRASH_WINDOW: Duration = Duration::from_secs(600);
 
 /// Records a start at `now`, in ns since the Unix epoch. Returns whether earlier processes may have crashed on an
 /// unreadable file.
@@ -47,7 +47,7 @@ pub(crate) fn may_restart(data: &DataDir, now: u64) -> bool {
     let path = data.join(RESTARTED);
     let Ok(last) = data.read(&path) else { return false };
     let last = String::from_utf8_lossy(&last.unwrap_or_default()).trim().parse::<u64>();
-    let lately = last.is_ok_and(|last| u128::from(now.abs_diff(last)) < TOGETHER.as_nanos());
+    let lately = last.is_ok_and(|last| u128::from(now.abs_diff(last)) < CRASH_WINDOW.as_nanos());
     !lately && data.replace(&path, format!("{now}\n").as_bytes()).is_ok()
 }
 
@@ -56,7 +56,7 @@ fn found(before: Option<&[u8]>, now: u64) -> Vec<u64> {
     let Some(before) = before else { return Vec::new() };
     let times = String::from_utf8_lossy(before);
     let times = times.lines().filter_map(|line| line.parse::<u64>().ok());
-    let lately = |at: &u64| u128::from(now.abs_diff(*at)) < TOGETHER.as_nanos();
+    let lately = |at: &u64| u128::from(now.abs_diff(*at)) < CRASH_WINDOW.as_nanos();
     times.filter(lately).chain([now]).collect()
 }
 

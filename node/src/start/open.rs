@@ -43,52 +43,57 @@ use crate::{
     tasks::{forgetting::Forgetting, moves::Moves, schemas::Schemas, withdrawal::Withdrawal},
 };
 
-/// Opens everything on disk. `has_forgotten` says that the metadata was lost.
+/// Opens all stores in the data directory, and builds the node's components from them.
+/// `lost_metadata` is true if the node's Raft metadata was lost, and must be fetched from the
+/// leader again.
 pub(super) async fn open(
     config: NodeConfig,
-    world: NodeEnv,
+    node_env: NodeEnv,
     mut data: DataDir,
     identity: &Identity,
     pool: Arc<Pool>,
-    has_forgotten: bool,
+    lost_metadata: bool,
 ) -> Result<Arc<Core>, StartError> {
-    let executor = if world.inline { Executor::Inline } else { Executor::Thread };
-    let key = world.env.entropy.next_u64();
-    let doubtful = exit_history::begin(&data, world.env.clock.wall_ns());
-    if doubtful {
+    let executor = if node_env.inline { Executor::Inline } else { Executor::Thread };
+    let key = node_env.env.entropy.next_u64();
+    let crashed_repeatedly = exit_history::begin(&data, node_env.env.clock.wall_ns());
+    if crashed_repeatedly {
         tracing::warn!("this node ended twice in ten minutes without a stop; reading its files");
     }
-    let root = data.join("shards");
-    let names = data.join("stored");
+    let shards_dir = data.join("shards");
+    let names_dir = data.join("stored");
     let shards = ShardStore::open_named(
         config.shard,
-        [&root, &names],
+        [&shards_dir, &names_dir],
         executor,
         data.watch().clone(),
         key,
-        doubtful,
+        crashed_repeatedly,
     )?;
     shards.limit_reads(usize::try_from(config.limits.query_bytes).unwrap_or(usize::MAX));
     let had_journal = shards.found_applied() > Sequence(0);
     let home = JournalHome {
         directory: data.join("journal"),
         node: identity.owner(),
-        salt: world.env.entropy.next_u64(),
+        salt: node_env.env.entropy.next_u64(),
         applied: shards.found_applied(),
         durability: config.durability,
     };
     let feeds = Feeds::new(config.feed.clone(), shards.clone());
-    let ledger = Arc::new(Ledger::open(&data, identity.cluster(), world.env.clock.wall_ns()));
+    let ledger = Arc::new(Ledger::open(&data, identity.cluster(), node_env.env.clock.wall_ns()));
     let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));
-    let saved = data.versions()?;
-    // A version that a broken clock left far ahead would hide all others from clients.
-    let time = saved.version.0.max(saved.floor_ns).max(world.env.clock.wall_ns());
-    let limit = Version(time.saturating_add(config.max_clock_skew_ns()));
-    let mut highest_version = saved.version;
-    let mut found = shards.highest_version();
-    // Folds during the replay would hide that a shard has gone back.
+    let saved_versions = data.versions()?;
+    // Ignore replayed versions that are implausibly far ahead, as after a broken clock. The node
+    // reports only its highest version to clients, so such a version would mask all valid ones.
+    let time =
+        saved_versions.version.0.max(saved_versions.floor_ns).max(node_env.env.clock.wall_ns());
+    let version_limit = Version(time.saturating_add(config.max_clock_skew_ns()));
+    let mut highest_version = saved_versions.version;
+    let mut highest_stored = shards.highest_version();
+    // Do this before the replay. A cursor is outdated if its shard has folded less than when the
+    // cursor was saved, and the folds of the replay would hide that.
     ledger.drop_outdated_cursors(&shards);
-    let mut unfoldable = BTreeSet::new();
+    let mut unfoldable_shards = BTreeSet::new();
     let (journal, recovery) = Journal::open_with_bounds(
         config.journal.clone(),
         home,
@@ -98,15 +103,16 @@ pub(super) async fn open(
         sink.clone(),
         &mut |record| {
             let version = sink.take(&record).unwrap_or_default();
-            found = found.max(version);
-            if version <= limit {
+            highest_stored = highest_stored.max(version);
+            if version <= version_limit {
                 highest_version = highest_version.max(version);
             }
-            shards.fold_replayed(&mut unfoldable);
+            shards.fold_replayed(&mut unfoldable_shards);
         },
     )?;
     ledger.replayed(&shards, recovery.highest);
-    // The journal may reuse sequences that the old file counts as logged.
+    // Save the ledger at once, because the journal may now reuse sequence numbers that the old
+    // ledger file lists as already logged.
     if let Err(error) = ledger.save(&data, &shards) {
         tracing::warn!(%error, "the record of comparisons could not be saved");
     }
@@ -119,11 +125,11 @@ pub(super) async fn open(
     let directory = data.join("handoff");
     let marks = Marks::open(
         directory.join(marks::FILE),
-        world.env.entropy.next_u64(),
+        node_env.env.entropy.next_u64(),
         data.disk(),
         executor,
     )?;
-    let salt = world.env.entropy.next_u64();
+    let salt = node_env.env.entropy.next_u64();
     let disk = data.disk();
     let losses = shards.losses().clone();
     for mark in marks.list() {
@@ -147,26 +153,28 @@ pub(super) async fn open(
         tracing::warn!(name, "left alone in the directory of the hint queues");
     }
     tracing::info!(queues = report.queues, pending = report.pending, "hint queues opened");
-    highest_version = handoff.highest_version(highest_version, limit);
-    let clocks = Arc::new(Clocks::new(Arc::clone(&world.env.clock)));
-    let judged = Arc::clone(&clocks);
-    let remembered = ClusterFile::of_node(&config, identity);
+    highest_version = handoff.highest_version(highest_version, version_limit);
+    let clocks = Arc::new(Clocks::new(Arc::clone(&node_env.env.clock)));
+    let raft_clocks = Arc::clone(&clocks);
+    let stored_cluster_file = ClusterFile::of_node(&config, identity);
     let links = Arc::new(Links::default());
     let meta = Meta::open(
         config.meta.clone(),
         &data.join("meta"),
         Lanes::new(Arc::clone(&pool), Arc::clone(&links)),
-        Arc::new(move || judged.now()),
+        Arc::new(move || raft_clocks.now()),
         executor,
     )
     .await?
     .watched_by(data.watch().clone());
     clocks.resume(&data, &meta);
-    if has_forgotten {
+    if lost_metadata {
         meta.set_forgotten(true).await?;
     }
     if marks.was_damaged() {
-        // A lost mark may have stood for damage in any shard here. Comparisons cover the lost marks about other owners.
+        // The file of repair marks was damaged. A lost mark may have recorded damage in any local
+        // shard, so all shards become suspect. Lost marks about other owners need no action,
+        // because anti-entropy finds those differences.
         losses.note(Owner::Here, None, None);
         shards.shards().into_iter().for_each(|shard| losses.suspect(shard));
     }
@@ -175,10 +183,12 @@ pub(super) async fn open(
         &data,
         identity.cluster(),
         identity.node,
-        remembered.as_ref(),
+        stored_cluster_file.as_ref(),
         recovery.highest,
     );
-    // Comparisons do not wait for an owner that is down, so a known loss needs a mark to keep reads at quorum away.
+    // A directory that is an old copy has lost writes. Record that as a loss, so that quorum reads
+    // avoid this node until it is repaired. Anti-entropy alone would not ensure this, because it
+    // does not wait for owners that are down.
     if freshness.was_old {
         losses.note(Owner::Here, None, None);
     }
@@ -188,7 +198,7 @@ pub(super) async fn open(
     let marks = Arc::new(marks);
     let cx = Arc::new(Context {
         config,
-        env: world.env,
+        env: node_env.env,
         node: identity.node,
         cluster: identity.cluster(),
         clocks,
@@ -204,18 +214,18 @@ pub(super) async fn open(
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
     });
-    shards.apply_deletions(deletions_of(&cx));
+    shards.apply_deletions(deletion_source(&cx));
     let membership = Membership::new(
         Arc::clone(&cx),
         Arc::clone(&data),
         Arc::clone(&feeds),
         shards.clone(),
-        world.writers,
+        node_env.writers,
         freshness,
-        SecondCluster::new(identity.founder, remembered),
+        SecondCluster::new(identity.founder, stored_cluster_file),
     );
     let replicas = Replicas {
-        versions: Versions::resume(&cx, saved, highest_version, found),
+        versions: Versions::resume(&cx, saved_versions, highest_version, highest_stored),
         checks: Checks::new(cx.config.shard.checked_series_bytes, executor),
         cx,
         data,
@@ -231,15 +241,19 @@ pub(super) async fn open(
     Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks)))
 }
 
-/// Lets the store find the deletions of a shard in the node's newest map.
-fn deletions_of(cx: &Arc<Context>) -> DeletionSource {
-    // A clone of the store must not keep the metadata of a stopped node open.
+/// Returns the callback with which the shard store looks up a shard's deletions in the node's
+/// newest map.
+fn deletion_source(cx: &Arc<Context>) -> DeletionSource {
+    // Hold only a weak reference, so that a surviving clone of the store does not keep the metadata
+    // of a stopped node open.
     let cx = Arc::downgrade(cx);
     Box::new(move |shard| {
         let Some(cx) = cx.upgrade() else { return Ok(None) };
         let snapshot = cx.routing.current();
         let Some(route) = snapshot.shard(shard) else {
-            // The map never had the shards that only lost nodes knew. Their rows are read to be written again.
+            // A shard that the map once listed has been deleted. But after a recovery from a lost
+            // majority, a node may hold shards that the new map never listed. These must stay
+            // readable, so that their rows can be written into the recovered cluster.
             let was_listed = shard.0 < snapshot.map.next.shard
                 && !cx.meta.gaps().iter().any(|gap| gap.shards().contains(&shard.0));
             return if was_listed { Err(ShardGone(shard)) } else { Ok(None) };
@@ -253,7 +267,7 @@ fn deletions_of(cx: &Arc<Context>) -> DeletionSource {
     })
 }
 
-/// Builds the upper layers from the lower ones.
+/// Builds hint delivery, repair and the other higher-level components on top of the opened stores.
 fn assemble(
     replicas: Arc<Replicas>,
     membership: Arc<Membership>,
@@ -309,21 +323,22 @@ fn assemble(
         space_trend: Arc::default(),
         limit_watch: Default::default(),
         renewals: crate::service::turn::Renewals::open(&data),
-        hashing: Arc::default(),
+        password_hashing: Arc::default(),
         reports: Default::default(),
         host_notice: Default::default(),
-        measuring: Default::default(),
+        usage_permits: Default::default(),
         transfers,
         data,
     }
 }
 
-/// Notes the records that the journal could not read as losses. `had_journal` says that shards have folded records
-/// before.
+/// Records the journal's unreadable records as losses, so that repair fetches them. `had_journal`
+/// is true if the shards hold records from a journal, so that one must have existed.
 fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
     let Recovery { damaged_records: records, unreadable_segments: segments, .. } = *recovery;
-    // A journal always has a segment. As a known loss, this needs a mark: a co-owner that has the rows may be down, and an
-    // only owner has nobody to compare with.
+    // A journal always has at least one segment, so finding none means that it was lost.
+    // Anti-entropy alone cannot be relied on here: the other owner that has the rows may be down,
+    // or there may be no other owner. So the loss is recorded, which creates repair marks.
     if had_journal && recovery.segments + segments == 0 {
         tracing::error!("the journal is gone; repair marks say what this node may lack");
         losses.note(Owner::Here, None, None);
@@ -342,7 +357,8 @@ fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
         losses.note(Owner::Here, None, None);
     }
     for damage in recovery.damage.iter().filter(|damage| damage.records > 0) {
-        // The intact header belongs to the last record of the damaged range.
+        // The damage names the shard of its last record only. If it spans several records, any
+        // shard may be affected.
         let shard = damage.shard.filter(|_| damage.records == 1);
         losses.note(Owner::Here, shard, None);
     }

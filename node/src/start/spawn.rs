@@ -40,7 +40,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(repair::marks::work_off(Arc::clone(repairs)));
     cx.spawn(repair::reset::run(Arc::clone(repairs)));
     cx.spawn(repair::lost::report(Arc::clone(repairs)));
-    cx.spawn(repair::rebuild::restore(Arc::clone(repairs)));
+    cx.spawn(repair::rebuild::run_rebuilds(Arc::clone(repairs)));
     cx.spawn(repair::moves::run(Arc::clone(repairs)));
     cx.spawn(repair::surplus::run(Arc::clone(repairs)));
     cx.spawn(checksums::keep(Arc::clone(cx), shards.clone()));

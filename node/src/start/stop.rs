@@ -13,7 +13,7 @@ use super::{Node, exit_history, pending_hints};
 use crate::members::contact;
 
 /// How long a part may take before the log names it.
-const PATIENCE: Duration = Duration::from_secs(3);
+const WARN_AFTER: Duration = Duration::from_secs(3);
 
 impl Node {
     /// Hands over the lead of the metadata, stops answering, gives running requests a moment to finish, and closes
@@ -80,7 +80,7 @@ impl Node {
 
 async fn wait_for(part: &str, stop: impl Future) {
     let mut stop = pin!(stop);
-    if timeout(PATIENCE, &mut stop).await.is_err() {
+    if timeout(WARN_AFTER, &mut stop).await.is_err() {
         tracing::info!("the stop is waiting for {part}");
         stop.await;
     }

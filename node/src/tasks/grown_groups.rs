@@ -33,7 +33,7 @@ use crate::{
 /// Other nodes measure the files of all their shards for a report, so they are asked only in one of so many rounds.
 const REMOTE_ROUNDS: u64 = 12;
 /// How long a node may take for its report.
-const ANSWER: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the sizes current by which the leader lets groups grow.
 pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
@@ -95,7 +95,7 @@ fn reporters(cx: &Context) -> BTreeMap<NodeId, Vec<ShardId>> {
 
 /// The weights of these shards on another node, if it answers.
 async fn report(cx: &Context, node: NodeId, shards: Vec<ShardId>) -> Option<Weights> {
-    let deadline = Instant::now() + ANSWER;
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
     let most = cx.config.transport.max_message as usize;
     let connection = cx.connection(node)?;
     let (_, states) = connection.exchange(&Shards {}, Bytes::new(), deadline, most).await.ok()?;

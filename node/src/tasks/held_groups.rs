@@ -30,7 +30,7 @@ pub(super) const RETRY_NS: u64 = 600_000_000_000;
 /// The least time between two searches of a shard, unless there was a deletion.
 const SEARCH_PAUSE: Duration = Duration::from_secs(60);
 /// The timeout and the largest size of an owner's answer.
-const ANSWER: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_BYTES: usize = 1024;
 
 /// The last truncation of a group, if it has found points up to the end.
@@ -74,8 +74,12 @@ pub(super) async fn is_still_held(cx: &Context, shards: &ShardStore, group: &Gro
         let request = Span { shard: shard.id, meta_index: map.index };
         for owner in shard.owners.iter().filter(|owner| **owner != cx.node) {
             let Some(connection) = cx.connection(*owner) else { continue };
-            let answer =
-                connection.exchange(&request, Bytes::new(), Instant::now() + ANSWER, ANSWER_BYTES);
+            let answer = connection.exchange(
+                &request,
+                Bytes::new(),
+                Instant::now() + ANSWER_TIMEOUT,
+                ANSWER_BYTES,
+            );
             if answer.await.is_ok_and(|(span, _)| span.to > point) {
                 return true;
             }

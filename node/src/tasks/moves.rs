@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// A member that takes longer to report its load counts as silent.
-const ANSWER: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The largest load of a member, in bytes.
 const MAX_LOAD: usize = 64 << 20;
 
@@ -67,7 +67,7 @@ impl Moves {
 
     /// The loads of the members that answer in time.
     pub(crate) async fn loads(&self, map: &ClusterMap, deadline: Instant) -> Loads {
-        let deadline = deadline.min(Instant::now() + ANSWER);
+        let deadline = deadline.min(Instant::now() + ANSWER_TIMEOUT);
         let answers = map.active_nodes().map(|node| self.load_of(node.id, deadline));
         join_all(answers).await.into_iter().flatten().collect()
     }

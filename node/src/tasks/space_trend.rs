@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 /// The samples that are kept, that count as recent, and that a prediction needs.
-const KEPT: usize = 14 * 24;
-const RECENT: usize = 24;
-const LEAST: usize = 4;
+const MAX_SAMPLES: usize = 14 * 24;
+const RECENT_SAMPLES: usize = 24;
+const MIN_SAMPLES: usize = 4;
 
 /// The free bytes of the last two weeks, oldest first.
 #[derive(Default)]
@@ -25,7 +25,7 @@ impl SpaceTrend {
         if samples.back().is_none_or(|(last, _)| now >= *last + HOUR) {
             samples.push_back((now, free));
         }
-        if samples.len() > KEPT {
+        if samples.len() > MAX_SAMPLES {
             samples.pop_front();
         }
     }
@@ -33,13 +33,13 @@ impl SpaceTrend {
     /// The bytes by which the free space shrinks in a day, if it does and that is known yet.
     pub(crate) fn bytes_per_day(&self) -> Option<u64> {
         let samples = self.0.locked();
-        let (now, free) = samples.back().filter(|_| samples.len() >= LEAST)?;
+        let (now, free) = samples.back().filter(|_| samples.len() >= MIN_SAMPLES)?;
         let since = |at: usize| {
             let (then, free_then) = samples.get(at)?;
             let used = u128::from(free_then.checked_sub(*free)?) * 86_400;
             u64::try_from(used.checked_div((*now - *then).as_secs().into())?).ok()
         };
-        let recent = samples.len() - 1 - RECENT.min(samples.len() / 2);
+        let recent = samples.len() - 1 - RECENT_SAMPLES.min(samples.len() / 2);
         Some(since(0)?.min(since(recent)?)).filter(|rate| *rate > 0)
     }
 }
@@ -54,7 +54,7 @@ mod tests {
         for half in 0..=2 * hours {
             trend.note(start + HOUR * half / 2, 1_000_000 - used(u64::from(half / 2)));
         }
-        assert!(trend.0.lock().unwrap().len() <= KEPT);
+        assert!(trend.0.lock().unwrap().len() <= MAX_SAMPLES);
         trend.bytes_per_day()
     }
 

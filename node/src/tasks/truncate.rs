@@ -37,7 +37,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How often the leader looks for truncations that a member does not answer.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of groups in one command.
-const GROUPS: usize = 1_000;
+const GROUPS_PER_COMMAND: usize = 1_000;
 
 /// Answers for every group that is being truncated.
 pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: Arc<Handoff>) {
@@ -54,7 +54,7 @@ pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: A
             continue;
         }
         let groups = consents(&replicas, &handoff, &due).await;
-        for some in groups.chunks(GROUPS) {
+        for some in groups.chunks(GROUPS_PER_COMMAND) {
             let change = Change::ConsentGroups { node: cx.node, groups: some.to_vec() };
             match propose(&cx, change, "shard groups wait for this node to be truncated").await {
                 // Until this node's own map has the answer, the loop would propose it again.
@@ -115,7 +115,7 @@ async fn answer_for_silent(cx: &Context, patience_ns: u64) {
         }
     }
     for (node, groups) in answers {
-        for some in groups.chunks(GROUPS) {
+        for some in groups.chunks(GROUPS_PER_COMMAND) {
             let change = Change::ConsentGroups { node, groups: some.to_vec() };
             if propose(cx, change, "shard groups could not end without a node").await.is_some() {
                 let groups = some.len();

@@ -13,7 +13,7 @@ use futures_util::future::LocalBoxFuture;
 use quorate_loader::{BlockLoader, Error};
 
 /// Bytes of a number, and of what says how far a segment was sent.
-const NUMBER: usize = 8;
+const NUMBER_BYTES: usize = 8;
 
 /// What one write had for one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub fn parse(bytes: &[u8]) -> Segment<'_> {
     let mut segment = Segment::default();
     let mut rest = bytes;
     // No more than a number can only be the one at the end, or what is left of it.
-    while rest.len() > NUMBER
+    while rest.len() > NUMBER_BYTES
         && let Some((length, body)) = number(rest)
     {
         let offset = bytes.len() - rest.len();
@@ -77,7 +77,7 @@ pub fn parse(bytes: &[u8]) -> Segment<'_> {
     if let Some((head, [])) = number(rest) {
         let at = |offset: usize| offset as u64 == head;
         let unsent = segment.blocks.iter().position(|block| at(block.offset));
-        let all = at(bytes.len() - NUMBER).then_some(segment.blocks.len());
+        let all = at(bytes.len() - NUMBER_BYTES).then_some(segment.blocks.len());
         // Whatever else it says was torn: sending a block again changes nothing.
         segment.sent = unsent.or(all).unwrap_or(0);
     }
@@ -101,7 +101,7 @@ pub fn load<'a>(
 }
 
 fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (number, behind) = bytes.split_first_chunk::<NUMBER>()?;
+    let (number, behind) = bytes.split_first_chunk::<NUMBER_BYTES>()?;
     Some((u64::from_be_bytes(*number), behind))
 }
 

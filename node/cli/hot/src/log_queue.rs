@@ -1,7 +1,7 @@
 //! Standard error of a process that serves, which may be a file on a hung disk or a pipe that nobody reads.
 //!
 //! Invariants: only one thread of its own writes the lines, in order. A caller waits for its line, so that a crash loses none,
-//! but all callers together wait only [`PATIENCE`] in each [`PERIOD`]. Lines beyond [`MAX_BYTES`] are dropped, and the log says
+//! but all callers together wait only [`MAX_WAIT`] in each [`PERIOD`]. Lines beyond [`MAX_BYTES`] are dropped, and the log says
 //! how many.
 
 use std::{
@@ -18,10 +18,10 @@ use tracing::Level;
 use crate::journald;
 
 const MAX_BYTES: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_millis(100);
+const MAX_WAIT: Duration = Duration::from_millis(100);
 const PERIOD: Duration = Duration::from_secs(5);
 /// How long an ending process waits for its last lines.
-const FLUSH: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The queue of standard error.
 pub(crate) static STDERR: LogQueue = LogQueue::new();
@@ -63,7 +63,7 @@ impl LogQueue {
 
     /// Gives the queued lines a moment before the process ends.
     pub(crate) fn finish(&self) {
-        drop(self.wait_until_written(self.state.locked(), FLUSH));
+        drop(self.wait_until_written(self.state.locked(), FLUSH_TIMEOUT));
     }
 
     fn wait_until_written<'a>(
@@ -119,7 +119,7 @@ impl Write for &LogQueue {
         state.bytes.extend_from_slice(line);
         state.queued += 1;
         self.changed.notify_all();
-        if let Some(left) = PATIENCE.checked_sub(state.waited) {
+        if let Some(left) = MAX_WAIT.checked_sub(state.waited) {
             let mut state = self.wait_until_written(state, left);
             state.waited += now.elapsed();
         }

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The shortest time between two lines of the same kind.
-const QUIET: Duration = Duration::from_secs(10);
+const MIN_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct Meter {
     bar: ProgressBar,
@@ -28,8 +28,8 @@ impl Meter {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             bar: ProgressBar::no_length(),
-            progress_lines: Throttle::new(QUIET, QUIET),
-            retry_lines: Throttle::new(Duration::ZERO, QUIET),
+            progress_lines: Throttle::new(MIN_LINE_INTERVAL, MIN_LINE_INTERVAL),
+            retry_lines: Throttle::new(Duration::ZERO, MIN_LINE_INTERVAL),
         })
     }
 

@@ -38,7 +38,7 @@ const MADE_ROWS: u64 = 2_000_000;
 /// Maximum bytes of text that are generated in advance.
 const MADE_TEXT: u64 = 8 << 30;
 /// An upper bound for the bytes of one line.
-const LINE: u64 = 360;
+const MAX_LINE_BYTES: u64 = 360;
 /// Maximum number of batches. The outcome of each batch takes one byte of memory until the end.
 const MOST_BATCHES: u64 = 1 << 30;
 /// Timeout for pending hints and copies to be delivered.
@@ -194,11 +194,11 @@ impl Write {
         if self.rows / u64::from(self.batch) > MOST_BATCHES {
             return Err(Fail::usage(format!("--rows is {MOST_BATCHES} batches at most")));
         }
-        let text = distinct.saturating_mul(LINE);
+        let text = distinct.saturating_mul(MAX_LINE_BYTES);
         if self.input == Input::Lines && text > MADE_TEXT {
             return Err(Fail::usage(format!(
                 "--input lines makes all text beforehand: --rows, or --distinct, is {} at most",
-                MADE_TEXT / LINE
+                MADE_TEXT / MAX_LINE_BYTES
             )));
         }
         let hosts = usize::try_from(self.hosts).map_err(Fail::failed)?;

@@ -44,7 +44,7 @@ use crate::{
 /// default length, and shrink with a shorter demo.
 const POINTS: [u64; 3] = [220_000, 160_000, 540_000];
 /// How much longer than planned a part may take on a slow machine.
-const STRETCH: u32 = 6;
+const MAX_SLOWDOWN: u32 = 6;
 /// Timeout for a change of the cluster.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two surveys of the nodes.
@@ -215,7 +215,7 @@ impl Story<'_> {
     ) -> Result<(), Fail> {
         let began = Instant::now();
         while began.elapsed() < time || progress.points() < points {
-            if began.elapsed() > time.max(Duration::from_secs(1)) * STRETCH {
+            if began.elapsed() > time.max(Duration::from_secs(1)) * MAX_SLOWDOWN {
                 return Err(Fail::failed(format!(
                     "only {} points were acknowledged in {:.0} s",
                     grouped(progress.points()),

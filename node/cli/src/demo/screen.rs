@@ -17,7 +17,7 @@ use super::writers::Progress;
 use crate::{progress::Throttle, table::grouped, tell};
 
 /// Time between two updates of the comparison's progress on a terminal.
-const REDRAW: Duration = Duration::from_millis(250);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two lines about the comparison's progress in a log.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
@@ -99,7 +99,7 @@ impl Screen {
         let throttle = Throttle::new(LOG_EVERY, LOG_EVERY);
         let mut comparison = pin!(comparison);
         loop {
-            let ended = timeout(REDRAW, comparison.as_mut()).await.ok();
+            let ended = timeout(REDRAW_INTERVAL, comparison.as_mut()).await.ok();
             // A copy may also have points whose writes have failed.
             let percent = (read.load(Ordering::Relaxed) * 100 / points.max(1)).min(100);
             let share = format!("{percent} % of the three copies");

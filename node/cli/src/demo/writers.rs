@@ -31,9 +31,9 @@ use crate::fail::Fail;
 /// The database of the demo.
 pub(super) const DATABASE: &str = "demo";
 /// Between two samples of this host.
-const SAMPLE: Duration = Duration::from_millis(200);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Between two batches of the fleet, which hold 50 seconds of its time each.
-const PACE: Duration = Duration::from_millis(125);
+const BATCH_INTERVAL: Duration = Duration::from_millis(125);
 /// Batches of the fleet under way at the same time.
 const IN_FLIGHT: usize = 4;
 /// How often a batch is sent before it is given up.
@@ -154,7 +154,7 @@ pub(super) async fn live(desk: Desk, env: Env) -> Result<(LiveLedger, Acks), Fai
     let mut host = Host::new().map_err(failed)?;
     let mut ledger = LiveLedger::default();
     let mut acks = Acks::default();
-    let mut ticker = interval(SAMPLE);
+    let mut ticker = interval(SAMPLE_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = 0;
     while next_tick(&mut ticker, &desk.stop).await {
@@ -184,7 +184,7 @@ pub(super) async fn fleet(desk: Desk, fleet: Fleet) -> Result<(FleetLedger, Acks
     let slots: Result<Vec<Slot>, _> = (0..IN_FLIGHT).map(|_| Slot::new(fleet)).collect();
     let mut slots = slots.map_err(Fail::failed)?;
     let mut writes: JoinSet<(Slot, Range<usize>, Attempt)> = JoinSet::new();
-    let mut ticker = interval(PACE);
+    let mut ticker = interval(BATCH_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut running = true;
     while running || !writes.is_empty() {

@@ -17,10 +17,10 @@ use super::Host;
 use crate::{fail::Fail, tell};
 
 /// For how long a direction may fail before the node has joined, and afterwards.
-const BEFORE: Duration = Duration::from_secs(6);
-const AFTER: Duration = Duration::from_secs(20);
+const TIMEOUT_BEFORE_JOIN: Duration = Duration::from_secs(6);
+const TIMEOUT_AFTER_JOIN: Duration = Duration::from_secs(20);
 /// How long a member may take to dial this host and to answer.
-const DIAL_BACK: Duration = Duration::from_secs(10);
+const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Repeats a check until it finds nothing, or the time is up. The error has all that it has found last.
@@ -60,7 +60,8 @@ pub(super) async fn before_joining(
         Err(BindError::InUse { .. }) => None,
         Err(error) => return Err(Fail::failed(error)),
     };
-    let checked = insist(BEFORE, async || rehearse(client, &name, advertised).await).await;
+    let checked =
+        insist(TIMEOUT_BEFORE_JOIN, async || rehearse(client, &name, advertised).await).await;
     if let Some(stand_in) = stand_in {
         stand_in.close().await;
     }
@@ -85,7 +86,8 @@ async fn rehearse(client: &Client, name: &str, addr: &str) -> Vec<String> {
     let survey = Survey::take(client).await;
     let is_living = |node: &&Node| node.name != name && survey.answer(node.id).is_some();
     let living: Vec<_> = survey.map.active_nodes().filter(is_living).collect();
-    let asked = living.iter().map(|node| client.admin().dial_back(node.id, addr, DIAL_BACK));
+    let asked =
+        living.iter().map(|node| client.admin().dial_back(node.id, addr, DIAL_BACK_TIMEOUT));
     let mut failures = Vec::new();
     let mut by_reason = BTreeMap::<_, Vec<String>>::new();
     for (member, answer) in living.iter().zip(join_all(asked).await) {
@@ -131,7 +133,7 @@ pub(super) async fn after_joining(client: &Client, name: &str) -> Result<(), Fai
         return Ok(());
     }
     tell(&format!("note: waiting until {name} and all members reach each other"));
-    insist(AFTER, check).await.map_err(|why| {
+    insist(TIMEOUT_AFTER_JOIN, check).await.map_err(|why| {
         Fail::failed(format!("{name} is a member, but {why}; then see 'quorate status'"))
     })
 }

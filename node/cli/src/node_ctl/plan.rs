@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Maximum number of moves in the text.
-const LISTED: usize = 12;
+const MAX_LISTED_MOVES: usize = 12;
 
 /// The occasion on which a plan is shown.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +85,7 @@ pub(crate) fn waits(plan: &MovePlan) -> Vec<String> {
     let waiting = plan.moves.iter().filter_map(|planned| {
         Some(format!("shard {} waits: {}", planned.shard, planned.waits_for.as_ref()?))
     });
-    waiting.take(LISTED).chain(plan.obstacles.iter().cloned()).collect()
+    waiting.take(MAX_LISTED_MOVES).chain(plan.obstacles.iter().cloned()).collect()
 }
 
 fn wishes(plan: &MovePlan, map: &ClusterMap) -> Vec<String> {
@@ -106,7 +106,7 @@ fn wishes(plan: &MovePlan, map: &ClusterMap) -> Vec<String> {
 fn moves_table(plan: &MovePlan, map: &ClusterMap) -> String {
     let name = |node: Option<NodeId>| node.map_or("-".to_owned(), |node| map.name_of(node));
     let mut table = Table::new(&[">shard", "database", "from", "to", "reason", ">size", "step"]);
-    for planned in plan.moves.iter().take(LISTED) {
+    for planned in plan.moves.iter().take(MAX_LISTED_MOVES) {
         let database = map.shard(planned.shard).map(|place| place.database.name.clone());
         table.row([
             planned.shard.to_string(),
@@ -118,7 +118,7 @@ fn moves_table(plan: &MovePlan, map: &ClusterMap) -> String {
             step(planned),
         ]);
     }
-    match plan.count.saturating_sub(LISTED as u64) {
+    match plan.count.saturating_sub(MAX_LISTED_MOVES as u64) {
         0 => table.render(),
         more => format!("{}and {} more\n", table.render(), grouped(more)),
     }

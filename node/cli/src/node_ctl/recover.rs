@@ -31,13 +31,14 @@ the others join it.
 The command is refused while a majority is up. A lost node that starts later, even years later, joins
 by itself with all its data. Needs a certificate with role admin.";
 
-/// How long members have to answer.
-const ANSWER: Duration = Duration::from_secs(5);
-/// How long the new cluster may take to have a leader.
-const LEADER: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(200);
-/// What must be typed.
-const WORD: &str = "recover";
+/// The timeout for the answers of the members.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the recovered cluster may take to elect a leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between two checks for a leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The word that the operator must type to confirm.
+const CONFIRMATION_WORD: &str = "recover";
 
 /// Recover a cluster that has lost the majority of its voting nodes
 #[derive(Args, Debug)]
@@ -71,25 +72,25 @@ async fn recover(
     args: &Recover,
 ) -> Result<(Arc<ClusterMap>, NodeId, ClusterId), Fail> {
     let map = client.map();
-    let (looked, standings) = client.admin().recovery_status(ANSWER).await?;
-    if let Some(why) = looked.refused {
+    let (status_report, standings) = client.admin().recovery_status(ANSWER_TIMEOUT).await?;
+    if let Some(why) = status_report.refused {
         return Err(Fail::failed(format!("{why}; nothing was changed")));
     }
     if !args.yes {
-        eprint!("{}", picture(&map, &standings, looked.newest));
-        confirm(WORD)?;
+        eprint!("{}", summary(&map, &standings, status_report.newest));
+        confirm(CONFIRMATION_WORD)?;
     }
-    let begun = client.admin().recover(looked.newest, ANSWER).await?;
+    let begun = client.admin().recover(status_report.newest, ANSWER_TIMEOUT).await?;
     if let Some(why) = begun.refused {
         return Err(Fail::failed(format!("{why}; nothing was changed")));
     }
-    wait_led(client, looked.newest).await?;
-    Ok((map, looked.newest, begun.cluster))
+    wait_until_leader(client, status_report.newest).await?;
+    Ok((map, status_report.newest, begun.cluster))
 }
 
 /// Waits until the node leads.
-async fn wait_led(client: &Client, node: NodeId) -> Result<(), Fail> {
-    let end = Instant::now() + LEADER;
+async fn wait_until_leader(client: &Client, node: NodeId) -> Result<(), Fail> {
+    let end = Instant::now() + ELECTION_TIMEOUT;
     loop {
         let status = client.admin().node_status(node, STATUS_TIMEOUT).await;
         if status.is_ok_and(|status| status.leader == Some(node)) {
@@ -101,7 +102,7 @@ async fn wait_led(client: &Client, node: NodeId) -> Result<(), Fail> {
                 client.map().name_of(node)
             )));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -109,8 +110,8 @@ fn name(map: &ClusterMap, node: NodeId) -> String {
     map.node(node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
 }
 
-/// What was found, and what may be lost.
-fn picture(map: &ClusterMap, standings: &[Standing], newest: NodeId) -> String {
+/// Describes the state of each node, and what a recovery may lose.
+fn summary(map: &ClusterMap, standings: &[Standing], newest: NodeId) -> String {
     let mut table = Table::new(&["node", "state", ">metadata", ""]);
     for standing in standings {
         let state = if standing.alive { "up" } else { "lost?" };
@@ -149,7 +150,7 @@ mod tests {
         let up = Standing { node: NodeId(3), alive: true, last: 41, ..Standing::default() };
         let failure = Some("no answer".to_owned());
         let down = Standing { node: NodeId(1), failure, ..Standing::default() };
-        let text = picture(&ClusterMap::default(), &[down, up], NodeId(3));
+        let text = summary(&ClusterMap::default(), &[down, up], NodeId(3));
         let line = |word: &str| text.lines().find(|line| line.contains(word)).unwrap().to_owned();
         assert!(line("continues").contains("41"), "{text}");
         assert!(line("no answer").contains("lost?"), "{text}");

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// How many measurements are described in words. The table of counts has all that would lose values.
-const DESCRIBED: usize = 5;
+const MAX_DESCRIBED: usize = 5;
 
 /// Tells the user about a loss. `now_ns` decides which points are too old for a retention.
 pub(super) async fn show(client: &Client, loss: &Loss, now_ns: u64) -> Result<(), Fail> {
@@ -51,9 +51,9 @@ async fn show_values(
     queries: &[DeleteQuery],
     describe: fn(&DeleteQuery) -> String,
 ) -> Result<(), Fail> {
-    let mut parts: Vec<String> = queries.iter().take(DESCRIBED).map(describe).collect();
-    if queries.len() > DESCRIBED {
-        parts.push(format!("the same in {} more", queries.len() - DESCRIBED));
+    let mut parts: Vec<String> = queries.iter().take(MAX_DESCRIBED).map(describe).collect();
+    if queries.len() > MAX_DESCRIBED {
+        parts.push(format!("the same in {} more", queries.len() - MAX_DESCRIBED));
     }
     tell(&format!("this deletes {}, and cannot be undone", parts.join(" and ")));
     show_counts(client, queries).await

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long the nodes may take to tell the time.
-const ANSWER: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retentions that nodes take besides 0, in ns.
 const RETENTIONS: RangeInclusive<u64> = 60_000_000_000..=i64::MAX.cast_unsigned();
 
@@ -129,7 +129,7 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
     let is_shorter = |new: &u64| *new > 0 && (old.duration == 0 || *new < old.duration);
     let Some(duration) = args.retention.filter(is_shorter) else { return work.await };
     // This machine's clock may be wrong, and the deletion that the message names cannot be undone.
-    let trusted_ns = client.admin().trusted_time(ANSWER).await;
+    let trusted_ns = client.admin().trusted_time(ANSWER_TIMEOUT).await;
     let now_ns = trusted_ns.unwrap_or_else(|| client.env().clock.wall_ns());
     let group_duration = match args.shard_duration {
         Some(0) => default_group_duration(duration),

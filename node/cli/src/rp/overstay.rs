@@ -16,7 +16,7 @@ use quorate_protocol::{
 use crate::{table::counted, tell, time::format_time};
 
 /// How long the nodes may take to find the points after the wanted end of a group.
-const ANSWER: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const SECOND: i64 = 1_000_000_000;
 
 /// Says so if the groups of a policy may grow, and then keep points for longer than InfluxDB would.
@@ -43,7 +43,7 @@ pub(super) async fn end_groups(
 ) -> String {
     let settings = policy.without_groups();
     let mut said = String::new();
-    let client = client.with_read_timeout(ANSWER);
+    let client = client.with_read_timeout(READ_TIMEOUT);
     let mut is_any_cut = false;
     for group in &mut policy.groups {
         let id = group.id;

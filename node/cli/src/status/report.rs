@@ -14,7 +14,7 @@ use super::tables::{
 use crate::table::{WIDTH, count, cut};
 
 /// Maximum number of listed nodes that are down, of unsound shards, and of hint queues.
-const LISTED: usize = 10;
+const MAX_LISTED: usize = 10;
 
 pub(super) fn report(status: &Snapshot) -> String {
     let late = late_syncs(status).map(|(node, ms)| {
@@ -33,7 +33,7 @@ pub(super) fn report(status: &Snapshot) -> String {
 fn nodes(status: &Snapshot) -> String {
     let survey = &status.survey;
     let mut text = node_table(status, survey.map.active_nodes()).render();
-    let down = survey.reasons.iter().take(LISTED);
+    let down = survey.reasons.iter().take(MAX_LISTED);
     text.extend(down.map(|(node, why)| paragraph(&format!("  {}: {why}", survey.name(*node)))));
     text.extend(survey.unreached().iter().map(|line| paragraph(line)));
     let information = status.information();
@@ -52,7 +52,7 @@ fn shards(status: &Snapshot) -> String {
     }
     let mut text = policy_table(&policies).render();
     let unsound = status.unsound_shards();
-    text.extend(unsound.iter().take(LISTED).map(|line| fit(line)));
+    text.extend(unsound.iter().take(MAX_LISTED).map(|line| fit(line)));
     text += &more(unsound.len(), "quorate shard ls");
     text += &missing_copies(status);
     text.extend(status.uncompared_line().as_deref().map(paragraph));
@@ -93,7 +93,7 @@ fn hints(status: &Snapshot) -> String {
     let queues = status.open_queues();
     let mut text = String::new();
     if !queues.is_empty() {
-        let table = queue_table(status, &queues[..queues.len().min(LISTED)]);
+        let table = queue_table(status, &queues[..queues.len().min(MAX_LISTED)]);
         text = format!("{}{}\n", table.render(), more(queues.len(), "quorate hints ls"));
     }
     text += &(hints_line(status) + "\n");
@@ -104,7 +104,7 @@ fn hints(status: &Snapshot) -> String {
 }
 
 fn more(all: usize, command: &str) -> String {
-    match all.saturating_sub(LISTED) {
+    match all.saturating_sub(MAX_LISTED) {
         0 => String::new(),
         more => format!("  and {more} more: see '{command}'\n"),
     }

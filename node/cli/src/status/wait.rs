@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// How long a `quorate dev` that was just started in the background may take to lock its directory.
 const DEV_GRACE: Duration = Duration::from_secs(3);
 /// Maximum number of unmet conditions that an error lists.
-const LISTED: usize = 5;
+const MAX_LISTED: usize = 5;
 /// A wait says this often what it waits for, if that has changed.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
@@ -109,7 +109,7 @@ async fn reach(
         if unmet.is_empty() {
             return Ok((client, status));
         }
-        *missing = first_few(&unmet, LISTED);
+        *missing = first_few(&unmet, MAX_LISTED);
         if told_at.elapsed() >= TELL_EVERY && told != *missing {
             tell(&format!("note: still waiting: {missing}"));
             told = missing.clone();

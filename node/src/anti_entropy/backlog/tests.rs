@@ -75,7 +75,7 @@ async fn arrivals_do_not_wait_for_a_whole_comparison_and_become_overdue() {
     assert_eq!(backlog.next(false, |_, _, is_whole| !is_whole), None);
     backlog.take(1, 20, vec![(SHARD, vec![arrival(15, 5, 9_000)])], 2_000);
     assert!(!backlog.is_pending(SHARD));
-    tokio::time::advance(OVERDUE).await;
+    tokio::time::advance(OVERDUE_AFTER).await;
     assert!(backlog.is_pending(SHARD));
     let recent = backlog.next(false, |_, _, is_whole| !is_whole).unwrap();
     assert_eq!(backlog.done(&recent), Some(20));
@@ -85,7 +85,7 @@ async fn arrivals_do_not_wait_for_a_whole_comparison_and_become_overdue() {
 
 #[test]
 fn only_wide_gaps_separate_ranges() {
-    let minute = NEAR.cast_signed();
+    let minute = JOIN_GAP_NS.cast_signed();
     let at = |times: &[i64]| times.iter().map(|time| arrival(1, *time, 0)).collect::<Vec<_>>();
     assert_eq!(ranges(&at(&[9, 1, 5])), [(1, 10)]);
     let far = ranges(&at(&[0, 2 * minute, 100 * minute]));

@@ -102,7 +102,7 @@ async fn what_has_come_is_kept_when_the_connection_breaks() {
         drop(seen.wait_for(|so_far| so_far.bytes > 0).await);
         source.connection.close(Close::Done, "");
     });
-    assert!(matches!(fetched, Err(AgreeError::There(_))), "{fetched:?}");
+    assert!(matches!(fetched, Err(ReconcileError::There(_))), "{fetched:?}");
     let kept = seen.borrow().rows;
     assert!((1..SERIES as u64).contains(&kept), "{kept}");
     drop(source);
@@ -173,6 +173,6 @@ fn frames_that_are_cut_off_are_refused() {
     let whole = [1_u32.to_le_bytes().as_slice(), b"k"].concat();
     for cut in 1..whole.len() {
         let mut cut = Bytes::copy_from_slice(&whole[..cut]);
-        assert!(matches!(entry(&mut cut), Err(AgreeError::Malformed(_))));
+        assert!(matches!(entry(&mut cut), Err(ReconcileError::Malformed(_))));
     }
 }

@@ -66,7 +66,7 @@ fn a_lost_batch_costs_little_more_than_itself() {
     here.retain(|(_, at)| *at != time);
     let (fetched, compared) = repair(&mut here, &there, ALL);
     assert_eq!(here, there);
-    assert!(fetched <= 3 * 200 + FEW as usize, "{fetched} values for 200");
+    assert!(fetched <= 3 * 200 + FETCH_AT_ONCE_VALUES as usize, "{fetched} values for 200");
     assert!(compared <= 4, "{compared}");
 }
 
@@ -78,7 +78,7 @@ fn a_lost_series_costs_little_more_than_itself() {
     here.retain(|(series, _)| *series != hash);
     let (fetched, compared) = repair(&mut here, &there, ALL);
     assert_eq!(here, there);
-    assert!(fetched <= 3 * 200 + FEW as usize, "{fetched} values for 200");
+    assert!(fetched <= 3 * 200 + FETCH_AT_ONCE_VALUES as usize, "{fetched} values for 200");
     assert!(compared <= 4, "{compared}");
 }
 

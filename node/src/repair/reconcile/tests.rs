@@ -99,10 +99,10 @@ async fn what_was_fetched_is_compared_again() {
     let up_to = Version(u64::MAX);
     let task =
         Task { shard: OWN, from, to, up_to, with: None, dry_run: false, pacing: Pacing::Exempt };
-    let lacking = agree_with(&source, task, region).await;
-    assert!(matches!(lacking, Err(AgreeError::Lacking)), "{lacking:?}");
+    let lacking = reconcile_with(&source, task, region).await;
+    assert!(matches!(lacking, Err(ReconcileError::Lacking)), "{lacking:?}");
     // From now on it gives what it has.
-    agree_with(&source, task, region).await.unwrap();
+    reconcile_with(&source, task, region).await.unwrap();
     assert_eq!(seen.borrow().rows, 2);
     drop(source);
     server.shutdown().await;

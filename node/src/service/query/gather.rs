@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The shards that one thread reads in one go, and that share a frame.
-const TOGETHER: usize = 32;
+const SHARDS_PER_FRAME: usize = 32;
 /// The threads that read for one request.
 const THREADS: usize = 2;
 /// The memory of a condition that needs no lease.
@@ -113,7 +113,7 @@ impl Core {
             Err(failure) => return reply.fail(failure).await,
         };
         // Outlines come from memory, so they are not worth dividing.
-        let together = if let Form::Pages(_) = asked.form { TOGETHER } else { usize::MAX };
+        let together = if let Form::Pages(_) = asked.form { SHARDS_PER_FRAME } else { usize::MAX };
         let frames: Vec<_> =
             shards.chunks(together).map(|chunk| self.sections(&asked, chunk)).collect();
         let mut left = frames.len();

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// How often a read that waits for its reader looks whether it may keep its seat.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const SEAT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The bytes of frames that may wait for the reader without a seat or a lease.
 const FREE_BYTES: usize = 16 << 10;
 
@@ -164,9 +164,9 @@ impl Core {
                 tell::<R::Entry>(&mut told, worked, reply).await
             });
             loop {
-                match timeout(LOOK_EVERY, &mut sending).await {
+                match timeout(SEAT_CHECK_INTERVAL, &mut sending).await {
                     Ok(sent) => break sent?,
-                    Err(_) if seat.is_taken() => seat.waited(LOOK_EVERY),
+                    Err(_) if seat.is_taken() => seat.waited(SEAT_CHECK_INTERVAL),
                     Err(_) => continue,
                 }
                 if is_movable && !seat.may_stay() && unsent.cover(bytes) {

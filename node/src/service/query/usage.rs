@@ -60,7 +60,7 @@ impl Core {
         }
         self.await_map(request.meta_index).await?;
         let mut measures = Measures::default();
-        let _permit = self.measuring.0.acquire().await;
+        let _permit = self.usage_permits.0.acquire().await;
         for shard in request.shards {
             match self.footprint(shard, request.meta_index).await {
                 Ok(footprint) => measures.footprint.add(footprint),

@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::ANSWER;
+use super::ANSWER_TIMEOUT;
 use crate::{context::Context, members::Membership, repair::rebuild::propose};
 
 /// The pause after a failure. Followers also leave this time to the leader, which may run a version that does not ask.
@@ -39,7 +39,7 @@ pub(crate) async fn run(cx: Arc<Context>, membership: Arc<Membership>) {
 }
 
 async fn ask(cx: &Context, membership: &Membership) -> Result<(), Failure> {
-    membership.catch_up(Instant::now() + ANSWER).await?;
+    membership.catch_up(Instant::now() + ANSWER_TIMEOUT).await?;
     let map = cx.meta.map();
     for wish in cx.meta.inherited_drains(&map) {
         let Wish::Drain { node, .. } = wish else { continue };

@@ -20,7 +20,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ANSWER, Moves};
+use super::{ANSWER_TIMEOUT, Moves};
 use crate::{
     planner::{self, Plan, admit},
     repair::rebuild::{fence, propose},
@@ -31,9 +31,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a plan for each shard of the map, so that planning takes a small share of the leader's time.
 const PAUSE_PER_SHARD: Duration = Duration::from_micros(30);
 /// How long a move may be stuck before it is cancelled.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CANCEL_STUCK_AFTER: Duration = Duration::from_secs(60);
 /// The number of moves in one command.
-const MOVES: usize = 1_000;
+const MOVES_PER_COMMAND: usize = 1_000;
 
 /// What the leader keeps from one plan to the next.
 #[derive(Default)]
@@ -72,7 +72,7 @@ fn differs(a: &ClusterMap, b: &ClusterMap) -> bool {
 }
 
 async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result<(), Failure> {
-    let loads = shared.loads(map, Instant::now() + ANSWER).await;
+    let loads = shared.loads(map, Instant::now() + ANSWER_TIMEOUT).await;
     let left = memory.foreseen;
     let decide = move |mut plan: Plan<'_>| {
         (plan.limit_rebalance(left), plan.next_moves(), plan.stuck_moves(), plan.has_balanced())
@@ -86,13 +86,13 @@ async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Res
     *stuck_since = stuck.into_iter().map(since).collect();
     let mut cancelled = admit::unwanted_moves(map);
     stuck_since.retain(|shard, since| {
-        let is_overdue = since.elapsed() >= PATIENCE;
+        let is_overdue = since.elapsed() >= CANCEL_STUCK_AFTER;
         if is_overdue {
             cancelled.push(*shard);
         }
         !is_overdue
     });
-    for shards in cancelled.chunks(MOVES) {
+    for shards in cancelled.chunks(MOVES_PER_COMMAND) {
         propose(&shared.cx, Change::CancelMoves { shards: shards.to_vec() }).await?;
         tracing::info!(
             moves = shards.len(),
@@ -100,7 +100,7 @@ async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Res
         );
     }
     let next = shared.repairs.after_reading(map, next).await;
-    for moves in after_fence(shared, map, next).await.chunks(MOVES) {
+    for moves in after_fence(shared, map, next).await.chunks(MOVES_PER_COMMAND) {
         propose(&shared.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
         *foreseen = foreseen.map(|left| left.saturating_sub(moves.len()));
         tracing::debug!(moves = moves.len(), "shards begin to move");
@@ -128,7 +128,7 @@ async fn after_fence(shared: &Moves, map: &ClusterMap, mut moves: Vec<NewMove>) 
         return moves;
     }
     let answers = map.active_nodes().map(|node| async move {
-        let answer = timeout(ANSWER, fence(&shared.repairs, node.id, map.index)).await;
+        let answer = timeout(ANSWER_TIMEOUT, fence(&shared.repairs, node.id, map.index)).await;
         matches!(answer, Ok(Ok(()))).then_some(node.id)
     });
     let fenced: BTreeSet<NodeId> = join_all(answers).await.into_iter().flatten().collect();

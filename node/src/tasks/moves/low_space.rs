@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{ANSWER, Moves};
+use super::{ANSWER_TIMEOUT, Moves};
 use crate::{
     repair::rebuild::propose,
     tasks::{large_groups, space_trend::SpaceTrend},
@@ -64,7 +64,7 @@ async fn would_be_avoided(shared: &Moves, map: &ClusterMap) -> bool {
     let has_room = |load: &Load| load.free_bytes.is_none_or(|free| free >= load.reserved_bytes);
     has_choice
         && shared.cx.meta.all_speak(map, MakeWish::MINOR)
-        && shared.loads(map, Instant::now() + ANSWER).await.values().any(has_room)
+        && shared.loads(map, Instant::now() + ANSWER_TIMEOUT).await.values().any(has_room)
 }
 
 async fn end_growing_groups(shared: &Moves, map: &ClusterMap) -> Result<(), Failure> {

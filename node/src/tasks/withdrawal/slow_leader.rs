@@ -15,16 +15,16 @@ use super::{is_majority, vitals_of_others};
 use crate::context::Context;
 
 /// The time between two looks of a leader, and of any other node.
-const LOOK: Duration = Duration::from_millis(250);
-const REST: Duration = Duration::from_secs(1);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A change needs several syncs and round trips of the leader, so syncs of this length cost it most of a second.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
 /// The syncs and round trips of a successor take at most this many milliseconds.
 const QUICK_MS: u32 = 100;
 /// A leader looks for a successor when it has been slow for this long. Good time makes up for a tenth as much bad time.
-const TOLERATED: Duration = Duration::from_secs(1);
+const MAX_SLOW_TIME: Duration = Duration::from_secs(1);
 /// How long an answer may take over this node's link, which may be the slow part.
-const ANSWER: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shortest time between two handovers of this node, and the longest pause of any kind.
 const TENURE: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
@@ -37,10 +37,10 @@ impl Slowness {
     /// Counts time, and returns whether the slowness is too much.
     fn count(&mut self, passed: Duration, is_slow: bool) -> bool {
         self.0 = match is_slow {
-            true => (self.0 + passed).min(2 * TOLERATED),
+            true => (self.0 + passed).min(2 * MAX_SLOW_TIME),
             false => self.0.saturating_sub(passed / 10),
         };
-        self.0 >= TOLERATED
+        self.0 >= MAX_SLOW_TIME
     }
 }
 
@@ -50,7 +50,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
     loop {
         let began = Instant::now();
         while !lead(&cx).await {
-            cx.ticks().next(REST).await;
+            cx.ticks().next(FOLLOWER_CHECK_INTERVAL).await;
         }
         if began.elapsed() >= LONGEST_PAUSE {
             tenure.reset();
@@ -62,17 +62,18 @@ pub(crate) async fn run(cx: Arc<Context>) {
 /// Watches this node for as long as it leads. Returns whether it has handed over.
 async fn lead(cx: &Context) -> bool {
     // The library sends a heartbeat every one and a half intervals, and waits one interval for the answer.
-    let overdue = Duration::from_millis(cx.config.meta.heartbeat_ms).max(LOOK) * 5 / 2;
+    let overdue =
+        Duration::from_millis(cx.config.meta.heartbeat_ms).max(LEADER_CHECK_INTERVAL) * 5 / 2;
     let mut disk = Slowness::default();
     let mut link = Slowness::default();
-    let mut pauses = Backoff::new(LOOK, LONGEST_PAUSE);
+    let mut pauses = Backoff::new(LEADER_CHECK_INTERVAL, LONGEST_PAUSE);
     let mut next = Instant::now();
     let mut known = (false, false, 0);
     while cx.meta.leads().is_some() && cx.meta.members().len() > 2 {
         let before = Instant::now();
-        sleep(LOOK).await;
+        sleep(LEADER_CHECK_INTERVAL).await;
         let passed = before.elapsed();
-        let slow_disk = disk.count(LOOK, cx.disk.times().sync >= SLOW_SYNC);
+        let slow_disk = disk.count(LEADER_CHECK_INTERVAL, cx.disk.times().sync >= SLOW_SYNC);
         // To the others, a process that was suspended is like a link that was down.
         let slow_link = link.count(passed, cx.meta.unconfirmed_for().max(passed / 2) >= overdue);
         let situation = (slow_disk, slow_link, cx.pool.up().len());
@@ -100,13 +101,13 @@ async fn lead(cx: &Context) -> bool {
 async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
     if slow_disk {
         // The first question makes a member try its disk.
-        vitals_of_others(cx, ANSWER).await;
+        vitals_of_others(cx, ANSWER_TIMEOUT).await;
         sleep(SLOW_SYNC).await;
     }
     let others: Vec<_> =
         cx.meta.members().into_iter().filter(|member| *member != cx.node).collect();
     let reaches = join_all(others.iter().map(|node| quickly_reached(cx, *node, &others)));
-    let (vitals, reaches) = tokio::join!(biased; vitals_of_others(cx, ANSWER), reaches);
+    let (vitals, reaches) = tokio::join!(biased; vitals_of_others(cx, ANSWER_TIMEOUT), reaches);
     let quick = vitals.into_iter().filter_map(|(node, vitals)| {
         vitals.filter(|vitals| !vitals.is_withdrawn && vitals.sync_ms <= QUICK_MS).map(|_| node)
     });
@@ -121,7 +122,7 @@ async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
 async fn quickly_reached(cx: &Context, from: NodeId, to: &[NodeId]) -> Option<BTreeSet<NodeId>> {
     let request = Probe { from, forwarded: true, deadline_ms: QUICK_MS, to: to.to_vec() };
     let connection = cx.connection(from)?;
-    let deadline = Instant::now() + ANSWER;
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
     let (probed, _) = connection.exchange(&request, Bytes::new(), deadline, 0).await.ok()?;
     let is_missed = |node| {
         probed.unreached.iter().any(|unreached| unreached.node == node && !unreached.by_gateway)

@@ -27,11 +27,11 @@ use crate::{fail::Fail, logging::tell};
 /// Of the time line.
 pub const STEP: Duration = Duration::from_millis(500);
 /// As long as the time line may be; what comes later counts in its last step.
-const STEPS: usize = 4 * 60 * 60 * 2;
+const MAX_STEPS: usize = 4 * 60 * 60 * 2;
 /// Failures that are told.
-const TOLD: u64 = 3;
+const MAX_REPORTED_FAILURES: u64 = 3;
 /// Latencies are kept in µs, to three digits, up to an hour.
-const HIGHEST: u64 = 3_600_000_000;
+const MAX_LATENCY_US: u64 = 3_600_000_000;
 
 /// What to write.
 #[derive(Clone, Debug)]
@@ -163,7 +163,7 @@ pub fn start(
         rows: AtomicU64::new(0),
         failed: AtomicU64::new(0),
         parts: AtomicU64::new(0),
-        line: (0..STEPS).map(|_| Moment::default()).collect(),
+        line: (0..MAX_STEPS).map(|_| Moment::default()).collect(),
     });
     let mut tasks = JoinSet::new();
     for feed in feeds {
@@ -178,7 +178,7 @@ async fn write(
     bar: ProgressBar,
 ) -> Result<Histogram<u64>, Fail> {
     let plan = &shared.plan;
-    let mut latencies = Histogram::new_with_max(HIGHEST, 3).map_err(Fail::failed)?;
+    let mut latencies = Histogram::new_with_max(MAX_LATENCY_US, 3).map_err(Fail::failed)?;
     loop {
         let number = shared.next.fetch_add(1, Ordering::Relaxed);
         if number >= plan.batches() {
@@ -196,13 +196,15 @@ async fn write(
         let now = Instant::now();
         match written {
             Ok(parts) => {
-                let micros = u64::try_from((now - began).as_micros()).unwrap_or(HIGHEST);
+                let micros = u64::try_from((now - began).as_micros()).unwrap_or(MAX_LATENCY_US);
                 latencies.saturating_record(micros);
                 shared.acked(number, count, parts as u64, now, micros);
                 bar.inc(count);
             }
             Err(error) => {
-                if shared.failed.fetch_add(count, Ordering::Relaxed) < TOLD * plan.batch {
+                if shared.failed.fetch_add(count, Ordering::Relaxed)
+                    < MAX_REPORTED_FAILURES * plan.batch
+                {
                     bar.suspend(|| tell(&format!("batch {number}: {error}")));
                 }
             }
@@ -218,7 +220,7 @@ impl Shared {
         self.rows.fetch_add(rows, Ordering::Relaxed);
         self.parts.fetch_add(parts, Ordering::Relaxed);
         let step = (now - self.began).as_nanos() / STEP.as_nanos();
-        let step = usize::try_from(step).unwrap_or(STEPS).min(STEPS - 1);
+        let step = usize::try_from(step).unwrap_or(MAX_STEPS).min(MAX_STEPS - 1);
         if let Some(moment) = self.line.get(step) {
             moment.rows.fetch_add(rows, Ordering::Relaxed);
             moment.worst_us.fetch_max(micros, Ordering::Relaxed);
@@ -244,13 +246,13 @@ impl Driving {
     }
 
     async fn join(mut self) -> Result<Driven, Fail> {
-        let mut latencies = Histogram::new_with_max(HIGHEST, 3).map_err(Fail::failed)?;
+        let mut latencies = Histogram::new_with_max(MAX_LATENCY_US, 3).map_err(Fail::failed)?;
         while let Some(ended) = self.tasks.join_next().await {
             latencies.add(ended.map_err(Fail::failed)??).map_err(Fail::failed)?;
         }
         let shared = self.shared;
         let took = shared.began.elapsed();
-        let steps = usize::try_from(took.as_nanos() / STEP.as_nanos()).unwrap_or(STEPS) + 1;
+        let steps = usize::try_from(took.as_nanos() / STEP.as_nanos()).unwrap_or(MAX_STEPS) + 1;
         let line = shared.line.iter().take(steps).map(|moment| {
             let worst = moment.worst_us.load(Ordering::Relaxed) as f64 / 1e3;
             (moment.rows.load(Ordering::Relaxed), worst)

@@ -1,7 +1,7 @@
 //! Both ends of the network measurement: one sends messages on a stream, and the other answers them.
 //!
 //! Each stream begins with a u32 (little-endian), the size of its messages. For each complete message,
-//! `ANSWER` bytes go back. There are no frames and no checks: this measures QUIC and TLS alone.
+//! `ANSWER_BYTES` bytes go back. There are no frames and no checks: this measures QUIC and TLS alone.
 
 use std::{
     cell::Cell,
@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::samples::Samples;
 
 /// The size of an answer, which is about the size of an acknowledgement.
-const ANSWER: usize = 32;
+const ANSWER_BYTES: usize = 32;
 /// Maximum size of a message, in bytes.
 const MAX_MESSAGE: u32 = 4 << 20;
 
@@ -76,8 +76,8 @@ async fn flow(
         let mut held = 0;
         while let Some(chunk) = recv.read_chunk(usize::MAX, true).await? {
             held += chunk.bytes.len();
-            while held >= ANSWER {
-                held -= ANSWER;
+            while held >= ANSWER_BYTES {
+                held -= ANSWER_BYTES;
                 let sent = rx.try_recv().map_err(|_| FlowError::Surplus)?;
                 let now = Instant::now();
                 if now >= from {
@@ -107,14 +107,14 @@ async fn echo(mut send: quinn::SendStream, mut recv: quinn::RecvStream) -> Optio
     }
     let size = size as usize;
     let mut held = 0;
-    let answers = vec![7; ANSWER * 256];
+    let answers = vec![7; ANSWER_BYTES * 256];
     while let Some(chunk) = recv.read_chunk(usize::MAX, true).await.ok()? {
         held += chunk.bytes.len();
         let mut complete = held / size;
         held %= size;
         while complete > 0 {
             let some = complete.min(256);
-            send.write_all(answers.get(..some * ANSWER)?).await.ok()?;
+            send.write_all(answers.get(..some * ANSWER_BYTES)?).await.ok()?;
             complete -= some;
         }
     }

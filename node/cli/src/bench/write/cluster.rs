@@ -34,7 +34,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a node to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time range of a shard that holds the whole load.
-const ALL: u64 = 5200 * 7 * 86_400 * 1_000_000_000;
+const GROUP_DURATION_NS: u64 = 5200 * 7 * 86_400 * 1_000_000_000;
 
 /// The cluster and the database that receive the rows.
 pub(super) struct Scene {
@@ -132,7 +132,7 @@ impl Scene {
         let database = format!("bench_{:016x}", env.entropy.next_u64());
         let nodes = client.map().active_nodes().count();
         let copies = spread.replication.map_or(3, |copies| copies as usize).min(nodes).max(1);
-        let shard_duration = spread.shard_duration.unwrap_or(ALL);
+        let shard_duration = spread.shard_duration.unwrap_or(GROUP_DURATION_NS);
         Self { client, database, copies, shard_duration, own }
     }
 

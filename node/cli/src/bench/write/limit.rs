@@ -9,9 +9,9 @@ use crate::{
     fail::Fail,
 };
 
-const TIME: Duration = Duration::from_secs(1);
+const MEASURING_TIME: Duration = Duration::from_secs(1);
 /// About an encoded batch.
-const APPEND: usize = 256 << 10;
+const APPEND_BYTES: usize = 256 << 10;
 /// About what a lane writes at once, and how many are under way.
 const MESSAGE: (usize, usize) = (64 << 10, 32);
 
@@ -27,12 +27,13 @@ pub(super) struct Limit {
 pub(super) async fn measure(dir: &Path, env: &Env) -> Result<Limit, Fail> {
     let disk = dir.join("limit");
     std::fs::create_dir(&disk).map_err(Fail::failed)?;
-    let append = append::measure(&disk, append::FileState::Preallocated, APPEND, TIME);
+    let append =
+        append::measure(&disk, append::FileState::Preallocated, APPEND_BYTES, MEASURING_TIME);
     let append = append.map_err(Fail::failed)?.bytes_per_second();
     std::fs::remove_dir_all(&disk).map_err(Fail::failed)?;
     let link = Link::open(&dir.join("limit-pki"), env).await?;
     let (size, in_flight) = MESSAGE;
-    let quic = link.measure(size, in_flight, TIME).await?.bytes_per_second();
+    let quic = link.measure(size, in_flight, MEASURING_TIME).await?.bytes_per_second();
     link.close().await?;
     Ok(Limit { append, quic })
 }
