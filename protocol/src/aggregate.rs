@@ -1,10 +1,10 @@
 //! Aggregates over windows of time, as partial results that can be merged.
 //!
-//! A [`Partial`] has everything that the seven functions need to know about some values of one field.
-//! Invariants: merging is commutative. It is also associative, except for the last bits of a sum of floats,
-//! which has about 106 bits, so that results hardly ever show them. A partial has at least one value, and all
-//! its values have one type. Nodes compute partials from blocks and rows. Clients merge those of several shards,
-//! and those of a window that two answers share.
+//! A [`Partial`] summarises some values of one field, with all that the seven aggregate functions
+//! need. Invariants: merging is commutative. It is also associative, except for the last bits of a
+//! sum of floats. Such a sum has about 106 bits, so results hardly ever differ. A partial has at
+//! least one value, and all its values have one type. Nodes compute partials from blocks and rows.
+//! Clients merge the partials of several shards, and of a window that is split across two answers.
 
 use std::{cmp::Ordering, ops::Range};
 
@@ -34,11 +34,11 @@ pub use self::{
 pub struct Partial {
     /// The number of values, at least 1.
     pub count: u64,
-    /// Their sum, of numbers.
+    /// The sum of the values, if they are numbers.
     pub sum: Sum,
-    /// The smallest, by [`value_cmp`]. Strings have none: the empty string stands here.
+    /// The smallest value, by [`value_cmp`]. For a string field, this is always the empty string.
     pub min: Value,
-    /// The largest, by [`value_cmp`]. Strings have none: the empty string stands here.
+    /// The largest value, by [`value_cmp`]. For a string field, this is always the empty string.
     pub max: Value,
     /// The earliest time and its value.
     pub first: (i64, Value),
@@ -58,7 +58,7 @@ pub fn value_cmp(a: ValueRef<'_>, b: ValueRef<'_>) -> Ordering {
 }
 
 impl Partial {
-    /// One value.
+    /// The aggregate of a single value.
     #[must_use]
     pub fn one(time: i64, value: Value) -> Self {
         let end = match &value {
@@ -75,8 +75,8 @@ impl Partial {
         }
     }
 
-    /// The present values of a column in a range of rows that lies within it; `times` are the rows'
-    /// times, strictly ascending. `None` if no value is present.
+    /// Aggregates the present values of a column in a range of its rows. `times` holds the time of
+    /// each row, strictly ascending. Returns `None` if no value is present.
     #[must_use]
     pub fn of(times: &[i64], column: &Column, rows: Range<usize>) -> Option<Self> {
         let present = &column.present;
@@ -98,9 +98,9 @@ impl Partial {
         self.first.1.field_type()
     }
 
-    /// Takes in what is known of other values of the same field. Where both know a value of the
-    /// same time, which only happens if one value is given twice, the one that is larger by
-    /// [`ValueRef::canonical_cmp`] counts as the first and as the last.
+    /// Merges in the aggregate of other values of the same field. If both have a first or last
+    /// value at the same time, the larger one by [`ValueRef::canonical_cmp`] wins. That happens
+    /// only if a value was aggregated twice.
     pub fn merge(&mut self, other: &Self) {
         self.count = self.count.saturating_add(other.count);
         self.sum.merge(other.sum);
@@ -124,7 +124,8 @@ impl Partial {
 
 type Numbers = (u64, Sum, Value, Value);
 
-/// Count, sum, least and greatest of the present rows, the first of which is present.
+/// The count, sum, minimum and maximum of the present values in `rows`. The first of these rows
+/// must be present.
 fn numbers(values: &Values, present: &Presence, rows: Range<usize>) -> Numbers {
     fn each<T: Copy>(
         slots: &[T],

@@ -47,10 +47,11 @@ pub use measurement::{ColumnRef, FieldColumn, MeasurementBuilder, RowRef, Series
 pub use presence::Presence;
 pub use values::Values;
 
-/// The most rows of an encoded part.
+/// The maximum number of rows in an encoded part.
 pub const MAX_ROWS: usize = 1 << 20;
-/// The most cells (rows times fields and series times tags, summed over measurements) of an encoded
-/// part or a row block: what bounds the memory that decoding takes, about 8 bytes each.
+/// The maximum number of cells in an encoded part or a row block. Cells are rows times fields plus
+/// series times tags, summed over all measurements. This bounds the memory for decoding, which is
+/// about 8 bytes per cell.
 pub const MAX_CELLS: usize = 1 << 23;
-/// The most bytes that the series keys of an encoded part may have together.
+/// The maximum total size of the series keys in an encoded part, in bytes.
 pub const MAX_KEY_BYTES: usize = 1 << 26;

@@ -23,30 +23,30 @@ use crate::{
     token::TokenHash,
 };
 
-/// New shard groups that one [`Change::CreateGroups`] may make.
+/// The maximum number of shard groups that one [`Change::CreateGroups`] may create.
 pub const MAX_NEW_GROUPS: usize = 32;
 
-/// A wanted retention policy.
+/// The settings of a retention policy that is to be created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicySpec {
     /// Its name.
     pub name: String,
-    /// How long points are kept, in ns; 0 for ever.
+    /// How long points are kept, in ns, or 0 to keep them forever.
     pub duration: u64,
-    /// Length of its groups in ns; 0 for the default of `duration`.
+    /// The time span of each shard group in ns, or 0 to derive it from `duration`.
     pub group_duration: u64,
-    /// Copies wanted; 0 for the default, 3.
+    /// The replication factor, or 0 for the default of 3.
     pub replication: u32,
 }
 
-/// The settings to change in a retention policy. The others stay.
+/// The settings to change in a retention policy. A setting that is `None` keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyChange {
-    /// How long points are kept, in ns; 0 for ever.
+    /// How long points are kept, in ns, or 0 to keep them forever.
     pub duration: Option<u64>,
-    /// Length of new groups in ns; 0 for the default of the duration.
+    /// The time span of new shard groups in ns, or 0 to derive it from the policy's duration.
     pub group_duration: Option<u64>,
-    /// Copies wanted in new groups; 0 for the default, 3.
+    /// The replication factor of new groups, or 0 for the default of 3.
     pub replication: Option<u32>,
 }
 
@@ -57,12 +57,13 @@ pub struct NewField {
     pub measurement: Bytes,
     /// Unescaped field name.
     pub field: Bytes,
-    /// The type its first write has.
+    /// The field's type, as given by its first write.
     pub kind: FieldType,
 }
 
 impl NewField {
-    /// Divides fields among commands of about 32 KiB, because other changes of metadata wait behind each command.
+    /// Splits fields into commands of about 32 KiB each, because a large command would delay all
+    /// other metadata changes.
     pub fn in_commands(fields: impl IntoIterator<Item = Self>) -> Vec<Vec<Self>> {
         let mut commands = Vec::<Vec<Self>>::new();
         let mut bytes = 0;
@@ -81,50 +82,51 @@ impl NewField {
     }
 }
 
-/// What a node has accepted for a group that is being truncated.
+/// A node's reply to the truncation of a group, with the latest time that it has already accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consent {
     /// The group.
     pub group: GroupId,
-    /// Which truncation this answers: the index of its command.
+    /// The index of the command that began the truncation.
     pub truncation: MetaIndex,
-    /// The latest time at or behind the truncation's that it has stored, or keeps a hint of, for any
-    /// shard of the group; it takes no later ones from now on.
+    /// The latest time, at or after the requested end, that the node has stored or holds a hint for
+    /// in any shard of the group. From now on, the node accepts no later time for the group.
     pub highest: Option<i64>,
 }
 
-/// One change.
+/// A command that changes the cluster's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Change {
     /// The first command of a cluster.
     Bootstrap {
-        /// The cluster's id, drawn by the bootstrapping node.
+        /// The cluster's id, which the bootstrapping node chooses at random.
         cluster: ClusterId,
         /// The cluster's name, as in its certificates.
         name: String,
     },
-    /// Adds a member, or finds it again: the same name and instance give the same id.
+    /// Adds a member. Repeating this with the same name and instance returns the same id.
     AddNode {
-        /// Name as in the certificate.
+        /// The node's name, as in its certificate.
         name: String,
-        /// Where to dial it.
+        /// The address at which the node is reached, as `HOST:PORT`.
         addr: String,
-        /// Failure domain.
+        /// The node's failure domain.
         zone: Option<String>,
-        /// Drawn once per data directory.
+        /// A random number that identifies the node's data directory.
         instance: u128,
     },
     /// A member has another address or zone after a restart.
     UpdateNode {
         /// The member.
         node: NodeId,
-        /// Where to dial it.
+        /// The address at which the node is reached, as `HOST:PORT`.
         addr: String,
-        /// Failure domain.
+        /// The node's failure domain.
         zone: Option<String>,
     },
-    /// Makes a database with one policy, the default one. Asking again for the same is no error.
+    /// Creates a database with one policy, which is its default. Repeating the same request is not
+    /// an error.
     CreateDatabase {
         /// Its name; see [`crate::name`].
         name: String,
@@ -133,7 +135,7 @@ pub enum Change {
     },
     /// Drops a database with everything in it.
     DropDatabase {
-        /// Name.
+        /// The database's name.
         name: String,
     },
     /// Makes sure that there is a live group for each of these times. Refused for more than
@@ -141,7 +143,7 @@ pub enum Change {
     CreateGroups {
         /// The policy.
         policy: PolicyId,
-        /// Times in ns.
+        /// The times that need a group, in ns.
         times: Vec<i64>,
     },
     /// Registers the types of new fields. Fields that are registered already keep their types.
@@ -151,13 +153,13 @@ pub enum Change {
         /// All new fields of a batch.
         fields: Vec<NewField>,
     },
-    /// A member leaves for good. Refused while it owns a live shard.
+    /// Removes a member permanently. This is refused while the member owns a live shard.
     RemoveNode {
         /// The member.
         node: NodeId,
     },
-    /// A member leaves for good, and every live shard goes on with its other owners. Refused while a
-    /// shard has no other.
+    /// Removes a member permanently, and leaves each of its live shards to the other owners. This
+    /// is refused while it is the only owner of a shard.
     ///
     /// If the member is running, the other owners first pull the points that only it has. The change is refused with
     /// `NotReady` while that goes on, so ask again, and with `Invalid` if no other owner of a shard can pull now.
@@ -166,27 +168,27 @@ pub enum Change {
         /// The member.
         node: NodeId,
     },
-    /// Whether a member may vote on metadata.
+    /// Sets whether a member may vote in the metadata's Raft group.
     SetVoting {
         /// The member.
         node: NodeId,
-        /// Whether it may.
+        /// Whether the member may vote.
         votes: bool,
     },
-    /// A member's failure domain, for groups that are made from now on.
+    /// Sets a member's failure domain. This affects only groups that are created from now on.
     SetZone {
         /// The member.
         node: NodeId,
         /// The failure domain. With `None`, the node is a domain of its own.
         zone: Option<String>,
     },
-    /// Makes a policy of a database. Asking again for the same is no error.
+    /// Creates a policy in a database. Repeating the same request is not an error.
     CreatePolicy {
         /// The database's name.
         database: String,
         /// The policy.
         policy: PolicySpec,
-        /// Whether it becomes the default one.
+        /// Whether the policy becomes the database's default.
         default: bool,
     },
     /// Changes a policy, for groups that are made from now on.
@@ -195,7 +197,7 @@ pub enum Change {
         database: String,
         /// The policy's name.
         name: String,
-        /// What becomes different.
+        /// The settings to change.
         change: PolicyChange,
     },
     /// Drops a policy with everything in it. Refused for the default one.
@@ -215,12 +217,12 @@ pub enum Change {
     /// Creates the missing groups for these times, for many policies at once. A policy that was dropped meanwhile is
     /// skipped.
     PrecreateGroups {
-        /// Policies and times in ns.
+        /// The groups to create, each as a policy and a time in ns.
         wanted: Vec<(PolicyId, i64)>,
     },
-    /// Deletes the groups whose points are all beyond their policy's duration.
+    /// Deletes the groups whose whole time range is older than their policy's retention period.
     ExpireGroups {
-        /// For how long they have been, in ns, by the command's time.
+        /// How long a group must already have been expired at the time of the command, in ns.
         grace_ns: u64,
     },
     /// Begins to truncate every live group of a policy that reaches beyond `at`. Each gets an end as near to `at` as
@@ -233,16 +235,17 @@ pub enum Change {
         /// The wanted end, in ns.
         at: i64,
     },
-    /// A member answers for groups that are being truncated. The last answer decides.
+    /// Records a member's replies for groups that are being truncated. The reply of the last member
+    /// completes a truncation.
     ConsentGroups {
         /// The member.
         node: NodeId,
-        /// What it has accepted.
+        /// For each group, the latest time that the member has accepted.
         groups: Vec<Consent>,
     },
-    /// Gives truncations up that not every member has answered: their groups stay as they are.
+    /// Abandons the truncations that not every member has answered. Their groups stay unchanged.
     ReopenGroups {
-        /// The minimum age of the truncations, in ns, by the command's time.
+        /// The minimum age of a truncation at the time of the command, in ns.
         older_ns: u64,
     },
     /// Deletes a live group with everything in it.
@@ -250,13 +253,13 @@ pub enum Change {
         /// The group.
         group: GroupId,
     },
-    /// Forgets groups that were deleted long ago.
+    /// Removes the tombstones of groups that were deleted long ago.
     PruneTombstones {
-        /// For how long they are kept, in ns, by the command's time.
+        /// How long a tombstone is kept, in ns, measured at the time of the command.
         keep_ns: u64,
     },
-    /// Allows a client something in a database, as far as its certificate does. From the first grant
-    /// on it may do nothing that is not granted.
+    /// Grants a client access to a database, within the limits of its certificate. Once a client
+    /// has any grant, it may do only what is granted.
     Grant {
         /// The name in its certificate, or [`OTHERS`](crate::grant::OTHERS).
         client: String,
@@ -265,58 +268,61 @@ pub enum Change {
         /// The access to add, which must not be empty.
         access: Access,
     },
-    /// Takes something that was granted away. What is left is what the client may do, also if that is
-    /// nothing.
+    /// Revokes access that was granted. The client is then limited to its remaining grants, even if
+    /// none remain.
     Revoke {
-        /// As in `Grant`.
+        /// The client's name, as in `Grant`.
         client: String,
-        /// From where.
+        /// The databases in which the access is revoked.
         scope: GrantScope,
-        /// What it may do no longer; not nothing.
+        /// The access to revoke, which must not be empty.
         access: Access,
     },
-    /// Forgets a client's grants: it may do what its certificate says, or what those may that have no
-    /// grants of their own.
+    /// Removes all of a client's grants. The client then falls under the default grants for other
+    /// clients, or is limited only by its certificate if there are none.
     ForgetGrants {
-        /// As in `Grant`.
+        /// The client's name, as in `Grant`.
         client: String,
     },
-    /// A node takes the place of one whose disk is lost: it gets a new id, the shards of the old one, which it
-    /// lacks at first, and their epochs grow; the old one is no member any more. Asked for by the new node. Asking
-    /// again gives the same id.
+    /// Replaces a member whose disk is lost with a new node, which sends this request. The new node
+    /// gets a new id and becomes an owner of the old node's shards, initially without their data.
+    /// The epochs of these shards grow, and the old node is no longer a member. Repeating the
+    /// request returns the same id.
     Replace {
         /// The member that is lost.
         old: NodeId,
         /// The name in the new node's certificate. It is the old node's name, or a name that no node has had.
         name: String,
-        /// Where to dial it.
+        /// The address at which the new node is reached, as `HOST:PORT`.
         addr: String,
-        /// Failure domain.
+        /// The node's failure domain.
         zone: Option<String>,
-        /// Drawn once per data directory.
+        /// A random number that identifies the new node's data directory.
         instance: u128,
     },
-    /// Owners of shards have agreed on all that they have since these epochs began: those that lacked something
-    /// lack it no more. Shards for which they are too few are passed over.
+    /// Marks shards as whole (fully replicated), because their owners have compared their copies in
+    /// these epochs and agree. No owner counts as lacking afterwards. A shard is skipped if too few
+    /// of its owners have agreed.
     Whole {
-        /// The shards, with the epoch in which all of this was done.
+        /// The shards, each with the epoch in which its copies were compared.
         shards: Vec<(ShardId, Epoch)>,
         /// The nodes that have agreed, ascending. For each shard, only its owners count, and a former owner that
         /// a move is releasing.
         agreed: Vec<NodeId>,
-        /// Whether an operator has confirmed that what the lost disks alone had is lost: a majority of a shard's
-        /// owners is enough then.
+        /// Whether an operator has accepted the loss of any data that only the lost disks had. The
+        /// agreement of a majority of a shard's owners is then enough.
         confirmed: bool,
     },
-    /// Like `LeaveNode`, but the epochs grow, and the shards are not whole until their owners have agreed. It is also
-    /// refused while a shard cannot spare the node. Nodes propose it in place of `LeaveNode` once every member knows
-    /// it. A client that sends this change itself gives up the points that only the member has.
+    /// Like `LeaveNode`, but the shards' epochs grow, and they are not whole until their owners
+    /// have agreed. It is also refused while a shard cannot safely lose the node. Nodes propose it
+    /// instead of `LeaveNode` once every member supports it. A client that sends this change itself
+    /// gives up the points that only this member has.
     Leave {
         /// The member.
         node: NodeId,
     },
-    /// Creates a token, which gives this access to a sender that shows its secret to a gateway. Repeating the same
-    /// request is no error.
+    /// Creates a token, which gives this access to any HTTP client that presents its secret to a
+    /// gateway. Repeating the same request is not an error.
     CreateToken {
         /// Its name: 1 to 64 of `A-Z a-z 0-9 . _ -`.
         name: String,
@@ -324,12 +330,12 @@ pub enum Change {
         hash: TokenHash,
         /// Whether it may create and drop databases, and read and write all of them.
         admin: bool,
-        /// What it may do in every database, those to come included.
+        /// The token's access to every database, including future ones.
         all: Access,
-        /// Names of databases, with what it may do in each besides; not nothing.
+        /// Additional access to single databases, by name. No entry may have empty access.
         databases: Vec<(String, Access)>,
     },
-    /// Takes a token back: its secret allows nothing any more.
+    /// Revokes a token, so that its secret no longer gives any access.
     RevokeToken {
         /// Its name.
         name: String,
@@ -342,13 +348,13 @@ pub enum Change {
         /// The shards.
         shards: Vec<ShardId>,
     },
-    /// Lets a token do this besides what it may do already. Its secret stays the same.
+    /// Adds access to an existing token. Its secret stays the same.
     GrantToken {
         /// Its name.
         name: String,
-        /// What it may do in every database, those to come included.
+        /// The access to add for every database, including future ones.
         all: Access,
-        /// Names of databases, with what it may do in each besides; not nothing.
+        /// The access to add for single databases, by name. No entry may have empty access.
         databases: Vec<(String, Access)>,
     },
     /// Begins moves. The leader proposes this. A move is skipped if its shard has another epoch or another move, or if it
@@ -368,7 +374,7 @@ pub enum Change {
     /// Records a deletion, and removes the fields that it drops. A request that is recorded already changes nothing. The
     /// node that answers [`Delete`](crate::message::Delete) proposes this, once it has chosen the version.
     Delete {
-        /// What the admin has asked for.
+        /// The deletion that the admin has requested.
         request: DeletionRequest,
         /// The highest version that the deletion covers.
         version: Version,
@@ -378,29 +384,32 @@ pub enum Change {
         /// The step.
         step: RestoreStep,
     },
-    /// Makes owners of nodes that have filled up. A shard is skipped if it has another epoch, or an owner lacks it. When
-    /// the shard is whole again, [`Self::Whole`] takes the next step of the move.
+    /// Promotes the targets of moves to owners, once they have copied their shards. A shard is
+    /// skipped if its epoch has changed, or if an owner is missing its data. When the shard is
+    /// whole again, [`Self::Whole`] takes the next step of the move.
     CountMoves {
         /// Each shard, the epoch in which enough of its owners have answered a fence, and its new owner.
         shards: Vec<(ShardId, Epoch, NodeId)>,
     },
-    /// Cancels moves. A new owner that counts already is released, if the shard can spare it. A move whose former owner is
-    /// being released goes on.
+    /// Cancels moves. A target that has already become an owner is removed again, if the shard can
+    /// safely lose it. A move that is already releasing its former owner continues.
     CancelMoves {
         /// The shards.
         shards: Vec<ShardId>,
     },
-    /// Records what the leader is to reach by moving shards. The node that answers
-    /// [`MakeWish`](crate::message::MakeWish) proposes this, once it has found a plan.
+    /// Records an operator's wish, such as a drain, which the leader fulfils by moving shards. The
+    /// node that answers [`MakeWish`](crate::message::MakeWish) proposes this, once it has found a
+    /// plan.
     Wish {
         /// The wish.
         wish: Wish,
     },
-    /// A member reports that its disk is nearly full, or has room again. New groups avoid members without room.
+    /// A member reports that its disk is nearly full, or has free space again. New groups avoid
+    /// members that are nearly full.
     SetRoom {
         /// The member.
         node: NodeId,
-        /// Whether it has room.
+        /// Whether the member's disk has enough free space.
         has_room: bool,
     },
     /// Gives each policy of a database its own list of fields, if it has none. Nodes propose this before a database gets its
@@ -424,10 +433,12 @@ pub enum Change {
         node: NodeId,
         /// The policy.
         policy: PolicyId,
-        /// The epochs of its search, or `None` if it has only settled its writes and hints.
+        /// The hash of the shard epochs at which the member searched its fields. It is `None` if
+        /// the member has so far only finished its earlier writes and delivered its hints.
         searched: Option<u64>,
     },
-    /// Gives a policy of a database that is being restored its own list, and adds fields with their stored ids.
+    /// Gives a policy of a database that is being restored its own list of fields, and adds fields
+    /// with the ids that they have in the backup.
     RestoreSchema {
         /// The new database.
         database: DatabaseId,
@@ -436,43 +447,46 @@ pub enum Change {
         /// Each field with the unescaped name of its measurement.
         fields: Vec<(Bytes, Field)>,
     },
-    /// Lets databases and policies have [all names](crate::name). Nodes propose this before the first one that needs it.
+    /// Lets databases and policies have [all names](crate::name). Nodes propose this before
+    /// creating the first database or policy that needs it.
     AllowAllNames,
     /// Changes a user, a continuous query or a subscription.
     Define {
         /// The change.
         edit: Edit,
     },
-    /// Adds the definitions of a backup to the databases that are being restored. Users are created only in a cluster that
-    /// [is new](crate::restore::is_new); one that exists with the same password gets its rights back.
+    /// Adds the definitions of a backup to the databases that are being restored. Users are created
+    /// only in a cluster that [is new](crate::restore::is_new). A user that already exists with the
+    /// same password gets its rights back.
     RestoreDefinitions {
         /// The definitions, with the ids of the new databases and policies.
         definitions: Vec<Definition>,
     },
-    /// Takes or keeps the turn to run continuous queries and subscriptions, and records their progress. It is refused with
-    /// `AlreadyExists` while another gateway has the turn. This command leaves the index of the map as it is.
+    /// Acquires or renews a gateway's turn, which is its lease on running continuous queries and
+    /// subscriptions, and records their progress. It is refused with `AlreadyExists` while another
+    /// gateway has the turn. This command does not advance the index of the map.
     Run {
-        /// A random number that the gateway draws at its start.
+        /// A random number that the gateway chooses when it starts.
         runner: u128,
-        /// What people call the gateway.
+        /// The gateway's display name.
         name: String,
         /// How long the turn lasts from the time of the command, in ns. With 0, the gateway gives it up.
         for_ns: u64,
-        /// The records that have changed.
+        /// The progress records that have changed.
         progress: Vec<Progress>,
     },
     /// Like [`Self::Run`], for a gateway that renews its turn with [`KeepTurn`](crate::message::KeepTurn). It also stores the
     /// state of continuous queries.
     Checkpoint {
-        /// A random number that the gateway draws for each turn.
+        /// A random number that the gateway chooses for each turn.
         runner: u128,
-        /// What people call the gateway.
+        /// The gateway's display name.
         name: String,
         /// How long the turn lasts without a renewal, in ns. With 0, the gateway gives it up.
         for_ns: u64,
-        /// The records that have changed.
+        /// The progress records that have changed.
         progress: Vec<Progress>,
-        /// The states that have changed.
+        /// The states of continuous queries that have changed.
         queries: Vec<QueryState>,
         /// All cursors, or `None` to keep the stored ones.
         cursors: Option<Vec<Cursor>>,
@@ -482,47 +496,52 @@ pub enum Change {
         /// The new database, the name and the state of each query.
         states: Vec<(DatabaseId, String, QueryState)>,
     },
-    /// Takes away the access that a lost cluster had revoked, unless it was set after the recovery. A node proposes this when
-    /// it returns.
+    /// Revokes the access that the lost predecessor of this cluster had revoked, unless that access
+    /// was set again after the recovery. A node of the lost cluster proposes this when it returns.
     Withdraw {
-        /// What the lost cluster allowed.
+        /// The access that the lost cluster still allowed.
         lost: LostAccess,
     },
-    /// Raises the [limit of fields](crate::schema::MAX_FIELDS). A node proposes this when a command meets the lower one.
+    /// Raises the [limit of fields](crate::schema::MAX_FIELDS). A node proposes this when a command
+    /// reaches the lower limit.
     AllowManyFields,
     /// Raises the [limit of measurements](crate::schema::MAX_MEASUREMENTS), and bounds the
     /// [bytes of all names](crate::schema::MAX_NAME_BYTES). A node proposes this when the cluster first needs either.
     AllowManyMeasurements,
-    /// Like [`Self::Define`], only for [`Edit::CreateQuery`]. The leader proposes it in the place of that.
+    /// Like [`Self::Define`] for an [`Edit::CreateQuery`], but with a version. The leader proposes
+    /// this variant instead.
     DefineAt {
-        /// The creation.
+        /// The edit that creates the continuous query.
         edit: Edit,
-        /// The query owns no result below this version.
+        /// Values with a lower version are not results of this query.
         version: Version,
     },
-    /// Like [`Self::RestoreQueryStates`], in whose place the leader proposes it.
+    /// Like [`Self::RestoreQueryStates`], but with a version. The leader proposes this variant
+    /// instead.
     RestoreQueryStatesAt {
         /// The new database, the name and the state of each query.
         states: Vec<(DatabaseId, String, QueryState)>,
-        /// The version of the restore, which may be ahead of its time.
+        /// The version at which the restore happens. It may be ahead of the clock.
         version: Version,
     },
-    /// Like [`Self::Delete`], with the smaller records and weights of minor 6. The leader proposes it in the place of that.
+    /// Like [`Self::Delete`], but uses the more compact records and the size accounting of minor
+    /// version 6. The leader proposes this variant instead.
     DeleteShared {
         /// The request.
         request: DeletionRequest,
         /// The highest version that it covers.
         version: Version,
     },
-    /// Like [`RestoreStep::Deletions`], with the weights of minor 6. The leader proposes it in the place of that.
+    /// Like [`RestoreStep::Deletions`], but uses the size accounting of minor version 6. The leader
+    /// proposes this variant instead.
     RestoreSharedDeletions {
         /// The new database.
         database: DatabaseId,
         /// The records.
         deletions: Vec<Deletion>,
     },
-    /// Lets a cluster without any database so far stay [new](crate::restore::is_new) if its restores are given up. A cluster
-    /// that is not new refuses it.
+    /// Lets a cluster that has never had a database still count as [new](crate::restore::is_new)
+    /// after its restores are abandoned. A cluster that is not new refuses this.
     StayNew,
     /// Takes one step of forgetting the fields that have no values any more.
     #[doc(hidden)]
@@ -530,13 +549,15 @@ pub enum Change {
         /// The step.
         step: ForgetStep,
     },
-    /// Lets the new groups of a policy grow while they stay small. That has an effect only while its group duration is seven
-    /// days, and ends when [`Self::AlterPolicy`] names one.
+    /// Lets the new groups of a policy cover several weeks as long as they hold little data. This
+    /// has an effect only while the policy's group duration is seven days, and ends when
+    /// [`Self::AlterPolicy`] sets a group duration.
     LetGroupsGrow {
         /// The policy.
         policy: PolicyId,
     },
-    /// Makes groups of several weeks in a policy that grows. Any other policy stays as it is.
+    /// Creates groups that cover several weeks, if the policy lets its groups grow. Otherwise it
+    /// does nothing.
     #[doc(hidden)]
     CreateGrownGroups {
         /// The policy.
@@ -544,7 +565,8 @@ pub enum Change {
         /// The groups, at most [`MAX_NEW_GROUPS`] new ones.
         groups: Vec<GrownGroup>,
     },
-    /// Like [`Self::CreateDatabase`], but a new policy grows. The leader proposes it in the place of that.
+    /// Like [`Self::CreateDatabase`], but the new policy lets its groups grow to several weeks. The
+    /// leader proposes this variant instead.
     #[doc(hidden)]
     CreateGrowingDatabase {
         /// Its name.
@@ -552,20 +574,22 @@ pub enum Change {
         /// Its first policy.
         policy: PolicySpec,
     },
-    /// Like [`Self::CreatePolicy`], but a new policy grows. The leader proposes it in the place of that.
+    /// Like [`Self::CreatePolicy`], but the new policy lets its groups grow to several weeks. The
+    /// leader proposes this variant instead.
     #[doc(hidden)]
     CreateGrowingPolicy {
         /// The database's name.
         database: String,
         /// The policy.
         policy: PolicySpec,
-        /// Whether it becomes the default one.
+        /// Whether the policy becomes the database's default.
         default: bool,
     },
 }
 
 impl Change {
-    /// The change that registers fields for a policy: in its own list if this map has that, and else in its database's.
+    /// The change that registers fields for a policy. They go into the policy's own list if `map`
+    /// has a complete one, and otherwise into the database's list.
     #[must_use]
     pub fn register_fields(
         map: &ClusterMap,
@@ -579,10 +603,10 @@ impl Change {
         }
     }
 
-    /// How it travels: in postcard, which later versions may append to.
+    /// Encodes the change with postcard. Later versions may append fields.
     ///
     /// # Errors
-    /// None but of memory.
+    /// Fails only if memory runs out.
     pub fn encode(&self) -> Result<Bytes, postcard::Error> {
         postcard::to_allocvec(self).map(Bytes::from)
     }
@@ -590,7 +614,7 @@ impl Change {
     /// Reads what [`Change::encode`] has written.
     ///
     /// # Errors
-    /// If it is no change that this version knows.
+    /// Fails if the bytes are not a change that this version knows.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         postcard::take_from_bytes(bytes).map(|(change, _)| change)
     }

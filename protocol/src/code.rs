@@ -10,9 +10,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// What a caller can do about an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Ask the same node again, after the time it named if it named one.
+    /// Retry on the same node, after the delay in the reply if there is one.
     Retry,
-    /// Another node may be able to do it.
+    /// Retry on another node, which may be able to serve the request.
     RetryElsewhere,
     /// The caller's or the node's view of the metadata is old: refresh, then route again.
     RefreshMeta,
@@ -71,7 +71,7 @@ macro_rules! codes {
                 }
             }
 
-            /// A short phrase for people.
+            /// A short human-readable description.
             #[must_use]
             pub const fn text(self) -> &'static str {
                 match self {
@@ -88,13 +88,13 @@ codes! {
     Malformed = 1, Never, "malformed request";
     /// The op is not known to the receiver.
     Unsupported = 2, Never, "operation not supported by this version";
-    /// Larger than a limit of the receiver.
+    /// The request exceeds a size limit of the receiver.
     TooLarge = 3, Never, "larger than the receiver's limit";
     /// The peer's certificate does not allow this op.
     Unauthorised = 4, Never, "not allowed for this certificate";
     /// No answer within the deadline.
     DeadlineExceeded = 10, Retry, "deadline exceeded";
-    /// The receiver is full; the reply says when to come back.
+    /// The receiver is overloaded. The reply says when to retry.
     Busy = 11, Retry, "busy";
     /// The request was cancelled by its sender.
     Cancelled = 12, Retry, "cancelled";
@@ -122,7 +122,7 @@ codes! {
     NotReady = 25, Retry, "node is not ready";
     /// Too few of a shard's owners are up for the level that was asked for.
     Unavailable = 26, RetryElsewhere, "not enough owners are up";
-    /// The shard's group is being truncated, and these times may come to lie outside of it.
+    /// The shard's group is being truncated, and the batch's times may end up outside it.
     GroupClosing = 27, Retry, "shard group is being truncated";
     /// A checksum or an invariant of the batch does not hold.
     Corrupt = 30, Never, "corrupt batch";
@@ -132,19 +132,20 @@ codes! {
     ClockSkew = 32, Never, "client clock too far ahead";
     /// A point's time is too far in the future.
     FutureTime = 33, Never, "time too far in the future";
-    /// A limit of the database or of the request.
+    /// A limit of the database or of the request was exceeded.
     LimitExceeded = 34, Never, "limit exceeded";
     /// A batch's time range is not inside its shard's group.
     OutOfGroup = 35, Never, "time outside the shard's group";
-    /// The part would add a series to a database that has all the series it may have.
+    /// The part would add a series to a database that has reached its series limit.
     SeriesLimit = 36, Never, "series limit of the database reached";
-    /// A deletion covers these rows. Clients report this; nodes name the rows instead.
+    /// A deletion covers these rows. Only clients use this code, because a node lists the covered
+    /// rows in its answer instead.
     Deleted = 37, Never, "covered by a deletion";
     /// No such database.
     DatabaseNotFound = 40, Never, "database not found";
     /// No such retention policy.
     PolicyNotFound = 41, Never, "retention policy not found";
-    /// The name is taken by something different.
+    /// The name is already used by an object with different settings.
     AlreadyExists = 42, Never, "already exists";
     /// A name or a value that is not allowed.
     Invalid = 43, Never, "invalid argument";
@@ -195,9 +196,9 @@ pub enum Close {
     WrongNode = 5,
     /// The certificate does not allow the connection.
     Unauthorised = 6,
-    /// Over a limit.
+    /// The peer has exceeded a resource limit.
     Overloaded = 7,
-    /// Another connection takes the place of this one: that of another process of the same node.
+    /// This connection was replaced by one from another process of the same node.
     Superseded = 8,
 }
 

@@ -1,4 +1,4 @@
-//! Sorting for lists that no point or row passes through, with little machine code.
+//! Sorts with little machine code, for lists that are not on the hot path of points and rows.
 //!
 //! The standard sort is compiled again for each type and each comparison, at several kilobytes
 //! each. These sorts share one copy, and pay with an allocation and an indirect call for each
@@ -34,7 +34,8 @@ impl<T> ColdSort<T> for [T] {
     }
 }
 
-/// Returns the place that each place must be swapped with, from the first on, to sort a list.
+/// Computes the swaps that sort a list. Swapping each position `i`, in ascending order, with
+/// position `result[i]` sorts it.
 #[inline(never)]
 fn swaps(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     if len < 2 {
@@ -43,7 +44,8 @@ fn swaps(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<u
     let mut from: Vec<usize> = (0..len).collect();
     from.sort_by(|one, other| compare(*one, *other));
     for place in 0..len {
-        // An item that began before this place has been swapped away, perhaps several times.
+        // An item that started at an earlier position has since been swapped away, perhaps several
+        // times, so follow it.
         while from[place] < place {
             from[place] = from[from[place]];
         }

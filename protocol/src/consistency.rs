@@ -26,7 +26,8 @@ pub enum Level {
 }
 
 impl Level {
-    /// Owner copies needed of `owners` owners; for [`Level::Any`] one, unless hints stand in.
+    /// How many of `owners` owners must store the write. [`Level::Any`] needs one, unless hints
+    /// take its place.
     #[must_use]
     pub const fn required(self, owners: usize) -> usize {
         match self {
@@ -78,31 +79,31 @@ impl FromStr for Level {
 pub enum Copy {
     /// The owner has not answered yet.
     Outstanding,
-    /// The owner has it, durably.
+    /// The owner has stored the copy durably.
     Stored,
-    /// The owner will not have it from this attempt, and never got the bytes or refused them.
+    /// This attempt has certainly not stored the copy: the owner never received it, or refused it.
     Refused,
-    /// The owner may or may not have it: the answer was lost.
+    /// The owner may or may not have stored the copy, because its answer was lost.
     Lost,
 }
 
-/// Whether the level is reached.
+/// Whether a write has reached its consistency level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The level is neither reached nor impossible yet.
     Waiting,
-    /// Yes.
+    /// The level has been reached.
     Reached,
-    /// No, and it can no longer be reached.
+    /// The level can no longer be reached.
     Impossible,
 }
 
-/// Counts the answers for one shard.
+/// Counts the owners' answers to a write to one shard, and decides whether its level is reached.
 #[derive(Clone, Debug)]
 pub struct Tracker {
     level: Level,
     copies: Vec<Copy>,
-    /// Hint copies a hint-only `any` needs, and has.
+    /// The number of durable hints that satisfy level `any` when no owner has stored the write.
     hints_needed: usize,
     hints_durable: usize,
     hints_possible: bool,
@@ -110,8 +111,8 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// A tracker for a shard with `owners` owners. `hint_copies` is how many holders must have a
-    /// hint durably before hints alone satisfy [`Level::Any`].
+    /// Creates a tracker for a shard with `owners` owners. `hint_copies` is how many nodes must
+    /// have stored a hint durably before hints alone satisfy [`Level::Any`].
     #[must_use]
     pub fn new(level: Level, owners: usize, hint_copies: usize) -> Self {
         let mut tracker = Self {
@@ -126,8 +127,8 @@ impl Tracker {
         tracker
     }
 
-    /// Records the state of an owner's copy. A stored copy stays stored. A copy whose answer was lost may exist
-    /// whatever a later attempt is told, unless that attempt stores it.
+    /// Records the state of an owner's copy. `Stored` is final. `Lost` can only become `Stored`,
+    /// because the copy may exist even if a later attempt is refused.
     pub fn copy(&mut self, owner: usize, copy: Copy) -> Verdict {
         if let Some(slot) = self.copies.get_mut(owner) {
             match (*slot, copy) {
@@ -138,19 +139,20 @@ impl Tracker {
         self.decide()
     }
 
-    /// Takes note of one more holder that has a hint of this batch durably.
+    /// Records that one more node has durably stored a hint for this batch.
     pub fn hinted(&mut self) -> Verdict {
         self.hints_durable += 1;
         self.decide()
     }
 
-    /// Takes note that fewer holders are enough, as fewer nodes are live than when it began; more never are.
+    /// Lowers the number of hints needed to `copies`, because fewer nodes are up than when the
+    /// write began. It never raises the number.
     pub fn hints_suffice(&mut self, copies: usize) -> Verdict {
         self.hints_needed = self.hints_needed.min(copies.max(1));
         self.decide()
     }
 
-    /// Takes note that no further hint can be placed.
+    /// Records that no further hint can be stored on any node.
     pub fn no_more_hints(&mut self) -> Verdict {
         self.hints_possible = false;
         self.decide()
@@ -162,19 +164,21 @@ impl Tracker {
         self.verdict
     }
 
-    /// How many owners have their copy.
+    /// The number of owners that have stored their copy.
     #[must_use]
     pub fn stored(&self) -> usize {
         self.count(|copy| copy == Copy::Stored)
     }
 
-    /// Whether nothing of this shard can appear anywhere: no copy stored, lost or on its way.
+    /// Whether the write has definitely had no effect on this shard: every copy was refused, and no
+    /// hint was stored.
     #[must_use]
     pub fn definite(&self) -> bool {
         self.hints_durable == 0 && self.count(|copy| copy == Copy::Refused) == self.copies.len()
     }
 
-    /// Whether the answers that are outstanding may still make it [definite](Self::definite).
+    /// Whether the failure can still become [definite](Self::definite), which it does if all
+    /// outstanding copies are refused.
     #[must_use]
     pub fn may_be_definite(&self) -> bool {
         let refused = |copy| matches!(copy, Copy::Refused | Copy::Outstanding);

@@ -1,8 +1,10 @@
-//! What the cluster stores for its gateways: users, continuous queries and subscriptions.
+//! Definitions: the users, continuous queries and subscriptions that the cluster stores for its
+//! gateways.
 //!
-//! Nodes keep these beside their cluster map, and give them no meaning. Gateways check the users, and one gateway at a time
-//! [runs](Runs) the queries and the subscriptions. The records of [certificates](Certificate) and of
-//! [recoveries](Recovered) are kept in the same list, and nodes do act on those.
+//! Nodes keep these beside their cluster map, and do not interpret them. Gateways check the users,
+//! and one gateway at a time [runs](Runs) the queries and the subscriptions. The records of
+//! [certificates](Certificate) and of [recoveries](Recovered) are kept in the same list, and nodes
+//! do act on those.
 //!
 //! Invariants: the cluster never stores a password, and a hash leaves the nodes only in a backup. The id of a query or a
 //! subscription is never given again, and ids ascend in the order of creation.
@@ -38,7 +40,8 @@ pub enum Definition {
     Query(ContinuousQuery),
     /// A subscription.
     Subscription(Subscription),
-    /// A statement has named the number of copies of this policy, which happens to be the default one.
+    /// A note that a statement has explicitly set this policy's replication factor, to a value that
+    /// happens to equal the default.
     StatedCopies {
         /// The database.
         database: DatabaseId,
@@ -49,18 +52,20 @@ pub enum Definition {
     Certificate(Certificate),
     /// A recovery from a lost majority.
     Recovered(Recovered),
-    /// What a holder was given after a recovery.
+    /// The passwords and rights that a client, token or user was given after a recovery.
     Marks(AccessMarks),
-    /// The cluster has had only unfinished restores, and has revoked nothing since the first of them.
+    /// A note that the cluster still counts as new: it has had only unfinished restores, and has
+    /// revoked nothing since the first of them.
     StillNew,
-    /// A policy lets its small groups grow, or did so once. Clients before minor 7 do not get this.
+    /// A note that a policy lets its groups grow to several weeks while they are small, or once
+    /// did. Clients before minor 7 do not get this.
     #[doc(hidden)]
     Growth {
         /// The database.
         database: DatabaseId,
         /// The policy.
         policy: PolicyId,
-        /// It is false once somebody has chosen a group duration.
+        /// Whether groups may still grow. It becomes false once a group duration is set explicitly.
         is_wanted: bool,
     },
 }
@@ -73,17 +78,17 @@ pub enum DefinitionKey {
     User(String),
     /// The continuous query or the subscription with this id.
     Job(u64),
-    /// The note about the copies of this policy.
+    /// The note that this policy's replication factor was set explicitly.
     StatedCopies(PolicyId),
     /// The certificate with this serial number.
     Certificate(Vec<u8>),
     /// The recovery from this lost cluster.
     Recovered(ClusterId),
-    /// The marks of this holder.
+    /// The record of the access that this client, token or user was given after a recovery.
     Marks(Holder),
     /// The note that the cluster is still new.
     StillNew,
-    /// The record of this policy's growth.
+    /// The note on whether this policy's groups grow to several weeks.
     #[doc(hidden)]
     Growth(PolicyId),
 }
@@ -95,17 +100,18 @@ pub struct Certificate {
     pub serial: Vec<u8>,
     /// The name of its holder, or an empty text if that is unknown.
     pub name: String,
-    /// Whether nodes refuse it. This is never taken back.
+    /// Whether the certificate is revoked, so that nodes refuse it. A revocation is permanent.
     pub is_revoked: bool,
 }
 
-/// A sender who logs in with a name and a password.
+/// A user who logs in to a gateway with a name and a password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The name and the rights, which mean what they mean for a token. In the place of a secret's hash stands the
+    /// The user's name and rights, stored in the form of a token. The token's hash field holds the
     /// [stamp](PasswordHash::stamp) of the password, or zeros while the user is locked.
     pub rights: Token,
-    /// `None` for a locked user, and in every list that a client gets.
+    /// The password hash. It is `None` for a locked user, and in every list that is sent to a
+    /// client.
     pub password: Option<PasswordHash>,
 }
 
@@ -126,14 +132,16 @@ pub struct PasswordHash {
     pub salt: [u8; 16],
     /// The derived key.
     pub key: [u8; 32],
-    /// Further random bytes. They tell a gateway that the password has changed, and nothing else.
+    /// A random value that changes with the password. It lets a gateway detect a change, and
+    /// reveals nothing about the password.
     pub stamp: [u8; 32],
 }
 
 impl PasswordHash {
     /// The iterations of a new hash, as OWASP recommends them.
     pub const ROUNDS: u32 = 600_000;
-    /// The most iterations that a node accepts, because it computes them for each login.
+    /// The maximum number of iterations that a node accepts, because it computes them for each
+    /// login.
     pub const MAX_ROUNDS: u32 = 10 * Self::ROUNDS;
 }
 
@@ -148,11 +156,12 @@ impl fmt::Debug for PasswordHash {
 pub struct ContinuousQuery {
     /// Its id.
     pub id: u64,
-    /// The database in whose list it stands.
+    /// The database in which the query is defined.
     pub database: DatabaseId,
     /// Its name, unique in that database.
     pub name: String,
-    /// Its `CREATE CONTINUOUS QUERY`, with the names of all databases and policies.
+    /// The query's `CREATE CONTINUOUS QUERY` statement, with all databases and policies named
+    /// explicitly.
     pub text: String,
     /// When it was created or restored.
     pub at_ns: u64,
@@ -167,11 +176,11 @@ pub struct ContinuousQuery {
 /// Past windows that a continuous query is to compute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backfill {
-    /// The index of the command that asked for it.
+    /// The backfill's id, which is the index of the command that requested it.
     pub id: u64,
     /// The first time, in ns.
     pub from: i64,
-    /// The end of the times, exclusive.
+    /// The end of the time range (exclusive), in ns.
     pub to: i64,
 }
 
@@ -190,7 +199,7 @@ pub struct Subscription {
     pub at_ns: u64,
     /// Whether each write goes to every destination, and not to one of them.
     pub to_all: bool,
-    /// URLs, which may contain passwords.
+    /// The URLs of the destinations, which may contain passwords.
     pub destinations: Vec<String>,
 }
 
@@ -227,13 +236,13 @@ impl Definition {
         }
     }
 
-    /// Whether only nodes may get it. Clients of earlier versions could not read it.
+    /// Whether this definition is sent only to nodes, because older clients could not decode it.
     #[must_use]
     pub const fn is_for_nodes(&self) -> bool {
         matches!(self, Self::Recovered(_) | Self::Marks(_) | Self::StillNew)
     }
 
-    /// Whether this is the record of a policy's growth.
+    /// Whether this is the note on whether a policy's groups grow to several weeks.
     #[doc(hidden)]
     #[must_use]
     pub const fn is_growth(&self) -> bool {
@@ -279,7 +288,7 @@ impl ClusterMap {
         self.definition(&DefinitionKey::User(name.to_owned()))?.as_user()
     }
 
-    /// Adds a definition, in the place of one with the same key.
+    /// Adds a definition, replacing any definition with the same key.
     pub fn define(&mut self, definition: Definition) {
         crate::map::put(&mut self.definitions, definition.into(), |known| known.key());
     }

@@ -1,11 +1,13 @@
 //! Deletions: which values they cover, and the one filter that applies them.
 //!
-//! A [`Deletion`] is a record of the metadata. It covers the values that match its [`Predicate`] and have its version or
-//! a lower one. [`Deletions`] indexes the records of one database, and gives the [`Cover`] of a series.
+//! A [`Deletion`] is a range tombstone that is stored in the metadata. It covers the values that
+//! match its [`Predicate`] and have its version or a lower one. [`Deletions`] indexes the records
+//! of one database, and gives the [`Cover`] of a series.
 //!
-//! Invariants: whether a value is covered depends only on the value and the records, so replicas that know the same
-//! records agree. A record that covers a value also covers every value that lost against it, so filtering before and
-//! after a merge gives the same rows. A covered value stays covered for as long as a shard can hold it.
+//! Invariants: whether a value is covered depends only on the value and the records, so replicas
+//! that know the same records agree. A record that covers a value also covers every older value
+//! that this value overwrote, so filtering before and after a merge gives the same rows. A covered
+//! value stays covered for as long as a shard can hold it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,18 +40,20 @@ pub use self::{
     weight::weight_of,
 };
 
-/// In the condition of a deletion, the tag with this key has the name of the measurement as its value. One record can thus
-/// apply to many measurements. No series has such a tag, and reads do not know it. It came with minor 4.
+/// A pseudo-tag for the condition of a deletion, whose value is the name of the measurement. It
+/// lets one record apply to many measurements. No series has such a tag, and reads do not support
+/// it. Since minor 4.
 pub const MEASUREMENT_KEY: &[u8] = b"\nmeasurement";
 
-/// The values that a deletion is about, whatever their versions. All names are unescaped.
+/// Selects the values that a deletion applies to, regardless of their versions. All names are
+/// unescaped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Predicate {
     /// One retention policy, or `None` for all.
     pub policy: Option<PolicyId>,
     /// One measurement, or `None` for all.
     pub measurement: Option<Bytes>,
-    /// One field, or `None` for all. The name counts, whatever id it has.
+    /// One field, or `None` for all. The field is matched by name, whatever id it has.
     pub field: Option<Bytes>,
     /// The condition that a series must meet. It tests only tags.
     pub tags: Condition,
@@ -76,15 +80,16 @@ impl Predicate {
         self.policy.is_none_or(|own| own == policy) && self.from < to && from < self.to
     }
 
-    /// Whether this predicate matches every value that the other one matches. Conditions are only compared as they are
-    /// written, so the answer may be a false no, but never a false yes.
+    /// Whether this predicate matches every value that the other one matches. Conditions are only
+    /// compared as they are written, so there may be false negatives, but never false positives.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         self.inclusion_test()(other)
     }
 
-    /// [`Self::includes`], prepared for many other predicates. Each part of this condition must be a part of the other's,
-    /// or list all measurements that the other predicate can match.
+    /// Prepares [`Self::includes`] for testing many other predicates. Each conjunct of this
+    /// condition must also be a conjunct of the other, or be a list with all measurements that the
+    /// other predicate can match.
     fn inclusion_test(&self) -> impl Fn(&Self) -> bool {
         fn wider<T: PartialEq>(one: Option<&T>, other: Option<&T>) -> bool {
             one.is_none() || one == other
@@ -105,8 +110,9 @@ impl Predicate {
                 lists.any(|list| list.iter().all(|name| names.contains(name)))
             };
             let has_parts = || {
-                let by_hash: BTreeMap<_, _> = theirs.iter().map(|it| (hash_of(it), it)).collect();
-                // The search of all parts is only for two parts with the same hash.
+                let by_hash: BTreeMap<_, _> =
+                    theirs.iter().map(|condition| (hash_of(condition), condition)).collect();
+                // The linear search is a fallback for hash collisions.
                 parts
                     .iter()
                     .all(|(hash, part)| by_hash.get(hash) == Some(part) || theirs.contains(part))
@@ -121,7 +127,8 @@ impl Predicate {
         }
     }
 
-    /// Everything but the times. Records with equal subjects share their compiled condition.
+    /// The predicate's *subject*: everything but its time range. Records with the same subject
+    /// share their compiled condition.
     const fn subject(&self) -> (Option<PolicyId>, Option<&Bytes>, Option<&Bytes>, &Condition) {
         (self.policy, self.measurement.as_ref(), self.field.as_ref(), &self.tags)
     }
@@ -145,7 +152,8 @@ impl Predicate {
         tests(&self.tags)
     }
 
-    /// The measurements that the predicate names, if nothing else limits it but the name of a field.
+    /// The measurements that the predicate covers entirely, in all policies, series and times. It
+    /// may still be limited to one field. Returns `None` for any other predicate.
     #[must_use]
     pub fn whole_measurements(&self) -> Option<&[Bytes]> {
         self.measurements_in_policy().filter(|_| self.policy.is_none())
@@ -162,7 +170,8 @@ impl Predicate {
         }
     }
 
-    /// Whether only the names of a measurement and a field limit the predicate.
+    /// Whether the predicate restricts only the measurement and the field, and not the policy, tags
+    /// or times.
     #[must_use]
     pub fn is_by_names_alone(&self) -> bool {
         let is_always = (self.from, self.to) == (i64::MIN, i64::MAX);
@@ -196,7 +205,7 @@ fn conjuncts(condition: &Condition) -> &[Condition] {
     }
 }
 
-/// The names in a condition that is a list of measurements.
+/// The measurement names, if the condition is a test for a list of measurements.
 fn listed_measurements(condition: &Condition) -> Option<&[Bytes]> {
     match condition {
         Condition::TagIn { key, values } if key == MEASUREMENT_KEY => Some(values),
@@ -204,7 +213,7 @@ fn listed_measurements(condition: &Condition) -> Option<&[Bytes]> {
     }
 }
 
-/// Equal values have equal hashes.
+/// Hashes the serialised form of a value.
 fn hash_of<T: Serialize>(value: &T) -> u64 {
     series_hash(&postcard::to_allocvec(value).unwrap_or_default())
 }
@@ -212,14 +221,16 @@ fn hash_of<T: Serialize>(value: &T) -> u64 {
 /// A deletion as an admin asks for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletionRequest {
-    /// A random number that every attempt of one call repeats. The cluster records a request once.
+    /// A random idempotency key, which is the same in every retry of one call. The cluster records
+    /// a request only once.
     pub nonce: u128,
     /// The database.
     pub database: DatabaseId,
     /// The values to delete.
     pub predicate: Predicate,
-    /// Whether the field, or all fields of the measurement, also lose their types. The predicate must then name a
-    /// measurement or list several under [`MEASUREMENT_KEY`], perhaps name a field and a policy, and have nothing else.
+    /// Whether this is a drop, which also unregisters the field, or all fields of the measurement,
+    /// so that their types can change. The predicate must then name one measurement, or list
+    /// several under [`MEASUREMENT_KEY`]. It may also name a field and a policy, but nothing else.
     pub drops: bool,
 }
 
@@ -227,7 +238,7 @@ impl DeletionRequest {
     /// The minor version from which a drop may be limited to one policy.
     pub const POLICY_DROP_MINOR: u16 = 5;
 
-    /// The policy, if this is a drop that spares the other policies.
+    /// The policy, if this is a drop that is limited to one policy.
     #[must_use]
     pub fn dropped_in(&self) -> Option<PolicyId> {
         self.predicate.policy.filter(|_| self.drops)
@@ -243,7 +254,7 @@ impl DeletionRequest {
         }
     }
 
-    /// Checks what can be checked without a map.
+    /// Validates the request, as far as that is possible without a cluster map.
     ///
     /// # Errors
     /// See [`DeletionError`].
@@ -272,18 +283,20 @@ pub struct Deletion {
     pub index: MetaIndex,
     /// When it was recorded, in ns since the Unix epoch by the cluster's clock.
     pub at_ns: u64,
-    /// The first group that was created after it. No covered value is ever stored in this group or a later one.
+    /// The id of the first group that was created after the deletion. No covered value is ever
+    /// stored in this group or a later one.
     pub next_group: GroupId,
 }
 
 impl Deletion {
-    /// The values that it is about.
+    /// The predicate that selects the deleted values.
     #[must_use]
     pub const fn predicate(&self) -> &Predicate {
         &self.request.predicate
     }
 
-    /// Whether it covers a value of a series that it applies to. The field's name is unescaped.
+    /// Whether the deletion covers a value, assuming that it applies to the value's series. The
+    /// field's name is unescaped.
     #[must_use]
     pub fn covers(&self, field: FieldId, name: &[u8], time: i64, version: Version) -> bool {
         let predicate = self.predicate();

@@ -1,4 +1,4 @@
-//! Searches for one of two bytes, eight bytes at a time.
+//! Searches for the first of two bytes, eight bytes at a time (SWAR).
 //!
 //! Invariant: the result is the same as that of a search byte by byte. This is a large part of the line parser's
 //! work.
@@ -6,14 +6,15 @@
 const ONES: u64 = 0x0101_0101_0101_0101;
 const HIGHS: u64 = 0x8080_8080_8080_8080;
 
-/// Where the first of two bytes stands.
+/// The position of the first byte of `text` that equals `a` or `b`.
 #[inline]
 pub(crate) fn find(text: &[u8], a: u8, b: u8) -> Option<usize> {
     let zero = |word: u64| word.wrapping_sub(ONES) & !word & HIGHS;
     let (words, tail) = text.as_chunks::<8>();
     for (at, word) in words.iter().enumerate() {
         let word = u64::from_le_bytes(*word);
-        // The lowest bit that is set is right; higher ones may be wrong.
+        // The zero-byte test can report false matches after a real one, but its lowest set bit is
+        // always correct.
         let hit = zero(word ^ (ONES * u64::from(a))) | zero(word ^ (ONES * u64::from(b)));
         if hit != 0 {
             return Some(at * 8 + hit.trailing_zeros() as usize / 8);

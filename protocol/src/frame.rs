@@ -1,8 +1,9 @@
 //! Length-framed messages: `u32 length | u16 header length | postcard header | raw payload`.
 //!
-//! Invariants: a claimed length is checked against the limit before anything is allocated; bytes
-//! of a header behind the fields this version knows are skipped; a stream that ends inside a frame
-//! is an error, never an end. Used by every lane and stream of clients and nodes.
+//! Invariants: a frame's declared length is checked against the limit before anything is allocated.
+//! Header bytes after the fields that this version knows are skipped. A stream that ends inside a
+//! frame is an error, never a clean end. Every lane and stream of clients and nodes uses this
+//! framing.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -10,7 +11,8 @@ use tokio_util::codec::{Decoder, Encoder};
 
 /// Largest frame, without its length field, in bytes.
 pub const MAX_FRAME: u32 = 4 << 20;
-/// Bytes of a frame's payload that are always possible: [`MAX_FRAME`] less room for any header.
+/// The payload size in bytes that always fits into a frame: [`MAX_FRAME`] minus space for the
+/// largest header.
 pub const MAX_PAYLOAD: usize = MAX_FRAME as usize - (64 << 10);
 
 /// Flag bits of a header. The low four are critical: a receiver that does not know one refuses
@@ -24,7 +26,7 @@ pub mod flags {
     pub const CRITICAL: u8 = 0x0f;
 }
 
-/// Why bytes are not a frame or a frame not a message.
+/// Why some bytes could not be decoded as a frame, or a frame as a message.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
@@ -44,7 +46,7 @@ pub enum FrameError {
         /// Claimed header length in bytes.
         header: u16,
     },
-    /// The header or body is not what its op says.
+    /// The header or the body could not be encoded or decoded with postcard.
     #[error("header or body cannot be read: {0}")]
     Postcard(#[from] postcard::Error),
     /// A critical flag this version does not know.
@@ -66,7 +68,7 @@ pub enum FrameError {
     Io(#[from] std::io::Error),
 }
 
-/// A message body with a number of its own.
+/// A message body that is identified by its op number.
 pub trait Message: Serialize + DeserializeOwned {
     /// The op in the header; see `SPEC.md`, section "Ops".
     const OP: u16;
@@ -126,8 +128,8 @@ impl Frame {
         Ok(postcard::take_from_bytes(&self.body)?)
     }
 
-    /// The same frame with `more` behind the message in its body. Receivers that know the message alone
-    /// skip it: so a later minor version adds to what an earlier one says.
+    /// Appends `more` to the frame's body, after the message. Older receivers skip it, which lets a
+    /// later minor version extend a message.
     ///
     /// # Errors
     /// If it cannot be encoded, which only a defect can cause.
@@ -136,7 +138,8 @@ impl Frame {
         Ok(self)
     }
 
-    /// The body as the message `M`, and what [`Frame::with_more`] has put behind it, if anything.
+    /// Decodes the body as the message `M`, and also the extension that [`Frame::with_more`]
+    /// appended, if there is one.
     ///
     /// # Errors
     /// If the op is another one or the body cannot be read.
@@ -157,7 +160,7 @@ impl Frame {
         self.flags & flags::MORE != 0
     }
 
-    /// Everything of the encoded frame that stands before the payload.
+    /// Encodes everything that precedes the payload: the lengths, the header and the body.
     ///
     /// # Errors
     /// If the frame is over [`MAX_FRAME`] or its header over 64 KiB.
@@ -184,7 +187,7 @@ impl Frame {
     }
 }
 
-/// Splits a byte stream into frames and joins frames into one.
+/// A codec that splits a byte stream into frames, and writes frames to a byte stream.
 #[derive(Debug)]
 pub struct FrameCodec {
     limit: u32,

@@ -1,7 +1,8 @@
 //! Describes the points in the future that keep a shard group from ending, and the command that deletes them.
 //!
-//! Invariant: the command covers one series, and only its last run of consecutive days with points. So it spares a
-//! forecast that lies before a stray point, also in the same series.
+//! Invariant: the command covers one series, and only its last run of consecutive days with points.
+//! So legitimate future data, such as a forecast, is spared if it lies before a stray point, even
+//! in the same series.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -12,7 +13,7 @@ const DAY: i64 = 86_400 * SECOND;
 /// The longest series key that a message shows, in characters.
 const KEY_CHARS: usize = 500;
 
-/// The last points of one series.
+/// The points of one series in its last run of consecutive days with points.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FuturePoints {
     /// The canonical key of the series.
@@ -35,7 +36,8 @@ impl FuturePoints {
         }
     }
 
-    /// The command that deletes the points, in quotes. It is only described if the key cannot be pasted.
+    /// The quoted command that deletes the points. If the series key cannot be pasted into a shell,
+    /// this returns a description in words instead.
     #[must_use]
     pub fn deletion(&self, database: &str, policy: &str, date: fn(i64) -> String) -> String {
         let fits = |key: &&str| key.chars().count() <= KEY_CHARS;
@@ -58,13 +60,14 @@ impl FuturePoints {
 pub struct Finder {
     /// The series that is being read.
     series: Vec<u8>,
-    /// Its first and last time on each day.
+    /// The first and last time of the current series on each day.
     days: BTreeMap<i64, RangeInclusive<i64>>,
     latest: Option<FuturePoints>,
 }
 
 impl Finder {
-    /// Adds rows. Those of one series must follow each other, in any order of time.
+    /// Adds the times of some rows. All rows of one series must be added consecutively, but in any
+    /// order of time.
     pub fn add(&mut self, series: &[u8], times: &[i64]) {
         if self.series != series {
             self.end_series();

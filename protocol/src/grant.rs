@@ -1,26 +1,29 @@
 //! Grants: in which databases a client may do what its certificate allows.
 //!
-//! Pure. Invariants: a grant never allows more than the certificate. An entry that has become empty stays and
-//! allows nothing, so that taking the last grant away never allows more. Nodes keep grants in their cluster map,
-//! and check them for every request that touches a database.
+//! This module is pure. Invariants: a grant never allows more than the certificate does. A client's
+//! entry stays when it becomes empty, and then allows nothing, so revoking the last grant never
+//! widens access. Nodes keep grants in their cluster map, and check them for every request that
+//! touches a database.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::DatabaseId;
 
-/// The entry that holds for every client without one of its own. No client can have this name.
+/// The name of the default entry, which applies to every client without its own. No client can have
+/// this name.
 pub const OTHERS: &str = "*";
-/// Entries that a cluster may have.
+/// The maximum number of clients with grants in a cluster.
 pub const MAX_CLIENTS: usize = 10_000;
-/// The most databases that all entries together may name, so that their list fits into a frame.
+/// The maximum number of databases that all entries together may name, so that their list fits into
+/// a frame.
 pub const MAX_GRANTS: usize = 100_000;
 
 /// What may be done in a database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
-    /// Query, export, subscribe, compare replicas.
+    /// The right to query, export, subscribe and compare replicas.
     pub read: bool,
-    /// Write.
+    /// The right to write points.
     pub write: bool,
 }
 
@@ -29,24 +32,24 @@ impl Access {
     pub const NONE: Self = Self { read: false, write: false };
     /// Everything that can be granted.
     pub const ALL: Self = Self { read: true, write: true };
-    /// Reading alone.
+    /// Read-only access.
     pub const READ: Self = Self { read: true, write: false };
-    /// Writing alone.
+    /// Write-only access.
     pub const WRITE: Self = Self { read: false, write: true };
 
-    /// What either allows.
+    /// The union of two sets of rights.
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self { read: self.read || other.read, write: self.write || other.write }
     }
 
-    /// What this allows and the other does not.
+    /// These rights without those of `other`.
     #[must_use]
     pub const fn without(self, other: Self) -> Self {
         Self { read: self.read && !other.read, write: self.write && !other.write }
     }
 
-    /// What both allow.
+    /// The intersection of two sets of rights.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self { read: self.read && other.read, write: self.write && other.write }
@@ -79,9 +82,9 @@ pub struct DatabaseGrant {
 pub struct ClientGrants {
     /// The name in its certificate, or [`OTHERS`].
     pub client: String,
-    /// In every database, those included that are made later.
+    /// The client's access to every database, including future ones.
     pub all: Access,
-    /// In single databases, ascending by id.
+    /// The client's additional access to single databases, ascending by id.
     pub databases: Vec<DatabaseGrant>,
 }
 
@@ -104,13 +107,13 @@ impl ClientGrants {
         granted(&self.databases, database)
     }
 
-    /// Grants exactly this in a database, whatever it was.
+    /// Sets the access to a database, replacing any earlier grant for it.
     pub fn set(&mut self, database: DatabaseId, access: Access) {
         set_granted(&mut self.databases, database, access);
     }
 }
 
-/// What a list in ascending order of ids has for a database.
+/// Looks up the access to a database in a list of grants that is sorted by database id.
 #[must_use]
 pub fn granted(grants: &[DatabaseGrant], database: DatabaseId) -> Access {
     let at = grants.binary_search_by_key(&database, |grant| grant.database);
@@ -118,7 +121,8 @@ pub fn granted(grants: &[DatabaseGrant], database: DatabaseId) -> Access {
     found.map_or(Access::NONE, |grant| grant.access)
 }
 
-/// Makes such a list have exactly this for a database.
+/// Sets the access to a database in a list of grants that is sorted by database id. Empty access
+/// removes the entry.
 pub(crate) fn set_granted(grants: &mut Vec<DatabaseGrant>, database: DatabaseId, access: Access) {
     match grants.binary_search_by_key(&database, |grant| grant.database) {
         Ok(at) if access.is_none() => drop(grants.remove(at)),
@@ -132,11 +136,11 @@ pub(crate) fn set_granted(grants: &mut Vec<DatabaseGrant>, database: DatabaseId,
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum GrantScope {
-    /// The one for the database of this name.
+    /// The grant for the database with this name.
     Database(String),
-    /// The one for all databases; those for single ones stay.
+    /// The grant that covers all databases. Grants for single databases stay.
     AllDatabases,
-    /// All of them.
+    /// All of the client's grants.
     Everything,
 }
 
@@ -152,7 +156,10 @@ mod tests {
         assert_eq!(grants.access(one), Access::NONE);
         grants.set(two, Access::WRITE);
         grants.set(one, Access::READ);
-        assert_eq!(grants.databases.iter().map(|it| it.database).collect::<Vec<_>>(), [one, two]);
+        assert_eq!(
+            grants.databases.iter().map(|grant| grant.database).collect::<Vec<_>>(),
+            [one, two]
+        );
         assert_eq!((grants.access(one), grants.access(two)), (Access::READ, Access::WRITE));
         grants.all = Access::READ;
         assert_eq!((grants.access(one), grants.access(two)), (Access::READ, Access::ALL));

@@ -1,10 +1,12 @@
-//! Shard groups that cover several weeks, because each shard has a fixed cost that a small load cannot carry.
+//! Shard groups that cover several weeks. Each shard has a fixed cost, which would dominate if a
+//! week held little data.
 //!
-//! A policy *grows* if nobody has chosen its group duration, and that duration is the default of a week. The choice is a
-//! [`Definition::Growth`], because earlier versions could not read a policy with another field.
+//! A policy *grows* its groups if its group duration was never set explicitly, and is the default
+//! of a week. This is stored as a [`Definition::Growth`], because older versions could not decode a
+//! policy with an additional field.
 //!
-//! Invariant: a grown group covers whole weeks before it is clipped to its neighbours. It is no longer than 13 weeks, and
-//! than a tenth of the retention.
+//! Invariant: a grown group covers whole weeks before it is clipped to its neighbours. It is no
+//! longer than 13 weeks, and no longer than a tenth of the retention.
 
 use std::collections::BTreeMap;
 
@@ -22,23 +24,26 @@ use crate::{
 pub const MINOR: u16 = 7;
 /// A week, in ns.
 pub const WEEK: u64 = 604_800_000_000_000;
-/// The weeks of the longest grown group.
+/// The maximum length of a grown group, in weeks.
 pub const MOST_WEEKS: u64 = 13;
-/// The least distance between the present and a new end, in ns, so that live senders do not wait for the truncation.
+/// The minimum distance from the present to a group's new end, in ns, so that writers of current
+/// data do not have to wait for the truncation.
 pub const MARGIN: i64 = 60_000_000_000;
-/// The values that a [`History`] plans for one group. They take some tens of MiB at most.
+/// The number of values that a [`History`] aims to put into one group. They take some tens of MiB
+/// at most.
 pub const GROUP_VALUES: u64 = 8_000_000;
-/// A load with more series gets no [`History`], because a longer group could reach a limit of series that a week does not.
+/// The most series for which an import is planned with a [`History`]. With more, a longer group
+/// could reach a series limit that a week would not.
 pub const MOST_SERIES: usize = 10_000;
 
-/// A wanted group: the week of a time, and the weeks around it.
+/// A request for a group that covers the week of a time, and some weeks before and after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrownGroup {
     /// A time that has no group yet, in ns.
     pub time: i64,
     /// The number of weeks before that of `time`.
     pub weeks_before: u64,
-    /// The number of weeks after it.
+    /// The number of weeks after that of `time`.
     pub weeks_after: u64,
 }
 
@@ -54,7 +59,7 @@ impl GrownGroup {
     }
 }
 
-/// The weeks of the longest group that the retention of a policy allows, at least one.
+/// The length in weeks of the longest group that a policy's retention allows. It is at least 1.
 #[must_use]
 pub fn most_weeks(policy: &Policy) -> u64 {
     match policy.duration {
@@ -63,14 +68,15 @@ pub fn most_weeks(policy: &Policy) -> u64 {
     }
 }
 
-/// Whether a new policy with these settings grows.
+/// Whether a new policy with these settings lets its groups grow to several weeks.
 #[must_use]
 pub const fn is_left_to_grow(spec: &PolicySpec) -> bool {
     spec.group_duration == 0 && default_group_duration(spec.duration) == WEEK
 }
 
-/// The end that a group gets at the time `now` in a policy that grows or has grown. It is nearer than the group's own end
-/// if the policy has changed since, and would not make so long a group.
+/// The end that a group should have at the time `now`, in a policy whose groups grow or once did.
+/// It is earlier than the group's current end if the policy has changed and no longer allows so
+/// long a group.
 #[must_use]
 pub fn allowed_end(policy: &Policy, grows: bool, group: &Group, now: i64) -> i64 {
     let longest = if grows { most_weeks(policy) * WEEK } else { policy.group_duration.max(WEEK) };
@@ -78,7 +84,8 @@ pub fn allowed_end(policy: &Policy, grows: bool, group: &Group, now: i64) -> i64
 }
 
 impl Definition {
-    /// Whether the policy grows, if this is its record. Only a policy that has a record may have grown groups.
+    /// Whether the policy's groups grow, or `None` if this is not its growth record. Only a policy
+    /// that has such a record may have groups of several weeks.
     #[doc(hidden)]
     #[must_use]
     pub fn growth_of(&self, of: &Policy) -> Option<bool> {
@@ -92,25 +99,29 @@ impl Definition {
 }
 
 impl ClusterMap {
-    /// Whether a policy grows, or `None` if it never has. Only the map of a node knows.
+    /// Whether a policy's groups grow to several weeks, or `None` if they never did. Only a node's
+    /// map has this information.
     #[doc(hidden)]
     #[must_use]
     pub fn growth(&self, policy: &Policy) -> Option<bool> {
         self.definition(&DefinitionKey::Growth(policy.id))?.growth_of(policy)
     }
 
-    /// The policy with this id, if it grows.
+    /// The policy with this id, if its groups grow to several weeks.
     #[doc(hidden)]
     #[must_use]
     pub fn growing_policy(&self, id: PolicyId) -> Option<&Policy> {
-        self.policies().find(|it| it.id == id).filter(|it| self.growth(it) == Some(true))
+        self.policies()
+            .find(|policy| policy.id == id)
+            .filter(|policy| self.growth(policy) == Some(true))
     }
 }
 
-/// The values of a whole load by week. A program that knows them needs no doubling to find the length of the groups.
+/// The number of values per week in a whole import. With it, a program can choose the length of the
+/// groups in advance, instead of finding it by doubling.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// By the start of each week.
+    /// The statistics of each week, keyed by the week's start.
     weeks: BTreeMap<i64, Week>,
 }
 
@@ -143,15 +154,15 @@ impl History {
     #[must_use]
     pub fn is_dense(&self) -> bool {
         let weeks = self.weeks.values();
-        let values: u128 = weeks.clone().map(|it| u128::from(it.values)).sum();
-        let covered: u128 = weeks.map(|it| u128::from(it.last.abs_diff(it.first))).sum();
-        // A few values say nothing about the others.
+        let values: u128 = weeks.clone().map(|week| u128::from(week.values)).sum();
+        let covered: u128 = weeks.map(|week| u128::from(week.last.abs_diff(week.first))).sum();
+        // Require a minimum sample, because a few values say nothing about the density of the rest.
         values >= u128::from(GROUP_VALUES / 64)
             && values * u128::from(2 * WEEK) > covered * u128::from(GROUP_VALUES)
     }
 
-    /// The groups of several weeks that the load needs in a growing policy at the time `now`. Times that have expired, or
-    /// lie in the future, get none.
+    /// Plans the groups of several weeks that the import needs in a policy whose groups grow. It
+    /// plans none for times that have expired at `now`, or that lie in the future.
     #[must_use]
     pub fn plan(&self, policy: &Policy, now: i64) -> Vec<GrownGroup> {
         let horizon = match policy.duration {
@@ -160,8 +171,8 @@ impl History {
         };
         let mut groups = Vec::<GrownGroup>::new();
         let mut values = 0_u64;
-        for week in self.weeks.values().filter(|it| horizon <= it.last && it.first <= now) {
-            // An existing group may have ended within the week.
+        for week in self.weeks.values().filter(|week| horizon <= week.last && week.first <= now) {
+            // Try both ends of the week's data, because an existing group may end within the week.
             let mut times = [week.first, week.last].into_iter();
             let Some(time) = times.find(|time| policy.group_at(*time).is_none()) else { continue };
             values = values.saturating_add(week.values);
@@ -241,7 +252,7 @@ mod tests {
         let mut history = History::default();
         history.add(week(0), week(30) - 1, 30 * values);
         let number = |time: i64| (time - week(0)) / WEEK.cast_signed();
-        let bounds = history.plan(policy, now).into_iter().map(|it| it.bounds(policy));
+        let bounds = history.plan(policy, now).into_iter().map(|span| span.bounds(policy));
         bounds.map(|(start, end)| (number(start), number(end) - 1)).collect()
     }
 

@@ -1,10 +1,10 @@
 //! The series hash that places a series on a shard, and slices of series by it.
 //!
-//! 64-bit FNV-1a over the bytes of the series key, as the system this descends from has it, so
-//! that a key lands on the same shard index there and here. Compute it once per series.
+//! The hash is 64-bit FNV-1a over the bytes of the series key. The system that Quorate descends
+//! from uses the same hash, so a key gets the same shard index in both. Compute it once per series.
 //!
-//! Invariant: the parts that a slice is cut into are as equal as they can be, and each hash of the slice lies
-//! in one of them, so that owners which compare a shard part by part leave nothing out.
+//! Invariant: a slice is divided into parts that are as equal as possible, and each of its hashes
+//! lies in exactly one part. So owners that compare a shard part by part leave nothing out.
 
 use serde::{Deserialize, Serialize};
 
@@ -67,7 +67,7 @@ impl Slice {
         let begin = |part: u128| (part * self.width()).div_ceil(u128::from(parts));
         let (from, to) = (begin(u128::from(part)), begin(u128::from(part) + 1));
         let hash = |offset: u128| u64::try_from(u128::from(self.first) + offset).ok();
-        // With more parts than hashes, some have none.
+        // A part can be empty if the slice has fewer hashes than parts.
         if from < to { Some(Self { first: hash(from)?, last: hash(to - 1)? }) } else { None }
     }
 }

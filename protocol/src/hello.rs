@@ -14,10 +14,10 @@ use crate::{
 pub const ALPN: &[u8] = b"quorate/1";
 /// The highest minor version this side speaks.
 pub const MINOR: u16 = 8;
-/// The first minor version in which both sides introduce themselves.
+/// The first minor version in which both sides append an `Introduction` to their first message.
 pub const INTRODUCED: u16 = 1;
 
-/// What opens a connection, from the side that dialled. Op `0x0001`.
+/// The first message on a connection, which the side that dialled sends. Op `0x0001`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// Highest minor version of the dialler.
@@ -49,7 +49,8 @@ pub struct Welcome {
     pub highest_version: Version,
     /// Largest frame it reads, in bytes.
     pub max_frame: u32,
-    /// Payload bytes the dialler may have unanswered on this connection.
+    /// The flow-control window: how many payload bytes the dialler may have unanswered on this
+    /// connection.
     pub credit: u64,
 }
 
@@ -57,13 +58,13 @@ pub struct Welcome {
 /// proves it, so the receiver must check what it uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// Where a node is dialled, `HOST:PORT`; empty for clients.
+    /// The address at which the node is reached, as `HOST:PORT`. It is empty for clients.
     pub addr: String,
     /// A random number that is drawn at each start, to distinguish two processes of one node.
     pub start: u128,
-    /// When the process began to serve as this node, in milliseconds since the Unix epoch by its own clock. It is the
-    /// highest number while the process waits for another one to end. Of two processes of one node, the older
-    /// continues.
+    /// When the process began to serve as this node, in milliseconds since the Unix epoch by its
+    /// own clock. It is `u64::MAX` while the process waits for another one to end. Of two processes
+    /// of one node, the older continues.
     pub since_ms: u64,
 }
 

@@ -8,7 +8,8 @@ use crate::id::Version;
 /// Default of `max_clock_skew`: how far a live write's version may be ahead of a node, in ns.
 pub const MAX_CLOCK_SKEW_NS: u64 = 60_000_000_000;
 
-/// A version source. The wall clock is a parameter of every call, in ns since the Unix epoch.
+/// A hybrid logical clock that issues versions. Every call takes the wall clock as a parameter, in
+/// ns since the Unix epoch.
 #[derive(Clone, Debug)]
 pub struct HybridClock {
     last: u64,
@@ -16,14 +17,15 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// A clock that adopts others' versions up to `max_clock_skew_ns` ahead of the wall clock: as far ahead as
-    /// nodes accept them, so that no accepted version is out of reach of a clock that is right.
+    /// Creates a clock that adopts observed versions up to `max_clock_skew_ns` ahead of the wall
+    /// clock. Nodes accept versions up to the same limit, so a correct clock can always overtake an
+    /// accepted version.
     #[must_use]
     pub const fn new(max_clock_skew_ns: u64) -> Self {
         Self { last: 0, max_ahead: max_clock_skew_ns }
     }
 
-    /// The next version: the wall clock, or one more than the last when that has not moved on.
+    /// Issues the next version: the wall clock, or the last version plus 1 if that is higher.
     pub fn next(&mut self, wall_ns: u64) -> Version {
         self.last = wall_ns.max(self.last.saturating_add(1));
         Version(self.last)
@@ -39,7 +41,7 @@ impl HybridClock {
         seen.0 <= self.last
     }
 
-    /// The highest version given or adopted.
+    /// The highest version that this clock has issued or adopted.
     #[must_use]
     pub const fn last(&self) -> Version {
         Version(self.last)

@@ -29,7 +29,8 @@ macro_rules! ids {
 }
 
 ids! {
-    /// A node, given by metadata at join and bound to the node's name. 0 means "none yet".
+    /// A node's id, which is assigned when it joins and stays bound to its name. 0 means "none
+    /// yet".
     NodeId(u64);
     /// A database.
     DatabaseId(u32);
@@ -39,7 +40,7 @@ ids! {
     GroupId(u64);
     /// A shard; unique across groups.
     ShardId(u64);
-    /// A field of a measurement of a database; unique across both.
+    /// A field's id, which is unique across all measurements and databases.
     FieldId(u32);
     /// A deletion; unique within its database, and higher for a later one. 0 means "none".
     DeletionId(u64);
@@ -49,10 +50,12 @@ ids! {
     MetaIndex(u64);
     /// A hybrid logical clock value in nanoseconds since the Unix epoch; see [`crate::hlc`].
     Version(u64);
-    /// The position of a record in a journal or a hint queue, from 1, without gaps reused.
+    /// The position of a record in a journal or a hint queue. Positions start at 1, and skipped
+    /// ones are never reused.
     Sequence(u64);
-    /// One `write` call's part for one shard; kept on every resend.
+    /// Identifies the part of one `write` call that goes to one shard. It stays the same when the
+    /// part is sent again.
     BatchId(u128);
-    /// A cluster, drawn at bootstrap. 0 means "not known yet".
+    /// A cluster's id, which is chosen at random at bootstrap. 0 means "not known yet".
     ClusterId(u128);
 }

@@ -1,4 +1,4 @@
-//! What the clients and nodes of Quorate say to each other.
+//! The messages and data formats that Quorate's clients and nodes exchange.
 //!
 //! Everything here is pure: no sockets, no clock, no randomness, no disk. Reading order:
 //!

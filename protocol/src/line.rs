@@ -21,7 +21,7 @@ mod strict;
 
 pub(crate) use strict::line_end;
 
-/// The most fields of a line, those included that are there twice.
+/// The maximum number of fields in a line, counting duplicates.
 const MOST_FIELDS: usize = crate::schema::MAX_FIELDS;
 
 /// The unit of the times in a text.
@@ -102,11 +102,11 @@ pub struct Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} column {column}: {reason}")]
 pub struct LineError {
-    /// From 1; a newline inside a string counts.
+    /// The line number, from 1. Newlines inside strings are counted too.
     pub line: usize,
-    /// From 1, in bytes.
+    /// The column, from 1, counted in bytes.
     pub column: usize,
-    /// Where the raw line stands in the text, without its newline.
+    /// The byte range of the line in the text, without its newline.
     pub range: Range<usize>,
     /// The reason.
     pub reason: Reason,
@@ -134,8 +134,8 @@ pub enum Reason {
     /// An equals sign in a tag value needs a backslash.
     #[error("invalid tag format; escape an equals sign in a tag value")]
     InvalidTagFormat,
-    /// As [`Self::InvalidTagFormat`], where a backslash has made a comma or a space part of the value. Most likely
-    /// the value was meant to end in that backslash, as paths of Windows do.
+    /// Like [`Self::InvalidTagFormat`], but a backslash has made a comma or a space part of the
+    /// value. Most likely the value was meant to end in that backslash, as Windows paths do.
     #[error(
         "invalid tag format; a backslash before a comma, a space or an equals sign escapes it, so a \
          tag value cannot end in one"
@@ -156,16 +156,17 @@ pub enum Reason {
     /// A newline in the name of a field.
     #[error("newline in a field key")]
     NewlineInFieldKey,
-    /// More fields than a measurement may have. Each takes far more memory than text.
+    /// The line has more fields than a measurement may have. This limit bounds memory, because a
+    /// parsed field is far larger than its text.
     #[error("more than {MOST_FIELDS} fields")]
     TooManyFields,
     /// A field has no value after its equals sign.
     #[error("missing field value")]
     MissingFieldValue,
-    /// Something that is not `name=value,name=value`.
+    /// The fields do not have the form `name=value,name=value`.
     #[error("invalid field format")]
     InvalidFieldFormat,
-    /// A field without a value behind odd quotes or backslashes.
+    /// A field turns out to have no value, because of unusual quotes or backslashes.
     #[error("invalid field value")]
     InvalidFieldValue,
     /// The value is not a valid number.
@@ -180,7 +181,7 @@ pub enum Reason {
     /// The value is no number, no quoted string, and none of t, T, true, True, TRUE, f, F, false, False, FALSE.
     #[error("invalid boolean; text needs double quotes")]
     InvalidBoolean,
-    /// A string without its end.
+    /// A string has no closing quote.
     #[error("unbalanced quotes")]
     UnbalancedQuotes,
     /// A string value beyond [`crate::point::MAX_STRING_LEN`].
@@ -192,19 +193,19 @@ pub enum Reason {
     /// A time outside [`MIN_TIME`]..=[`MAX_TIME`].
     #[error("time out of range")]
     TimeOutOfRange,
-    /// Something after the time.
+    /// The line has further characters after its timestamp.
     #[error("characters after the timestamp")]
     TrailingCharacters,
-    /// A byte that is not UTF-8, where only UTF-8 is taken.
+    /// The line is not valid UTF-8, and the caller accepts only UTF-8.
     #[error("not UTF-8")]
     NotUtf8,
 }
 
 /// A field of a line.
 struct Cell<'t> {
-    /// Unescaped.
+    /// The field's name, unescaped.
     name: std::borrow::Cow<'t, [u8]>,
-    /// Where the name was expected and found.
+    /// The field's column in the batch, if it is already known.
     column: Option<ColumnRef>,
     value: Value,
 }
@@ -214,14 +215,14 @@ pub fn parse_into(batch: &mut Batch, text: &[u8], options: Options) -> Outcome {
     Parser::new(batch, text, options).run(true, Portion::ALL).0
 }
 
-/// How much of a text is read for one batch, and what of it.
+/// Limits on how much of a text is parsed into one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Portion {
-    /// The most lines that are neither blank nor comments.
+    /// The maximum number of lines, not counting blank lines and comments.
     pub lines: usize,
     /// Lines that begin after this many bytes are not parsed.
     pub bytes: usize,
-    /// Lines are left once the text has brought more fields than this into the batch.
+    /// Parsing stops once the text has added more than this many new fields to the batch.
     pub fields: usize,
     /// Whether lines that are not UTF-8 are invalid. This makes reading slower, so ask for it only if the text is not
     /// UTF-8 as a whole.
@@ -229,13 +230,14 @@ pub struct Portion {
 }
 
 impl Portion {
-    /// All of a text.
+    /// No limits, so that the whole text is parsed.
     pub const ALL: Self =
         Self { lines: usize::MAX, bytes: usize::MAX, fields: usize::MAX, only_utf8: false };
 }
 
-/// Adds the points of the first lines of a text to a batch, and returns how many bytes those lines have: the way to make
-/// several batches of one text, each of bounded size. Line numbers count from the beginning of `text`.
+/// Adds the points of the first lines of a text to a batch, and returns how many bytes it consumed.
+/// Call it repeatedly to split one text into batches of bounded size. Line numbers count from the
+/// beginning of `text`.
 pub fn parse_some(
     batch: &mut Batch,
     text: &[u8],
@@ -249,16 +251,16 @@ struct Parser<'b, 't> {
     batch: &'b mut Batch,
     text: &'t [u8],
     options: Options,
-    /// The time of lines without one.
+    /// The time for lines without a timestamp, in ns.
     default_time: i64,
-    /// The measurement of the line before.
+    /// The index of the previous line's measurement.
     measurement: Option<usize>,
     /// The fields of the line that is being read.
     cells: Vec<Cell<'t>>,
     plain: Vec<plain::PlainCell<'t>>,
     /// A scratch buffer for finding a field that the line repeats.
     field_numbers: Vec<u32>,
-    /// Fields that the batch did not have before.
+    /// The number of columns that this text has added to the batch.
     new_fields: usize,
 }
 
@@ -282,7 +284,8 @@ impl<'b, 't> Parser<'b, 't> {
     fn run(mut self, fast: bool, portion: Portion) -> (Outcome, usize) {
         let mut outcome = Outcome::default();
         let mut at = 0;
-        // Line numbers are counted only up to errors.
+        // Newlines are counted lazily, when an error needs a line number. `counted` is how far that
+        // has got.
         let mut counted = 0;
         let mut line = 1;
         while at < self.text.len().min(portion.bytes)
@@ -321,7 +324,7 @@ impl<'b, 't> Parser<'b, 't> {
         (outcome, at.min(self.text.len()))
     }
 
-    /// Adds the row of `self.cells`; of fields with the same name the last one counts.
+    /// Adds a row with the fields in `self.cells`. If a name is repeated, its last value wins.
     fn commit(&mut self, measurement: usize, series: SeriesRef, time: i64) {
         let measurement = self.batch.measurement_mut(measurement);
         let known = measurement.columns().len();
@@ -330,7 +333,8 @@ impl<'b, 't> Parser<'b, 't> {
         }
         self.new_fields += measurement.columns().len() - known;
         if measurement.has_mixed_fields() {
-            // The same name with another type has another column, where it would survive.
+            // Remove repeated names explicitly: a value of another type goes to another column, and
+            // would not be overwritten.
             let mut last = BTreeMap::new();
             for (at, cell) in self.cells.iter().enumerate() {
                 last.insert(cell.name.clone(), at);
@@ -344,7 +348,8 @@ impl<'b, 't> Parser<'b, 't> {
         let row = measurement.add_row(series, time);
         for cell in self.cells.drain(..) {
             let set = cell.column.map(|column| measurement.set(row, column, cell.value));
-            // The column was chosen for the value, and the value checked by its parser.
+            // This cannot fail: the column was chosen for the value's type, and the parser has
+            // validated the value.
             debug_assert!(matches!(set, Some(Ok(()))));
         }
     }

@@ -43,84 +43,90 @@ pub use schemas::{FieldInventory, PolicySchema, Schema, add_fields};
 pub use whole::{NotWhole, may_lack};
 pub use wishes::{Draining, GroupCopies, Wish, Wishes};
 
-/// Everything metadata knows, at one index.
+/// A snapshot of all cluster metadata at one index of the metadata log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMap {
-    /// The last command included.
+    /// The index of the last metadata command that this map includes.
     pub index: MetaIndex,
-    /// The cluster, drawn at bootstrap.
+    /// The cluster's id, which is chosen at random at bootstrap.
     pub cluster: ClusterId,
     /// The cluster's name, as in its certificates.
     pub name: String,
     /// Members and former members.
     pub nodes: Vec<Node>,
-    /// Databases.
+    /// The databases, ascending by id.
     pub databases: Vec<Arc<Database>>,
-    /// The next id of each kind.
+    /// The next unused id for nodes, databases, policies, groups, shards and fields.
     pub next: NextIds,
-    /// The grants of each client. Only nodes know them, so no encoding of the map has them.
+    /// The grants of each client. Only nodes hold them, so they are left out when the map is
+    /// serialised.
     #[serde(skip)]
     pub grants: Vec<Arc<ClientGrants>>,
-    /// The live shards that are not whole, ascending; as a rule none. Known to nodes alone, as grants are:
-    /// earlier clients could not read it.
+    /// The live shards that are not whole (fully replicated), ascending by id. The list is usually
+    /// empty. Only nodes hold it, because older clients could not decode it.
     #[serde(skip)]
     pub not_whole: Vec<Arc<NotWhole>>,
-    /// What gateways let senders do, ascending by name. Known to nodes alone, as grants are: clients ask for what
-    /// concerns them.
+    /// The tokens that gateways check HTTP requests against, ascending by name. Only nodes hold
+    /// this list. A client requests the tokens that concern it separately.
     #[serde(skip)]
     pub tokens: Vec<Arc<Token>>,
-    /// The deletions of each database that has any, ascending by database. Known to nodes alone, as grants are.
+    /// The deletions of each database that has any, ascending by database. Only nodes hold them.
     #[serde(skip)]
     pub deletions: Vec<Arc<Deletions>>,
-    /// The moves that are under way, ascending by shard. Known to nodes alone.
+    /// The shard moves in progress, ascending by shard. Only nodes hold them.
     #[serde(skip)]
     pub moves: Vec<Arc<Move>>,
-    /// What moves are to reach. Known to nodes alone.
+    /// The operators' requests, such as a drain, from which moves are planned. Only nodes hold
+    /// them.
     #[serde(skip)]
     pub wishes: Arc<Wishes>,
-    /// The fields of the policies that have their own, ascending by policy. They travel beside the map, to clients from
-    /// minor 4 on.
+    /// The field lists of the policies that have their own, ascending by policy. They are sent
+    /// separately from the map, and only to clients of protocol minor version 4 or later.
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,
-    /// Users, continuous queries and subscriptions, ascending by key. Known to nodes alone: clients ask for them.
+    /// Users, continuous queries and subscriptions, ascending by key. Only nodes hold this list.
+    /// Clients request it separately.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
-    /// Which gateway runs those, and how far it is. Known to nodes alone. This and the checkpoint change without a new
-    /// index, so that no client is woken for them.
+    /// Which gateway runs the continuous queries and subscriptions, and its progress. Only nodes
+    /// hold this. It and the checkpoint change without advancing `index`, so that they wake no
+    /// client.
     #[serde(skip)]
     pub runs: Arc<Runs>,
-    /// Whether databases and policies may have [all names](crate::name). Known to nodes alone.
+    /// Whether databases and policies may have [all names](crate::name). Only nodes hold this flag.
     #[serde(skip)]
     pub allows_all_names: bool,
-    /// The state of the continuous queries. Known to nodes alone.
+    /// The stored state of the continuous queries. Only nodes hold it.
     #[serde(skip)]
     pub checkpoint: Arc<Checkpoint>,
-    /// Whether measurements have the higher [limit of fields](crate::schema::MAX_FIELDS). Known to nodes alone.
+    /// Whether measurements have the higher [limit of fields](crate::schema::MAX_FIELDS). Only
+    /// nodes hold this flag.
     #[serde(skip)]
     pub allows_many_fields: bool,
-    /// Whether databases have the higher [limit of measurements](crate::schema::MAX_MEASUREMENTS). Known to nodes alone.
+    /// Whether databases have the higher [limit of measurements](crate::schema::MAX_MEASUREMENTS).
+    /// Only nodes hold this flag.
     #[serde(skip)]
     pub allows_many_measurements: bool,
-    /// The fields that are about to be forgotten. Known to nodes alone.
+    /// The unused fields that are about to be garbage-collected. Only nodes hold them.
     #[doc(hidden)]
     #[serde(skip)]
     pub forgetting: Arc<Forgetting>,
 }
 
-/// The next id of each kind; 1 at first, since 0 means "none".
+/// The next unused id of each kind. Ids start at 1, since 0 means "none".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NextIds {
-    /// Next node.
+    /// The id of the next node.
     pub node: u64,
-    /// Next database.
+    /// The id of the next database.
     pub database: u32,
-    /// Next policy.
+    /// The id of the next policy.
     pub policy: u32,
-    /// Next group.
+    /// The id of the next shard group.
     pub group: u64,
-    /// Next shard.
+    /// The id of the next shard.
     pub shard: u64,
-    /// Next field.
+    /// The id of the next field.
     pub field: u32,
 }
 
@@ -130,31 +136,31 @@ impl Default for NextIds {
     }
 }
 
-/// Whether a node takes part.
+/// A node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
     /// The node may own shards.
     Active,
     /// The node has left or was removed. Its id and name stay taken.
     Removed,
-    /// The node may own shards and follows the metadata, but never votes.
+    /// The node may own shards and replicates the metadata, but never votes in Raft.
     NonVoter,
 }
 
-/// A node.
+/// A current or former member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// Its id.
     pub id: NodeId,
     /// Its name, as in its certificate.
     pub name: String,
-    /// Where to dial it, `HOST:PORT`.
+    /// The address at which the node is reached, as `HOST:PORT`.
     pub addr: String,
     /// Its failure domain.
     pub zone: Option<String>,
-    /// Whether it takes part.
+    /// The node's membership state.
     pub state: NodeState,
-    /// Drawn once per data directory.
+    /// A random number that identifies the node's data directory.
     pub instance: u128,
 }
 
@@ -177,7 +183,8 @@ pub struct Database {
     pub default_policy: PolicyId,
     /// Its policies.
     pub policies: Vec<Arc<Policy>>,
-    /// The first id and type of each field name, sorted by measurement name. See [`ClusterMap::schema`].
+    /// The id and type that each field name was first given, sorted by measurement name. See
+    /// [`ClusterMap::schema`].
     pub measurements: Vec<Arc<Measurement>>,
 }
 
@@ -188,40 +195,40 @@ pub struct Policy {
     pub id: PolicyId,
     /// Its name.
     pub name: String,
-    /// How long points are kept, in ns; 0 for ever.
+    /// How long points are kept, in ns, or 0 to keep them forever.
     pub duration: u64,
-    /// Length of new groups, in ns.
+    /// The time span of each new shard group, in ns.
     pub group_duration: u64,
-    /// Copies of each shard that are wanted.
+    /// The replication factor: how many copies each shard should have.
     pub replication: u32,
     /// Live groups, sorted by start.
     pub groups: Vec<Arc<Group>>,
-    /// Groups that were deleted lately, oldest first. Nothing depends on them: a shard that is not live
-    /// and has an id that was given is gone.
+    /// Recently deleted groups, oldest first. They are only informational: a shard counts as
+    /// deleted whenever its id has been assigned and it is no longer live.
     pub deleted: Vec<Tombstone>,
 }
 
 /// The record of a deleted group, which is kept for a while for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
-    /// Its id.
+    /// The id of the deleted group.
     pub group: GroupId,
-    /// First time it had, in ns.
+    /// The start of the group's time range, in ns.
     pub start: i64,
-    /// The time behind the last, in ns.
+    /// The end of the group's time range (exclusive), in ns.
     pub end: i64,
     /// Its shards.
     pub shards: Vec<ShardId>,
     /// When it was deleted, ns since the Unix epoch by the leader's clock.
     pub at_ns: u64,
-    /// Why.
+    /// Why the group was deleted.
     pub reason: DeleteReason,
 }
 
 /// Why a group was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeleteReason {
-    /// All of its points were beyond the policy's duration.
+    /// All of the group's points were older than the policy's retention period.
     Expired,
     /// The group was truncated and had no points.
     Emptied,
@@ -229,14 +236,14 @@ pub enum DeleteReason {
     Asked,
 }
 
-/// The shards of one time range `[start, end)`.
+/// A shard group: the shards that cover one time range `[start, end)`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     /// Its id.
     pub id: GroupId,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub start: i64,
-    /// The time behind the last, in ns.
+    /// The end of the time range (exclusive), in ns.
     pub end: i64,
     /// Its shards; a series is in `shards[hash % len]`.
     pub shards: Vec<Shard>,
@@ -244,10 +251,12 @@ pub struct Group {
     pub truncation: Option<Truncation>,
 }
 
-/// An end that a group may get once every member has said what it has accepted for it.
+/// An attempt to move a group's end earlier. It completes once every member has reported the latest
+/// time that it has accepted for the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Truncation {
-    /// The command that began it: consents to an earlier one do not count.
+    /// The index of the command that began this truncation. Consents to an earlier truncation are
+    /// ignored.
     pub index: MetaIndex,
     /// The earliest end that the group may get, in ns; not before its start.
     pub at: i64,
@@ -257,31 +266,32 @@ pub struct Truncation {
     pub highest: Option<i64>,
     /// Members that have answered, ascending.
     pub consents: Vec<NodeId>,
-    /// How it stands.
+    /// The state of the truncation.
     pub state: TruncationState,
 }
 
-/// How a truncation stands. One that has ended with another end, or with the group deleted, is not
-/// kept.
+/// The state of a truncation. There is no state for success: the record is removed once the group
+/// has its new end, or has been deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TruncationState {
-    /// Points at or behind `at` are refused until every member has answered.
+    /// Points at or after `at` are refused until every member has answered.
     Closing,
-    /// There are points or hints up to the group's end: it stayed as it was.
+    /// The group is unchanged, because it has points or hints right up to its end.
     Kept,
     /// A member did not answer in time, or left meanwhile, so the group is unchanged.
     Reopened,
 }
 
-/// A shard and who keeps it.
+/// A shard and the nodes that store it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     /// Its id.
     pub id: ShardId,
-    /// Grows with every change of its owners; with those that only leave since minor 1 of the protocol. A live
-    /// write is taken at the epoch that it was made for, and at no other.
+    /// A counter that grows with every change of the shard's owners. Before protocol minor version
+    /// 1, it did not grow when an owner merely left. A live write is accepted only at the epoch
+    /// that it was made for.
     pub epoch: Epoch,
-    /// Owners, each once.
+    /// The nodes that store the shard, without duplicates.
     pub owners: Vec<NodeId>,
 }
 
@@ -305,7 +315,7 @@ pub struct Field {
     pub kind: FieldType,
 }
 
-/// Where a shard stands in the map.
+/// A shard together with the database, policy and group that contain it.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardPlace<'a> {
     /// Its database.
@@ -330,20 +340,22 @@ impl ClusterMap {
         self.nodes.iter().filter(|node| node.is_member())
     }
 
-    /// The member with this name. Nodes that were replaced keep theirs, beside the member that has it now.
+    /// The current member with this name. Replaced nodes keep their names too, but are ignored
+    /// here.
     #[must_use]
     pub fn member_named(&self, name: &str) -> Option<&Node> {
         self.active_nodes().find(|node| node.name == name)
     }
 
-    /// What messages call a node after the word "node": its name, or "with id 3" if this map does not have it. A bare
-    /// id would mislead, because node 3 may well be named n2.
+    /// How to refer to a node in a message, after the word "node": by its name, or as "with id 3"
+    /// if this map does not have it. A bare id would mislead, because node 3 may well be named n2.
     #[must_use]
     pub fn name_of(&self, id: NodeId) -> String {
         self.node(id).map_or_else(|| format!("with id {id}"), |node| node.name.clone())
     }
 
-    /// The node a person means by a number or a name: the member of that name, if there is one.
+    /// Finds a node from the name or id that a user typed. A current member of that name comes
+    /// first, then a former member, then the node with that id.
     #[must_use]
     pub fn node_named(&self, text: &str) -> Option<&Node> {
         let by_name = || self.nodes.iter().find(|node| node.name == text);
@@ -351,14 +363,15 @@ impl ClusterMap {
         named.or_else(|| self.node(NodeId(text.parse().ok()?)))
     }
 
-    /// The grants that limit a client: its own, or else those for all clients without their own. With `None`, only its
-    /// certificate limits it.
+    /// The grants that limit a client: its own, or else the default grants for all other clients.
+    /// `None` means that only its certificate limits it.
     #[must_use]
     pub fn limits(&self, client: &str) -> Option<&Arc<ClientGrants>> {
         self.grants_of(client).or_else(|| self.grants_of(OTHERS))
     }
 
-    /// The grants under exactly this name.
+    /// The grants that are stored under exactly this client name, without falling back to the
+    /// default.
     #[must_use]
     pub fn grants_of(&self, client: &str) -> Option<&Arc<ClientGrants>> {
         let find = |known: &Arc<ClientGrants>| known.client.as_str().cmp(client);
@@ -377,12 +390,12 @@ impl ClusterMap {
         find(&self.databases, |database| database.id, id).map(AsRef::as_ref)
     }
 
-    /// The database with this id, to be changed: no other map sees it.
+    /// Mutable access to the database with this id. It is copied first if another map shares it.
     pub fn database_mut(&mut self, id: DatabaseId) -> Option<&mut Database> {
         find_mut(&mut self.databases, |database| database.id, id)
     }
 
-    /// The policy with this id, to be changed: no other map sees it.
+    /// Mutable access to the policy with this id. It is copied first if another map shares it.
     pub fn policy_mut(&mut self, id: PolicyId) -> Option<&mut Policy> {
         let mut databases = self.databases.iter_mut();
         let database = databases.find(|database| database.policy(id).is_some())?;
@@ -403,7 +416,7 @@ impl ClusterMap {
         self.databases.iter().flat_map(|database| &database.policies).map(AsRef::as_ref)
     }
 
-    /// Every live shard with its place, in no particular order.
+    /// Every live shard with its database, policy and group, in no particular order.
     pub fn shards(&self) -> impl Iterator<Item = ShardPlace<'_>> {
         self.databases.iter().flat_map(|database| {
             database.policies.iter().flat_map(move |policy| {
@@ -419,8 +432,8 @@ impl ClusterMap {
         })
     }
 
-    /// The place of a live shard. Linear in the number of shards: keep the result where it is
-    /// needed often.
+    /// Finds a live shard with its database, policy and group. This is linear in the number of
+    /// shards, so cache the result if it is needed often.
     #[must_use]
     pub fn shard(&self, id: ShardId) -> Option<ShardPlace<'_>> {
         self.shards().find(|place| place.shard.id == id)
@@ -438,7 +451,8 @@ impl Database {
         })
     }
 
-    /// As [`Self::policy_named`], shared with every map in which the policy and its groups are the same.
+    /// Like [`Self::policy_named`], but returns the `Arc`. All maps in which the policy and its
+    /// groups are unchanged share it.
     #[must_use]
     pub fn shared_policy(&self, name: Option<&str>) -> Option<&Arc<Policy>> {
         let id = self.policy_named(name)?.id;
@@ -451,7 +465,7 @@ impl Database {
         find(&self.policies, |policy| policy.id, id).map(AsRef::as_ref)
     }
 
-    /// The policy with this id, to be changed: no other map sees it.
+    /// Mutable access to the policy with this id. It is copied first if another map shares it.
     pub fn policy_mut(&mut self, id: PolicyId) -> Option<&mut Policy> {
         find_mut(&mut self.policies, |policy| policy.id, id)
     }
@@ -492,14 +506,15 @@ impl Policy {
         (time < group.end).then_some(group)
     }
 
-    /// The bounds `[start, end)` that a new group for `time` gets, which is in no live group: those of the
-    /// group duration, clipped to the gap between the live groups.
+    /// The bounds `[start, end)` of a new group for `time`, which must not be in a live group. They
+    /// follow the group duration, and are clipped so that they overlap no live group.
     #[must_use]
     pub fn new_group_at(&self, time: i64) -> (i64, i64) {
         self.clip_to_gap(time, group_bounds(time, self.group_duration))
     }
 
-    /// Clips bounds around `time`, which is in no live group, to the gap between the live groups.
+    /// Clips `[start, end)` to the gap between the live groups that contains `time`. No live group
+    /// may contain `time`.
     #[doc(hidden)]
     #[must_use]
     pub fn clip_to_gap(&self, time: i64, (start, end): (i64, i64)) -> (i64, i64) {
@@ -509,13 +524,14 @@ impl Policy {
         (start, self.groups.get(behind).map_or(end, |group| end.min(group.start)))
     }
 
-    /// How many copies a shard of this policy has less than it wants, nodes that are down counted as there.
+    /// How many owners a shard is short of this policy's replication factor. Owners that are down
+    /// still count as owners.
     #[must_use]
     pub fn missing_copies(&self, shard: &Shard) -> usize {
         (self.replication as usize).saturating_sub(shard.owners.len())
     }
 
-    /// The policy's settings and tombstones alone.
+    /// A copy of the policy with its settings and tombstones, but without its groups.
     #[must_use]
     pub fn without_groups(&self) -> Self {
         Self {
@@ -529,8 +545,8 @@ impl Policy {
         }
     }
 
-    /// Whether all points that a group can hold have been beyond the policy's duration for
-    /// `grace_ns`, at this time since the Unix epoch.
+    /// Whether the group's whole time range has been past retention for at least `grace_ns`.
+    /// `now_ns` is the current time since the Unix epoch.
     #[must_use]
     pub fn is_over(&self, group: &Group, now_ns: u64, grace_ns: u64) -> bool {
         let horizon = i128::from(now_ns) - i128::from(grace_ns) - i128::from(self.duration);
@@ -539,7 +555,7 @@ impl Policy {
 }
 
 impl Tombstone {
-    /// Whether the group was deleted `keep_ns` ago, at this time since the Unix epoch.
+    /// Whether the group was deleted at least `keep_ns` before `now_ns`.
     #[must_use]
     pub fn is_old(&self, now_ns: u64, keep_ns: u64) -> bool {
         self.at_ns.saturating_add(keep_ns) <= now_ns
@@ -550,17 +566,18 @@ impl Group {
     /// The truncation in progress.
     #[must_use]
     pub fn closing(&self) -> Option<&Truncation> {
-        self.truncation.as_ref().filter(|it| it.state == TruncationState::Closing)
+        self.truncation.as_ref().filter(|truncation| truncation.state == TruncationState::Closing)
     }
 
-    /// The members that have not answered the present or the cancelled truncation.
+    /// The members that have not answered the group's current or cancelled truncation.
     pub fn unanswered(&self, map: &ClusterMap) -> Vec<NodeId> {
         let Some(truncation) = &self.truncation else { return Vec::new() };
         let members = map.active_nodes().map(|node| node.id);
         members.filter(|node| !truncation.consents.contains(node)).collect()
     }
 
-    /// The shard of the series with this hash; none only if the group has no shards.
+    /// The shard that stores the series with this hash. Returns `None` only if the group has no
+    /// shards.
     #[must_use]
     pub fn shard_for(&self, series_hash: u64) -> Option<&Shard> {
         let index = series_hash.checked_rem(self.shards.len() as u64)?;

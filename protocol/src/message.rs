@@ -2,8 +2,8 @@
 //!
 //! Invariants: the number of an op is never reused. A reply has the number of its request with the
 //! high bit set. A body is a structure that only ever gains fields at its end, so older peers can
-//! still read it. It has no maps, floats or integers of machine size. Bulk data travels as the
-//! payload of the frame, and never in a body.
+//! still read it. It has no maps, floats or `usize` integers. Bulk data travels as the payload of
+//! the frame, and never in a body.
 
 use serde::{Deserialize, Serialize};
 
@@ -124,7 +124,8 @@ impl Request for Hello {
     type Reply = Welcome;
 }
 
-/// Declares the op of each message, and for a request its reply and how it is transported.
+/// Declares the op number of each message, and for a request also its reply type and transport
+/// properties.
 macro_rules! ops {
     ($($op:literal $request:ident => $reply:ident: $class:ident, $payload:ident, $answer:ident,
         $who:ident, $grant:ident;)*) => {
@@ -141,7 +142,8 @@ macro_rules! ops {
         )*
 
         impl Nature {
-            /// The op with this number. Returns `None` if this version does not know it.
+            /// The properties of the op with this number. Returns `None` if this version does not
+            /// know the op.
             #[must_use]
             pub const fn of(op: u16) -> Option<Self> {
                 match op {
@@ -152,7 +154,8 @@ macro_rules! ops {
                         who: Who::$who,
                         grant: Granted::$grant,
                     }),)*
-                    // Hello and Cancel, which are no requests of their own.
+                    // `Hello` and `Cancel` are not in the table, because they are not ordinary
+                    // requests.
                     0x0001 | 0x0003 => Some(Self {
                         class: Class::Control,
                         payload: Payload::Unused,
@@ -165,13 +168,13 @@ macro_rules! ops {
             }
         }
 
-        /// Every request by its op and name, in the order of ops.
+        /// The op number and name of every request, ascending by op number.
         pub const OPS: &[(u16, &str)] = &[$(($op, stringify!($request)),)*];
     };
 }
 
 ops! {
-    // What each column says: [`nature`].
+    // The columns are explained in [`nature`].
     0x0002 Ping => Pong: Control, Unused, Once, Everybody, None;
     0x0004 ReadClock => ClockRead: Control, Unused, Once, Everybody, None;
     0x0005 ReadVitals => Vitals: Control, Unused, Once, Everybody, None;
@@ -252,7 +255,7 @@ ops! {
     0x0090 SearchFields => FieldsSearched: Repair, Counted, Queried, Nodes, None;
 }
 
-/// Gives up on a request of the same lane; it has no answer of its own. Op `0x0003`.
+/// Cancels an earlier request on the same lane. This message gets no answer. Op `0x0003`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cancel {
     /// The request's id.
@@ -266,13 +269,14 @@ impl Message for Cancel {
 /// The answer to any request that failed. Op `0xffff`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// Why.
+    /// Why the request failed.
     pub code: Code,
-    /// When to come back, in milliseconds; 0 if the code says nothing about time.
+    /// How long to wait before a retry, in milliseconds. It is 0 if the error code implies no
+    /// delay.
     pub retry_after_ms: u32,
-    /// The node's metadata index when it failed.
+    /// The node's metadata index when the request failed.
     pub meta_index: MetaIndex,
-    /// One line for people; nothing may depend on it.
+    /// A one-line, human-readable explanation. Programs must not depend on its text.
     pub detail: String,
 }
 
@@ -280,11 +284,11 @@ impl Message for Failure {
     const OP: u16 = 0xffff;
 }
 
-/// Asks for a sign of life. Op `0x0002`.
+/// Checks that the peer is alive. Op `0x0002`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {}
 
-/// A sign of life.
+/// The answer to a `Ping`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pong {}
 
@@ -293,15 +297,15 @@ pub struct Pong {}
 pub struct ReadClock {}
 
 impl ReadClock {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 1;
 }
 
-/// What a node's clocks say.
+/// A node's reading of its own clock and of the cluster's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockRead {
     /// The node's own wall clock, in ns since the Unix epoch.
     pub wall_ns: u64,
-    /// The median of the members' clocks as it knows them.
+    /// The median of the members' clocks as far as the node knows them, in ns since the Unix epoch.
     pub median_ns: u64,
 }

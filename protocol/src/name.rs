@@ -1,7 +1,7 @@
 //! The names of databases, policies, users, continuous queries and subscriptions.
 //!
-//! Invariant: the rules never change, because the state machine applies them. They use no table of Unicode, which would
-//! change with the compiler.
+//! Invariant: the rules never change, because the state machine applies them. They use no Unicode
+//! tables, which could change with the compiler.
 
 use std::borrow::Cow;
 
@@ -23,7 +23,8 @@ const fn is_plain_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-')
 }
 
-/// Whether a character shows as itself. The others control a terminal, end a line, or change the direction of a text.
+/// Whether a character is safe to print. Unsafe ones control a terminal, end a line, or change the
+/// direction of text.
 #[must_use]
 pub const fn is_printable(character: char) -> bool {
     !matches!(character, '\0'..='\x1f' | '\x7f'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -41,7 +42,7 @@ pub fn is_valid(name: &str) -> bool {
     is_label(name) && !name.contains(['/', '\\']) && !name.contains(RESTORING)
 }
 
-/// A name or a path as one word of a shell, for the commands that messages suggest.
+/// Quotes a name or a path as a single shell word, for the commands that messages suggest.
 #[must_use]
 pub fn shell_word(name: &str) -> Cow<'_, str> {
     if !name.is_empty() && name.bytes().all(|byte| is_plain_byte(byte) || b"@/+:,".contains(&byte))

@@ -8,11 +8,11 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use crate::message::MAX_PATTERN_BYTES;
 
-/// Bytes of a compiled pattern at most. The time for a byte of a tag's value grows with it in the worst case: some
-/// 10 µs at this size.
+/// The maximum size of a compiled pattern, in bytes. The worst-case time to match one byte of a tag
+/// value grows with it, and is about 10 µs at this size.
 const MAX_COMPILED_BYTES: usize = 256 << 10;
-/// Bytes of the cache that a pattern fills while it matches. The library's default of 2 MiB would let the patterns of one
-/// condition take 512 MiB.
+/// The maximum size in bytes of the cache that a pattern fills while it matches. The library's
+/// default of 2 MiB would let the patterns of one condition take 512 MiB.
 const MAX_CACHE_BYTES: usize = 256 << 10;
 /// How deep groups may nest.
 const MAX_NESTING: u32 = 64;
@@ -38,7 +38,7 @@ pub enum PatternError {
     Syntax {
         /// The pattern.
         pattern: String,
-        /// Where and why, on one line.
+        /// A one-line description of the syntax error.
         reason: String,
     },
 }
@@ -58,7 +58,8 @@ pub fn compile(pattern: &str) -> Result<Regex, PatternError> {
         match error {
             regex::Error::CompiledTooBig(_) => PatternError::TooLarge { pattern },
             other => {
-                // The library draws the pattern with a mark below it; the last line says why.
+                // The library's message shows the pattern with a marker below it. Only its last
+                // line gives the reason.
                 let text = other.to_string();
                 let reason = text.lines().last().unwrap_or_default();
                 let reason = reason.trim_start_matches("error: ").to_owned();

@@ -39,7 +39,7 @@ pub const fn default_group_duration(duration: u64) -> u64 {
     }
 }
 
-/// Copies of a shard that `nodes` nodes can keep.
+/// The number of copies of each shard: the replication factor, limited to the number of nodes.
 #[must_use]
 pub fn replicas(replication: u32, nodes: usize) -> usize {
     (replication.max(1) as usize).min(nodes)
@@ -56,9 +56,9 @@ pub fn shard_count(replicas: usize, nodes: usize) -> usize {
         .unwrap_or(nodes)
 }
 
-/// Owners of each shard of a new group. `nodes` are the active members in order of id with their
-/// zones; `offset` is the log index, so that groups start their round at different nodes. Where
-/// any node names a zone, spreading a shard over zones comes before balance.
+/// Chooses the owners of each shard of a new group. `nodes` are the active members with their
+/// zones, in order of id. `offset` is the log index, which makes successive groups start their
+/// round-robin at different nodes. Spreading a shard over zones takes priority over balance.
 #[must_use]
 pub fn owners(nodes: &[(NodeId, Option<&str>)], replication: u32, offset: u64) -> Vec<Vec<NodeId>> {
     let count = nodes.len();
@@ -90,8 +90,9 @@ pub fn owners(nodes: &[(NodeId, Option<&str>)], replication: u32, offset: u64) -
         .collect()
 }
 
-/// Like [`owners`], for members of which only some have room. If those are too few, each shard gets all of them, and full
-/// members in turn for its other copies: from other zones, if there are enough.
+/// Like [`owners`], but prefers the members with free disk space. If those are too few, each shard
+/// gets all of them, and full members take turns holding its other copies. The full members come
+/// from other zones if there are enough of those.
 #[must_use]
 pub fn owners_with_room(
     roomy: &[(NodeId, Option<&str>)],
@@ -110,7 +111,7 @@ pub fn owners_with_room(
     shards.map(|rest| roomy.iter().map(|(node, _)| *node).chain(rest).collect()).collect()
 }
 
-/// A node without a zone is a failure domain of its own.
+/// Whether two nodes are in the same zone. A node without a zone is a failure domain of its own.
 fn same_zone(a: Option<&str>, b: Option<&str>) -> bool {
     matches!((a, b), (Some(a), Some(b)) if a == b)
 }

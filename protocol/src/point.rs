@@ -1,9 +1,9 @@
 //! Points: what an application writes, one measurement at one instant.
 //!
-//! Invariant: a [`Point`] that exists is valid: it has a canonical series key, at least one field,
-//! finite floats, no name twice, and a time that every part of the system can represent; and its
-//! canonical line (see [`text`]) parses back to the same point. Batches take points as they are;
-//! applications build them with [`Point::builder`].
+//! Invariant: every [`Point`] is valid. It has a canonical series key, at least one field, only
+//! finite floats, no duplicate name, and a time that the whole system can represent. Its canonical
+//! line (see [`text`]) parses back to the same point. So batches accept points without further
+//! checks. Applications build them with [`Point::builder`].
 
 use std::{ops::Range, time::SystemTime};
 
@@ -22,14 +22,16 @@ pub use self::value::{Value, ValueRef};
 pub const MIN_TIME: i64 = i64::MIN + 2;
 /// The latest time of a point, nanoseconds since the Unix epoch.
 pub const MAX_TIME: i64 = i64::MAX - 1;
-/// The largest series key, in bytes; with a field's name and [`FIELD_SEPARATOR_LEN`] as well.
+/// The maximum length of a series key, in bytes. The limit also applies to the sum of the key, a
+/// field's name and [`FIELD_SEPARATOR_LEN`].
 pub const MAX_KEY_LEN: usize = 65_535;
-/// What the key limit counts between a series key and a field's name, in bytes.
+/// The bytes that count towards the key limit for the separator between a series key and a field's
+/// name.
 pub const FIELD_SEPARATOR_LEN: usize = 4;
 /// The longest string value, in bytes.
 pub const MAX_STRING_LEN: usize = 1 << 20;
 
-/// Why something cannot be a point. Nothing of the point is kept. `{:?}` is the line that `{}` is.
+/// Why a point is invalid. Nothing of the point is kept. `Debug` prints the same text as `Display`.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PointError {
@@ -143,7 +145,7 @@ impl Point {
         }
     }
 
-    /// A row of a batch, whose parts have been checked there.
+    /// Builds a point from a row of a batch, which has already validated the key, fields and time.
     pub(crate) fn from_row(key: Bytes, mut fields: Vec<(Bytes, Value)>, time: i64) -> Self {
         fields.sort_by(|a, b| a.0.cmp(&b.0));
         Self { key, fields, time }
@@ -155,7 +157,7 @@ impl Point {
         &self.key
     }
 
-    /// The fields, by name (bytewise), each once.
+    /// The fields, sorted bytewise by name, without duplicates.
     #[must_use]
     pub fn fields(&self) -> &[(Bytes, Value)] {
         &self.fields
@@ -188,15 +190,15 @@ impl Point {
 #[derive(Clone, Debug)]
 pub struct PointBuilder {
     measurement: Vec<u8>,
-    /// Keys and values of all tags, one behind another: a point is made in few allocations.
+    /// The keys and values of all tags, concatenated to save allocations.
     tag_names: Vec<u8>,
     tags: Vec<(Range<usize>, Range<usize>)>,
-    /// Names of all fields, one behind another.
+    /// The names of all fields, concatenated.
     field_names: Vec<u8>,
     fields: Vec<(Range<usize>, Value)>,
 }
 
-/// Appends a name; where it stands.
+/// Appends a name to the buffer, and returns its range there.
 fn append(names: &mut Vec<u8>, name: &[u8]) -> Range<usize> {
     let start = names.len();
     names.extend_from_slice(name);
@@ -219,7 +221,8 @@ impl PointBuilder {
         self
     }
 
-    /// Finishes the point at a time such as `SystemTime::now()`, or that of another crate that turns into one.
+    /// Finishes the point at a time such as `SystemTime::now()`, or at any time type that converts
+    /// into `SystemTime`.
     ///
     /// # Errors
     /// As [`Self::at`].
@@ -230,7 +233,7 @@ impl PointBuilder {
     /// Like [`Self::at`], but the error for a NaN, an infinity or an empty tag names the field or the tag.
     ///
     /// # Errors
-    /// The first broken rule.
+    /// Returns the first rule that the point breaks.
     pub fn finish(self, time: i64) -> Result<Point, PointError> {
         let name =
             |names: &[u8], range: &Range<usize>| Bytes::copy_from_slice(&names[range.clone()]);
@@ -247,7 +250,8 @@ impl PointBuilder {
     /// Finishes the point at a time in nanoseconds since the Unix epoch.
     ///
     /// # Errors
-    /// The first broken rule. [`Self::finish`] also names the field or the tag whose value breaks it.
+    /// Returns the first rule that the point breaks. [`Self::finish`] also names the field or the
+    /// tag whose value breaks it.
     pub fn at(self, time: i64) -> Result<Point, PointError> {
         check_time(time)?;
         let name = |range: &Range<usize>| &self.tag_names[range.clone()];

@@ -1,6 +1,7 @@
 //! A set of times, as ranges.
 //!
-//! Invariants: the ranges ascend, and neither overlap nor touch. Their number is bounded: the set grows before that does.
+//! Invariants: the ranges ascend, and neither overlap nor touch. Their number is bounded: at the
+//! limit, the closest ranges are merged, which adds the times between them to the set.
 
 use std::ops::Range;
 
@@ -27,7 +28,8 @@ impl Ranges {
         self.coarsen(MOST);
     }
 
-    /// Closes the narrowest gaps, until at most so many ranges are left.
+    /// Merges the ranges with the narrowest gaps between them, until at most `most` ranges are
+    /// left.
     pub fn coarsen(&mut self, most: usize) {
         while self.0.len() > most
             && let Some(at) =
@@ -42,15 +44,17 @@ impl Ranges {
         if gone.is_empty() {
             return;
         }
-        let sides =
-            |it: &Range<i64>| [it.start..it.end.min(gone.start), it.start.max(gone.end)..it.end];
-        self.0 = self.0.iter().flat_map(sides).filter(|it| !it.is_empty()).collect();
+        let sides = |range: &Range<i64>| {
+            [range.start..range.end.min(gone.start), range.start.max(gone.end)..range.end]
+        };
+        self.0 = self.0.iter().flat_map(sides).filter(|range| !range.is_empty()).collect();
     }
 
     /// The parts of the set that lie within these times.
     pub fn within(&self, times: Range<i64>) -> impl DoubleEndedIterator<Item = Range<i64>> {
-        let cut = self.0.iter().map(move |it| it.start.max(times.start)..it.end.min(times.end));
-        cut.filter(|it| !it.is_empty())
+        let cut =
+            self.0.iter().map(move |range| range.start.max(times.start)..range.end.min(times.end));
+        cut.filter(|range| !range.is_empty())
     }
 
     /// Whether the set has any of these times.
@@ -118,6 +122,6 @@ mod tests {
         let mut ranges = Ranges::default();
         (0..1_000).for_each(|at| ranges.add(at * at..at * at + 1));
         assert_eq!(ranges.0.len(), MOST);
-        assert!((0..1_000).all(|at| ranges.0.iter().any(|it| it.contains(&(at * at)))));
+        assert!((0..1_000).all(|at| ranges.0.iter().any(|range| range.contains(&(at * at)))));
     }
 }

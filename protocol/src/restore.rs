@@ -3,8 +3,9 @@
 //! A restore builds each database under a *working name*, which no other database can have, and renames it at the end.
 //! So no client finds a half-restored database, and the map alone says which restores are unfinished.
 //!
-//! Invariants: every step can be repeated. Only [`RestoreStep::Finish`] changes anything outside of the new database.
-//! Until then the database keeps its points for ever, and each shard has one owner until it is loaded.
+//! Invariants: every step can be repeated. Only [`RestoreStep::Finish`] changes anything outside of
+//! the new database. Until then the database has unlimited retention, and each shard has one owner
+//! until it is loaded.
 
 use std::sync::Arc;
 
@@ -25,18 +26,19 @@ use crate::{
 /// Separates the name from the origin in a working name. The names that users choose do not contain it.
 pub const RESTORING: &str = "@restoring-";
 
-/// What a cluster knows of its databases and of who may use them, at one index. Backups store this type.
+/// A cluster's databases and access rights at one index, in the form in which backups store them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The cluster's name.
     pub name: String,
-    /// The last command included.
+    /// The index of the last metadata command that this includes.
     pub index: MetaIndex,
     /// The databases, ascending by id, without those that are being restored.
     pub databases: Vec<Arc<Database>>,
-    /// All field ids that the cluster has given are lower, including those of dropped fields.
+    /// The next unused field id. It is higher than every id that the cluster has assigned,
+    /// including those of dropped fields.
     pub next_field: FieldId,
     /// The deletions in these databases, ascending by database and id.
     pub deletions: Vec<Deletion>,
@@ -44,11 +46,12 @@ pub struct Metadata {
     pub grants: Vec<Arc<ClientGrants>>,
     /// The tokens, ascending by name.
     pub tokens: Vec<Arc<Token>>,
-    /// The complete lists of the policies that have their own fields, ascending by policy. They came with minor 4, and are
-    /// encoded beside this type.
+    /// The field lists of the policies that have a complete one of their own, ascending by policy.
+    /// They were added in minor 4, and are encoded separately from this type.
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,
-    /// The users, continuous queries and subscriptions, ascending by key. They are encoded as the schemas are.
+    /// The users, continuous queries and subscriptions, ascending by key. Like `schemas`, they are
+    /// encoded separately.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
     /// The states of the continuous queries, ascending by id. They came with minor 5, and are encoded behind the definitions.
@@ -60,7 +63,7 @@ impl Metadata {
     /// The metadata in the map of a node. The map of a client has no deletions, grants or tokens.
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
-        let databases = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
+        let databases = map.databases.iter().filter(|database| Unfinished::of(database).is_none());
         let deletions = map.deletions.iter().filter(|set| !is_restoring(map, set.database()));
         Self {
             cluster: map.cluster,
@@ -71,27 +74,36 @@ impl Metadata {
             deletions: deletions.flat_map(|set| set.iter()).cloned().collect(),
             grants: map.grants.clone(),
             tokens: map.tokens.clone(),
-            schemas: map.schemas.iter().filter(|it| it.inventory.is_none()).cloned().collect(),
-            // A restored cluster may have another CA.
+            schemas: map
+                .schemas
+                .iter()
+                .filter(|schema| schema.inventory.is_none())
+                .cloned()
+                .collect(),
+            // Leave out the certificates, because a restored cluster may have another CA.
             definitions: map
                 .definitions
                 .iter()
-                .filter(|it| it.as_certificate().is_none() && !it.is_for_nodes())
-                .map(|it| map.runs.resumable(it))
+                .filter(|definition| {
+                    definition.as_certificate().is_none() && !definition.is_for_nodes()
+                })
+                .map(|definition| map.runs.resumable(definition))
                 .collect(),
             query_states: Vec::new(),
         }
     }
 
-    /// Adds the states of the continuous queries, for a backup that begins at the version `now_ns`. A restore of it loses the
-    /// points that arrive from then on, so each state has that version as the start of an open range.
+    /// Adds the states of the continuous queries, for a backup that begins at the version `now_ns`.
+    /// Restoring the backup loses the points that arrive after that, so each state records this
+    /// version as the start of an open range.
     #[must_use]
     pub fn with_query_states(self, map: &ClusterMap, now_ns: u64) -> Self {
-        let states = self.definitions.iter().filter_map(|it| it.as_query()).map(|query| {
-            let mut state = map.checkpoint.of(query.id).cloned().unwrap_or_default();
-            state.history.back_up(now_ns.into());
-            QueryState { id: query.id, backfill: Default::default(), ..state }
-        });
+        let states =
+            self.definitions.iter().filter_map(|definition| definition.as_query()).map(|query| {
+                let mut state = map.checkpoint.of(query.id).cloned().unwrap_or_default();
+                state.history.back_up(now_ns.into());
+                QueryState { id: query.id, backfill: Default::default(), ..state }
+            });
         Self { query_states: states.collect(), ..self }
     }
 }
@@ -101,7 +113,8 @@ impl Metadata {
 pub struct Unfinished<'a> {
     /// The name that the database will get.
     pub name: &'a str,
-    /// Stands for the data that is being restored, such as a snapshot. The restoring program chooses it.
+    /// Identifies the data that is being restored, such as a snapshot. The restoring program
+    /// chooses the number.
     pub origin: u64,
 }
 
@@ -148,7 +161,8 @@ pub fn is_loaded(shard: &Shard) -> bool {
 /// cluster has [stayed new](crate::change::Change::StayNew) through restores that were given up.
 #[must_use]
 pub fn is_new(map: &ClusterMap) -> bool {
-    let restoring = map.databases.iter().filter(|it| Unfinished::of(it).is_some()).count();
+    let restoring =
+        map.databases.iter().filter(|database| Unfinished::of(database).is_some()).count();
     map.next.database as usize == restoring + 1
         || map.definition(&DefinitionKey::StillNew).is_some()
 }
@@ -158,16 +172,16 @@ pub fn is_new(map: &ClusterMap) -> bool {
 pub struct RestoredGroup {
     /// Its policy in the new database.
     pub policy: PolicyId,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub start: i64,
-    /// The time behind the last, in ns.
+    /// The end of the time range (exclusive), in ns.
     pub end: i64,
     /// For each shard, the member that its rows are loaded into.
     pub owners: Vec<NodeId>,
 }
 
-/// A step of a restore, in their order. Lists that are too long for one command are sent in several. Variants and
-/// fields are only ever appended.
+/// The steps of a restore, in the order in which they happen. A list that is too long for one
+/// command is sent in several. Variants and fields are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStep {
     /// Creates the database under its working name, or finds it again. It is refused if the name is taken.
@@ -176,7 +190,7 @@ pub enum RestoreStep {
         name: String,
         /// See [`Unfinished::origin`].
         origin: u64,
-        /// Its policies. Their durations take effect at the end.
+        /// The database's policies. Their retention takes effect only when the restore finishes.
         policies: Vec<PolicySpec>,
         /// The name of the default policy.
         default_policy: String,
@@ -204,8 +218,8 @@ pub enum RestoreStep {
         /// The deletions, with the ids of the new database's policies.
         deletions: Vec<Deletion>,
     },
-    /// Records that shards have all of their rows, by beginning their second epoch. The leader then gives them the other
-    /// owners that their policy wants.
+    /// Records that shards have all of their rows, by advancing them to epoch 2. The leader then
+    /// adds owners until they reach their policy's replication factor.
     Loaded {
         /// The shards.
         shards: Vec<ShardId>,
@@ -216,10 +230,11 @@ pub enum RestoreStep {
         databases: Vec<DatabaseId>,
         /// How long each of their policies keeps points, in ns.
         durations: Vec<(PolicyId, u64)>,
-        /// Clients that have an entry get these rights in the new databases. If the cluster [is new](is_new) and has no
-        /// grants, the entries are created.
+        /// The rights of clients in the new databases. They go only to clients that already have
+        /// grants, unless the cluster [is new](is_new) and has no grants at all.
         grants: Vec<ClientGrants>,
-        /// Tokens that exist get these rights in the new databases. If the cluster is new, the others are created.
+        /// The rights of tokens in the new databases. Tokens that do not exist are created only if
+        /// the cluster is new.
         tokens: Vec<Token>,
     },
 }

@@ -82,7 +82,7 @@ impl Rows {
         self.columns.iter().find(|column| column.field == field)
     }
 
-    /// The column of a field, by its name as people write it.
+    /// The column of the field with this unescaped name.
     #[must_use]
     pub fn column_named(&self, name: impl AsRef<[u8]>) -> Option<&Column> {
         self.columns.iter().find(|column| column.name[..] == *name.as_ref())
@@ -100,15 +100,16 @@ impl Rows {
         16 * self.len() + columns
     }
 
-    /// The rows of all parts, conflicts resolved. The order of the parts does not matter, nor how
-    /// often one is given, nor what has been merged before.
+    /// Merges the rows of all parts, and resolves conflicts by last write wins. The result does not
+    /// depend on the order of the parts, on duplicates, or on earlier merges.
     #[must_use]
     pub fn merge(parts: Vec<Self>) -> Self {
         merge::merge(parts)
     }
 
-    /// Like [`Self::merge`], in steps that follow each other in time. Every row has a slot in every column, so parts with
-    /// different fields could take far more memory in one piece than they do apart. Other parts need one step.
+    /// Like [`Self::merge`], but yields the result in consecutive time ranges. Every row has a slot
+    /// in every column, so merging parts with different fields all at once could take far more
+    /// memory than the parts do. Without that risk, there is only one step.
     pub fn merge_in_steps(mut parts: Vec<Self>) -> impl DoubleEndedIterator<Item = Self> {
         let cuts = merge::cuts(&parts);
         (0..=cuts.len()).map(move |step| {
@@ -124,8 +125,8 @@ impl Rows {
         })
     }
 
-    /// One row per time, with the winning value of every field and the highest version among them:
-    /// what people see. The result is not for merging again.
+    /// Reduces the rows to one per time, as queries show them. Each has the winning value of every
+    /// field, and the highest version among those values. The result must not be merged again.
     #[must_use]
     pub fn collapse(self) -> Self {
         merge::collapse(self)
@@ -139,7 +140,7 @@ impl Rows {
         self.range(start..end)
     }
 
-    /// The rows at these positions, which lie within the rows.
+    /// Copies the rows at these positions, which must be in bounds.
     #[must_use]
     pub fn range(&self, range: Range<usize>) -> Self {
         self.borrowed().copy(range)
@@ -169,7 +170,7 @@ impl Rows {
     pub fn select(&self, fields: &[FieldId]) -> Self {
         let mut fields = fields.to_vec();
         fields.sort_unstable();
-        let kept = self.columns.iter().filter(|it| fields.binary_search(&it.field).is_ok());
+        let kept = self.columns.iter().filter(|column| fields.binary_search(&column.field).is_ok());
         self.with_columns(&Vec::from_iter(kept))
     }
 
@@ -182,7 +183,8 @@ impl Rows {
 
     /// Copies some ranges of the rows, with some of the columns.
     fn gather(&self, columns: &[&Column], runs: impl Iterator<Item = Range<usize>>) -> Self {
-        let empty = |it: &&Column| Column::new(it.field, it.name.clone(), it.kind());
+        let empty =
+            |column: &&Column| Column::new(column.field, column.name.clone(), column.kind());
         let mut out = Self { columns: columns.iter().map(empty).collect(), ..Self::default() };
         for run in runs {
             out.times.extend_from_slice(&self.times[run.clone()]);

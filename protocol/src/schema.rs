@@ -5,27 +5,33 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The fields that a measurement may have in a policy, after [`Change::AllowManyFields`](crate::change::Change::AllowManyFields).
+/// The maximum number of fields that a measurement may have in a policy, after
+/// [`Change::AllowManyFields`](crate::change::Change::AllowManyFields).
 pub const MAX_FIELDS: usize = 16_384;
 
-/// The limit before that command, and in every cluster that has a member of protocol 1.4 or earlier.
+/// The limit of fields per measurement before `Change::AllowManyFields`, and in every cluster that
+/// has a member of protocol 1.4 or earlier.
 pub const MAX_FIELDS_AT_FIRST: usize = 1_024;
 
-/// The measurements that a database may have, after
+/// The maximum number of measurements that a database may have, after
 /// [`Change::AllowManyMeasurements`](crate::change::Change::AllowManyMeasurements).
 pub const MAX_MEASUREMENTS: usize = 100_000;
 
-/// The limit before that command, and in every cluster that has a member of protocol 1.5 or earlier.
+/// The limit of measurements per database before `Change::AllowManyMeasurements`, and in every
+/// cluster that has a member of protocol 1.5 or earlier.
 pub const MAX_MEASUREMENTS_AT_FIRST: usize = 10_000;
 
-/// The bytes that the measurements and fields of a whole cluster may take in the map, after the same command.
+/// The maximum bytes that the measurements and fields of a whole cluster may take in the map. It
+/// applies after `Change::AllowManyMeasurements`.
 pub const MAX_NAME_BYTES: usize = 128 << 20;
 
-/// What a measurement counts in each list that has it, beside its name. This is about its memory.
+/// The bytes that a measurement counts towards `MAX_NAME_BYTES` in each list that has it, in
+/// addition to its name. This approximates its memory use.
 #[doc(hidden)]
 pub const MEASUREMENT_BYTES: usize = 128;
 
-/// The same for a field.
+/// The bytes that a field counts towards `MAX_NAME_BYTES` in each list that has it, in addition to
+/// its name.
 #[doc(hidden)]
 pub const FIELD_BYTES: usize = 64;
 

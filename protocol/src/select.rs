@@ -6,8 +6,8 @@
 //! aggregates the selected rows of many series into [`Table`]s instead.
 //!
 //! Invariant: the evaluator is the only definition of what a selection means. A node feeds it the
-//! stored rows. A client feeds it merged rows if the owners differ, or are too old to evaluate. The
-//! answer is the same either way.
+//! stored rows. A client feeds it merged rows if the owners differ, or run a version that is too
+//! old to evaluate the selection. The answer is the same either way.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -42,13 +42,13 @@ pub use self::{
     table::{FieldCells, Table},
 };
 
-/// What to read from a shard, and what to make of it. All names are unescaped.
+/// Which rows to read from a shard, and what to compute from them. All names are unescaped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "wire::Selection", into = "wire::Selection")]
 pub struct Selection {
     /// One measurement, or `None` for all.
     pub measurement: Option<Bytes>,
-    /// Only the series with these canonical keys, which ascend. An empty list selects all series.
+    /// The canonical keys of the series to read, ascending. An empty list selects all series.
     pub series: Vec<Bytes>,
     /// The condition that a row must meet. It may test fields that are not in `fields`.
     pub condition: Condition,
@@ -60,29 +60,35 @@ pub struct Selection {
     pub to: i64,
     /// The form of the answer.
     pub output: Output,
-    /// Asks for [`Table`]s of many series, in the place of an answer for each. [`Self::grouped`] sets it.
+    /// If set, the answer consists of [`Table`]s that aggregate many series, instead of one answer
+    /// per series. [`Self::grouped`] sets it.
     pub grouping: Option<Box<Grouping>>,
 }
 
 impl Selection {
-    /// The same rows, reduced to [`Table`]s. For a single series, an [`Evaluator`] gives its windows.
+    /// Turns this into a selection that aggregates the same rows into [`Table`]s. An [`Evaluator`]
+    /// then returns the windows of a single series.
     #[must_use]
     pub fn grouped(self, grouping: Grouping) -> Self {
         let output = Output::Windows(grouping.grid.clone());
         Self { output, grouping: Some(Box::new(grouping)), ..self }
     }
 
-    /// The selector, if each series adds only its first or its last value to a table.
+    /// Returns `First` or `Last` if a table needs only that one value of each series, and otherwise
+    /// `None`.
     #[must_use]
     pub fn end(&self) -> Option<Selector> {
-        let grouping = self.grouping.as_ref().filter(|it| it.only_ends && it.grid.every() == 0)?;
+        let grouping = self
+            .grouping
+            .as_ref()
+            .filter(|grouping| grouping.only_ends && grouping.grid.every() == 0)?;
         match (&grouping.selectors[..], &self.fields[..]) {
             ([end @ (Selector::First | Selector::Last)], [_]) => Some(*end),
             _ => None,
         }
     }
 
-    /// The first minor version of the protocol that can answer it.
+    /// The first minor version of the protocol whose nodes can evaluate this selection.
     #[must_use]
     pub const fn minor(&self) -> u16 {
         if self.grouping.is_some() { 5 } else { 3 }
@@ -120,40 +126,48 @@ pub enum Output {
     Picked(Pick),
     /// The partial aggregates of each field in each window.
     Windows(Grid),
-    /// Rows with their versions, for merging the copies of several owners. The tests of fields are not applied, because
-    /// only merged rows can be judged. The tested fields are returned instead.
+    /// Rows with their versions, so that a client can merge the copies of several owners.
+    /// Conditions on fields are not applied, because they can only be evaluated on merged rows. The
+    /// fields that they test are returned instead.
     Versions {
         /// Whether the series is read from its end.
         newest_first: bool,
-        /// The number of times after which the answer for a series is cut; 0 for no limit.
+        /// The number of distinct timestamps after which the answer for a series is cut off, or 0
+        /// for no limit.
         limit: u64,
     },
 }
 
-/// Which aggregates a [`Table`] has for each field, group and window. It always has the count.
+/// Which aggregates a [`Table`] holds for each field, group and window. The count is always
+/// included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grouping {
     /// The windows.
     pub grid: Grid,
-    /// The distinct keys of the tags whose values make a group. Without any, all series are one group.
+    /// The tag keys to group by, without duplicates. If the list is empty, all series form one
+    /// group.
     pub tags: Vec<Bytes>,
     /// Whether the sums of numbers are wanted.
     pub sums: bool,
-    /// The wanted selectors. Of values with the same time, the largest is the first and the last.
+    /// The selectors to compute. If several values have the same time, the largest counts as both
+    /// first and last.
     pub selectors: Vec<Selector>,
-    /// Whether the times of the smallest and the largest value are needed. Otherwise they are just times of their window.
+    /// Whether the exact times of the minimum and the maximum are needed. Otherwise any time in
+    /// their window may be returned.
     pub has_times: bool,
-    /// The most memory of a table. The answer is cut into several tables to fit.
+    /// The memory limit of one table, in bytes. A larger answer is split into several tables.
     pub bytes: u32,
-    /// Whether a table that has digests leaves out its fields. A client sets this for the owners that only confirm another's table.
+    /// Whether a table with digests omits its aggregates. A client sets this for the owners that
+    /// only confirm the table of another owner.
     pub only_digests: bool,
-    /// Whether a series may add only its first or its last value, so that counts and sums mean nothing. That happens if the
-    /// selection has one field, one window, and one of those two selectors alone.
+    /// Whether each series may contribute only its first or last value, which makes counts and sums
+    /// meaningless. It takes effect if the selection has one field, one window, and `First` or
+    /// `Last` as its only selector.
     pub only_ends: bool,
 }
 
 impl Grouping {
-    /// Counts the values in these windows, for each group of these tags.
+    /// A grouping by these tags and windows that computes only the counts.
     #[must_use]
     pub const fn new(grid: Grid, tags: Vec<Bytes>) -> Self {
         let bytes = ANSWER_BYTES as u32;
@@ -172,14 +186,15 @@ impl Grouping {
 
 /// Keeps only the rows that hold the smallest, largest, first or last value of a field in a window.
 ///
-/// The selector gives the same result over these rows as over all rows. Picking from picked rows changes nothing, so the
-/// answers of several shards can be picked from again.
+/// The selector gives the same result over these rows as over all rows. Picking from picked rows
+/// changes nothing, so the same pick can combine the answers of several shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pick {
     /// Which value of a window is picked.
     pub selector: Selector,
-    /// The fields that each pick a row; empty for every selected field. They are part of the answer. Without windows,
-    /// reading ends as soon as each named field has its first or last value.
+    /// The fields to apply the selector to, or empty for every selected field. They are included in
+    /// the answer. Without windows, reading stops as soon as the first or last value of each named
+    /// field is found.
     pub fields: Vec<Bytes>,
     /// The windows.
     pub grid: Grid,
@@ -216,7 +231,7 @@ pub enum SelectionError {
     /// The condition has more than [`MAX_PATTERNS`] regular expressions.
     #[error("the condition has more than {MAX_PATTERNS} regular expressions; join some with '|'")]
     TooManyPatterns,
-    /// The keys of series, or the clock changes of a zone, do not ascend.
+    /// The series keys, or the clock changes of a time zone, are not in ascending order.
     #[error("the {0} must ascend")]
     Unordered(&'static str),
 }

@@ -1,6 +1,7 @@
 //! Builds the command lines that messages suggest, and finds them again in a message that is to be wrapped.
 //!
-//! Invariant: a pasted command gets each name as that name, and never as an option or as several words.
+//! Invariant: when a suggested command is pasted into a shell, each name arrives unchanged as one
+//! argument, and is never taken for an option.
 
 use crate::name::shell_word;
 
@@ -33,7 +34,8 @@ pub fn option(flag: &str, value: &str) -> String {
     format!("{flag}{separator}{}", shell_word(value))
 }
 
-/// A stored name, if a terminal shows it as it is. Any other name would mean something else when it is pasted.
+/// Returns a stored name as text, if a terminal displays it unchanged. Any other name could not be
+/// copied and pasted correctly.
 #[must_use]
 pub fn pasteable(name: &[u8]) -> Option<&str> {
     let is_shown = |c: char| c.escape_debug().len() == 1 || "'\"\\".contains(c);
@@ -58,7 +60,8 @@ pub fn unbreakable_pieces(message: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The length of the quotation with which a text begins, or zero. A shell's quotes within it do not end it.
+/// The length of the quotation with which a text begins, or zero. Shell quotes inside the quotation
+/// do not end it.
 fn quotation_length(text: &str) -> usize {
     let mut characters = text.char_indices().skip_while(|(_, c)| *c == '(');
     let Some((_, outer @ ('\'' | '`'))) = characters.next() else { return 0 };

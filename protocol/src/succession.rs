@@ -1,9 +1,10 @@
-//! Which cluster continues another one: a cluster id says where it comes from.
+//! Cluster succession: a cluster's id shows which earlier cluster it was recovered from.
 //!
-//! A cluster that has lost the majority of its voting nodes for good is recovered as a new one, with a new id.
-//! Nodes with the new id accept nothing from nodes that have only the old one. Those with the old one follow,
-//! once. Invariant: the relation of two ids depends only on the ids, so that everybody comes to the same answer
-//! without asking anybody.
+//! A cluster that has permanently lost the majority of its voters is recovered as a new cluster,
+//! with a new id. Nodes with the new id accept nothing from nodes that have only the old one. A
+//! node with the old id switches to the new one, once. Invariant: the relation between two clusters
+//! depends only on their ids, so every node and client reaches the same answer without
+//! communicating.
 //!
 //! ```text
 //! bits 127..64   root        drawn at bootstrap, the same in all that come from it
@@ -17,14 +18,14 @@ use crate::{
     map::{ClusterMap, Node},
 };
 
-/// What another cluster is to this one.
+/// How another cluster is related to this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kin {
-    /// The same.
+    /// Both ids name the same cluster.
     Same,
-    /// The other cluster continues this one, so nodes follow it.
+    /// The other cluster was recovered from this one, so nodes switch to it.
     Successor,
-    /// This cluster continues the other one, which is over.
+    /// This cluster was recovered from the other one, which is obsolete.
     Predecessor,
     /// The other cluster was bootstrapped separately.
     Stranger,
@@ -39,15 +40,16 @@ impl ClusterId {
         Self(root | generation << 48 | u128::from(since) << 16 | u128::from(tail))
     }
 
-    /// What `other` is to this cluster. Of two that were recovered separately from the same one, the
-    /// later one counts.
+    /// How `other` is related to this cluster. If two clusters were recovered separately from the
+    /// same one, the later is the successor.
     #[must_use]
     pub fn kin(self, other: Self) -> Kin {
         let root = |id: Self| id.0 >> 64;
         if self == other {
             return Kin::Same;
         }
-        // Ids that were not drawn at random have no relatives.
+        // A root of 0 means that the id was not chosen at random, so it says nothing about a common
+        // origin.
         if root(self) != root(other) || root(self) == 0 {
             return Kin::Stranger;
         }
@@ -59,7 +61,8 @@ impl ClusterId {
         if later { Kin::Successor } else { Kin::Predecessor }
     }
 
-    /// The last 16 bits of this id if `founder` has recovered the cluster. The present last 16 bits do not matter.
+    /// The last 16 bits that this id must have if the node `founder` recovered the cluster. The
+    /// result does not depend on the id's current last 16 bits.
     #[must_use]
     pub fn founder_tail(self, founder: NodeId) -> u16 {
         let bytes = [&(self.0 >> 16).to_le_bytes()[..], &founder.0.to_le_bytes()].concat();
@@ -81,7 +84,8 @@ impl ClusterMap {
         }
         let named =
             self.nodes.iter().filter(|node| successor.founder_tail(node.id) == successor.0 as u16);
-        // If two ids have the same tail, a member is believed.
+        // If several node ids match the tail, prefer a current member, which makes the successor
+        // legitimate.
         named.max_by_key(|node| node.is_member()).filter(|founder| !founder.is_member())
     }
 }
@@ -110,7 +114,8 @@ mod tests {
         let late = DRAWN.successor(101, 3);
         assert_eq!(early.kin(late), Kin::Successor);
         assert_eq!(late.kin(early), Kin::Predecessor);
-        // What was recovered twice has more behind it, whatever the clocks said.
+        // A cluster that was recovered twice succeeds one that was recovered once, whatever the
+        // clocks said.
         assert_eq!(early.successor(5, 0).kin(late), Kin::Predecessor);
     }
 

@@ -1,9 +1,10 @@
-//! Text as people and programs save it: with byte-order marks, in UTF-16 or Latin-1, with Windows line ends.
+//! Normalises input text that has byte-order marks, is in UTF-16 or Latin-1, or has Windows line
+//! endings.
 //!
-//! Invariants: clean text comes out byte for byte. What comes out has as many lines as what went in, so line numbers
-//! stay right. Bytes that are not UTF-8 stay as they are, and who reads the lines decides about them, by
-//! [`wrong_byte`]. Files go through a [`Decoder`], piece by piece; texts in memory, such as HTTP bodies, through
-//! [`clean`].
+//! Invariants: clean text is passed through byte for byte. The output has as many lines as the
+//! input, so line numbers stay correct. Bytes that are not UTF-8 are left as they are, and the
+//! parser can find them with [`wrong_byte`]. Files go through a [`Decoder`] piece by piece. Texts
+//! in memory, such as HTTP bodies, go through [`clean`].
 
 use std::borrow::Cow;
 
@@ -20,13 +21,15 @@ pub use encoding::{Encoding, UnknownEncoding};
 use encoding::{Form, MARK};
 use line_endings::is_from_windows;
 
-/// A whole text is decoded in pieces of this size: on the way each piece takes several times its room.
+/// A whole text is decoded in pieces of this many bytes, because decoding temporarily takes several
+/// times the size of a piece.
 const PIECE: usize = 64 << 10;
 
-/// A whole text in line protocol, as it arrived.
+/// Normalises a complete text of line protocol.
 ///
-/// A byte-order mark goes, and UTF-16 becomes UTF-8. Carriage returns go only if the first line ends with one, as in
-/// a text from Windows. Where it does not, they were written on purpose or by mistake, and the parser judges them.
+/// A byte-order mark is removed, and UTF-16 becomes UTF-8. Carriage returns are removed only if the
+/// first line ends with one, as in a text from Windows. Otherwise they are left for the parser to
+/// accept or refuse.
 ///
 /// ```
 /// use quorate_protocol::text::clean;
@@ -49,7 +52,8 @@ pub fn clean(text: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(out)
 }
 
-/// Where a line has its first byte that is not UTF-8, if it is no comment: there anything may stand.
+/// The position of the first byte of a line that is not UTF-8. A comment line may contain any
+/// bytes, so it gives `None`.
 #[must_use]
 pub fn wrong_byte(line: &[u8]) -> Option<usize> {
     let error = std::str::from_utf8(line).err()?;

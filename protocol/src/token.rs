@@ -1,9 +1,10 @@
-//! Tokens: the access of senders without a certificate, who show a secret to a gateway.
+//! Tokens: API keys for programs without a certificate, which present a secret to a gateway.
 //!
-//! Nodes keep tokens beside their cluster map, and give a client the part that [`Token::within`] leaves. Gateways check
-//! them. Invariants: only the holder of a token has its secret. The cluster stores and sends only the SHA-256 of the
-//! secret's 256 random bits. A token whose last database was dropped stays and allows nothing, and the [lock](LOCK) takes
-//! the place of a revoked one. Gateways therefore keep requiring tokens until an operator revokes the lock.
+//! Nodes keep tokens beside their cluster map, and show a client only the rights that
+//! [`Token::within`] leaves. Gateways check them. Invariants: only the holder of a token has its
+//! secret, which has 256 random bits. The cluster stores and sends only its SHA-256. A token whose
+//! last database was dropped stays and allows nothing, and the [lock](LOCK) replaces a revoked
+//! token. Gateways therefore keep requiring tokens until an operator revokes the lock.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,19 +14,21 @@ use crate::{
     id::DatabaseId,
 };
 
-/// The SHA-256 of a secret, as the text that its holder sends.
+/// The SHA-256 of a token's secret, computed over the text that its holder sends.
 pub type TokenHash = [u8; 32];
 
-/// Tokens that a cluster may have. The databases that they may name together are
-/// [`MAX_GRANTS`](crate::grant::MAX_GRANTS), so that the list of them fits in a frame.
+/// The maximum number of tokens in a cluster. Together they may name at most
+/// [`MAX_GRANTS`](crate::grant::MAX_GRANTS) databases, so that their list fits in a frame.
 pub const MAX_TOKENS: usize = 10_000;
 
-/// The name of the lock: a token that has no secret, and keeps gateways closed when all other tokens are gone.
+/// The name of the lock: a token without a secret, which makes gateways keep requiring
+/// authentication after all other tokens are gone.
 ///
 /// The lock is an ordinary token, so that nodes, gateways and backups of every release respect it. Lists leave it out.
 pub const LOCK: &str = "_closed_until_quorate_token_open";
 
-/// The hash of the lock. It is a text, so finding a secret for it would mean inverting SHA-256.
+/// The hash of the lock. It is a readable text that was never computed from a secret, so finding
+/// one would mean inverting SHA-256.
 const LOCK_HASH: TokenHash = *b"no secret has this hash: closed.";
 
 /// The change that creates the [lock](LOCK). Repeating it is no error.
@@ -38,17 +41,17 @@ pub fn create_lock() -> Change {
 /// A token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// What people call it.
+    /// The token's name.
     pub name: String,
     /// The hash of its secret.
     pub hash: TokenHash,
     /// When it was made, ns since the Unix epoch by the leader's clock.
     pub at_ns: u64,
-    /// Whether it may create and drop databases; then `all` is everything.
+    /// Whether the token may create and drop databases. If so, `all` grants full access.
     pub admin: bool,
-    /// In every database, those included that are made later.
+    /// The token's access to every database, including future ones.
     pub all: Access,
-    /// What it may do besides in single databases, ascending by id.
+    /// The token's additional access to single databases, ascending by id.
     pub databases: Vec<DatabaseGrant>,
 }
 
@@ -73,7 +76,7 @@ impl Token {
         granted(&self.databases, database).with(self.all)
     }
 
-    /// Allows exactly this in a database besides what holds for all, whatever it was.
+    /// Sets the token's additional access to one database, replacing any earlier grant for it.
     pub fn set(&mut self, database: DatabaseId, access: Access) {
         set_granted(&mut self.databases, database, access);
     }
@@ -114,7 +117,8 @@ mod tests {
         token
     }
 
-    /// In a database that both name, in one that only either names, and in one that is made later.
+    /// Covers a database that both the token and the client name, one that only one of them names,
+    /// and one that neither names.
     #[test]
     fn a_client_learns_of_a_token_what_both_may_do_and_nothing_else() {
         let databases = [1, 2, 3, 99].map(DatabaseId);
@@ -129,7 +133,7 @@ mod tests {
                     for limits in [None, Some(&limits)] {
                         let left = token.within(roles, limits);
                         for database in databases {
-                            let most = limits.map_or(Access::ALL, |it| it.access(database));
+                            let most = limits.map_or(Access::ALL, |limits| limits.access(database));
                             let expected = token.access(database).and(roles).and(most);
                             let found = left.as_ref().map(|left| left.access(database));
                             assert_eq!(found.unwrap_or(Access::NONE), expected, "{database}");

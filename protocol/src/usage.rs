@@ -1,4 +1,5 @@
-//! What takes the space in a set of shards: series, values and bytes by measurement, and the values of each tag.
+//! Disk usage of a set of shards: series, values and bytes by measurement, and the distinct values
+//! of each tag.
 //!
 //! Invariants: footprints can be added in any order, and a series or a tag value that several of them have counts once.
 //! A sum stays within a bounded memory however many shards it covers; it loses precision instead.
@@ -13,19 +14,20 @@ use crate::cold::ColdSort;
 
 /// The memory above which a footprint keeps smaller samples and fewer tags.
 const MAX_BYTES: usize = 16 << 20;
-/// The hashes of a sample, and the tags of a measurement, that a footprint keeps in any case.
+/// The minimum number of hashes per sample, and of tags per measurement, that trimming keeps.
 const LEAST_KEPT: usize = 4;
 
-/// The contents of one copy of some shards.
+/// The size and cardinality of one copy of some shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Footprint {
     /// The measurements, ascending by name.
     pub measurements: Vec<MeasurementFootprint>,
-    /// The part of the measurements' bytes that is in batches which are not folded yet.
+    /// How many of the measurements' bytes are in batches that have not been folded (flushed) to
+    /// shard files yet.
     pub fresh_bytes: u64,
     /// The part of the measurements' bytes that pending purges will free, as far as it is known.
     pub deleted_bytes: u64,
-    /// The shards that still have to be purged of deleted values.
+    /// The number of shards that still have to be purged of deleted values.
     pub unpurged_shards: u64,
 }
 
@@ -34,13 +36,14 @@ pub struct Footprint {
 pub struct MeasurementFootprint {
     /// The name, unescaped.
     pub name: Bytes,
-    /// Its series.
+    /// The number of the measurement's distinct series.
     pub series: Distinct,
     /// Its stored values, including overwritten and deleted ones that still take space.
     pub values: u64,
     /// Whether all values were counted, and not only a sample.
     pub are_values_exact: bool,
-    /// Its share of the shards' files, and its batches that are not folded yet.
+    /// The measurement's bytes: its share of the shards' files, plus its batches that have not been
+    /// flushed to them yet.
     pub bytes: u64,
     /// Its tags, ascending by key.
     pub tags: Vec<TagFootprint>,
@@ -51,7 +54,7 @@ pub struct MeasurementFootprint {
 pub struct TagFootprint {
     /// The key, unescaped.
     pub key: Bytes,
-    /// Its values.
+    /// The number of the tag's distinct values.
     pub values: Distinct,
 }
 
@@ -61,7 +64,12 @@ impl Footprint {
         self.fresh_bytes = self.fresh_bytes.saturating_add(other.fresh_bytes);
         self.deleted_bytes = self.deleted_bytes.saturating_add(other.deleted_bytes);
         self.unpurged_shards = self.unpurged_shards.saturating_add(other.unpurged_shards);
-        join(&mut self.measurements, other.measurements, |it| &it.name, MeasurementFootprint::add);
+        join(
+            &mut self.measurements,
+            other.measurements,
+            |measurement| &measurement.name,
+            MeasurementFootprint::add,
+        );
         self.trim(MAX_BYTES);
     }
 
@@ -77,7 +85,7 @@ impl Footprint {
     fn memory(&self) -> usize {
         let tags = self.measurements.iter().flat_map(|measurement| &measurement.tags);
         let tags = tags.map(|tag| size_of_val(tag) + tag.key.len() + tag.values.memory());
-        tags.chain(self.measurements.iter().map(|it| it.series.memory())).sum()
+        tags.chain(self.measurements.iter().map(|measurement| measurement.series.memory())).sum()
     }
 }
 
@@ -107,7 +115,7 @@ impl MeasurementFootprint {
 fn join<T>(ours: &mut Vec<T>, theirs: Vec<T>, name: fn(&T) -> &Bytes, add: fn(&mut T, T)) {
     let known = ours.len();
     for entry in theirs {
-        match ours[..known].binary_search_by(|it| name(it).cmp(name(&entry))) {
+        match ours[..known].binary_search_by(|existing| name(existing).cmp(name(&entry))) {
             Ok(at) => add(&mut ours[at], entry),
             Err(_) => ours.push(entry),
         }

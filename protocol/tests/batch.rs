@@ -1,4 +1,4 @@
-//! Encoded parts: what is written is what is read, and nothing else is read.
+//! Tests of encoded parts: decoding returns what was encoded, and refuses invalid bytes.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ const HEADER: PartHeader = PartHeader {
     epoch: Epoch(6),
 };
 
-/// Series key, time, field id: value.
+/// The expected value for each series key, time and field id.
 type Model = BTreeMap<(Bytes, i64, u32), Value>;
 
 /// Field ids by name: `f0` has 0. The type is in the name as well, so that there are no conflicts.
@@ -248,7 +248,7 @@ fn columns_may_be_filled_in_any_order() {
     };
     let part = encode_part(&batch, &HEADER, Selection::All, &id_of).unwrap();
     assert_eq!(read(&[part]), expected(100));
-    // References outlive the rows.
+    // References to series and columns stay valid after the rows are cleared.
     batch.clear_rows();
     assert!(batch.is_empty());
     assert_eq!(encode_part(&batch, &HEADER, Selection::All, &id_of), Err(EncodeError::Empty));
@@ -304,7 +304,7 @@ fn steady_fleets_are_small() {
     assert_eq!(read(&[part]), model(&points));
 }
 
-/// What decoding says about hand-made bytes.
+/// Applies a change to a valid hand-made part, and returns the result of decoding it.
 fn decode(change: impl FnOnce(&mut Part)) -> Result<usize, DecodeError> {
     let mut part = Part::valid();
     change(&mut part);
@@ -383,7 +383,7 @@ fn claims_beyond_the_bytes_take_no_memory() {
         parts::varint(out, 1);
         parts::varint(out, 0);
         out.extend(Packed::of(&[i64::from(rows)]));
-        // All times equal is refused after, and only after, the times have been read.
+        // The times are all equal, which the decoder can detect only after it has read them.
         out.extend(zeros(rows as usize));
         parts::varint(out, 1 << 40);
     }));

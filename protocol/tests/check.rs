@@ -1,5 +1,5 @@
-//! What a node holds a part against before it acknowledges it: the rules that decoding has, no more and no
-//! fewer, and what the cluster map says of fields and shards.
+//! Tests of the check that a node runs before it acknowledges a part. It enforces exactly the rules
+//! of decoding, and the fields and shards in the cluster map.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ fn database(name: &'static str, fields: &[(&'static str, u32, FieldType)]) -> Da
     }
 }
 
-/// Reports of `hosts` hosts, some of whose fields are missing; enough of them to be remembered.
+/// A part with reports from `hosts` hosts, in which some fields are missing. With enough hosts, its
+/// series are cached.
 fn part(hosts: u32, reports: i64, holes: u32) -> Bytes {
     let mut batch = Batch::new();
     for report in 0..reports {
@@ -82,8 +83,8 @@ fn parse(part: impl Into<Bytes>) -> EncodedBatch {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Bytes that are changed anywhere, under a right checksum: whatever is taken can be folded. The
-    /// series of the part as it was are known, so that changed ones must not pass for them.
+    /// Changes arbitrary bytes and fixes the checksum: any part that passes the check must also
+    /// decode. The original series are cached, so changed series must not be mistaken for them.
     #[test]
     fn what_is_taken_is_what_can_be_decoded(
         (hosts, reports, holes) in (1_u32..40, 1_i64..4, 0_u32..4),
@@ -97,7 +98,7 @@ proptest! {
             prop_assert_eq!(parse(part.clone()).check(None, &known), Ok(()));
         }
         let mut bytes = part.to_vec();
-        // Most of the header says who, not what.
+        // Skip the start of the header, which holds only ids.
         let from = 64;
         for (at, to) in changes {
             let at = from + at.index(bytes.len() - from);
@@ -157,12 +158,13 @@ fn series_belong_to_their_shard() {
         assert_eq!(check(&one, 4, index).is_ok(), index == right);
     }
     let all = parse(part(40, 1, 0));
-    // Known as series of the only shard, which says nothing of two.
+    // Series that are cached for a group's only shard must be checked again for a group with two
+    // shards.
     assert_eq!(check(&all, 1, 0), Ok(()));
     for index in 0..2 {
         assert!(matches!(check(&all, 2, index), Err(PartError::OtherShard(_))));
     }
     assert_eq!(check(&all, 1, 0), Ok(()));
-    // A group without shards has none for it.
+    // A group without shards accepts no series.
     assert!(check(&one, 0, 0).is_err());
 }

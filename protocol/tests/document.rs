@@ -1,8 +1,9 @@
 //! Checks the rest of the specification against the code: the ops, the fields of all types on the wire, the codes of the
 //! minimal client, and the document's own links.
 //!
-//! Invariant: what travels is in a table of parts I and II once, as its type says; the chapter "A minimal client"
-//! repeats the rows that it needs. A test that fails prints the rows as they must be.
+//! Invariant: every type on the wire appears once in a table of parts I and II, and matches its
+//! definition in the code. The chapter "A minimal client" repeats the rows that it needs. A failing
+//! test prints the correct rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,7 +57,7 @@ messages! {
     HintsVerify HintsVerified Survey Surveyed Recover Recovery Contact Contacted Failure
 }
 
-/// Everything that travels: messages, what may stand behind them, and what is in payloads.
+/// All types on the wire: messages, their extensions, and the contents of payloads.
 fn types() -> Types {
     let mut types = Types::default();
     messages(&mut types);
@@ -86,7 +87,7 @@ fn types() -> Types {
     types
 }
 
-/// The chapter "A minimal client", and all that is behind it.
+/// The chapter "A minimal client", and the text after it.
 fn parts(document: &str) -> (&str, &str) {
     let (_, behind) = document.split_once("\n## A minimal client\n").unwrap();
     behind.split_once("\n# Part I:").unwrap()
@@ -113,7 +114,8 @@ fn rows(text: &str, columns: &[&str]) -> Vec<Vec<String>> {
     rows
 }
 
-/// What is wrong with rows of names and fields, where `all` are wanted or some.
+/// Compares table rows of names and fields with the `known` types, and lists the mismatches. With
+/// `all`, every known type must have a row.
 fn faults(rows: &[Vec<String>], known: &BTreeMap<String, String>, all: bool) -> Vec<String> {
     let mut faults = Vec::new();
     let mut seen = BTreeSet::new();
@@ -227,9 +229,10 @@ fn the_minimal_client_does_with_each_code_what_its_class_says() {
     };
     for code in Code::ALL {
         let expected = match (code, code.class()) {
-            // The node's map is behind the asker's: it may have caught up when it is asked again.
+            // The node's map is behind the client's, and may have caught up by the next attempt.
             (Code::StaleMeta, _) | (_, Class::Retry) => Some(0),
-            // The same part would never be taken, but its points are.
+            // This part will never be accepted, but its points can be routed again with a newer
+            // map.
             (Code::ShardGone | Code::OutOfGroup, _) | (_, Class::RefreshMeta) => Some(1),
             (_, Class::RetryElsewhere) => Some(2),
             (_, Class::Never) => None,
@@ -245,7 +248,7 @@ fn the_minimal_client_fits_into_five_thousand_words() {
     assert!(words <= 5_000, "{words}");
 }
 
-/// The part of a link behind `#`, as it is made of a heading.
+/// The anchor that a link uses for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")

@@ -1,4 +1,5 @@
-//! Batches that are filled by handles of series: they hold what the same points would make.
+//! A batch that is filled through series handles holds the same data as one that is filled with the
+//! same points.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -36,7 +37,7 @@ fn decode(part: Bytes) -> Vec<(Bytes, u64, Rows)> {
     EncodedBatch::parse(part).unwrap().decode().unwrap().into_rows().collect()
 }
 
-/// The columns in the orders that the two layouts of a measurement have them in.
+/// The column order of each of a measurement's two layouts.
 const ORDERS: [[usize; 5]; 2] = [[0, 1, 2, 3, 4], [4, 2, 0, 3, 1]];
 
 fn layout(measurement: usize, order: usize) -> Layout {
@@ -48,7 +49,7 @@ fn layout(measurement: usize, order: usize) -> Layout {
 
 type Row = (usize, usize, i64, [Option<Value>; 5]);
 
-/// What is added at once.
+/// One call that adds rows to the batches.
 #[derive(Clone, Debug)]
 enum Step {
     /// One row: layout (measurement, order), host, time, values by field.
@@ -97,7 +98,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn tags(host: usize) -> Vec<(&'static str, String)> {
     let host_tag = ("host", format!("h {host}"));
-    // Given in an order that is not the key's, and not the same tags for every host.
+    // The tags are deliberately unsorted, and differ between hosts.
     if host == 3 { vec![host_tag] } else { vec![("z", "=,".to_owned()), host_tag] }
 }
 
@@ -125,7 +126,7 @@ fn column(rows: &[Row], field: usize) -> Box<dyn CellSlice> {
                     _ => None,
                 })
                 .collect();
-            // Where all are there, without options, which is another way through the code.
+            // If all values are present, pass them without `Option`, which tests another code path.
             match all.iter().cloned().collect::<Option<Vec<_>>>() {
                 Some(all) => Box::new(all),
                 None => Box::new(all),
@@ -141,7 +142,7 @@ fn column(rows: &[Row], field: usize) -> Box<dyn CellSlice> {
     }
 }
 
-/// Both batches, filled in turn.
+/// Two batches that get the same rows: one as points, and one through handles.
 struct Pair {
     layouts: [[Layout; 2]; 2],
     points: Batch,
@@ -199,7 +200,8 @@ impl Pair {
         }
     }
 
-    /// The rows with another measurement and perhaps another host; added to the batch of points.
+    /// Moves the rows to another measurement and perhaps another host, and adds them to the batch
+    /// of points.
     fn rows(
         &mut self,
         measurement: usize,
@@ -220,7 +222,7 @@ proptest! {
         second in prop::collection::vec(step(), 0..8),
     ) {
         let mut pair = Pair::new();
-        // The second time with the same layouts and handles, into the cleared batch.
+        // The second round reuses the same layouts and handles with the cleared batch.
         for steps in [first, second] {
             pair.points.clear_rows();
             pair.handles.clear_rows();
@@ -309,7 +311,7 @@ fn many_threads_share_a_layout() {
             move || {
                 let mut batch = Batch::new();
                 for at in 0..300 {
-                    // Every series is made by several of them.
+                    // Several threads create each series.
                     let series = layout.series(&[("k", ((first + at) % 400).to_string())]).unwrap();
                     batch.fill(&layout).push(&series, at, [first + at]).unwrap();
                 }
@@ -344,7 +346,7 @@ fn layouts_and_series_are_checked_when_they_are_made() {
     assert!(matches!(build("m", &[&long]), Err(PointError::KeyTooLong { .. })));
     let layout = build("m", &["f", &long[..MAX_KEY_LEN - 20]]).unwrap();
     assert!(layout.series(&[("k", "v")]).is_ok());
-    // Key and the longest column's name are too long together.
+    // The series key and the longest column name are too long together.
     let series = layout.series(&[("k", "x".repeat(20))]);
     assert!(matches!(series, Err(PointError::KeyTooLong { .. })));
     let twice = layout.series(&[("k", "a"), ("k", "b")]);

@@ -166,7 +166,8 @@ fn every_case_of_other_projects_is_read_as_labelled() {
 fn a_bad_line_of_other_projects_costs_its_neighbours_nothing() {
     for case in external::rows("lp_cases.jsonl") {
         let input = case["input"].as_str().unwrap();
-        // Quotes that stay open take the following lines with them, as they should.
+        // Skip inputs with quotes or backslashes: an unclosed quote rightly swallows the following
+        // lines.
         if case["expected"] != "err" || input.contains(['"', '\\']) {
             continue;
         }

@@ -112,7 +112,7 @@ fn tags_are_sorted_by_the_bytes_of_their_keys_as_written() {
         "tank,row2=a,row10=b,row=c,Site=d level=3 4",
         "tank,Site=d,row=c,row10=b,row2=a level=3 4",
     );
-    // A space sorts before `A`, but its backslash sorts behind it.
+    // A space sorts before `A`, but the backslash that escapes it sorts after `A`.
     reads(r"tank,x\ y=1,xA=2 level=3 4", r"tank,xA=2,x\ y=1 level=3 4");
     let tags: Vec<String> = (100..400).map(|number| format!(",k{number}=v")).collect();
     let reversed: String = tags.iter().rev().map(String::as_str).collect();

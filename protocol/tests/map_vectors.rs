@@ -1,4 +1,4 @@
-//! How the cluster map and its updates travel, against the vectors of the specification.
+//! Checks the encoding of the cluster map and its updates against the vectors of the specification.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ fn group() -> Group {
     Group { id, start: -WEEK, end: 0, shards, truncation: Some(closing) }
 }
 
-/// From nothing to a map with one of everything.
+/// A delta from the empty map to a map with one item of each kind.
 fn first() -> MapDelta {
     let database = DatabaseId(3);
     let node = Node {
@@ -82,7 +82,7 @@ fn first() -> MapDelta {
     }
 }
 
-/// What takes away again what can be taken away.
+/// A delta that removes everything that can be removed.
 fn second() -> MapDelta {
     let database = DatabaseId(3);
     let policy = PolicyId(4);
@@ -98,7 +98,7 @@ fn second() -> MapDelta {
     }
 }
 
-/// Grants come and go, on a node.
+/// A delta for nodes that adds and removes grants.
 fn third() -> MapDelta {
     let mut app = ClientGrants::nothing("app");
     app.set(DatabaseId(3), Access::READ);
@@ -110,7 +110,7 @@ fn third() -> MapDelta {
     }
 }
 
-/// A shard is not whole, and another one is again, on a node.
+/// A delta for nodes in which one shard stops being whole, and another becomes whole again.
 fn fourth() -> MapDelta {
     let known = NotWhole { shard: ShardId(9), lacking: vec![NodeId(4)], gone: 1 };
     MapDelta {
@@ -127,7 +127,7 @@ fn token() -> Token {
     Token { name, hash: [7; 32], at_ns: 300, admin: false, all, databases: vec![] }
 }
 
-/// Tokens come and go, on a node.
+/// A delta for nodes that adds and removes tokens.
 fn fifth() -> MapDelta {
     MapDelta {
         from: MetaIndex(303),
@@ -156,7 +156,7 @@ fn updates_are_encoded_as_specified() {
     }
     assert_eq!(spec::vectors("map-update").len(), cases.len());
 
-    // Grants are in no encoding of a map, nor are shards that are not whole, nor tokens.
+    // The encoding of a map omits grants, tokens and the list of shards that are not whole.
     let granted = ClusterMap {
         grants: vec![ClientGrants::nothing("app").into()],
         not_whole: vec![NotWhole { shard: ShardId(9), ..NotWhole::default() }.into()],
@@ -165,7 +165,7 @@ fn updates_are_encoded_as_specified() {
     };
     assert_eq!(postcard::to_allocvec(&granted), postcard::to_allocvec(&map));
 
-    // The same map by either way; nothing but the node is left of it in the end.
+    // The whole map and the delta give the same map. After the second delta, only the node is left.
     let update = |name| spec::vector("map-update", name).bytes;
     let nothing = Arc::default();
     let whole = apply_updates(&nothing, &update("map-whole")).unwrap().unwrap();

@@ -1,5 +1,5 @@
-//! The session of the chapter "A minimal client": what its author takes for an example is what this library
-//! reads, from the points to the frame and back.
+//! Checks the example session of the chapter "A minimal client" against this library, from the
+//! points to the frame and back.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::{
     spec::{document, vector, vectors},
 };
 
-/// A frame of the session, sent by this side.
+/// A frame of the example session, which the side `from` must have sent.
 fn frame(name: &str, from: &str) -> Frame {
     let vector = vector("session", &format!("session-{name}"));
     assert_eq!(vector.one("from"), from, "{name}");
@@ -56,7 +56,7 @@ fn lines(key: &[u8], rows: &Rows) -> Vec<String> {
     let line = |row: usize| {
         let mut fields: Vec<_> =
             rows.columns.iter().filter_map(|c| Some((&c.name[..], c.get(row)?))).collect();
-        // As the chapter writes them.
+        // Order the fields as the chapter does.
         fields.sort_by_key(|(name, _)| std::cmp::Reverse(*name));
         let mut line = Vec::new();
         text::write_line(&mut line, key, fields, rows.times[row]);
@@ -155,7 +155,8 @@ fn the_part_of_the_session_has_the_simplest_encoding() {
         ..Part::valid()
     };
     let mut bytes = part.bytes();
-    // What the client draws or has from the map: batch, version, meta index and ids.
+    // Copy the fields that the client chooses or takes from the map: batch, version, meta index and
+    // ids.
     bytes[12..64].copy_from_slice(&sent[12..64]);
     seal(&mut bytes);
     assert_eq!(bytes, sent);

@@ -1,4 +1,4 @@
-//! The windows of one field of one series as bytes: the answer to an aggregate.
+//! The encoding of an answer to an aggregate request: the windows of one field of one series.
 //!
 //! Invariant: everything that decodes follows all rules of `SPEC.md`. Windows ascend and contain their times.
 //! Counts are not 0. The least value is not above the greatest. The sum of integers is possible for the count,
@@ -19,7 +19,8 @@ use crate::{
 
 /// The version of the format.
 const FORMAT: u8 = 1;
-/// The least bytes a window takes: start, count, first time and value.
+/// The minimum encoded size of a window in bytes: one each for its start, count, first time and
+/// value.
 const LEAST_WINDOW: usize = 4;
 
 /// Some windows of one field of one series.
@@ -27,18 +28,18 @@ const LEAST_WINDOW: usize = 4;
 pub struct FieldWindows {
     /// The canonical series key.
     pub key: Bytes,
-    /// The field, as metadata numbers it.
+    /// The field's id in the cluster map.
     pub field: FieldId,
     /// The field's name, unescaped.
     pub name: Bytes,
     /// The type of its values.
     pub kind: FieldType,
-    /// Start of each window and what is in it, ascending; windows without values are left out.
+    /// The start and the aggregate of each window, ascending. Windows without values are left out.
     pub windows: Vec<(i64, Partial)>,
 }
 
 impl FieldWindows {
-    /// Appends them, self-contained and checksummed.
+    /// Appends the encoded windows to `out`, with the series key and a checksum.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let at = out.len();
         out.extend_from_slice(&[0; 4]);
@@ -68,7 +69,7 @@ impl FieldWindows {
         }
     }
 
-    /// Reads them back and checks everything about them.
+    /// Decodes the windows, and checks the checksum and every rule of the format.
     ///
     /// # Errors
     /// The bytes are damaged, or break a rule of the format.
@@ -94,7 +95,8 @@ impl FieldWindows {
         let kind = FieldType::from_u8(reader.u8()?)
             .ok_or(DecodeError::Invalid("a field type is unknown"))?;
         let count = reader.count(LEAST_WINDOW)?;
-        // At least four bytes each: never many times what was received.
+        // `count` is at most a quarter of the remaining bytes, so this allocation is bounded by the
+        // input.
         let mut windows: Vec<(i64, Partial)> = Vec::with_capacity(count);
         for _ in 0..count {
             let start = match windows.last() {
@@ -121,12 +123,12 @@ fn name(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     }
 }
 
-/// How far `to` is behind `from`, which is not later.
+/// The distance from `from` to `to`, where `from <= to`.
 const fn distance(from: i64, to: i64) -> u64 {
     to.wrapping_sub(from).cast_unsigned()
 }
 
-/// The time this far behind another.
+/// The time that lies `distance` ns after `from`.
 fn after(from: i64, distance: u64) -> Result<i64, DecodeError> {
     from.checked_add_unsigned(distance).ok_or(DecodeError::Invalid("a time is out of range"))
 }
@@ -191,7 +193,7 @@ fn decode_partial(
     Ok(partial)
 }
 
-/// The sum, if it is possible.
+/// Reads the sum of a window, and checks that it is consistent with the rest of `partial`.
 fn sum(reader: &mut Reader<'_>, partial: &Partial) -> Result<Sum, DecodeError> {
     let bound = |end: &Value| match *end {
         Value::Integer(end) => i128::from(end).saturating_mul(partial.count.into()),
@@ -204,7 +206,7 @@ fn sum(reader: &mut Reader<'_>, partial: &Partial) -> Result<Sum, DecodeError> {
             let high = f64::from_le_bytes(reader.array()?);
             let low = f64::from_le_bytes(reader.array()?);
             let sum = Sum::float(high, low);
-            // In one form only; bits are compared, since -0.0 equals 0.0.
+            // Only the normalised form of a sum is valid. Compare bits, since -0.0 equals 0.0.
             let same = matches!(sum, Sum::Float { high: h, low: l }
                 if (h.to_bits(), l.to_bits()) == (high.to_bits(), low.to_bits()));
             (sum, same)

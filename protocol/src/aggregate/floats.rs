@@ -1,4 +1,5 @@
-//! Summarises the floats of a column, with several independent sums that the processor computes in parallel.
+//! Summarises the floats of a column. It keeps several independent sums, which the CPU can compute
+//! in parallel.
 //!
 //! Invariant: the smallest and the largest value follow the order of `total_cmp`, so negative zero is below zero.
 
@@ -34,7 +35,8 @@ impl FloatSummary {
 
     fn of_all(values: &[f64]) -> Self {
         let summary = Self::in_lanes::<4>(values);
-        // A lane can overflow although the values cancel each other in their own order.
+        // A lane's sum can overflow even though the sum in the original order would not, so retry
+        // with one lane.
         if summary.sum.to_f64().is_some() { summary } else { Self::in_lanes::<1>(values) }
     }
 

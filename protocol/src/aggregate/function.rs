@@ -6,16 +6,16 @@
 use super::{Partial, Sum};
 use crate::{point::Value, schema::FieldType};
 
-/// What to say of the values in a window.
+/// An aggregate function over the values in a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Function {
-    /// How many there are: an integer.
+    /// The number of values, as an integer.
     Count,
     /// Their sum, in the field's type.
     Sum,
-    /// The smallest.
+    /// The smallest value.
     Min,
-    /// The largest.
+    /// The largest value.
     Max,
     /// Their arithmetic mean: a float.
     Mean,
@@ -25,12 +25,12 @@ pub enum Function {
     Last,
 }
 
-/// The sum of a window does not fit into the field's type; for floats: it was beyond their range at
-/// some point of the addition.
+/// The sum of a window does not fit the field's type. For floats, this means that the sum
+/// overflowed at some point during the addition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the {function:?} of {count} values exceeds the type {}; ask for shorter windows", .kind.name())]
 pub struct SumOverflow {
-    /// Which function.
+    /// The function that was being computed.
     pub function: Function,
     /// The type that was exceeded.
     pub kind: FieldType,
@@ -39,7 +39,8 @@ pub struct SumOverflow {
 }
 
 impl Function {
-    /// The type of the result; none if values of this type have no such function.
+    /// The type of the function's result for values of type `kind`, or `None` if it is not defined
+    /// for that type.
     #[must_use]
     pub const fn result(self, kind: FieldType) -> Option<FieldType> {
         let number = matches!(kind, FieldType::Float | FieldType::Integer | FieldType::Unsigned);
@@ -54,7 +55,8 @@ impl Function {
 }
 
 impl Partial {
-    /// The function's result; `None` if values of this type have none.
+    /// Computes the function's result. Returns `None` if the function is not defined for the type
+    /// of the values.
     ///
     /// # Errors
     /// The sum, or the sum that a mean of floats needs, does not fit into its type.

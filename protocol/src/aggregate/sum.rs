@@ -1,14 +1,16 @@
-//! Sums that do not visibly depend on the order of their values.
+//! Sums that practically do not depend on the order of their values. Floats use compensated
+//! (double-double) summation.
 //!
-//! Invariants: integers are exact. For floats, `low` has what `high` cannot hold, and is smaller than half of
-//! `high`'s last bit. A sum that left the range of floats is `high` = infinity and `low` = 0, and stays so.
+//! Invariants: sums of integers are exact. For floats, `low` holds the rounding error of `high`,
+//! and is smaller than half of its last bit. A sum that has overflowed has `high` = infinity and
+//! `low` = 0, and keeps these values.
 
 use crate::point::ValueRef;
 
 /// The sum of the values of a field.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Sum {
-    /// Booleans and strings have none.
+    /// Booleans and strings have no sum.
     None,
     /// A sum of floats, which is `high + low`.
     Float {
@@ -21,7 +23,7 @@ pub enum Sum {
     Integer(i128),
 }
 
-/// `a + b` as a double, and what it is short of the exact sum.
+/// The TwoSum algorithm: returns the rounded sum `a + b` and its exact rounding error.
 #[inline]
 pub(crate) fn two_sum(a: f64, b: f64) -> (f64, f64) {
     let sum = a + b;
@@ -41,7 +43,7 @@ impl Sum {
         }
     }
 
-    /// The sum of two doubles, brought into the one form it has.
+    /// Creates the sum `high + low` in normalised form.
     #[must_use]
     pub fn float(high: f64, low: f64) -> Self {
         let (high, low) = two_sum(high, low);
@@ -59,7 +61,7 @@ impl Sum {
                 let (high, error) = two_sum(high, more);
                 Self::float(high, (low + rest) + error)
             }
-            // More than 2^63 summands would be needed to leave the range.
+            // This cannot saturate with fewer than 2^63 summands.
             (Self::Integer(a), Self::Integer(b)) => Self::Integer(a.saturating_add(b)),
             (known, _) => known,
         };

@@ -1,14 +1,16 @@
-//! Partials: merged in any order they describe the values; their bytes decode to the same, or are refused.
+//! Tests that partial aggregates can be merged in any order, and that their encoding either
+//! round-trips or is refused.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::{batch::Presence, id::FieldId};
 
-/// Distance to the time before, whether there is a value, and the value by type.
+/// One generated row: its distance from the previous time, whether it has a value, and a candidate
+/// value for each type.
 type Cell = (u64, bool, f64, i64, String);
 
-/// Values of one type, or none, at ascending times.
+/// Generates ascending times, and a column of one type in which some values are absent.
 fn column() -> impl Strategy<Value = (Vec<i64>, Column)> {
     let float = prop_oneof![-1e9_f64..1e9, Just(-0.0), Just(0.0), -1e300..1e300, -1e-300..1e-300];
     let integer = prop_oneof![any::<i64>(), -3_i64..3];
@@ -37,7 +39,7 @@ fn column() -> impl Strategy<Value = (Vec<i64>, Column)> {
     )
 }
 
-/// One value after the other.
+/// The reference result, computed by merging one value at a time.
 fn naive(times: &[i64], column: &Column) -> Option<Partial> {
     let mut all: Option<Partial> = None;
     for (row, time) in times.iter().enumerate() {
@@ -51,7 +53,7 @@ fn naive(times: &[i64], column: &Column) -> Option<Partial> {
     all
 }
 
-/// Equal but for the last bits of a sum of floats.
+/// Whether two aggregates are equal, apart from the last bits of a sum of floats.
 fn same(a: &Partial, b: &Partial, column: &Column) -> bool {
     let magnitude: f64 = match &column.values {
         Values::Float(slots) => slots.iter().map(|value| value.abs()).sum(),
@@ -98,7 +100,7 @@ proptest! {
         let ranges = ends.windows(2).map(|two| two[0]..two[1]);
         let mut parts: Vec<Partial> =
             ranges.filter_map(|range| Partial::of(&times, &column, range)).collect();
-        // Pairs are merged in an order that `order` picks, on either side.
+        // `order` decides which adjacent pair is merged next, and in which direction.
         let mut order = order;
         while parts.len() > 1 {
             let at = order as usize % (parts.len() - 1);
@@ -132,7 +134,8 @@ proptest! {
         prop_assert!(FieldWindows::decode(&bytes).is_err());
     }
 
-    /// With a right checksum: nothing may panic, and what is taken is in the one form there is.
+    /// Changed bytes under a correct checksum never cause a panic, and any bytes that decode are
+    /// the canonical encoding.
     #[test]
     fn any_bytes_are_safe(
         (times, column) in column(), every in 0_u64..100, at: usize, byte: u8, cut: usize,
@@ -217,7 +220,7 @@ fn text_and_booleans_have_count_first_and_last_only() {
 #[test]
 fn windows_are_aligned_as_shard_groups() {
     let week = 7 * 24 * 3_600_000_000_000;
-    // The first Monday of 1970.
+    // Weeks begin on a Monday: here, the first Monday of 1970.
     assert_eq!(Windows::new(week).bounds(5 * 24 * 3_600_000_000_000).0, 4 * 24 * 3_600_000_000_000);
     assert_eq!(Windows::new(10).bounds(-1), (-10, 0));
     assert_eq!(Windows::new(0).bounds(-1), (i64::MIN, i64::MAX));

@@ -5,7 +5,7 @@
 
 use crate::placement::group_bounds;
 
-/// How time is cut into windows; by default not at all.
+/// How time is divided into windows. The default is a single window over all times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Windows {
     every: u64,
@@ -18,7 +18,7 @@ impl Windows {
         Self { every }
     }
 
-    /// The length of each in ns; 0 for a single one.
+    /// The length of each window in ns, or 0 for a single window over all times.
     #[must_use]
     pub const fn every(self) -> u64 {
         self.every

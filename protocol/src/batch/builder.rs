@@ -1,8 +1,9 @@
 //! A batch as an application fills it: by points, by columns, or by lines.
 //!
-//! Invariant: a batch holds only what may be written, apart from type conflicts, which are found
-//! later; rows keep the order they came in, so that the later of two equal ones can win. Clients
-//! split it by shard ([`Batch::rows_iter`]) and encode each part once ([`super::encode_part`]).
+//! Invariant: a batch holds only valid points, apart from type conflicts, which are found later.
+//! Rows keep their insertion order, so that the later of two rows with the same series and time can
+//! win. Clients split a batch by shard ([`Batch::rows_iter`]) and encode each part once
+//! ([`super::encode_part`]).
 
 use super::{
     Filler, Layout,
@@ -11,10 +12,10 @@ use super::{
 };
 use crate::point::{MAX_TIME, MIN_TIME, Point, PointError, key};
 
-/// Points, column by column.
+/// A collection of points, stored column by column.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// Escaped names; the id is the index in `measurements`.
+    /// The escaped names of the measurements. A name's id is its index in `measurements`.
     names: Interner,
     measurements: Vec<MeasurementBuilder>,
 }
@@ -31,8 +32,7 @@ impl Batch {
         self.push_row(point);
     }
 
-    /// Adds a point, and says where it stands: its measurement's position and its row, as in
-    /// [`Self::rows_iter`].
+    /// Adds a point, and returns its measurement index and row index, as in [`Self::rows_iter`].
     pub fn push_row(&mut self, point: &Point) -> (usize, u32) {
         let at = self.measurement_at(key::measurement_of(point.key()));
         let measurement = &mut self.measurements[at];
@@ -44,17 +44,18 @@ impl Batch {
                 .guess_column(ColumnRef(guess), name, kind)
                 .or_else(|| measurement.find_column(name, kind))
                 .unwrap_or_else(|| measurement.add_column(name, kind));
-            // The column has the value's type and a point's values are valid.
+            // This cannot fail: the column has the value's type, and a point's values are valid.
             let set = measurement.set(row, column, value.clone());
             debug_assert!(set.is_ok());
         }
         (at, row.0)
     }
 
-    /// The part of the batch for a measurement, named as people write it.
+    /// Returns the builder for the measurement with this unescaped name, and creates it if
+    /// necessary.
     ///
     /// # Errors
-    /// A name that line protocol cannot express.
+    /// Fails if line protocol cannot express the name.
     pub fn measurement(
         &mut self,
         name: impl AsRef<[u8]>,
@@ -66,7 +67,7 @@ impl Batch {
     /// The position of a measurement in [`Self::measurements`], for [`Self::measurement_mut`].
     ///
     /// # Errors
-    /// A name that line protocol cannot express.
+    /// Fails if line protocol cannot express the name.
     pub fn measurement_index(&mut self, name: impl AsRef<[u8]>) -> Result<usize, PointError> {
         key::check_measurement(name.as_ref())?;
         let mut escaped = Vec::with_capacity(name.as_ref().len() + 4);
@@ -74,12 +75,12 @@ impl Batch {
         Ok(self.measurement_at(&escaped))
     }
 
-    /// The part of the batch for the rows of a layout: the fast way to fill a batch.
+    /// Returns a filler that adds rows of this layout. This is the fastest way to fill a batch.
     pub fn fill(&mut self, layout: &Layout) -> Filler<'_> {
         Filler::new(self.measurement_by_escaped(layout.escaped_name()), layout)
     }
 
-    /// The part of the batch for a measurement, by its valid escaped name.
+    /// Returns the builder for the measurement with this name, which must be valid and escaped.
     pub(crate) fn measurement_by_escaped(&mut self, escaped: &[u8]) -> &mut MeasurementBuilder {
         let at = self.measurement_at(escaped);
         &mut self.measurements[at]
@@ -93,17 +94,17 @@ impl Batch {
         id as usize
     }
 
-    /// The number of the measurement with this escaped name.
+    /// The index of the measurement with this escaped name.
     pub(crate) fn find_measurement(&self, escaped: &[u8]) -> Option<usize> {
         self.names.find(escaped).map(|id| id as usize)
     }
 
-    /// Computes the hashes of series that lines left for later.
+    /// Computes the series hashes that the line parser has deferred.
     pub(crate) fn complete_hashes(&mut self) {
         self.measurements.iter_mut().for_each(|measurement| measurement.table.complete());
     }
 
-    /// The part of the batch for the measurement at this position, without a look at its name.
+    /// Returns the builder for the measurement at this index, which avoids a lookup by name.
     ///
     /// # Panics
     /// If there is no such position.
@@ -137,7 +138,8 @@ impl Batch {
         self.measurements.iter().map(MeasurementBuilder::approximate_bytes).sum()
     }
 
-    /// Measurement index, row index, series hash and time of every row: what routing needs.
+    /// The measurement index, row index, series hash and time of every row. This is all that is
+    /// needed to route rows to shards.
     pub fn rows_iter(&self) -> impl Iterator<Item = (usize, u32, u64, i64)> {
         self.measurements.iter().enumerate().flat_map(|(at, measurement)| {
             measurement.rows().map(move |(RowRef(row), series, time)| {
@@ -146,8 +148,8 @@ impl Batch {
         })
     }
 
-    /// A row as a point, by its measurement's position and its own: the way back from a batch to single points. None if
-    /// there is no such row, or if it has no field.
+    /// Converts one row back to a point, given its measurement index and row index. Returns `None`
+    /// if there is no such row, or if it has no field.
     #[must_use]
     pub fn point(&self, measurement: usize, row: u32) -> Option<Point> {
         self.measurements.get(measurement)?.point(RowRef(row))
@@ -159,16 +161,16 @@ impl Batch {
         self.measurements.iter().flat_map(|measurement| measurement.points())
     }
 
-    /// Replaces the time of every row by what `change` makes of it, for example to convert its unit. A result outside the
-    /// range of times becomes the nearest time inside it.
+    /// Applies `change` to the time of every row, for example to convert its unit. The results are
+    /// clamped to the valid range of times.
     pub fn map_times(&mut self, change: impl Fn(i64) -> i64) {
         for row in self.measurements.iter_mut().flat_map(|measurement| &mut measurement.rows) {
             row.time = change(row.time).clamp(MIN_TIME, MAX_TIME);
         }
     }
 
-    /// Forgets all rows but keeps series and columns, so that their references stay good: the way
-    /// to fill batch after batch from the same sources.
+    /// Removes all rows but keeps the series and columns, so that references to them stay valid.
+    /// Use this to reuse a batch for the same series.
     pub fn clear_rows(&mut self) {
         self.measurements.iter_mut().for_each(MeasurementBuilder::clear_rows);
     }

@@ -1,7 +1,8 @@
 //! Encodings of single columns, shared by encoded parts, row blocks and the blocks of a shard's runs.
 //!
-//! Invariant: for each encoding there is one reader, and it checks every claimed count against the
-//! bytes that remain (and callers against [`super::MAX_CELLS`]) before it allocates.
+//! Invariant: each encoding has one decoder. Before it allocates, the decoder checks every count in
+//! the input against the remaining bytes. Its callers check the counts against
+//! [`super::MAX_CELLS`].
 
 pub(crate) mod column;
 pub mod floats;
@@ -26,7 +27,8 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Folds the sign into the lowest bit, so that small magnitudes are small numbers.
+/// ZigZag encoding: moves the sign into the lowest bit, so that small magnitudes become small
+/// numbers.
 #[must_use]
 pub const fn zigzag(value: i64) -> u64 {
     (value.cast_unsigned() << 1) ^ (value >> 63).cast_unsigned()

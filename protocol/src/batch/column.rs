@@ -7,10 +7,10 @@ use bytes::Bytes;
 use super::{Presence, Values};
 use crate::{id::FieldId, point::ValueRef, schema::FieldType};
 
-/// A column.
+/// The values of one field, with one slot per row.
 #[derive(Clone, Debug)]
 pub struct Column {
-    /// The field, as metadata numbers it.
+    /// The field's id in the cluster map.
     pub field: FieldId,
     /// The field's name, unescaped.
     pub name: Bytes,
@@ -71,7 +71,7 @@ impl Column {
     }
 }
 
-/// Equal rows: what absent slots hold does not matter.
+/// Columns are equal if their rows are. The content of absent slots is ignored.
 impl PartialEq for Column {
     fn eq(&self, other: &Self) -> bool {
         self.field == other.field

@@ -1,22 +1,25 @@
 //! Converts the integers of a batch to the types that their fields have in one cluster map.
 //!
-//! Invariant: the batch keeps the types of its sender. A write that continues with a newer map converts its values anew, so
-//! a converted value never decides the type of a field.
+//! Invariant: the batch itself keeps the types that the application wrote. A write that is retried
+//! with a newer map converts its values again, so a converted value never decides the type of a
+//! field.
 
 use super::{Batch, FieldColumn, MeasurementBuilder};
 use crate::map::{Measurement, Schema};
 
-/// Columns that take the place of a batch's own when a part is encoded. The default converts nothing.
+/// Converted columns that replace a batch's own columns when a part is encoded. The default
+/// converts nothing.
 #[derive(Debug, Default)]
 pub struct Conversions {
-    /// In the order of the batch's measurements.
+    /// The conversions of each measurement, in the order of the batch.
     measurements: Vec<Converted>,
 }
 
 /// The conversions of one measurement.
 #[derive(Debug, Default)]
 struct Converted {
-    /// Each has all values that its field accepts, including those that needed no conversion.
+    /// One column per converted field. It has every value that the field accepts, including those
+    /// that needed no conversion.
     columns: Vec<FieldColumn>,
     /// The number of converted values in each row. It is empty if there are no columns.
     counts: Vec<u32>,
@@ -86,7 +89,7 @@ impl Converted {
         // Each column is a sorted run, so the stable sort takes linear time.
         values.sort_by_key(|(row, _)| *row);
         for (row, value) in values {
-            // Rows are counted in u32.
+            // The cast is lossless, because a batch numbers its rows with `u32`.
             let set = target.store.set(row as u32, value.to_value());
             debug_assert!(set.is_ok());
         }

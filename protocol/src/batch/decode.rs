@@ -1,9 +1,9 @@
 //! Reading an encoded part.
 //!
-//! Invariant: what [`EncodedBatch::decode`] returns obeys every rule of the format; anything else
-//! is a typed error, found within memory bounded by [`super::MAX_ROWS`] and [`super::MAX_CELLS`].
-//! Nodes parse and check on the ack path ([`EncodedBatch::check`]), which builds no rows, and decode when
-//! they read or compact.
+//! Invariant: the result of [`EncodedBatch::decode`] obeys every rule of the format. Any other
+//! input gives a typed error, using no more memory than [`super::MAX_ROWS`] and
+//! [`super::MAX_CELLS`] allow. Before a node acknowledges a part, it only runs
+//! [`EncodedBatch::check`], which builds no rows. It decodes the part when it reads or compacts it.
 
 use std::{ops::Range, sync::Arc};
 
@@ -38,7 +38,7 @@ pub use lazy::{EncodedColumn, EncodedSeries, LazyMeasurement, Outline};
 pub use samples::{Sample, SampledField, Samples};
 pub use tags::SeriesTags;
 
-/// The bytes of one part, their checksum verified.
+/// The bytes of one encoded part, whose checksum has been verified.
 #[derive(Clone, Debug)]
 pub struct EncodedBatch {
     bytes: Bytes,
@@ -55,11 +55,11 @@ impl EncodedBatch {
         Ok(Self { bytes, header })
     }
 
-    /// As [`parse`](Self::parse), without its checksum: for bytes that were parsed before and have
-    /// been under another checksum, or in memory, since.
+    /// Like [`parse`](Self::parse), but does not verify the checksum. Use it for bytes that were
+    /// parsed before, and have since stayed in memory or been protected by another checksum.
     ///
     /// # Errors
-    /// The header is no batch's.
+    /// Fails if the header is invalid.
     pub fn parse_verified(bytes: Bytes) -> Result<Self, DecodeError> {
         let header = BatchHeader::read(&bytes)?.0;
         header.check()?;
@@ -72,10 +72,10 @@ impl EncodedBatch {
         &self.header
     }
 
-    /// The checksum in the header, of everything behind it.
+    /// The checksum from the header, which covers all bytes after it.
     #[must_use]
     pub fn checksum(&self) -> u32 {
-        // There is a header, or this would not exist.
+        // This cannot fail, because the constructor has already read the header.
         BatchHeader::read(&self.bytes).map_or(0, |(_, checksum)| checksum)
     }
 
@@ -98,7 +98,7 @@ impl EncodedBatch {
         bytes.into()
     }
 
-    /// The names of its measurements as they stand in keys. Nothing else of them is read.
+    /// The escaped names of the part's measurements. Nothing else is decoded.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -120,7 +120,7 @@ impl EncodedBatch {
         self.decode_with(&mut DecodedKeys::default())
     }
 
-    /// As [`Self::decode`], and faster if a part before this one had the same series.
+    /// Like [`Self::decode`], but faster if `keys` has cached the same series from an earlier part.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -129,7 +129,8 @@ impl EncodedBatch {
         Ok(DecodedBatch { header: self.header, measurements })
     }
 
-    /// As [`Self::decode_with`], without any work for each series of a list that is remembered.
+    /// Like [`Self::decode_with`], but returns cached lists of series as they are, which avoids any
+    /// work per series.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -146,7 +147,8 @@ impl EncodedBatch {
         Ok(measurements)
     }
 
-    /// Has `read` read every measurement, and holds what they amount to against the header.
+    /// Calls `read` for every measurement, and checks the total rows and time range against the
+    /// header.
     fn walk<'a, E: From<DecodeError>>(
         &'a self,
         mut read: impl FnMut(&'a [u8], &mut Budget) -> Result<Extent<'a>, E>,
@@ -162,7 +164,8 @@ impl EncodedBatch {
             let extent = read(reader.take(len)?, &mut budget)?;
             rows += extent.rows;
             range = (range.0.min(extent.range.0), range.1.max(extent.range.1));
-            // Names are long and begin alike, so their hashes are sorted sooner.
+            // Names are long and often share a prefix, so sorting by hash first finds duplicates
+            // faster.
             names.push((wide_hash(extent.name, 0), extent.name));
         }
         reader.finish()?;
@@ -180,7 +183,7 @@ impl EncodedBatch {
     }
 }
 
-/// A verified part.
+/// A decoded and verified part.
 #[derive(Clone, Debug)]
 pub struct DecodedBatch {
     /// The header.
@@ -194,20 +197,20 @@ pub struct DecodedBatch {
 pub struct DecodedMeasurement {
     /// The name, unescaped.
     pub name: Bytes,
-    /// The name as it stands in keys.
+    /// The measurement's name, escaped as in series keys.
     pub escaped_name: Bytes,
     /// The series, each once, in row order.
     pub series: Vec<DecodedSeries>,
     /// The time of every row; strictly ascending within a series.
     pub times: Vec<i64>,
-    /// The fields, by id; every row has at least one.
+    /// The columns, ascending by field id. Every row has a value in at least one.
     pub columns: Vec<Column>,
 }
 
-/// One measurement of a verified part, whose series other parts may share.
+/// One measurement of a verified part. Its list of series may be shared with other parts.
 #[derive(Clone, Debug)]
 pub struct ListedMeasurement {
-    /// The name as it stands in keys.
+    /// The measurement's name, escaped as in series keys.
     pub escaped_name: Bytes,
     /// The series, each once, in row order.
     pub series: SeriesList,
@@ -215,7 +218,7 @@ pub struct ListedMeasurement {
     pub counts: Vec<usize>,
     /// The time of every row; strictly ascending within a series.
     pub times: Vec<i64>,
-    /// The fields, by id; every row has at least one.
+    /// The columns, ascending by field id. Every row has a value in at least one.
     pub columns: Vec<Column>,
 }
 
@@ -224,7 +227,7 @@ impl From<ListedMeasurement> for DecodedMeasurement {
         let ListedMeasurement { escaped_name, series, counts, times, columns } = listed;
         let mut end = 0_u32;
         let one = |((key, hash), count): ((Bytes, u64), usize)| {
-            // A part has fewer rows than u32 counts.
+            // The cast is lossless, because a part has fewer than 2^32 rows.
             let rows = end..end + count as u32;
             end = rows.end;
             DecodedSeries { key, hash, rows }
@@ -238,11 +241,12 @@ impl From<ListedMeasurement> for DecodedMeasurement {
 /// One series of a verified part.
 #[derive(Clone, Debug)]
 pub struct DecodedSeries {
-    /// The canonical key. It shares memory with the other keys of the part: copy what is kept.
+    /// The canonical key. It shares a buffer with the other keys of the part, so copy it to keep it
+    /// for long.
     pub key: Bytes,
     /// The hash of the key.
     pub hash: u64,
-    /// The rows of the series.
+    /// The range of this series' rows in the measurement's times and columns.
     pub rows: Range<u32>,
 }
 
@@ -260,7 +264,7 @@ impl DecodedBatch {
 }
 
 impl DecodedMeasurement {
-    /// The rows of one of this measurement's series, all of one version.
+    /// The rows of one of this measurement's series, each with the given version.
     #[must_use]
     pub fn rows(&self, series: &DecodedSeries, version: Version) -> Rows {
         let range = series.rows.start as usize..series.rows.end as usize;

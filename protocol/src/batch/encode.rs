@@ -1,7 +1,8 @@
 //! Encoding one shard's part of a batch.
 //!
-//! Invariant: the part obeys every rule of the format: rows sorted by (series, time), each once.
-//! Clients call [`encode_part`] once per shard and write; the same bytes go everywhere.
+//! Invariant: the part obeys every rule of the format, so its rows are sorted by (series, time) and
+//! have no duplicates. For each write, a client calls [`encode_part`] once per shard, and sends the
+//! same bytes to every owner.
 
 use bytes::Bytes;
 
@@ -23,22 +24,22 @@ const FEW_COLUMNS: usize = 64;
 /// Which rows of a batch go into a part.
 #[derive(Clone, Copy, Debug)]
 pub enum Selection<'a> {
-    /// All of them.
+    /// All rows of the batch.
     All,
-    /// Per measurement, by its index in [`Batch::measurements`], the row indices, ascending;
-    /// measurements beyond the end have none.
+    /// The ascending row indices for each measurement, in the order of [`Batch::measurements`]. A
+    /// measurement beyond the end of the slice has no selected rows.
     Rows(&'a [Vec<u32>]),
 }
 
-/// Finds the id of (measurement, field, type), names unescaped; `None` if that field has another
-/// type.
+/// A function that looks up the id for an unescaped measurement name, field name and type. It
+/// returns `None` if the field has another type.
 pub type FieldIds<'a> = dyn Fn(&[u8], &[u8], FieldType) -> Option<FieldId> + 'a;
 
 /// Why a part cannot be encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EncodeError {
-    /// No row is left.
+    /// None of the selected rows has a value that can be written.
     #[error("no row is left to write")]
     Empty,
     /// More rows, cells or key bytes than a part may have.
@@ -56,13 +57,14 @@ pub enum EncodeError {
     BadSelection,
 }
 
-/// Encodes the selected rows as one self-contained part. `field_id` is asked once per column with
-/// (measurement, field, type), names unescaped; columns without an id (type conflicts) are left
-/// out, and so are rows that have no value left. Of rows with equal series and time the later one
-/// wins, field by field.
+/// Encodes the selected rows as one self-contained part. `field_id` is called once per column, with
+/// the unescaped measurement name, field name and type. Columns without an id (type conflicts) are
+/// left out, and so are rows that then have no value. If rows have the same series and time, the
+/// later one wins, field by field.
 ///
 /// # Errors
-/// Nothing to write, or too much.
+/// Fails if no row is left to write, if the part would be too large, or if the selection is
+/// invalid.
 pub fn encode_part(
     batch: &Batch,
     header: &PartHeader,
@@ -75,7 +77,8 @@ pub fn encode_part(
 /// Like [`encode_part`], with conversions that were made for this batch.
 ///
 /// # Errors
-/// Nothing to write, or too much.
+/// Fails if no row is left to write, if the part would be too large, or if the selection is
+/// invalid.
 pub fn encode_converted_part(
     batch: &Batch,
     conversions: &Conversions,
@@ -121,12 +124,13 @@ pub fn encode_converted_part(
     out[..HEADER_LEN].copy_from_slice(&head.to_bytes());
     let checksum = crc32fast::hash(&out[CHECKED_FROM..]);
     out[CHECKED_FROM - 4..CHECKED_FROM].copy_from_slice(&checksum.to_le_bytes());
-    // Senders bound what they hold by its length.
+    // Writers account for a part's memory by its length, so release the spare capacity.
     out.shrink_to_fit();
     Ok(out.into())
 }
 
-/// Finds the columns that have an id, in the order of their ids. Of many columns, those that only other rows use are left out.
+/// Collects the columns that have a field id, ascending by id. If the measurement has many columns,
+/// it skips those that no selected row uses.
 fn find_columns<'a>(
     measurement: &'a MeasurementBuilder,
     converted: &'a [FieldColumn],
@@ -137,7 +141,7 @@ fn find_columns<'a>(
     let is_selected = selected.filter(|_| measurement.columns().len() > FEW_COLUMNS).map(|rows| {
         let mut flags = vec![false; measurement.len()];
         for row in rows {
-            // The plan refuses a row that the batch lacks.
+            // An invalid row index is ignored here, because `Plan::make` rejects it later.
             flags.get_mut(*row as usize).into_iter().for_each(|flag| *flag = true);
         }
         flags
@@ -160,7 +164,7 @@ fn find_columns<'a>(
     columns.dedup_by_key(|(id, _)| *id);
 }
 
-/// What the part amounts to so far.
+/// The running totals of the part that is being encoded.
 #[derive(Clone, Copy, Debug)]
 struct Total {
     measurements: u32,

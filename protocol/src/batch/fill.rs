@@ -1,7 +1,7 @@
 //! Adds rows of a layout to a batch by handles of series, one row or whole columns at a time.
 //!
-//! Invariant: a batch has the same content whether its rows came this way or as points. A refused row leaves nothing
-//! behind. [`super::Batch::fill`] creates the filler.
+//! Invariant: a batch has the same content whether its rows were added this way or as points. A
+//! refused row leaves the batch unchanged. [`super::Batch::fill`] creates the filler.
 
 use std::time::SystemTime;
 
@@ -24,18 +24,19 @@ pub use whole_column::CellSlice;
 
 use cells::{Target, sealed};
 
-/// What a measurement of a batch knows of a layout that filled it.
+/// The mapping from a layout's columns and series to those of one measurement of a batch.
 #[derive(Clone, Debug)]
 pub(super) struct Bound {
     layout: Layout,
-    /// The columns of the batch, in the order of the layout's.
+    /// For each column of the layout, the index of the batch's column.
     columns: Vec<u32>,
-    /// Per series of the layout: the series of the batch, plus one, or 0; perhaps shorter.
+    /// For each series of the layout, the index of the batch's series plus 1, or 0 if the batch
+    /// does not have it yet. Missing entries at the end count as 0.
     series: Vec<u32>,
     adopted: Adopted,
 }
 
-/// Takes the rows of one layout for one batch.
+/// Adds rows of one layout to one batch.
 #[derive(Debug)]
 pub struct Filler<'b> {
     measurement: &'b mut MeasurementBuilder,
@@ -43,7 +44,7 @@ pub struct Filler<'b> {
 }
 
 impl<'b> Filler<'b> {
-    /// `measurement` is the layout's.
+    /// Creates a filler. `measurement` must be the builder for the layout's measurement.
     pub(super) fn new(measurement: &'b mut MeasurementBuilder, layout: &Layout) -> Self {
         let known = measurement.bound.iter().position(|bound| bound.layout.is(layout));
         let bound = known.unwrap_or_else(|| {
@@ -66,8 +67,8 @@ impl<'b> Filler<'b> {
     /// one wins, field by field.
     ///
     /// # Errors
-    /// The series is another layout's, there are not as many values as columns, or no point could
-    /// have the time, the values, or none of them.
+    /// Fails if the series belongs to another layout, if the number of values differs from the
+    /// number of columns, if the time or a value is invalid, or if all values are absent.
     #[inline]
     pub fn push(&mut self, series: &Series, time: i64, cells: impl Cells) -> Result<(), FillError> {
         let bound = &self.measurement.bound[self.bound];
@@ -89,7 +90,7 @@ impl<'b> Filler<'b> {
         Ok(())
     }
 
-    /// As [`Self::push`], at a time such as `SystemTime::now()`.
+    /// Like [`Self::push`], but takes a time such as `SystemTime::now()`.
     ///
     /// # Errors
     /// As [`Self::push`].
@@ -102,7 +103,8 @@ impl<'b> Filler<'b> {
         self.push(series, unix_ns(time), cells)
     }
 
-    /// Adds rows of one series: a time for each, and per column a slice with a value for each.
+    /// Adds many rows of one series. `times` has one time per row, and `columns` has one slice per
+    /// column, with one value per row.
     ///
     /// ```
     /// use quorate_protocol::batch::{Batch, Layout};
@@ -120,7 +122,8 @@ impl<'b> Filler<'b> {
     /// ```
     ///
     /// # Errors
-    /// As [`Self::push`], and slices of another length than the times; nothing is added then.
+    /// Fails like [`Self::push`], and also if a slice has a different length than `times`. Nothing
+    /// is added then.
     pub fn push_series(
         &mut self,
         series: &Series,
@@ -137,8 +140,8 @@ impl<'b> Filler<'b> {
         Ok(())
     }
 
-    /// Adds rows of many series: a series and a time for each, and per column a slice with a value
-    /// for each.
+    /// Adds many rows of many series. `series` and `times` have one entry per row, and `columns`
+    /// has one slice per column, with one value per row.
     ///
     /// # Errors
     /// As [`Self::push_series`].
@@ -160,7 +163,8 @@ impl<'b> Filler<'b> {
         }
         self.measurement.rows.reserve(times.len());
         for (series, time) in series.iter().zip(times) {
-            // All are of this layout.
+            // This never skips a row, because all series were checked above to belong to this
+            // layout.
             let Some(series) = self.series(series) else { continue };
             self.measurement.add_row(series, *time);
         }
@@ -168,7 +172,7 @@ impl<'b> Filler<'b> {
         Ok(())
     }
 
-    /// The batch's series for a handle; `None` if it is another layout's.
+    /// Returns the batch's series for a handle, or `None` if the handle belongs to another layout.
     #[inline]
     fn series(&mut self, series: &Series) -> Option<SeriesRef> {
         let bound = &self.measurement.bound[self.bound];
@@ -181,7 +185,7 @@ impl<'b> Filler<'b> {
         }
     }
 
-    /// Takes in a series that this batch does not have from this layout.
+    /// Copies a series of the layout into the batch, the first time that its handle is used.
     #[cold]
     fn new_series(&mut self, id: u32) -> SeriesRef {
         let bound = &mut self.measurement.bound[self.bound];
@@ -223,7 +227,7 @@ impl<'b> Filler<'b> {
 
     /// Sets the values of the last `rows` rows.
     fn put_columns(&mut self, rows: usize, columns: &[&dyn CellSlice]) {
-        // Rows are counted in u32.
+        // The cast is lossless, because a batch numbers its rows with `u32`.
         let first = (self.measurement.rows.len() - rows) as u32;
         let (to, string_bytes, bound) = self.measurement.parts();
         for (column, place) in columns.iter().zip(&bound[self.bound].columns) {

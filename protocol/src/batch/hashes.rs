@@ -1,14 +1,14 @@
-//! The series hashes of many keys.
+//! Computes the series hashes of many keys at once.
 //!
-//! Invariant: the same hashes as [`crate::hash::series_hash`], four keys at a time: each byte of a
-//! key has to wait for the one before it, so a processor can do four keys in the time of one.
+//! Invariant: the results equal those of [`crate::hash::series_hash`]. Each step of that hash
+//! depends on the previous one, so a CPU can interleave four keys in the time that one would take.
 
 use crate::hash::series_hash;
 
 const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const PRIME: u64 = 0x0000_0100_0000_01b3;
 
-/// The hashes of keys that stand one behind another and end where `ends` says.
+/// Hashes keys that are concatenated in `keys`. `ends` holds the end offset of each key.
 pub(super) fn series_hashes(keys: &[u8], ends: &[usize]) -> Vec<u64> {
     let mut hashes = Vec::with_capacity(ends.len());
     let mut start = 0;

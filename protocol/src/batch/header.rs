@@ -1,8 +1,8 @@
-//! The fixed-width head of an encoded part, and what can be wrong with a part.
+//! The fixed-size header of an encoded part, and the errors of decoding a part.
 //!
-//! Invariant: the layout of `SPEC.md`, little-endian throughout; the checksum covers every byte
-//! after itself. Written by [`super::encode_part`], read by [`super::EncodedBatch::parse`], which is
-//! all that a node needs before it acknowledges a part.
+//! Invariant: the header has the little-endian layout given in `SPEC.md`, and its checksum covers
+//! every byte after the checksum itself. [`super::encode_part`] writes it, and
+//! [`super::EncodedBatch::parse`] reads it.
 
 use crate::{
     id::{BatchId, DatabaseId, Epoch, MetaIndex, PolicyId, ShardId, Version},
@@ -18,14 +18,14 @@ pub const HEADER_LEN: usize = 88;
 /// Where the bytes begin that the checksum covers.
 pub(super) const CHECKED_FROM: usize = 8;
 
-/// What the writer of a part says about it.
+/// The header fields that the writer of a part supplies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartHeader {
-    /// The write this is part of.
+    /// The id of the batch that this part belongs to.
     pub batch: BatchId,
     /// The version of all rows.
     pub version: Version,
-    /// The metadata the part was resolved at.
+    /// The index of the map that was used to resolve the part's shard and field ids.
     pub meta_index: MetaIndex,
     /// The database.
     pub database: DatabaseId,
@@ -33,14 +33,14 @@ pub struct PartHeader {
     pub policy: PolicyId,
     /// The shard.
     pub shard: ShardId,
-    /// The owner epoch of the shard.
+    /// The shard's epoch in the writer's map.
     pub epoch: Epoch,
 }
 
-/// The header of a part: what its writer said, and what its rows amount to.
+/// The complete header of a part: the fields that the writer supplied, and a summary of the rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// What the writer said.
+    /// The fields that the writer supplied.
     pub part: PartHeader,
     /// The earliest time, nanoseconds since the Unix epoch.
     pub min_time: i64,
@@ -52,14 +52,14 @@ pub struct BatchHeader {
     pub measurements: u32,
 }
 
-/// Why bytes are not a valid part or a valid column. Nothing of them may be used.
+/// Why some bytes are not a valid part or column. None of their content may be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
     /// The bytes end too early.
     #[error("the batch ends too early; it was cut off or is damaged")]
     Truncated,
-    /// The bytes are no batch at all.
+    /// The bytes do not begin with the magic number of a batch.
     #[error("this is not a batch")]
     BadMagic,
     /// A format this build does not know.
@@ -109,7 +109,7 @@ impl BatchHeader {
     /// Reads the header and verifies the checksum of the whole part.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (header, checksum) = Self::read(bytes)?;
-        // That there is a header proves that there are bytes from CHECKED_FROM on.
+        // The slice always exists, because reading the header has succeeded.
         if crc32fast::hash(bytes.get(CHECKED_FROM..).unwrap_or_default()) != checksum {
             return Err(DecodeError::BadChecksum);
         }
@@ -150,7 +150,8 @@ impl BatchHeader {
         Ok((header, checksum))
     }
 
-    /// Holds the counts and times against the rules; [`super::EncodedBatch::decode`] takes memory by them.
+    /// Validates the counts and times, because [`super::EncodedBatch::decode`] allocates memory
+    /// according to them.
     pub(super) fn check(&self) -> Result<(), DecodeError> {
         if self.rows == 0 || self.measurements == 0 || self.measurements > self.rows {
             return Err(DecodeError::Invalid("impossible row or measurement count"));

@@ -1,8 +1,9 @@
-//! Byte strings, each kept once and named by a dense number.
+//! A string interner: it stores each byte string once, and gives it a consecutive id.
 //!
 //! Invariant: ids are given in order of first appearance, whatever the hash, so that equal input
-//! gives equal batches on every machine. The hash is fixed and only finds the place in the table.
-//! Used by the batch builder for series keys, tag values, field names and measurements, and by the gateway for labels.
+//! gives equal batches on every machine. The hash is fixed and only selects the slot in the table.
+//! Used by the batch builder for series keys, tag values, field names and measurements, and by the
+//! gateway for labels.
 
 /// A set of byte strings with dense ids from 0.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +56,8 @@ impl Interner {
             Err(place) => {
                 self.bytes.extend_from_slice(string);
                 self.ends.push(self.bytes.len());
-                // A batch never has 2^32 of anything: `Batch` refuses far earlier.
+                // This never saturates, because a batch reaches its limits long before 2^32
+                // entries.
                 let count = u32::try_from(self.ends.len()).unwrap_or(u32::MAX);
                 self.table[place] = (hash, count);
                 (count - 1, true)
@@ -105,7 +107,7 @@ pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
     }
-    // Both ends, which overlap or meet.
+    // For 8 to 16 bytes, the first and the last eight bytes together cover the whole string.
     if a.len() <= 16
         && let (Some(a_head), Some(b_head)) = (a.first_chunk::<8>(), b.first_chunk::<8>())
     {
@@ -145,7 +147,8 @@ pub(super) fn wide_hash(string: &[u8], seed: u64) -> u64 {
     fold(fold(a ^ L, b ^ state), K)
 }
 
-/// At most eight bytes as a number that differs where they differ, for equal lengths.
+/// Packs up to eight bytes into a number. Inputs of equal length give equal numbers only if they
+/// are equal.
 #[inline]
 fn word(bytes: &[u8]) -> u64 {
     if let Some(eight) = bytes.first_chunk::<8>() {
@@ -185,7 +188,8 @@ mod tests {
     }
 
     proptest! {
-        /// Strings of all lengths that differ in a byte, or do not.
+        /// Uses strings of many lengths over a two-letter alphabet, so that many are equal or
+        /// differ in only one byte.
         #[test]
         fn strings_are_told_apart(
             strings in prop::collection::vec(prop::collection::vec(0_u8..2, 0..40), 0..40)

@@ -1,10 +1,10 @@
-//! What an application knows about its rows before it has any: the measurement, the typed columns,
-//! and the series.
+//! Layouts: the measurement, typed columns and series that an application declares before it adds
+//! rows.
 //!
-//! Invariant: everything of a [`Layout`] and of its [`Series`] has been checked when it exists, so
-//! that adding a row by them ([`super::Filler`]) is left with the values and the time. Both are
-//! cheap to clone, belong to no batch, and can be used by many tasks; a batch that is filled by
-//! them still carries every key it mentions.
+//! Invariant: a [`Layout`] and its [`Series`] are validated when they are created, so a
+//! [`super::Filler`] only has to check the values and the time of each row. Both are cheap to
+//! clone, belong to no batch, and can be shared by many tasks. A batch that is filled through them
+//! still holds its own copy of every series key that it uses.
 
 use std::{
     fmt,
@@ -50,7 +50,7 @@ struct Inner {
     columns: Vec<(Bytes, FieldType)>,
     /// The length of the longest name of a column.
     longest: usize,
-    /// All series that were asked for; a handle's number is the index.
+    /// All series that were created from this layout. A handle's id is its index in this table.
     series: Mutex<SeriesTable>,
 }
 
@@ -72,8 +72,8 @@ impl Layout {
     /// layout remembers every series it was asked for until it and all of its handles are gone.
     ///
     /// # Errors
-    /// Tags that line protocol cannot express, a tag given twice, a key that is too long beside the longest
-    /// column's name.
+    /// Fails if line protocol cannot express a tag, if a tag is given twice, or if the series key
+    /// and the longest column name together are too long.
     pub fn series<K, V>(&self, tags: &[(K, V)]) -> Result<Series, PointError>
     where
         K: AsRef<[u8]>,
@@ -107,7 +107,7 @@ impl Layout {
     }
 
     pub(super) fn table(&self) -> MutexGuard<'_, SeriesTable> {
-        // A table is never left half changed: nothing that holds it panics.
+        // Poisoning can be ignored, because no code panics while it holds this lock.
         self.0.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -208,8 +208,8 @@ impl LayoutBuilder {
     /// Finishes the layout.
     ///
     /// # Errors
-    /// The first broken rule: names that line protocol cannot express or that are too
-    /// long, no column, a column given twice.
+    /// Fails if a name is too long or cannot be expressed in line protocol, if there is no column,
+    /// or if a column is given twice.
     pub fn build(self) -> Result<Layout, PointError> {
         key::check_measurement(&self.measurement)?;
         let mut escaped = Vec::new();

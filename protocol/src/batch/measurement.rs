@@ -42,20 +42,22 @@ impl RowRef {
     }
 }
 
-/// One measurement's part of a batch.
+/// The series, columns and rows of one measurement in a batch.
 #[derive(Clone, Debug)]
 pub struct MeasurementBuilder {
     name: Bytes,
     pub(super) table: SeriesTable,
     columns: Vec<FieldColumn>,
     pub(super) rows: Vec<Row>,
-    /// Field names; per name and type, the column's index + 1, or 0.
+    /// The field names. For each name and type, `field_columns` holds the column's index plus 1, or
+    /// 0 if there is no such column.
     fields: Interner,
     field_columns: Vec<[u32; 5]>,
     string_bytes: usize,
-    /// The layouts that rows were added by.
+    /// The layouts through which rows were added, each with its mapping to this measurement.
     pub(super) bound: Vec<Bound>,
-    /// None until its rows have been cleared: a batch that is written once has no use for them.
+    /// The cache of encoded tags. It is `None` until the rows are first cleared, because only a
+    /// reused batch benefits from it.
     pub(super) encoded: Option<EncodedTags>,
 }
 
@@ -65,7 +67,7 @@ pub(super) struct Row {
     pub(super) time: i64,
 }
 
-/// One field of one type.
+/// The values of one field that have one type.
 #[derive(Clone, Debug)]
 pub struct FieldColumn {
     name: Bytes,
@@ -96,7 +98,7 @@ impl FieldColumn {
         self.store.values().get(self.store.position(row.0)?)
     }
 
-    /// The name as a line says it, if that needs no escaping.
+    /// The field's name as it appears in line protocol, or `None` if it would need escaping.
     pub(crate) fn plain_name(&self) -> Option<&[u8]> {
         self.plain.then_some(&self.name[..])
     }
@@ -126,14 +128,14 @@ impl FieldColumn {
         self.rows().enumerate().filter_map(move |(at, row)| Some((row, values.get(at)?)))
     }
 
-    /// An empty column of the same field.
+    /// An empty column for the same field, but with another type.
     pub(super) fn empty_with_type(&self, kind: FieldType) -> Self {
         Self { name: self.name.clone(), kind, store: Store::new(kind), ..*self }
     }
 }
 
 impl MeasurementBuilder {
-    /// `escaped` is a valid escaped name.
+    /// Creates an empty builder. `escaped` must be a valid escaped measurement name.
     pub(super) fn new(escaped: &[u8]) -> Self {
         Self {
             name: key::unescape_measurement(escaped).into(),
@@ -154,7 +156,7 @@ impl MeasurementBuilder {
         &self.name
     }
 
-    /// The measurement's name as it stands in keys.
+    /// The measurement's name, escaped as in series keys.
     #[must_use]
     pub fn escaped_name(&self) -> &[u8] {
         self.table.escaped()
@@ -164,7 +166,8 @@ impl MeasurementBuilder {
     /// is cheap, finding its series is not.
     ///
     /// # Errors
-    /// Tags that line protocol cannot express, a tag given twice, a key that is too long.
+    /// Fails if line protocol cannot express a tag, if a tag is given twice, or if the series key
+    /// is too long.
     pub fn series<K, V>(&mut self, tags: &[(K, V)]) -> Result<SeriesRef, PointError>
     where
         K: AsRef<[u8]>,
@@ -178,28 +181,31 @@ impl MeasurementBuilder {
         SeriesRef(self.table.by_key(key))
     }
 
-    /// The series that a line spelled this way, if that is known and plain.
+    /// Looks up a series by its key exactly as an earlier line spelled it. Spellings with two
+    /// backslashes in a row are never found.
     pub(crate) fn series_by_spelling(&mut self, spelling: &[u8]) -> Option<SeriesRef> {
         self.table.by_spelling(spelling).map(SeriesRef)
     }
 
-    /// The series that a line begins with and the length of its key, if that is the next one and plain.
+    /// If `line` begins with the series key that is predicted to come next, returns that series and
+    /// the length of the key.
     pub(crate) fn next_series(&mut self, line: &[u8]) -> Option<(SeriesRef, usize)> {
         let (series, len) = self.table.by_next_spelling(line)?;
         Some((SeriesRef(series), len))
     }
 
-    /// The series of a plain spelling that is not known, if it has the tags of the line before.
+    /// Finds or adds the series for a new spelling without escapes, if it has the same tag keys as
+    /// the previous lines.
     pub(crate) fn series_by_spelled_tags(&mut self, spelling: &[u8]) -> Option<SeriesRef> {
         self.table.by_spelled_tags(spelling).map(SeriesRef)
     }
 
-    /// Remembers the tags of a line.
+    /// Remembers the tag keys of a line, to speed up later lines with the same keys.
     pub(crate) fn learn_spelling(&mut self, spelling: &[u8]) {
         self.table.learn_spelling(spelling);
     }
 
-    /// Remembers another spelling of a key.
+    /// Remembers a non-canonical spelling of a series key, such as one with unsorted tags.
     pub(crate) fn add_spelling(&mut self, spelling: &[u8], series: SeriesRef) {
         self.table.add_spelling(spelling, series.0);
     }
@@ -207,7 +213,7 @@ impl MeasurementBuilder {
     /// The column of a field (name unescaped) with values of one type.
     ///
     /// # Errors
-    /// A name that line protocol cannot express, or that is too long.
+    /// Fails if the name is too long, or if line protocol cannot express it.
     pub fn column(&mut self, name: &[u8], kind: FieldType) -> Result<ColumnRef, PointError> {
         if let Some(column) = self.find_column(name, kind) {
             return Ok(column);
@@ -242,7 +248,7 @@ impl MeasurementBuilder {
         })
     }
 
-    /// The column, if it is of this field and type.
+    /// Returns `guess` if that column has this field name and type.
     pub(super) fn guess_column(
         &self,
         guess: ColumnRef,
@@ -253,7 +259,7 @@ impl MeasurementBuilder {
         (column.kind == kind && column.name == name).then_some(guess)
     }
 
-    /// Adds a column whose name has been checked and is not there with this type.
+    /// Adds a column. The name must be valid, and must not have a column of this type yet.
     pub(crate) fn add_column(&mut self, name: &[u8], kind: FieldType) -> ColumnRef {
         let (id, new) = self.fields.intern(name);
         if new {
@@ -271,7 +277,7 @@ impl MeasurementBuilder {
     /// wins, field by field. A row that gets no value is not written.
     ///
     /// # Errors
-    /// A time out of range.
+    /// Fails if the time is out of range.
     #[inline]
     pub fn row(&mut self, series: SeriesRef, time: i64) -> Result<RowRef, PointError> {
         check_time(time)?;
@@ -285,10 +291,10 @@ impl MeasurementBuilder {
         RowRef(u32::try_from(self.rows.len() - 1).unwrap_or(u32::MAX))
     }
 
-    /// Sets a value of a row, over an earlier one.
+    /// Sets the value of a row in a column, replacing any earlier value.
     ///
     /// # Errors
-    /// A value that no field can have, or of another type than the column's.
+    /// Fails if the value is invalid, or has another type than the column.
     pub fn set(&mut self, row: RowRef, column: ColumnRef, value: Value) -> Result<(), PointError> {
         check_value(value.as_ref())?;
         if let Value::String(string) = &value {
@@ -298,7 +304,7 @@ impl MeasurementBuilder {
         column.store.set(row.0, value).map_err(|given| column.wrong(given))
     }
 
-    /// Sets a valid value, not a string, of the column's type.
+    /// Sets a number or boolean from its raw bits. The caller must have validated the value.
     #[inline]
     pub(crate) fn set_bits(
         &mut self,
@@ -318,13 +324,15 @@ impl MeasurementBuilder {
         .map_err(|given| column.wrong(given))
     }
 
-    /// A number that only the columns of one field share.
+    /// A number that identifies the column's field within this measurement, whatever the column's
+    /// type.
     #[inline]
     pub(crate) fn field_number(&self, column: ColumnRef) -> u32 {
         self.columns[column.0 as usize].field
     }
 
-    /// What adding a row by handles changes, and what it looks at.
+    /// Borrows the columns, the count of string bytes and the bound layouts at the same time, for a
+    /// `Filler`.
     pub(super) fn parts(&mut self) -> (&mut [FieldColumn], &mut usize, &[Bound]) {
         (&mut self.columns, &mut self.string_bytes, &self.bound)
     }
@@ -365,7 +373,7 @@ impl MeasurementBuilder {
         self.rows.is_empty()
     }
 
-    /// Series, time and number of every row.
+    /// The index, series and time of every row.
     pub fn rows(&self) -> impl Iterator<Item = (RowRef, SeriesRef, i64)> {
         (0_u32..).zip(&self.rows).map(|(at, row)| (RowRef(at), SeriesRef(row.series), row.time))
     }
@@ -395,7 +403,8 @@ impl MeasurementBuilder {
         (!fields.is_empty()).then(|| Point::from_row(key, fields, time))
     }
 
-    /// The rows that have a field, as points. Looks at values alone, however many columns there are.
+    /// The rows that have a field, as points. The cost depends on the number of values, and not on
+    /// rows times columns.
     pub(super) fn points(&self) -> impl Iterator<Item = Point> {
         let mut fields: Vec<Vec<(Bytes, Value)>> = vec![Vec::new(); self.rows.len()];
         for column in &self.columns {
@@ -418,7 +427,7 @@ impl MeasurementBuilder {
     }
 
     pub(super) fn approximate_bytes(&self) -> usize {
-        // Rows that were cleared leave their room behind.
+        // Count capacity instead of length, because cleared rows keep their allocation.
         let headroom = |column: &FieldColumn| 64 + 8 * column.store.capacity();
         let values: usize = self.columns.iter().map(headroom).sum();
         let bound: usize = self.bound.iter().map(Bound::approximate_bytes).sum();

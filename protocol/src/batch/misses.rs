@@ -1,25 +1,28 @@
-//! Tells a cache of series lists when looking for a list is no longer worth its cost.
+//! Tells a cache of series lists when lookups miss so often that they are no longer worth their
+//! cost.
 //!
-//! Some senders never repeat a list: Prometheus divides its samples anew for each request. Finding, copying and evicting
-//! their lists would be a tenth of the work. Invariant: some lists are always tried, so one that begins to repeat is found.
+//! Some writers never repeat a list. For example, Prometheus distributes its samples differently
+//! for each request. Looking up, copying and evicting such lists would be a tenth of the work.
+//! Invariant: a sample of the lists is always looked up, so the cache notices when they begin to
+//! repeat.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// After `PATIENCE` misses, one list in this many is tried.
+/// After `PATIENCE` consecutive misses, only one list in this many is looked up.
 const SAMPLE: u32 = 17;
 
-/// Counts the lists since the cache has last known one.
+/// Counts the lists that were seen since the last cache hit.
 #[derive(Debug, Default)]
 pub(super) struct Misses<const PATIENCE: u32>(AtomicU32);
 
 impl<const PATIENCE: u32> Misses<PATIENCE> {
-    /// Counts a list, and returns whether to look for it.
+    /// Counts a list, and returns whether to look it up in the cache.
     pub(super) fn is_worth_trying(&self) -> bool {
         let before = self.0.fetch_add(1, Relaxed);
         before < PATIENCE || before.is_multiple_of(SAMPLE)
     }
 
-    /// Notes that the cache has known a list.
+    /// Records a cache hit.
     pub(super) fn reset(&self) {
         self.0.store(0, Relaxed);
     }

@@ -25,8 +25,8 @@ impl Presence {
         Self { len, bits: (len > 0).then(|| vec![0; len.div_ceil(64)]) }
     }
 
-    /// Takes bits, least significant first; `None` if there are not exactly as many words as `len`
-    /// needs or bits beyond `len` are set.
+    /// Creates a presence from a bitmap, least significant bit first. Returns `None` if the number
+    /// of words does not match `len`, or if bits beyond `len` are set.
     #[must_use]
     pub fn from_words(len: usize, words: Vec<u64>) -> Option<Self> {
         let tail = len % 64;
@@ -138,7 +138,7 @@ impl Presence {
         }
     }
 
-    /// The ranges of present rows, ascending, none empty, none next to another.
+    /// The maximal ranges of consecutive present rows, ascending.
     pub fn runs(&self) -> impl Iterator<Item = Range<usize>> {
         self.runs_in(0..self.len)
     }
@@ -229,7 +229,7 @@ impl Presence {
     }
 }
 
-/// The words of `len` present rows.
+/// A bitmap in which the first `len` bits are set.
 fn ones(len: usize) -> Vec<u64> {
     let mut words = vec![u64::MAX; len.div_ceil(64)];
     if !len.is_multiple_of(64)

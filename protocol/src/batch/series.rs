@@ -21,32 +21,33 @@ pub(super) struct SeriesTable {
     escaped: Vec<u8>,
     /// Canonical keys, and other spellings of them that lines used.
     keys: Interner,
-    /// The series of each entry of `keys`, and whether the spelling is plain: see
-    /// [`Self::by_spelling`].
+    /// For each entry of `keys`, its series and whether the spelling is free of double backslashes.
+    /// See [`Self::by_spelling`].
     key_series: Vec<(u32, bool)>,
-    /// Per series, where `keys` has its canonical key.
+    /// For each series, the id of its canonical key in `keys`.
     series: Vec<u32>,
     /// Per series, the hash of its key. The last ones may be missing while lines are being read:
     /// see [`Self::complete`].
     hashes: Vec<u64>,
     tags: Vec<TagColumn>,
     shape: Shape,
-    /// The tags of the last line that brought a series.
+    /// The tag keys of the most recent lines that added a new series.
     spelled: by_spelling::Shape,
-    /// Where `keys` has the spelling of the line before, and how far that is behind the one before.
+    /// The id in `keys` of the previous line's spelling, and its distance from the id of the line
+    /// before that. Together they predict the next spelling.
     last: (u32, u32),
-    /// Reused for building keys, and for where their tag values are.
+    /// Scratch buffers for building a series key, and for the positions of its tag values.
     scratch: Vec<u8>,
     values: Vec<(usize, usize, usize)>,
 }
 
-/// The tag keys that were given last: applications give the same ones in the same order again and
-/// again, so that checking, escaping and sorting them need not be repeated.
+/// The tag keys of the most recent call. Applications usually repeat the same keys in the same
+/// order, so they need not be checked, escaped and sorted again.
 #[derive(Clone, Debug, Default)]
 struct Shape {
-    /// Unescaped, as given.
+    /// The unescaped tag keys, in the order in which they were given.
     keys: Vec<Vec<u8>>,
-    /// In key order: the position among `keys` and the tag column.
+    /// For each tag in sorted order, its position in `keys` and the index of its tag column.
     sorted: Vec<(usize, usize)>,
 }
 
@@ -57,14 +58,15 @@ impl Shape {
     }
 }
 
-/// One tag of a measurement, over its series.
+/// The values of one tag key for all series of a measurement.
 #[derive(Clone, Debug)]
 pub(super) struct TagColumn {
-    /// Escaped.
+    /// The escaped tag key.
     pub(super) key: Vec<u8>,
-    /// Escaped.
+    /// The distinct escaped values of the tag.
     pub(super) values: Interner,
-    /// Per series: the value's id + 1, or 0; series beyond the end do not have the tag.
+    /// For each series, the id of its value plus 1, or 0 if it lacks the tag. Series beyond the end
+    /// lack the tag too.
     of_series: Vec<u32>,
 }
 
@@ -148,7 +150,7 @@ impl SeriesTable {
         series
     }
 
-    /// The same, for tags of the shape that is known.
+    /// The fast path of `by_tags`, for tags that have the same keys as in the previous call.
     fn by_known_tags<K, V>(&mut self, tags: &[(K, V)], out: &mut Vec<u8>) -> Result<u32, PointError>
     where
         V: AsRef<[u8]>,
@@ -174,7 +176,7 @@ impl SeriesTable {
         Ok(series)
     }
 
-    /// Remembers the shape of tags that have just been taken in.
+    /// Remembers the keys and the order of these tags for the next call.
     fn learn<K: AsRef<[u8]>, V>(&mut self, tags: &[(K, V)]) {
         let escaped = |at: usize| {
             let mut escaped = Vec::new();
@@ -199,7 +201,7 @@ impl SeriesTable {
         series
     }
 
-    /// Takes in the tags of a series that is new.
+    /// Adds the tags of a new series to the tag columns.
     fn add_tags(&mut self, key: &[u8], series: u32) {
         for (at, (tag, value)) in key::tags_of(key).enumerate() {
             let column = match self.tags.get(at) {
@@ -210,7 +212,8 @@ impl SeriesTable {
         }
     }
 
-    /// The series of a canonical key, and whether it is new and still without its tags.
+    /// Finds or adds the series with this canonical key, and returns whether it is new. The caller
+    /// must add the tags of a new series.
     fn intern(&mut self, key: &[u8]) -> (u32, bool) {
         let (series, new) = self.intern_late(key, is_plain(key));
         if new {
@@ -220,7 +223,7 @@ impl SeriesTable {
         (series, new)
     }
 
-    /// The same; if it is new, its hash is missing.
+    /// Like `intern`, but does not compute the hash of a new series yet.
     fn intern_late(&mut self, key: &[u8], plain: bool) -> (u32, bool) {
         let (id, new) = self.keys.intern(key);
         if !new {
@@ -246,7 +249,7 @@ impl SeriesTable {
         })
     }
 
-    /// Remembers another spelling of a key.
+    /// Remembers a non-canonical spelling of a series key, such as one with unsorted tags.
     pub(super) fn add_spelling(&mut self, spelling: &[u8], series: u32) {
         if self.keys.intern(spelling).1 {
             self.key_series.push((series, is_plain(spelling)));

@@ -1,7 +1,8 @@
 //! The values of one field while a batch is being filled.
 //!
-//! Invariant: `values` holds only what was set, in row order. While every row from 0 has a value
-//! no row numbers are kept; from the first gap on, `rows` names the row of each value.
+//! Invariant: `values` holds only the values that were set, in row order. As long as they fill the
+//! rows from 0 without a gap, no row numbers are stored. After the first gap, `rows` holds the row
+//! of each value.
 
 use bytes::Bytes;
 
@@ -11,7 +12,7 @@ use crate::{point::Value, schema::FieldType};
 #[derive(Clone, Debug)]
 pub(super) struct Store {
     values: Values,
-    /// `None`: value `i` is of row `i`.
+    /// The row of each value, or `None` if value `i` belongs to row `i`.
     rows: Option<Vec<u32>>,
 }
 
@@ -24,17 +25,17 @@ impl Store {
         &self.values
     }
 
-    /// For how many values there is room, which [`Self::clear`] keeps.
+    /// The number of values that fit without reallocating. [`Self::clear`] keeps this capacity.
     pub(super) fn capacity(&self) -> usize {
         each!(&self.values, slots => slots.capacity())
     }
 
-    /// The row of each value, unless value `i` is of row `i`.
+    /// The row of each value, or `None` if value `i` belongs to row `i`.
     pub(super) fn rows(&self) -> Option<&[u32]> {
         self.rows.as_deref()
     }
 
-    /// Where the value of a row stands.
+    /// The index in `values` of a row's value, if the row has one.
     pub(super) fn position(&self, row: u32) -> Option<usize> {
         match &self.rows {
             None => ((row as usize) < self.values.len()).then_some(row as usize),
@@ -48,8 +49,8 @@ impl Store {
     }
 }
 
-/// Puts the value of a row over an old one, or before the later ones. Out of line, so that setters are short enough to be
-/// inlined.
+/// The slow path of the setters: overwrites a row's value, or inserts it in row order. It is a
+/// separate function so that the setters are short enough to be inlined.
 #[inline(never)]
 fn put<T>(slots: &mut Vec<T>, rows: &mut Option<Vec<u32>>, row: u32, value: T) {
     if rows.is_none()
@@ -58,7 +59,7 @@ fn put<T>(slots: &mut Vec<T>, rows: &mut Option<Vec<u32>>, row: u32, value: T) {
         *slot = value;
         return;
     }
-    // Rows are counted in u32.
+    // The cast is lossless, because a batch numbers its rows with `u32`.
     let rows = rows.get_or_insert_with(|| (0..slots.len() as u32).collect());
     let is_last = rows.last().is_none_or(|last| *last < row);
     match if is_last { Err(rows.len()) } else { rows.binary_search(&row) } {
@@ -120,13 +121,14 @@ impl Store {
         extend_boolean(bool) Boolean;
     }
 
-    /// Gives the values from `filled` on to the rows from `row` on.
+    /// Records that the values from index `filled` on belong to consecutive rows, starting at
+    /// `row`.
     fn number(&mut self, filled: usize, row: u32) {
         if self.rows.is_none() && filled == row as usize {
             return;
         }
         let count = self.values.len() - filled;
-        // Rows are counted in u32.
+        // The cast is lossless, because a batch numbers its rows with `u32`.
         let rows = self.rows.get_or_insert_with(|| (0..filled as u32).collect());
         rows.extend((row..).take(count));
     }

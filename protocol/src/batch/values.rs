@@ -41,7 +41,7 @@ macro_rules! each {
 }
 
 impl Values {
-    /// No slots, room for some.
+    /// An empty vector of this type, with capacity for `slots` values.
     #[must_use]
     pub fn with_capacity(kind: FieldType, slots: usize) -> Self {
         match kind {
@@ -95,7 +95,7 @@ impl Values {
         each!(self, slots => slots.push(Default::default()));
     }
 
-    /// Adds slots that mean nothing, until there are `len`.
+    /// Appends placeholder slots until there are `len`.
     pub(crate) fn pad(&mut self, len: usize) {
         each!(self, slots => slots.resize_with(len, Default::default));
     }
@@ -114,7 +114,8 @@ impl Values {
         true
     }
 
-    /// Adds the slots of a range; columns of another type add empty ones.
+    /// Appends a range of the slots of `other`. If `other` has another type, it appends empty slots
+    /// instead.
     #[inline]
     pub fn extend(&mut self, other: &Self, range: Range<usize>) {
         match (self, other) {

@@ -1,13 +1,13 @@
 //! The version of the protocol that each change of metadata needs.
 //!
-//! Invariant: the answer for a released change never changes.
+//! Invariant: the required version of a change stays fixed once the change is released.
 
 use super::Change;
 use crate::{definition::LostAccess, deletion::Deletion, growth, restore::RestoreStep};
 
 impl Change {
-    /// The minor version of the protocol that this change came with. Members of an earlier one cannot
-    /// apply it, so that it is not proposed before all have said that they speak this one.
+    /// The minor version of the protocol that introduced this change. Older members cannot apply
+    /// it, so it is proposed only after all members have announced this version.
     #[must_use]
     pub const fn minor(&self) -> u16 {
         match self {
@@ -72,8 +72,8 @@ impl Change {
         }
     }
 
-    /// Like [`Self::minor`], but it also considers the content. A later version has given some conditions of deletions a
-    /// meaning that earlier members would miss.
+    /// Like [`Self::minor`], but also considers the content of the change. For example, later
+    /// versions give some conditions of deletions a meaning that older members would miss.
     #[must_use]
     pub fn required_minor(&self) -> u16 {
         match self {
@@ -82,7 +82,7 @@ impl Change {
                 deletions.iter().map(Deletion::minor).fold(self.minor(), u16::max)
             }
             Self::RestoreDefinitions { definitions }
-                if definitions.iter().any(|it| it.is_growth()) =>
+                if definitions.iter().any(|definition| definition.is_growth()) =>
             {
                 growth::MINOR
             }

@@ -9,7 +9,7 @@ use crate::{
     id::{DatabaseId, NodeId},
 };
 
-/// What a change came to.
+/// The result of applying a change of metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Outcome {
@@ -21,16 +21,17 @@ pub enum Outcome {
     Database(DatabaseId),
     /// The change was refused, and nothing has changed.
     Refused {
-        /// Why.
+        /// Why the change was refused.
         code: Code,
-        /// One line for people.
+        /// A one-line, human-readable explanation.
         detail: String,
     },
-    /// A part of it was refused and the rest is done: what the map lacks at this index was refused.
+    /// Some items of the change were refused, and the rest were applied. The refused items are the
+    /// ones that the map lacks at this index.
     Partly {
-        /// Why the part was refused.
+        /// Why those items were refused.
         code: Code,
-        /// One line for people.
+        /// A one-line, human-readable explanation.
         detail: String,
     },
 }

@@ -1,7 +1,9 @@
-//! What the gateway that has the turn leaves to its successor, beside the [progress](super::Progress). Since minor 5.
+//! The checkpoint of the continuous queries, from which the next gateway resumes when it takes
+//! over. It complements the [progress](super::Progress). Since minor 5.
 //!
-//! Invariants: nodes store these records, and only a creation or a restore changes them. A checkpoint may be minutes old, but it is consistent:
-//! whatever has arrived before its cursors is in the results, or among the windows that a query still has to compute.
+//! Invariants: nodes only store these records, and change them only when a query is created or
+//! restored. A checkpoint may be minutes old, but it is consistent: every point that arrived before
+//! its cursors is either in the results, or in a window that a query still has to compute.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,13 +15,14 @@ use crate::{
 /// The stored state of all continuous queries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// The gateway that has stored it, or 0 once that gateway has given the turn up.
+    /// The gateway that stored the checkpoint, or 0 once that gateway has given up its turn
+    /// (lease).
     pub runner: u128,
     /// When it was stored, in ns since the Unix epoch.
     pub at_ns: u64,
-    /// How far the arrivals of each node were read, ascending by node.
+    /// How far each node's log of arrivals has been read, ascending by node.
     pub cursors: Vec<Cursor>,
-    /// Ascending by id.
+    /// The state of each continuous query, ascending by id.
     pub queries: Vec<QueryState>,
 }
 
@@ -27,10 +30,10 @@ impl Checkpoint {
     /// The state of a query, if it has one yet.
     #[must_use]
     pub fn of(&self, id: u64) -> Option<&QueryState> {
-        self.queries.get(self.queries.binary_search_by_key(&id, |it| it.id).ok()?)
+        self.queries.get(self.queries.binary_search_by_key(&id, |query| query.id).ok()?)
     }
 
-    /// Stores the state of a query, in the place of its earlier one.
+    /// Stores the state of a query, replacing its earlier state.
     pub fn put(&mut self, state: QueryState) {
         crate::map::put(&mut self.queries, state, |known| known.id);
     }
@@ -47,37 +50,44 @@ pub struct Cursor {
     pub at_ns: i64,
 }
 
-/// What one continuous query knows of its data, and what it still has to do. Times are in ns since the Unix epoch.
+/// The stored state of one continuous query: known losses of its data, and its outstanding work.
+/// Times are in ns since the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueryState {
     /// The query.
     pub id: u64,
-    /// The start of its first window, if the one in its definition came from a wrong clock.
+    /// The corrected start of the query's first window, if the start in its definition came from a
+    /// wrong clock.
     pub corrected_from: Option<i64>,
-    /// What its source and its target have lost.
+    /// The data that the query's source and target have lost.
     pub history: History,
-    /// The windows that may have got late points.
+    /// The finished windows that may have received late points, and so may need to be computed
+    /// again.
     pub candidates: Ranges,
-    /// The windows whose runs have failed, each with the measurement that has failed, or an empty name for all.
+    /// The windows whose computation has failed, by measurement. An empty name stands for all
+    /// measurements.
     pub failed: Vec<(String, Ranges)>,
     /// The id of the latest backfill, and what it has done so far.
     pub backfill: (u64, Tally),
 }
 
-/// What the source and the target of a query have lost, other than by deletions, which have records of their own.
+/// The data that the source and the target of a continuous query have lost. Deletions are not
+/// included, because they have their own records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The id and the duration of the target's policy, and then of each source's, as they were last seen. The id of a
-    /// missing policy is 0. The list is empty before the first look, and after a restore.
+    /// The id and the retention of the target's policy, and then of each source's policy, as last
+    /// seen. A missing policy has the id 0. The list is empty before the query first reads the map,
+    /// and after a restore.
     pub policies: Vec<(PolicyId, u64)>,
-    /// The highest id of any node at the last look.
+    /// The highest node id in the map when the query last read it.
     pub newest_node: NodeId,
-    /// The times at which the source may lack points that it once had. They only grow.
+    /// The time ranges in which the source may have lost points. This set only grows.
     pub incomplete: Ranges,
     /// The times at which results were dropped with their policy or shard group.
     pub erased: Ranges,
-    /// The versions of the results that may rest on points whose loss this history cannot know. A range from `i64::MIN` ends
-    /// at the creation of the query. Each other one leads from a backup to its restore.
+    /// The version ranges of results that may have been computed from points that were since lost
+    /// without a record here. A range that starts at `i64::MIN` ends at the creation of the query.
+    /// Every other range spans from a backup to its restore.
     pub rolled_back: Ranges,
 }
 
@@ -86,8 +96,8 @@ impl History {
     #[doc(hidden)]
     #[must_use]
     pub fn created(&self) -> Version {
-        let first = self.rolled_back.as_slice().first().filter(|it| it.start == i64::MIN);
-        Version(first.map_or(0, |it| it.end.max(0).unsigned_abs()))
+        let first = self.rolled_back.as_slice().first().filter(|range| range.start == i64::MIN);
+        Version(first.map_or(0, |range| range.end.max(0).unsigned_abs()))
     }
 
     /// Records the version of the query's creation.
@@ -96,17 +106,17 @@ impl History {
         self.rolled_back.add(i64::MIN..encoded(version));
     }
 
-    /// The versions between each backup and its restore.
+    /// The version range from each backup to its restore.
     #[doc(hidden)]
     pub fn restores(&self) -> impl Iterator<Item = &std::ops::Range<i64>> {
-        self.rolled_back.as_slice().iter().filter(|it| it.start > i64::MIN)
+        self.rolled_back.as_slice().iter().filter(|range| range.start > i64::MIN)
     }
 
     /// Whether a result of this version was written between a backup and its restore.
     #[doc(hidden)]
     #[must_use]
     pub fn is_rolled_back(&self, version: Version) -> bool {
-        self.restores().any(|it| it.contains(&encoded(version)))
+        self.restores().any(|range| range.contains(&encoded(version)))
     }
 
     /// Records a restore. `backup` and `restore` are the cluster's versions when the backup was made and when it was restored.
@@ -125,30 +135,35 @@ impl History {
     #[doc(hidden)]
     #[must_use]
     pub fn latest_version(&self) -> Version {
-        Version(self.rolled_back.as_slice().last().map_or(0, |it| it.end.max(0).unsigned_abs()))
+        Version(
+            self.rolled_back.as_slice().last().map_or(0, |range| range.end.max(0).unsigned_abs()),
+        )
     }
 
-    /// Moves a creation or a restore that is later than this version back to it. That also ends the open range of a backup.
+    /// Lowers any later creation or restore version to `version`. This also closes the open range
+    /// of a backup.
     #[doc(hidden)]
     pub fn cap_versions(&mut self, version: Version) {
         self.rolled_back.remove(&(encoded(version)..i64::MAX));
     }
 
-    /// Notes a backup that begins at this version. Its restore ends the range.
+    /// Records a backup that begins at this version, as an open range. Restoring the backup closes
+    /// the range.
     #[doc(hidden)]
     pub fn back_up(&mut self, version: Version) {
-        // Ranges that touch would become one.
+        // Leave a gap after the creation's range, because `Ranges` merges ranges that touch.
         let start = version.0.max(self.created().0 + 1);
         self.rolled_back.add(encoded(Version(start))..i64::MAX);
     }
 }
 
-/// A version as a bound of [`History::rolled_back`].
+/// Converts a version to a bound of [`History::rolled_back`].
 fn encoded(version: Version) -> i64 {
     i64::try_from(version.0).unwrap_or(i64::MAX)
 }
 
-/// What has become of the results that were computed. It counts the values of single fields.
+/// Counts what happened to the results that a continuous query computed. Each field value is one
+/// result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     /// The results that the target did not have.
@@ -159,9 +174,10 @@ pub struct Tally {
     pub incomplete: u64,
     /// The results that were left out because they had been deleted.
     pub deleted: u64,
-    /// The results that were left out because the target has a value from somebody else.
+    /// The results that were left out because the target has a value that another writer wrote.
     pub foreign: u64,
-    /// The results that were left out because their window has some, and the query cannot be computed twice.
+    /// The results that were left out because their window already has results, and the query
+    /// cannot safely be computed twice.
     pub unrepeatable: u64,
 }
 
@@ -188,7 +204,8 @@ mod tests {
         history.cap_versions(Version(30));
         assert_eq!(history.rolled_back.as_slice(), [i64::MIN..10, 20..30]);
         assert_eq!((history.created(), history.latest_version()), (Version(10), Version(30)));
-        let rolled_back = [5, 19, 20, 29, 30].map(|it| history.is_rolled_back(Version(it)));
+        let rolled_back =
+            [5, 19, 20, 29, 30].map(|version| history.is_rolled_back(Version(version)));
         assert_eq!(rolled_back, [false, false, true, true, false]);
 
         let mut other = History::default();

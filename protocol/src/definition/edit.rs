@@ -11,13 +11,14 @@ use crate::grant::Access;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Edit {
-    /// Creates a user without rights in any database. A password closes the gateways, as the first token does.
+    /// Creates a user without rights in any database. Once a user has a password, the gateways
+    /// require authentication, as they do after the first token.
     CreateUser {
         /// Its name.
         name: String,
-        /// Without a password, the user is locked.
+        /// The hash of the user's password. Without one, the user is locked.
         password: Option<PasswordHash>,
-        /// Whether it may do everything.
+        /// Whether the user is an admin, who may do everything.
         admin: bool,
     },
     /// Gives a user another password, or its first one.
@@ -31,7 +32,7 @@ pub enum Edit {
     SetAdmin {
         /// The user.
         name: String,
-        /// Whether it may do everything.
+        /// Whether the user is an admin, who may do everything.
         admin: bool,
     },
     /// Changes what a user may do in a database.
@@ -40,17 +41,19 @@ pub enum Edit {
         name: String,
         /// The database.
         database: String,
-        /// The rights that the user loses first.
+        /// The rights to remove. They are removed before `added` is applied.
         removed: Access,
-        /// The rights that the user then gets.
+        /// The rights to add.
         added: Access,
     },
-    /// Removes a user. The gateways stay closed.
+    /// Removes a user. The gateways continue to require authentication, even if it was the last
+    /// user.
     DropUser {
         /// The user.
         name: String,
     },
-    /// Creates a continuous query. It is no error if one has this name and this text, whatever the case of its letters.
+    /// Creates a continuous query. It is not an error if a query with this name already has the
+    /// same text, ignoring case.
     CreateQuery {
         /// Its database.
         database: String,
@@ -63,7 +66,8 @@ pub enum Edit {
         /// The start of its first window, in ns.
         from: i64,
     },
-    /// Asks for past windows of a continuous query. The same range continues an earlier backfill, and another replaces it.
+    /// Requests that a continuous query computes past windows. Repeating the range of an earlier
+    /// backfill continues it, and a different range replaces it.
     Backfill {
         /// Its database.
         database: String,
@@ -71,7 +75,7 @@ pub enum Edit {
         name: String,
         /// The first time, in ns.
         from: i64,
-        /// The end of the times, exclusive.
+        /// The end of the time range (exclusive), in ns.
         to: i64,
     },
     /// Removes a continuous query, if there is one.
@@ -91,7 +95,7 @@ pub enum Edit {
         name: String,
         /// Whether each write goes to every destination.
         to_all: bool,
-        /// The URLs.
+        /// The URLs of the destinations.
         destinations: Vec<String>,
     },
     /// Removes a subscription, if there is one.
@@ -103,13 +107,13 @@ pub enum Edit {
         /// Its name.
         name: String,
     },
-    /// Notes that a statement has named the number of copies of a policy.
+    /// Records that a statement has explicitly set the replication factor of a policy.
     StateCopies {
         /// The database.
         database: String,
         /// The policy.
         policy: String,
     },
-    /// Records a certificate. A revoked one stays revoked, and one that has a name keeps it.
+    /// Records a certificate. If it is already recorded, it keeps its name and any revocation.
     RecordCertificate(Certificate),
 }

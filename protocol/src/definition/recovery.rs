@@ -1,8 +1,9 @@
-//! What a recovered cluster needs to accept the revocations that only its lost nodes knew.
+//! Records that let a recovered cluster apply the revocations that only its lost nodes knew about.
 //!
-//! A [`Recovered`] says where the survivor's log ended, so that a returning node can tell whether its own log went further.
-//! [`AccessMarks`] say which passwords and rights were set since. The returning node sends [`LostAccess`], and the cluster takes
-//! away whatever that lacks and no mark protects.
+//! A [`Recovered`] says where the surviving node's log ended, so that a returning node can tell
+//! whether its own log went further. [`AccessMarks`] say which passwords and rights were set since
+//! the recovery. The returning node sends [`LostAccess`]. The cluster then revokes any access that
+//! is missing from it, unless that access was set since the recovery.
 //!
 //! Invariant: only nodes see these records. Neither clients nor backups get them.
 
@@ -18,7 +19,8 @@ use crate::{
     token::Token,
 };
 
-/// The last entry of a metadata log. Of two logs of one cluster, that with the higher end has all committed entries of the other.
+/// The last entry of a metadata log. If two logs belong to one cluster, the log with the higher
+/// last entry has all committed entries of the other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LastEntry {
     /// Its term.
@@ -29,20 +31,21 @@ pub struct LastEntry {
     pub index: u64,
 }
 
-/// A recovery from a lost majority.
+/// The record of a recovery from the loss of a Raft majority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovered {
     /// The cluster that was lost.
     pub lost: ClusterId,
-    /// The end of the survivor's log.
+    /// The last entry in the log of the node that survived.
     pub end: LastEntry,
-    /// The index of the first map of the successor. All of its commands have higher ones.
+    /// The index of the successor cluster's first map. All of that cluster's commands have higher
+    /// indexes.
     pub index: u64,
-    /// The first id that the successor gives to a database.
+    /// The first database id that the successor cluster assigns.
     pub next_database: DatabaseId,
 }
 
-/// Somebody who has rights.
+/// A principal that can hold access rights.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Holder {
@@ -68,11 +71,11 @@ impl fmt::Display for Holder {
     }
 }
 
-/// A part of a holder's access.
+/// One component of the access of a client, token or user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Part {
-    /// All of it: the holder was created, or its limits were lifted.
+    /// All access at once: the holder was created, or its limits were lifted.
     Whole,
     /// The password.
     Password,
@@ -82,39 +85,41 @@ pub enum Part {
     Write(Option<DatabaseId>),
 }
 
-/// When something was set. Later times compare higher, also across recoveries.
+/// When a password or a right was set. Later moments compare higher, also across recoveries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SetAt {
     /// The index of the command. For a command that only lost nodes had, it is the [`Recovered::index`].
     pub index: u64,
-    /// For such a command, the end of the log that had it. Otherwise zeros.
+    /// For a command that only lost nodes had, the last entry of the log that had it. Otherwise all
+    /// zeros.
     pub lost: LastEntry,
 }
 
-/// The parts of a holder's access that were set after a recovery.
+/// The passwords and rights that a client, token or user was given after a recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessMarks {
-    /// The holder.
+    /// The client, token or user.
     pub holder: Holder,
     /// When each part was set last, ascending by part.
     pub parts: Vec<(Part, SetAt)>,
 }
 
-/// What the lost cluster allowed one holder.
+/// The access that one client, token or user had in the lost cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowed {
-    /// The holder.
+    /// The client, token or user.
     pub holder: Holder,
-    /// Its rights. Of those of a client, only `all` and `databases` count.
+    /// The holder's rights, in the form of a token. For a client, only `all` and `databases` are
+    /// used.
     pub rights: Token,
     /// The password of a user.
     pub password: Option<PasswordHash>,
-    /// When the password was set, if the lost cluster kept marks.
+    /// When the password was set, if the lost cluster recorded that.
     pub password_set: Option<SetAt>,
 }
 
 impl Allowed {
-    /// The entry of a client.
+    /// Creates the entry for a client from its grants.
     #[must_use]
     pub fn client(grants: &ClientGrants) -> Self {
         let name = String::new();
@@ -126,29 +131,30 @@ impl Allowed {
     }
 }
 
-/// What a lost cluster allowed a range of holders, by the log of one of its nodes.
+/// The access that a lost cluster allowed, according to the log of one of its nodes. One value
+/// covers a sorted range of clients, tokens and users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostAccess {
     /// The lost cluster.
     pub cluster: ClusterId,
-    /// The end of that log.
+    /// The last entry in the log of the node that reports this.
     pub end: LastEntry,
-    /// Its databases, ascending.
+    /// The lost cluster's databases, ascending.
     pub databases: Vec<DatabaseId>,
-    /// Whether its gateways required a token.
+    /// Whether the lost cluster's gateways required a token.
     pub is_closed: bool,
-    /// Its entry for clients without their own.
+    /// The lost cluster's default grants, for clients without their own.
     pub others: Option<ClientGrants>,
     /// The first holder of the range, or `None` for no lower bound.
     pub from: Option<Holder>,
-    /// The holder behind the range, or `None` for no upper bound.
+    /// The end of the range (exclusive), or `None` for no upper bound.
     pub to: Option<Holder>,
-    /// All holders in the range that it had, ascending.
+    /// All of the lost cluster's holders in the range, ascending.
     pub holders: Vec<Allowed>,
 }
 
 impl LostAccess {
-    /// The minor version that these records and their command came with.
+    /// The first minor version of the protocol that has these records and their command.
     pub const MINOR: u16 = 5;
 }
 
@@ -167,10 +173,12 @@ impl ClusterMap {
     pub fn has_recoveries(&self) -> bool {
         let first = DefinitionKey::Recovered(ClusterId(0));
         let at = self.definitions.partition_point(|known| known.key() < first);
-        self.definitions.get(at).is_some_and(|it| matches!(**it, Definition::Recovered(_)))
+        self.definitions
+            .get(at)
+            .is_some_and(|definition| matches!(**definition, Definition::Recovered(_)))
     }
 
-    /// The parts of a holder's access that were set after a recovery.
+    /// The passwords and rights that a client, token or user was given after a recovery.
     #[must_use]
     pub fn marks(&self, holder: &Holder) -> &[(Part, SetAt)] {
         match self.definition(&DefinitionKey::Marks(holder.clone())) {

@@ -1,4 +1,5 @@
-//! Which gateway runs the continuous queries and subscriptions, and how far they are.
+//! Which gateway runs the continuous queries and subscriptions, and how far each of them has
+//! progressed.
 //!
 //! Invariant: only the gateway that has the turn records progress.
 
@@ -11,18 +12,18 @@ use super::{ContinuousQuery, Definition};
 /// The state of all continuous queries and subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs {
-    /// The latest turn, which may be over.
+    /// The latest turn (lease) that a gateway has taken. It may have expired.
     pub turn: Option<Turn>,
-    /// Ascending by id.
+    /// The progress of each query and subscription, ascending by id.
     pub progress: Vec<Progress>,
 }
 
-/// The right of one gateway to run them.
+/// A lease that gives one gateway the right to run the continuous queries and subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
-    /// The number that the gateway has drawn at its start.
+    /// The random number that identifies the gateway.
     pub runner: u128,
-    /// What people call the gateway.
+    /// The gateway's display name.
     pub name: String,
     /// From when another gateway may take the turn, in ns since the Unix epoch.
     pub until_ns: u64,
@@ -32,7 +33,8 @@ impl Turn {
     /// The longest turn that one command gives, in ns, so that no gateway can keep the others out for long.
     pub const MAX_NS: u64 = 60_000_000_000;
 
-    /// Whether a right clock can have stored the turn by this time.
+    /// Whether the turn's end is plausible at `now_ns`. An end more than the longest turn ahead
+    /// must have come from a wrong clock.
     #[must_use]
     pub const fn is_credible(&self, now_ns: u64) -> bool {
         self.until_ns <= now_ns.saturating_add(Self::MAX_NS)
@@ -44,16 +46,19 @@ impl Turn {
 pub struct Progress {
     /// The query or the subscription.
     pub id: u64,
-    /// When the first run is due that has not ended, in ns since the Unix epoch. It passes a failed run only if the
-    /// [state](super::QueryState::failed) of the query has its windows.
+    /// When the query's first unfinished run is due, in ns since the Unix epoch. It advances past a
+    /// failed run only once the query's [state](super::QueryState::failed) records that run's
+    /// windows.
     pub due: i64,
     /// The id of a backfill, and the time up to which it is done.
     pub backfilled: Option<(u64, i64)>,
-    /// Why it is failing, if it is.
+    /// The error message, if the query or subscription is currently failing.
     pub error: Option<String>,
-    /// The batches that a subscription has dropped, or how often a query has left a differing result alone.
+    /// For a subscription, the number of dropped batches. For a query, the number of results that
+    /// differed from the stored value but were not written.
     pub dropped: u64,
-    /// When a subscription last dropped one, in ns since the Unix epoch. A query has the number of its last reason here.
+    /// For a subscription, when it last dropped a batch, in ns since the Unix epoch. For a query,
+    /// the number of the reason why it last skipped a result.
     pub dropped_ns: u64,
 }
 
@@ -75,16 +80,18 @@ impl Progress {
         self.dropped_ns = now_ns;
     }
 
-    /// The differing results that a query has left alone. This has no meaning for a subscription.
+    /// The results that a query did not write, although they differ from the stored values. This
+    /// has no meaning for a subscription.
     #[doc(hidden)]
     #[must_use]
     pub fn left_alone(&self) -> LeftAlone {
-        let last_reason = SkipReason::ALL.into_iter().find(|it| it.number() == self.dropped_ns);
+        let last_reason =
+            SkipReason::ALL.into_iter().find(|reason| reason.number() == self.dropped_ns);
         LeftAlone { count: self.dropped, last_reason }
     }
 
-    /// Stores the results that a query has left alone. The released format has no fields for them, so they take those of
-    /// a subscription.
+    /// Stores the count of results that a query did not write. The released format has no fields
+    /// for this, so it reuses a subscription's `dropped` and `dropped_ns`.
     #[doc(hidden)]
     pub fn set_left_alone(&mut self, results: LeftAlone) {
         self.dropped = results.count;
@@ -96,7 +103,7 @@ impl Progress {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedBatches {
-    /// How many there were.
+    /// The number of dropped batches.
     pub count: u64,
     /// When the last one was dropped, in ns since the Unix epoch.
     pub last_ns: u64,
@@ -106,9 +113,9 @@ pub struct DroppedBatches {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeftAlone {
-    /// How many there were.
+    /// The number of results that were not written.
     pub count: u64,
-    /// Why the last one was not written.
+    /// Why the most recent of these results was not written.
     pub last_reason: Option<SkipReason>,
 }
 
@@ -122,7 +129,7 @@ pub enum SkipReason {
     Deleted,
     /// The target has a value that the query has not written.
     Foreign,
-    /// The window has results, and the query cannot be computed twice.
+    /// The window already has results, and the query cannot safely be computed twice.
     Unrepeatable,
 }
 
@@ -130,7 +137,7 @@ impl SkipReason {
     /// All reasons, in the order of their stored numbers.
     pub const ALL: [Self; 4] = [Self::Incomplete, Self::Deleted, Self::Foreign, Self::Unrepeatable];
 
-    /// The stored number. 0 stands for no reason.
+    /// The number under which the reason is stored. It is never 0, which stands for no reason.
     const fn number(self) -> u64 {
         self as u64 + 1
     }
@@ -140,10 +147,10 @@ impl Runs {
     /// The record of a query or a subscription, if it has one yet.
     #[must_use]
     pub fn of(&self, id: u64) -> Option<&Progress> {
-        self.progress.get(self.progress.binary_search_by_key(&id, |it| it.id).ok()?)
+        self.progress.get(self.progress.binary_search_by_key(&id, |progress| progress.id).ok()?)
     }
 
-    /// Stores a record, in the place of the earlier one with its id.
+    /// Stores a progress record, replacing any earlier record with the same id.
     pub fn put(&mut self, record: Progress) {
         crate::map::put(&mut self.progress, record, |known| known.id);
     }
@@ -154,21 +161,22 @@ impl Runs {
         self.turn.as_ref().filter(|turn| now_ns < turn.until_ns)
     }
 
-    /// When the first run of a query is due that has not succeeded.
+    /// When the query's first run that has not yet succeeded is due.
     #[must_use]
     pub fn due(&self, query: &ContinuousQuery) -> i64 {
-        self.of(query.id).map_or(query.due, |it| it.due.max(query.due))
+        self.of(query.id).map_or(query.due, |progress| progress.due.max(query.due))
     }
 
     /// The time up to which the backfill of a query is done, if it has one.
     #[must_use]
     pub fn backfilled(&self, query: &ContinuousQuery) -> Option<i64> {
         let backfill = query.backfill?;
-        let done = self.of(query.id).and_then(|it| it.backfilled);
+        let done = self.of(query.id).and_then(|progress| progress.backfilled);
         Some(done.filter(|(id, _)| *id == backfill.id).map_or(backfill.from, |(_, time)| time))
     }
 
-    /// A definition as a backup keeps it: a query then begins where it is now.
+    /// A definition in the form in which a backup stores it. A continuous query is changed so that
+    /// it resumes from its current progress.
     #[must_use]
     pub fn resumable(&self, definition: &Arc<Definition>) -> Arc<Definition> {
         let Some(query) = definition.as_query() else { return Arc::clone(definition) };

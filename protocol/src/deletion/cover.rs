@@ -1,6 +1,7 @@
 //! Applies the deletions of one series to its values.
 //!
-//! Invariant: every method agrees with [`Deletion::covers`], which is the only definition of a covered value.
+//! Invariant: every method here agrees with [`Deletion::covers`], which is the only definition of a
+//! covered value.
 
 use std::ops::RangeInclusive;
 
@@ -44,7 +45,7 @@ impl<'a> Cover<'a> {
     #[must_use]
     pub fn within(&self, times: RangeInclusive<i64>, lowest: Version) -> Self {
         let reach = Reach::of(&times, lowest);
-        Self(self.0.iter().copied().filter(|it| reach.meets(Extent::of(it))).collect())
+        Self(self.0.iter().copied().filter(|deletion| reach.meets(Extent::of(deletion))).collect())
     }
 
     /// Whether one deletion covers every value within these times whose version is at most `highest`. Such values need

@@ -1,7 +1,8 @@
-//! Encodes the accepted loss of a shard as the record of a deletion, because continuous queries already heed those, and
-//! backups keep them.
+//! Stores an operator's acceptance of a lost shard as a deletion record, because continuous queries
+//! already take those into account, and backups keep them.
 //!
-//! Invariant: such a record covers no value. It has the version 0, and requires a tag that only names the shard.
+//! Invariant: such a record covers no value. It has version 0, and its condition requires an
+//! artificial tag that only serves to name the shard.
 
 use super::{Deletion, DeletionRequest, Predicate};
 use crate::{
@@ -31,7 +32,8 @@ impl Deletion {
         Change::Delete { request, version: Version(0) }
     }
 
-    /// Whether this record deletes nothing, and reports that any series of its policy and times may have lost points.
+    /// Whether this record stands for a lost shard. It then deletes nothing, and means that any
+    /// series in its policy and time range may have lost points.
     #[doc(hidden)]
     #[must_use]
     pub const fn is_accepted_loss(&self) -> bool {

@@ -1,7 +1,8 @@
-//! Takes the covered values out of an encoded part, and names the rows that had them.
+//! Removes the values that deletions cover from an encoded part, and reports which rows had them.
 //!
-//! Invariant: the part that remains has the same header fields from its writer, and exactly the values that no deletion
-//! covers. So it is stored like any other part, and every replica makes the same part of it.
+//! Invariant: the remaining part keeps the header fields that its writer supplied, and has exactly
+//! the values that no deletion covers. So it is stored like any other part, and every replica
+//! computes the same result.
 
 use std::{collections::BTreeMap, iter};
 
@@ -34,7 +35,7 @@ impl CoveredRows {
         self.0.get(row / 8).is_some_and(|byte| byte & (1 << (row % 8)) != 0)
     }
 
-    /// Adds the rows that the payload of an answer names.
+    /// Adds the covered rows from the payload of an owner's answer.
     pub fn add(&mut self, payload: &[u8]) {
         self.0.resize(self.0.len().max(payload.len()), 0);
         iter::zip(&mut self.0, payload).for_each(|(own, other)| *own |= other);
@@ -56,7 +57,7 @@ impl CoveredRows {
         rows.enumerate().filter(|(at, _)| self.contains(*at)).map(|(_, row)| row)
     }
 
-    /// The payload that names these rows. It is empty if there are none.
+    /// Encodes these rows as the payload of an answer. It is empty if no row is covered.
     #[must_use]
     pub fn into_payload(self) -> Bytes {
         self.0.into()
@@ -65,19 +66,21 @@ impl CoveredRows {
 
 /// The series of a part, in the order of its rows.
 fn series_of(part: &DecodedBatch) -> impl Iterator<Item = (&DecodedMeasurement, &DecodedSeries)> {
-    part.measurements.iter().flat_map(|it| it.series.iter().map(move |series| (it, series)))
+    part.measurements
+        .iter()
+        .flat_map(|measurement| measurement.series.iter().map(move |series| (measurement, series)))
 }
 
-/// A part without its covered values.
+/// The result of removing the deleted values from a part.
 #[derive(Clone, Debug)]
 pub struct Stripped {
-    /// The other values, or `None` if all values are covered.
+    /// The part with the remaining values, or `None` if all values were deleted.
     pub kept: Option<EncodedBatch>,
     /// The rows that have lost a value.
     pub covered: CoveredRows,
 }
 
-/// Why a part cannot be stripped.
+/// Why the deleted values cannot be removed from a part.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StripError {
@@ -114,8 +117,11 @@ impl Deletions {
         for (measurement, series) in series_of(part) {
             let cover = self.cover_within(header.part.policy, &series.key, reach);
             let is_covered = |row: usize| {
-                let mut columns = measurement.columns.iter().filter(|it| it.present.get(row));
-                columns.any(|it| cover.covers(it.field, &it.name, measurement.times[row], version))
+                let mut columns =
+                    measurement.columns.iter().filter(|column| column.present.get(row));
+                columns.any(|column| {
+                    cover.covers(column.field, &column.name, measurement.times[row], version)
+                })
             };
             if !cover.is_empty() {
                 let rows = (first..).zip(series.rows.clone());
@@ -135,8 +141,8 @@ impl Deletions {
             self.apply(header.policy, &series.key, &mut rows);
             for (row, time) in rows.times.iter().enumerate() {
                 let columns = rows.columns.iter();
-                let fields =
-                    columns.filter_map(|it| Some((it.name.clone(), it.get(row)?.to_value())));
+                let fields = columns
+                    .filter_map(|column| Some((column.name.clone(), column.get(row)?.to_value())));
                 batch.push(&Point::from_row(series.key.clone(), fields.collect(), *time));
             }
             for column in rows.columns {

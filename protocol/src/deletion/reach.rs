@@ -1,13 +1,14 @@
-//! Rules out records by their times, versions and ids, many at a time.
+//! Bounds on times, versions and ids, which let a search skip many deletion records at once.
 //!
-//! Invariant: a [`Reach`] that misses the [`Extent`] of some records has no value that one of them covers.
+//! Invariant: if a [`Reach`] does not meet the [`Extent`] of some records, none of them covers a
+//! value within that reach.
 
 use std::ops::RangeInclusive;
 
 use super::Deletion;
 use crate::id::{DeletionId, Version};
 
-/// What a search for records is about.
+/// The bounds of a search for deletion records: the times and versions of the values in question.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Reach {
@@ -20,7 +21,7 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Every record.
+    /// The bounds that include every record.
     pub const ALL: Self = Self::of(&(i64::MIN..=i64::MAX), Version(0));
 
     /// The records that may cover a value within these times whose version is at least `lowest`.
@@ -29,7 +30,7 @@ impl Reach {
         Self { times: (*times.start(), *times.end()), lowest, first_id: DeletionId(0) }
     }
 
-    /// Only the records with a higher id than this one.
+    /// Restricts the search to records with a higher id than `id`.
     #[must_use]
     pub const fn after(self, id: DeletionId) -> Self {
         Self { first_id: DeletionId(id.0.saturating_add(1)), ..self }
@@ -40,7 +41,7 @@ impl Reach {
     }
 }
 
-/// The times and the highest version that some records cover.
+/// The bounding time range and the highest version of some deletion records.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     from: i64,

@@ -1,10 +1,11 @@
 //! The field ids that drops have retired, and an index of them by name.
 //!
-//! A drop leaves its names without any id, and new ids are higher than all earlier ones. So one bound says as much as a list
-//! of every id that the names have had. No field has the id 0, and the list `[0, last]` stands for the bound `last`.
+//! After a drop, the dropped names have no id, and any new id is higher than all earlier ones. So a
+//! single upper bound can replace the list of every id that the names have had. Since no field has
+//! the id 0, the list `[0, last]` encodes the bound `last`.
 //!
-//! Invariant: a bound counts only for the policy, the measurements and the field of its record, because other names keep
-//! their lower ids.
+//! Invariant: a bound applies only to the policy, the measurements and the field of its record,
+//! because other fields keep their lower ids.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::{
 };
 
 impl Deletion {
-    /// The minor version from which a record may have a bound of retired ids, and the cluster counts shared weights.
+    /// The first minor version in which a record may store its retired ids as an upper bound, and
+    /// in which records that share a condition count its size only once.
     #[doc(hidden)]
     pub const SHARED_MINOR: u16 = 6;
 
@@ -29,7 +31,8 @@ impl Deletion {
         vec![FieldId(0), last]
     }
 
-    /// The id up to which the record retires all ids of its names, unless it lists them.
+    /// The upper bound of the field ids that the record retires, or `None` if it lists the ids
+    /// individually.
     #[doc(hidden)]
     #[must_use]
     pub fn retired_bound(&self) -> Option<FieldId> {
@@ -46,7 +49,7 @@ impl Deletion {
         self.retired_bound().map_or_else(|| self.request.minor(), |_| Self::SHARED_MINOR)
     }
 
-    /// Whether it retires the id of a field in a series that it applies to.
+    /// Whether the record retires this field id, assuming that it applies to the series.
     pub(super) fn retires(&self, field: FieldId, name: &[u8]) -> bool {
         match self.retired_bound() {
             Some(last) => {
@@ -57,12 +60,13 @@ impl Deletion {
     }
 }
 
-/// The records that retire ids.
+/// An index of the deletion records that retire field ids.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Retired {
-    /// By the hashes of an unescaped measurement and of a field. The empty name stands for all.
+    /// The records, keyed by the hashes of their unescaped measurement and field names. The empty
+    /// name stands for all.
     by_name: Entries<(u64, u64, DeletionId)>,
-    /// No record has ever retired a higher id.
+    /// The highest field id that any record has ever retired.
     pub(super) highest: Option<FieldId>,
 }
 
@@ -81,7 +85,7 @@ fn applies(predicate: &Predicate, policy: PolicyId, measurement: &[u8]) -> bool 
     predicate.policy.is_none_or(|own| own == policy)
         && predicate
             .measurements_in_policy()
-            .is_none_or(|all| all.iter().any(|it| it == measurement))
+            .is_none_or(|all| all.iter().any(|listed| listed == measurement))
 }
 
 impl Retired {

@@ -1,4 +1,5 @@
-//! The records of one measurement, or those of all measurements, indexed by a tag value that they require.
+//! A scope holds the deletion records of one measurement, or those that apply to all measurements.
+//! It indexes them by a tag value that they require.
 //!
 //! Invariant: the candidates of a series include every record of the scope whose condition holds for it.
 
@@ -14,14 +15,14 @@ use crate::{
     select::Matcher,
 };
 
-/// Lists of records are compared only up to this length.
+/// The cap on how many records are counted per tag when choosing the rarest tag to index by.
 const LONG: usize = 64;
 
 /// A record with its compiled condition.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) deletion: Deletion,
-    /// The records of a set that differ only in their times share it.
+    /// The compiled condition. Records of one set that differ only in their times share it.
     pub(super) matcher: Arc<Matcher>,
     /// The hash of the predicate without its times.
     pub(super) subject: u64,
@@ -36,7 +37,7 @@ type Tag = (Vec<u8>, u64);
 pub(super) struct Scope {
     /// The records that require no particular tag value.
     general: Entries<DeletionId>,
-    /// The other records, by escaped tag key and then by the hash of the value.
+    /// The records that require a tag value, by escaped tag key and then by the hash of the value.
     by_tag: BTreeMap<Vec<u8>, Entries<(u64, DeletionId)>>,
 }
 
@@ -76,8 +77,8 @@ impl Scope {
         }
     }
 
-    /// Tags of which every matching series has at least one. Among alternatives, this picks the tags that list the
-    /// fewest records, so that a tag which many records share does not make their list long.
+    /// Finds tags of which every matching series has at least one. If there is a choice, it picks
+    /// the tags under which the fewest records are indexed, which keeps the lists short.
     fn required_tags(&self, matcher: &Matcher) -> Option<Vec<Tag>> {
         match matcher {
             Matcher::TagIn(key, values) if !values.iter().any(Bytes::is_empty) => {
@@ -102,7 +103,7 @@ impl Scope {
         from.into_iter().flatten().take_while(move |((hash, _), _)| *hash == value).map(|it| &*it.1)
     }
 
-    /// The records that may apply to a series, some perhaps twice.
+    /// The records that may apply to a series. A record may appear more than once.
     pub(super) fn candidates<'s>(&'s self, series: &[u8]) -> impl Iterator<Item = &'s Entry> {
         let tags = tags_of(series).filter(|(key, _)| self.by_tag.contains_key(*key));
         let listed = tags.flat_map(|(key, value)| self.listed(key, series_hash(value)));

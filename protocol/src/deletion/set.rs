@@ -1,9 +1,10 @@
 //! The deletions of one database, indexed by measurement and by tag value.
 //!
-//! Invariants: the index finds every record that applies to a series, and the record's own matcher decides. A series
-//! costs nothing for records of other measurements, and one search for each tag key that records require. Sets share
-//! their parts, so adding or removing a record takes about the same time however many others there are. Records
-//! that differ only in their times have one *subject*, and a series is tested once for all of them.
+//! Invariants: the index finds every record that applies to a series, and the record's own matcher
+//! decides. A series costs nothing for records of other measurements, and one search for each tag
+//! key that records require. Copies of a set share most of their memory, so adding or removing a
+//! record takes about the same time however many others there are. Records that differ only in
+//! their times have one *subject*, and a series is tested once for all of them.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -36,7 +37,7 @@ pub struct Deletions {
     /// The oldest record of each subject, by escaped measurement. The empty name stands for all measurements.
     scopes: SharedMap<Bytes, Arc<Scope>>,
     by_nonce: SharedMap<(u128, DeletionId), ()>,
-    /// Each record under each of its [`restrictions`], and then by its first time.
+    /// Each record, keyed by each of its [`restrictions`] and then by the start of its time range.
     by_restriction: SharedMap<(u64, i64, DeletionId), ()>,
     version: Version,
     weight: usize,
@@ -46,7 +47,8 @@ pub struct Deletions {
     retired: Retired,
 }
 
-/// The key of a record's scope.
+/// The key under which a record is stored in `scopes`: its escaped measurement, or the empty name
+/// for all measurements.
 fn scope_of(deletion: &Deletion) -> Bytes {
     let mut escaped = Vec::new();
     escape_measurement(
@@ -56,17 +58,21 @@ fn scope_of(deletion: &Deletion) -> Bytes {
     escaped.into()
 }
 
-/// Hashes of what a predicate demands of every predicate that it includes. The first stands for no demand.
+/// Hashes of the restrictions of a predicate: its measurement, its field, and its conditions on
+/// tags. Any predicate that it includes has them too. The first hash is always 0, which every
+/// predicate shares.
 fn restrictions(predicate: &Predicate) -> impl Iterator<Item = u64> {
     let names = predicate.measurement.iter().chain(&predicate.field).map(|name| series_hash(name));
-    let parts = conjuncts(&predicate.tags).iter().filter(|it| listed_measurements(it).is_none());
+    let parts = conjuncts(&predicate.tags)
+        .iter()
+        .filter(|conjunct| listed_measurements(conjunct).is_none());
     [0].into_iter().chain(names).chain(parts.map(hash_of))
 }
 
 impl PartialEq for Deletions {
     fn eq(&self, other: &Self) -> bool {
         (self.database, self.len()) == (other.database, other.len())
-            // The newest records differ first.
+            // Compare from the end, because a difference is most likely among the newest records.
             && self.iter().rev().zip(other.iter().rev()).all(|(a, b)| std::ptr::eq(a, b) || a == b)
     }
 }
@@ -108,11 +114,11 @@ impl Deletions {
         self.entries_after(id).map(|entry| (&entry.deletion, &*entry.matcher))
     }
 
-    /// The records within reach, ascending, each with its compiled condition.
+    /// The records within the bounds of `reach`, ascending, each with its compiled condition.
     #[doc(hidden)]
     pub fn within(&self, reach: Reach) -> impl Iterator<Item = (&Deletion, &Matcher)> {
         let found =
-            self.entries.search((reach.first_id, LAST), reach, |it| Extent::of(&it.deletion));
+            self.entries.search((reach.first_id, LAST), reach, |entry| Extent::of(&entry.deletion));
         found.map(|entry| (&entry.deletion, &*entry.matcher))
     }
 
@@ -145,10 +151,11 @@ impl Deletions {
     pub fn included_in(&self, predicate: &Predicate) -> Vec<&Deletion> {
         let known = self.may_be_included_in(predicate).into_iter().filter_map(|id| self.get(id));
         let includes = predicate.inclusion_test();
-        known.filter(|it| includes(it.predicate())).collect()
+        known.filter(|deletion| includes(deletion.predicate())).collect()
     }
 
-    /// The records that begin within the predicate's times, and have the rarest of its restrictions.
+    /// The candidates for `included_in`: the records that start within the predicate's time range,
+    /// and share the rarest of its restrictions.
     pub(super) fn may_be_included_in(&self, predicate: &Predicate) -> Vec<DeletionId> {
         let Predicate { from, to, .. } = *predicate;
         let listed = |hash: u64| {
@@ -157,7 +164,8 @@ impl Deletions {
         };
         let hashes: Vec<u64> = restrictions(predicate).collect();
         let mut lists: Vec<_> = hashes.iter().copied().map(listed).collect();
-        // All lists are walked in step, so the search ends with the shortest.
+        // Advance all lists in lockstep, which finds the shortest without reading the longer ones
+        // to their ends.
         loop {
             if let Some(shortest) = lists.iter_mut().position(|list| list.next().is_none()) {
                 return listed(hashes[shortest]).collect();
@@ -176,7 +184,8 @@ impl Deletions {
         self.weight
     }
 
-    /// The weight from minor 6 on, in which the records of a subject share their compiled condition.
+    /// The total weight (accounted size) by the rules of minor 6, under which records that differ
+    /// only in their times count their condition once.
     #[doc(hidden)]
     #[must_use]
     pub const fn shared_weight(&self) -> usize {
@@ -205,8 +214,11 @@ impl Deletions {
     /// Whether a drop in this policy alone may have retired a field id. Other policies may still use the id.
     #[must_use]
     pub fn is_retired_in(&self, policy: PolicyId, field: FieldId) -> bool {
-        let mut drops = self.iter().filter(|it| it.request.dropped_in() == Some(policy));
-        drops.any(|it| it.retires(field, it.predicate().field.as_deref().unwrap_or_default()))
+        let mut drops =
+            self.iter().filter(|deletion| deletion.request.dropped_in() == Some(policy));
+        drops.any(|deletion| {
+            deletion.retires(field, deletion.predicate().field.as_deref().unwrap_or_default())
+        })
     }
 
     /// Whether the id of a field is retired in a policy. Both names are unescaped.
@@ -233,10 +245,10 @@ impl Deletions {
             }
     }
 
-    /// Adds a record, in the place of the one with the same id.
+    /// Adds a record, replacing any record with the same id.
     ///
     /// # Errors
-    /// Its predicate is not valid. The set is then unchanged.
+    /// Fails if the record's predicate is invalid. The set is then unchanged.
     pub fn insert(&mut self, mut deletion: Deletion) -> Result<(), DeletionError> {
         let predicate = &mut deletion.request.predicate;
         let subject = hash_of(&predicate.subject());
@@ -244,7 +256,8 @@ impl Deletions {
         let to = predicate.to;
         let matcher = match self.oldest(subject, predicate).filter(|_| from < to) {
             Some(known) => {
-                // The copy shares the bytes of its names and values.
+                // Clone the existing predicate, so that both records share the buffers of its names
+                // and values.
                 *predicate = Predicate { from, to, ..known.deletion.predicate().clone() };
                 Arc::clone(&known.matcher)
             }
@@ -255,14 +268,16 @@ impl Deletions {
         Ok(())
     }
 
-    /// The oldest record with the subject of a predicate, which has this hash.
+    /// The oldest record that differs from `predicate` at most in its times. `subject` is the hash
+    /// of the predicate without its times.
     fn oldest(&self, subject: u64, predicate: &Predicate) -> Option<Arc<Entry>> {
         let later = self.by_subject.from(move |key| key.0 < subject);
         let mut alike = later.take_while(|(key, _)| key.0 == subject).map(|(_, entry)| entry);
-        alike.find(|it| it.deletion.predicate().subject() == predicate.subject()).cloned()
+        alike.find(|entry| entry.deletion.predicate().subject() == predicate.subject()).cloned()
     }
 
-    /// Adds a record to its subject or removes it, and keeps the oldest one in the scope.
+    /// Adds a record to `by_subject` or removes it. It also updates the scope, which holds only the
+    /// oldest record of each subject.
     fn change_subject(&mut self, entry: &Arc<Entry>, adds: bool) {
         let deletion = &entry.deletion;
         let key = (entry.subject, entry.deletion.id);
@@ -335,8 +350,9 @@ impl Deletions {
         }
     }
 
-    /// The set of those records after `id` that pass a test, such as the records that one shard still has to apply. It
-    /// compiles nothing, and takes time only for the records after `id`.
+    /// The set of those records after `id` that pass a test, such as the records that one shard
+    /// still has to apply. It reuses the compiled conditions, and takes time only for the records
+    /// after `id`.
     #[must_use]
     pub fn subset(&self, id: DeletionId, passes: impl Fn(&Deletion) -> bool) -> Self {
         let mut subset = Self::new(self.database);
@@ -366,7 +382,8 @@ impl Deletions {
         self.cover_within(policy, series, Reach::ALL)
     }
 
-    /// Like [`Self::cover`], with only the records within reach. Years of other records cost next to nothing.
+    /// Like [`Self::cover`], but returns only the records within the bounds of `reach`. Skipping
+    /// the others is cheap, even if there are years of them.
     #[doc(hidden)]
     #[must_use]
     pub fn cover_within(&self, policy: PolicyId, series: &[u8], reach: Reach) -> Cover<'_> {
@@ -390,7 +407,8 @@ impl Deletions {
         self.cover_within(policy, series, Reach::of(&(first..=last), lowest)).apply(rows)
     }
 
-    /// The records within reach that apply to a series, some perhaps twice. The key is that of [`Self::with_name`].
+    /// The records within the bounds of `reach` that apply to a series. A record may appear more
+    /// than once. `series` must be a key from [`Self::with_name`].
     fn applying<'s>(
         &'s self,
         policy: PolicyId,
@@ -403,13 +421,16 @@ impl Deletions {
         });
         subjects.flat_map(move |oldest| {
             let keys = ((oldest.subject, reach.first_id), (oldest.subject, LAST));
-            let found = self.by_subject.search(keys, reach, |it| Extent::of(&it.deletion));
-            // Another subject may have the same hash.
-            found.filter(move |it| Arc::ptr_eq(&it.matcher, &oldest.matcher)).map(|it| &it.deletion)
+            let found = self.by_subject.search(keys, reach, |entry| Extent::of(&entry.deletion));
+            // Compare the matchers, because a different subject may have the same hash.
+            found
+                .filter(move |entry| Arc::ptr_eq(&entry.matcher, &oldest.matcher))
+                .map(|entry| &entry.deletion)
         })
     }
 
-    /// The key of a series as conditions see it: with the name of its measurement as its first tag, if any record tests that.
+    /// The series key that conditions are matched against. If any record tests the measurement's
+    /// name, that name is inserted as a first pseudo-tag.
     fn with_name<'k>(&self, series: &'k [u8]) -> Cow<'k, [u8]> {
         if self.testing_names == 0 {
             return series.into();
@@ -425,7 +446,8 @@ impl Deletions {
         self.scopes_of(measurement_of(series)).flat_map(move |scope| scope.candidates(series))
     }
 
-    /// The number of subjects that the index cannot rule out for a series.
+    /// The number of distinct conditions that the index cannot rule out for a series, and so must
+    /// evaluate.
     #[cfg(test)]
     pub(super) fn work(&self, series: &[u8]) -> usize {
         self.candidates(series).count()

@@ -22,7 +22,8 @@ pub(super) struct SharedMap<K, V> {
 #[derive(Clone, Debug)]
 struct Chunk<K, V> {
     items: Vec<(K, V)>,
-    /// The extent of the items, once a search has needed it.
+    /// The cached time and version bounds of the items, computed by the first search that needs
+    /// them.
     extent: OnceLock<Extent>,
 }
 
@@ -82,16 +83,17 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         self.chunks[chunk..].iter().flat_map(move |items| &items[std::mem::take(&mut at)..])
     }
 
-    /// The values from the key `first` to the key `last` that are within reach. It passes over whole chunks, because the
-    /// successive records of a job have similar times and versions.
+    /// The values with keys from `first` to `last` that are within the bounds of `reach`. It can
+    /// often skip whole chunks, because consecutive deletions of one job have similar times and
+    /// versions.
     pub(super) fn search(
         &self,
         (first, last): (K, K),
         reach: Reach,
         extent_of: fn(&V) -> Extent,
     ) -> impl Iterator<Item = &V> {
-        let start = self.position(|it| *it < first);
-        let end = self.position(|it| *it <= last);
+        let start = self.position(|key| *key < first);
+        let end = self.position(|key| *key <= last);
         let chunks = self.chunks.iter().enumerate().take(end.0 + 1).skip(start.0);
         let near = chunks.filter(move |(_, chunk)| {
             let join = || chunk.iter().map(|it| extent_of(&it.1)).fold(Extent::NONE, Extent::join);
@@ -101,7 +103,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             let from = if at == start.0 { start.1 } else { 0 };
             &chunk.items[from..if at == end.0 { end.1 } else { chunk.len() }]
         });
-        items.map(|it| &it.1).filter(move |it| reach.meets(extent_of(it)))
+        items.map(|it| &it.1).filter(move |value| reach.meets(extent_of(value)))
     }
 
     /// The value of the highest key up to this one.
@@ -149,8 +151,13 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     pub(super) fn missing_in<'m>(&'m self, other: &'m Self) -> impl Iterator<Item = &'m V> {
         let mut theirs = other.chunks.iter().peekable();
         let own = self.chunks.iter().filter(move |chunk| {
-            while theirs.next_if(|it| !Arc::ptr_eq(it, chunk) && it[0].0 < chunk[0].0).is_some() {}
-            theirs.next_if(|it| Arc::ptr_eq(it, chunk)).is_none()
+            while theirs
+                .next_if(|their_chunk| {
+                    !Arc::ptr_eq(their_chunk, chunk) && their_chunk[0].0 < chunk[0].0
+                })
+                .is_some()
+            {}
+            theirs.next_if(|their_chunk| Arc::ptr_eq(their_chunk, chunk)).is_none()
         });
         own.flat_map(|chunk| chunk.iter()).filter(|it| other.get(&it.0).is_none()).map(|it| &it.1)
     }
@@ -178,7 +185,10 @@ mod tests {
             }
             assert!(old.iter().copied().eq(old_plain.clone()));
             assert!(
-                shared.from(|it| *it < key).map(|it| &it.1).eq(plain.range(key..).map(|it| it.1))
+                shared
+                    .from(|known| *known < key)
+                    .map(|it| &it.1)
+                    .eq(plain.range(key..).map(|it| it.1))
             );
             let only = |one: &BTreeMap<u64, u64>, other: &BTreeMap<u64, u64>| {
                 one.get(&key).filter(|_| !other.contains_key(&key)).copied()

@@ -113,11 +113,11 @@ proptest! {
     fn a_part_loses_exactly_the_covered_values(
         drawn in prop::collection::vec((predicates(), 4..7_u64), 1..5),
     ) {
-        let records = (1..).zip(&drawn).map(|(id, (it, version))| deletion(id, it.clone(), *version, Vec::new()));
+        let records = (1..).zip(&drawn).map(|(id, (predicate, version))| deletion(id, predicate.clone(), *version, Vec::new()));
         let mut deletions = set(records);
         deletions.remove(&[DeletionId(2)]);
         let stays = |value: &(Bytes, i64, Bytes)| {
-            !deletions.iter().any(|it| it.version.0 >= 5 && is_match(it.predicate(), value))
+            !deletions.iter().any(|deletion| deletion.version.0 >= 5 && is_match(deletion.predicate(), value))
         };
         let (kept, gone): (Vec<_>, Vec<_>) = values(Some(&part())).into_iter().partition(stays);
         let stripped = deletions.subset(DeletionId(0), |_| true).strip(part()).unwrap();
@@ -126,7 +126,7 @@ proptest! {
         let decoded = part().decode().unwrap();
         let mut received = CoveredRows::default();
         received.add(&deletions.strip(part()).unwrap().covered.into_payload());
-        let mut named: Vec<_> = received.rows(&decoded).map(|(it, time)| (it.key.clone(), time)).collect();
+        let mut named: Vec<_> = received.rows(&decoded).map(|(series, time)| (series.key.clone(), time)).collect();
         let mut expected: Vec<_> = gone.into_iter().map(|(key, time, _)| (key, time)).collect();
         named.sort();
         expected.dedup();
@@ -135,13 +135,13 @@ proptest! {
 
     #[test]
     fn the_index_finds_every_included_record(drawn in prop::collection::vec(predicates(), 1..30)) {
-        let mut deletions = set((1..).zip(&drawn).map(|(id, it)| deletion(id, it.clone(), id, Vec::new())));
+        let mut deletions = set((1..).zip(&drawn).map(|(id, predicate)| deletion(id, predicate.clone(), id, Vec::new())));
         for one in drawn {
             let wider = Predicate { field: None, policy: None, from: 0, ..one.clone() };
-            let mut found: Vec<_> = deletions.included_in(&wider).iter().map(|it| it.id).collect();
+            let mut found: Vec<_> = deletions.included_in(&wider).iter().map(|deletion| deletion.id).collect();
             found.sort_unstable();
-            let plain = deletions.iter().filter(|it| wider.includes(it.predicate()));
-            prop_assert_eq!(&found, &Vec::from_iter(plain.map(|it| it.id)));
+            let plain = deletions.iter().filter(|deletion| wider.includes(deletion.predicate()));
+            prop_assert_eq!(&found, &Vec::from_iter(plain.map(|deletion| deletion.id)));
             deletions.remove(&found);
             prop_assert_eq!(deletions.weight(), deletions.iter().map(Deletion::weight).sum::<usize>());
             prop_assert_eq!(deletions.version().0, deletions.newest().0);
@@ -210,7 +210,8 @@ fn a_new_deletion_is_compared_with_few_of_the_earlier_ones() {
     let of_name =
         |n: i64| Predicate { measurement: Some(format!("m{n}").into()), ..Predicate::default() };
     let all = (1..=500).flat_map(|n| [of_host(n), of_time(n), of_name(n)]);
-    let deletions = set((1..).zip(all).map(|(id, it)| deletion(id, it, id, Vec::new())));
+    let deletions =
+        set((1..).zip(all).map(|(id, predicate)| deletion(id, predicate, id, Vec::new())));
     for new in [of_host(7), of_time(7), of_name(7)] {
         assert_eq!(deletions.may_be_included_in(&new).len(), 1);
     }

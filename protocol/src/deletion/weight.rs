@@ -1,37 +1,45 @@
-//! The weight of a record, by which the cluster limits the deletions that it keeps.
+//! The weight of a deletion record: an estimate of its size in bytes, by which the cluster limits
+//! how many records it keeps.
 //!
-//! Invariant: the state machine decides by these weights, so they never change. `docs/spec/metadata.md` states them.
+//! Invariant: these weights never change, because the Raft state machine's decisions depend on
+//! them. `docs/spec/metadata.md` states them.
 
 use bytes::Bytes;
 
 use super::{Deletion, Predicate};
 use crate::select::Condition;
 
-/// The weight of a record without its names, of one name without its bytes, and of a compiled regular expression.
+/// The fixed weight of a record. The next two constants are the fixed weights of a name and of a
+/// compiled regular expression.
 const RECORD_BYTES: usize = 112;
 const NAME_BYTES: usize = 8;
 const PATTERN_BYTES: usize = 4 << 10;
-/// What a record, and each of its patterns, weighs less if another record has the same predicate but for the times.
+/// The weight that is saved if another record has the same predicate apart from its times. The next
+/// constant is the saving for each regular expression.
 const SHARED_RECORD_BYTES: usize = 32;
 const SHARED_PATTERN_BYTES: usize = PATTERN_BYTES - 2 * NAME_BYTES;
 
 impl Deletion {
-    /// What the records of a database may weigh together: about 100,000 records that name one series each. Every node keeps
-    /// them in memory, and they travel in a snapshot. Before minor 6, this is the limit of the whole cluster.
+    /// The maximum total weight of a database's deletion records, which allows about 100,000
+    /// records that name one series each. It is limited because every node keeps them in memory,
+    /// and snapshots contain them. Before minor 6, this limit applies to the whole cluster.
     pub const MAX_TOTAL_WEIGHT: usize = 16 << 20;
 
-    /// What the records of a cluster may weigh together, so that one full database leaves the others a reserve.
+    /// The maximum total weight of a cluster's deletion records. It exceeds the limit of one
+    /// database, so that a full database leaves capacity for the others.
     #[doc(hidden)]
     pub const MAX_CLUSTER_WEIGHT: usize = 24 << 20;
 
-    /// The weight from minor 6 on: the record's own part, and the part that counts once for all records of its subject.
-    /// Retired ids do not count, because a new record has at most two.
+    /// The weight by the rules of minor 6, in two parts: the record's own, and the part that counts
+    /// once for all records that differ only in their times. Retired ids do not count, because a
+    /// new record has at most two.
     pub(super) fn split_weight(&self) -> (usize, usize) {
         let shared = SHARED_RECORD_BYTES + SHARED_PATTERN_BYTES * patterns(&self.predicate().tags);
         (self.weight() - 4 * self.retired.len() - shared, shared)
     }
 
-    /// The most that the record counts against [`Self::MAX_TOTAL_WEIGHT`].
+    /// The record's full weight, which is the most that it counts against
+    /// [`Self::MAX_TOTAL_WEIGHT`].
     #[must_use]
     pub fn weight(&self) -> usize {
         let Predicate { measurement, field, tags, .. } = self.predicate();
@@ -51,7 +59,7 @@ pub fn weight_of(condition: &Condition) -> usize {
         Condition::TagIn { key, values } => weight_of_names(values.iter().chain([key])),
         Condition::TagsEqual(one, other) => weight_of_names([one, other]),
         Condition::TagMatches { key, pattern } => PATTERN_BYTES + key.len() + pattern.len(),
-        // No record tests a field.
+        // A valid deletion never has a condition on a field.
         Condition::Field { .. } | Condition::FieldMatches { .. } => 0,
     }
 }

@@ -1,10 +1,11 @@
-//! Plain lines, read in one pass.
+//! The fast path of the parser, which reads plain lines in one pass.
 //!
-//! Invariant: a line is read here only if [`super::strict`] would read the same point from it;
-//! otherwise nothing is changed but the guess which series comes next. Plain means: no leading or
-//! double blanks, no two backslashes in a row in the key, no backslashes or quotes in field names, a
-//! newline or the end right after the last value. A series that was seen before costs one comparison
-//! of its key, if series come in the order in which they came first, and else a search before it.
+//! Invariant: this path accepts a line only if [`super::strict`] would read the same point from it.
+//! Otherwise it changes nothing except the prediction of the next series.
+//!
+//! A *plain* line has no leading or double blanks, no two backslashes in a row in its key, no
+//! backslashes or quotes in field names, and nothing after its last value. A known series costs one
+//! key comparison if the series arrive in their original order, and a hash lookup otherwise.
 
 use super::{MOST_FIELDS, Parser, number, plain::PlainCell, strict};
 use crate::{
@@ -14,7 +15,8 @@ use crate::{
 };
 
 impl<'t> Parser<'_, 't> {
-    /// Adds the line at `start` and returns where it ends, if it is plain.
+    /// Adds the line at `start` and returns where it ends. Returns `None` if the line needs the
+    /// strict parser.
     pub(super) fn fast(&mut self, start: usize) -> Option<usize> {
         let line = &self.text[start..];
         if matches!(line.first()?, b' ' | b'\t' | 0 | b'#' | b',' | b'\n') {
@@ -32,7 +34,8 @@ impl<'t> Parser<'_, 't> {
         };
         let key = &line[..key_len];
         let escaped = series.is_none() && key.contains(&b'\\');
-        // The rules for the end of a line and for the end of a name agree only without these.
+        // With two backslashes in a row, the rules for the end of a line and of a name disagree, so
+        // leave the line to the strict parser.
         if escaped && key.windows(2).any(|two| two == b"\\\\") {
             return None;
         }
@@ -53,7 +56,8 @@ impl<'t> Parser<'_, 't> {
         Some(start + end)
     }
 
-    /// Key length, measurement and series of a line, if it has the series that comes next.
+    /// If the line begins with the series that is predicted to come next, returns the length of its
+    /// key, its measurement and the series.
     fn next_series(&mut self, line: &[u8]) -> Option<(usize, usize, SeriesRef)> {
         let measurement = self.measurement?;
         let (series, len) = self.batch.measurement_mut(measurement).next_series(line)?;
@@ -72,8 +76,8 @@ impl<'t> Parser<'_, 't> {
         self.batch.find_measurement(key::measurement_of(key))
     }
 
-    /// Takes in a spelling of a key that is new; `text` is the key and the space after it. It is of
-    /// the measurement that is given, and has no backslash then.
+    /// Adds a series key that has not been seen in this spelling. `text` is the key and the space
+    /// after it. `measurement` is given only if it is known and the key has no backslash.
     #[cold]
     fn new_series(
         &mut self,
@@ -95,7 +99,8 @@ impl<'t> Parser<'_, 't> {
         Some((measurement, series))
     }
 
-    /// The series with a canonical key, which a line may have spelled otherwise.
+    /// Finds or adds the series with this canonical key, and remembers the line's spelling if that
+    /// differs.
     pub(super) fn add_series(&mut self, canonical: &[u8], spelling: &[u8]) -> (usize, SeriesRef) {
         let name = key::measurement_of(canonical);
         let measurement = self.batch.measurement_by_escaped(name);
@@ -152,7 +157,8 @@ impl<'t> Parser<'_, 't> {
     }
 }
 
-/// The name of the column that lines of this measurement usually have next, if it is there.
+/// The field name at the start of `text`, if it is that of column `next`. Lines usually list their
+/// fields in the order of the columns.
 #[inline]
 fn expected<'t>(
     measurement: Option<&MeasurementBuilder>,
@@ -164,7 +170,8 @@ fn expected<'t>(
     same(found, name).then_some(found)
 }
 
-/// A field name without anything special, up to its equals sign.
+/// The field name at the start of `text`, up to its equals sign. Returns `None` if it has a special
+/// character.
 fn plain_name(text: &[u8]) -> Option<&[u8]> {
     let special = |byte: &u8| matches!(byte, b'=' | b',' | b' ' | b'"' | b'\\' | b'\n' | b'\t' | 0);
     let len = text.iter().position(special)?;

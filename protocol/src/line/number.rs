@@ -1,7 +1,8 @@
-//! Numbers in lines, without a second pass over their digits where that is exact.
+//! Parses the numbers of line protocol, in a single pass over their digits wherever the result is
+//! exact.
 //!
-//! Invariant: a number that [`scan`] returns is the one the standard library would parse from the
-//! same bytes; what it does not return may still be a number, and is left to the caller.
+//! Invariant: if [`scan`] returns a number, the standard library would parse the same number from
+//! these bytes. If it returns `None`, the text may still be a number, and the caller must decide.
 
 use crate::schema::FieldType;
 
@@ -11,15 +12,15 @@ const POWERS: [f64; 23] = [
     1e17, 1e18, 1e19, 1e20, 1e21, 1e22,
 ];
 
-/// Eight times the digit 0.
+/// Eight ASCII `0` characters in one word.
 const ZEROS: u64 = 0x3030_3030_3030_3030;
 
-/// A number as its type and its bits: what fits in registers.
+/// A parsed number as its type and raw bits, which is small enough to stay in registers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Number {
     pub(super) kind: FieldType,
     pub(super) bits: u64,
-    /// The length of the text.
+    /// The length of the number's text, in bytes.
     pub(super) len: usize,
 }
 
@@ -36,19 +37,20 @@ pub(super) fn scan(text: &[u8]) -> Option<Number> {
     text.first_chunk().and_then(|eight| short_float(*eight)).or_else(|| any_number(text))
 }
 
-/// Reads a float without sign and exponent that ends within eight bytes. Its numbers of digits vary from value to value,
-/// so it takes no branch on them.
+/// Reads a float without sign and exponent that ends within eight bytes. It does not branch on the
+/// number of digits, because that varies unpredictably between values.
 #[inline]
 fn short_float(eight: [u8; 8]) -> Option<Number> {
     const ONES: u64 = 0x0101_0101_0101_0101;
     let values = u64::from_le_bytes(eight) ^ ZEROS;
-    // The top bit of each byte that is no digit.
+    // Set the top bit of each byte that is not a digit.
     let others = (((values & (0x7f * ONES)) + 0x76 * ONES) | values) & (0x80 * ONES);
     let whole = others.trailing_zeros() as usize / 8;
     let point = *eight.get(whole)? == b'.';
     let len = (others & others.wrapping_sub(u64::from(point))).trailing_zeros() as usize / 8;
     let count = len - usize::from(point);
-    // A comma and a space differ only in these two bits, and no number continues with any of the four bytes.
+    // The mask accepts a comma or a space, which differ only in the bits 0x0c. It also accepts `$`
+    // and `(`, but no number continues with those.
     if count == 0 || *eight.get(len)? & !0x0c != b' ' {
         return None;
     }
@@ -93,7 +95,8 @@ fn any_number(text: &[u8]) -> Option<Number> {
         }
         Some(b'e' | b'E') => long_float(text),
         _ if mantissa <= 1 << 53 && decimals < POWERS.len() => {
-            // Both operands are exact, so the quotient is the nearest double. A division takes long.
+            // Both operands are exact, so the quotient is the nearest double. Whole numbers skip
+            // the division, which is slow.
             let whole = mantissa as f64;
             let value = if decimals == 0 { whole } else { whole / POWERS[decimals] };
             Some(Number::float(if negative { -value } else { value }, at))
@@ -110,7 +113,8 @@ pub(super) fn whole(text: &[u8], at: usize) -> Option<(i64, usize)> {
     if few { Some((i64::try_from(number).ok()?, end)) } else { None }
 }
 
-/// Continues a number at `at`. It wraps beyond nineteen digits, so the caller counts the digits.
+/// Appends the digits at `at` to `number`, and returns the result and the end. It wraps beyond
+/// nineteen digits, so the caller must count the digits.
 #[inline]
 fn digits(text: &[u8], mut at: usize, mut number: u64) -> (u64, usize) {
     while let Some(eight) = text.get(at..).and_then(|text| text.first_chunk::<8>())
@@ -134,7 +138,7 @@ fn digits(text: &[u8], mut at: usize, mut number: u64) -> (u64, usize) {
 const fn eight_digits(bytes: u64) -> Option<u64> {
     const SIXES: u64 = 0x0606_0606_0606_0606;
     const HIGH: u64 = 0xf0f0_f0f0_f0f0_f0f0;
-    // The high half of a digit is 3, also after adding 6.
+    // A byte is a digit exactly if its high nibble is 3, both before and after adding 6.
     if bytes & HIGH != ZEROS || bytes.wrapping_add(SIXES) & HIGH != ZEROS {
         return None;
     }
@@ -158,7 +162,8 @@ fn long_float(text: &[u8]) -> Option<Number> {
     float(&text[..len]).map(|value| Number::float(value, len))
 }
 
-/// A finite float that begins with a digit, a point, or a minus and one of these.
+/// Parses a finite float. The text must begin with a digit or a decimal point, optionally after a
+/// minus sign.
 pub(super) fn float(text: &[u8]) -> Option<f64> {
     let value: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     value.is_finite().then_some(value)
@@ -210,7 +215,7 @@ mod tests {
         fn short_floats_are_read_as_all_others(
             text in "[0-9]{0,7}\\.?[0-9]{0,7}[, ,  $(.eiu:/é-][0-9.,]{7}"
         ) {
-            let read = |number: Option<Number>| number.map(|it| (it.kind, it.bits, it.len));
+            let read = |number: Option<Number>| number.map(|number| (number.kind, number.bits, number.len));
             prop_assert_eq!(read(scan(text.as_bytes())), read(any_number(text.as_bytes())));
         }
 

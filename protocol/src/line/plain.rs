@@ -1,7 +1,7 @@
-//! The fields of plain lines.
+//! The fields of plain lines, which are the lines that the parser's fast path handles.
 //!
-//! Invariant: what is read here is what [`super::strict`] reads from the same bytes; anything else is
-//! left to it. Used by [`super::fast`].
+//! Invariant: this code reads the same values as [`super::strict`] does from the same bytes, and
+//! leaves anything unusual to it. Used by [`super::fast`].
 
 use std::borrow::Cow;
 
@@ -15,11 +15,11 @@ use crate::{
     schema::FieldType,
 };
 
-/// A field of a plain line. It stays in separate scalars until the row is complete. A [`Value`] would be written in
-/// pieces and read as a whole, which stalls the processor.
+/// A field of a plain line. It stays in separate scalars until the row is complete. A [`Value`]
+/// would be written in pieces and read as a whole, which stalls the CPU.
 pub(super) struct PlainCell<'t> {
     pub(super) name: &'t [u8],
-    /// The column, if the name was the expected one.
+    /// The field's column in the batch, if its name was the predicted one.
     column: Option<ColumnRef>,
     kind: FieldType,
     /// The value, unless it is a string.
@@ -29,7 +29,7 @@ pub(super) struct PlainCell<'t> {
 }
 
 impl<'t> PlainCell<'t> {
-    /// The field with the value at the beginning of `text`, and the value's length.
+    /// Reads the value at the beginning of `text`. Returns the field and the length of the value.
     #[inline]
     pub(super) fn read(
         name: &'t [u8],
@@ -75,7 +75,7 @@ impl<'t> PlainCell<'t> {
 }
 
 impl Parser<'_, '_> {
-    /// Adds the row of `self.plain`.
+    /// Adds a row with the fields in `self.plain`.
     pub(super) fn commit_plain(&mut self, measurement: usize, series: SeriesRef, time: i64) {
         let builder = self.batch.measurement_mut(measurement);
         let known = builder.columns().len();
@@ -102,7 +102,8 @@ impl Parser<'_, '_> {
                 FieldType::String => builder.set(row, column, cell.value()),
                 kind => builder.set_bits(row, column, kind, cell.bits),
             };
-            // The column was chosen for the value, and the value checked by its parser.
+            // This cannot fail: the column was chosen for the value's type, and the parser has
+            // validated the value.
             debug_assert!(set.is_ok());
         }
     }

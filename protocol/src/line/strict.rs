@@ -1,10 +1,11 @@
-//! What a line means, exactly.
+//! The strict parser, which defines exactly what a line means.
 //!
-//! Invariant: the same lines are points, with the same keys, names, values and times, as in the
-//! reference implementation, quirks included: where a line ends, where a name ends and what a
-//! backslash escapes are three different rules there, and they are kept apart here. Deliberately
-//! refused, where the reference stores something else than was written or nothing at all: empty
-//! field names, and newlines in keys. Accepted in addition: the `u` suffix.
+//! Invariant: it accepts the same lines as the reference implementation, with the same keys, names,
+//! values and times, including its quirks. The reference has three different rules for where a line
+//! ends, where a name ends and what a backslash escapes, so this code keeps them apart too.
+//!
+//! There are two deliberate differences. Empty field names and newlines in keys are refused,
+//! because the reference stores them wrongly or not at all. The `u` suffix is accepted in addition.
 
 use std::{borrow::Cow, ops::Range};
 
@@ -51,7 +52,8 @@ impl<'t> Parser<'_, 't> {
     /// Adds the line in this range of the text; `None` if it is blank or a comment.
     pub(super) fn strict(&mut self, range: Range<usize>) -> Result<Option<()>, Failure> {
         let Range { start, mut end } = range;
-        // An unclosed quote at the end of the text takes the newline with it.
+        // After an unclosed quote at the end of the text, the range includes the final newline, so
+        // remove it.
         if end > start && self.text[end - 1] == b'\n' {
             end -= 1;
         }
@@ -78,7 +80,7 @@ impl<'t> Parser<'_, 't> {
         crate::point::check_time(self.default_time).ok().map(|()| self.default_time)
     }
 
-    /// The optional time after the fields, and nothing behind it.
+    /// Reads the optional timestamp after the fields, and checks that nothing follows it.
     fn scan_time(&self, line: &[u8], at: usize) -> Result<i64, Failure> {
         let start = skip_blanks(line, at);
         let mut end = start;
@@ -91,7 +93,8 @@ impl<'t> Parser<'_, 't> {
         if end == start {
             return self.time_of_default().map_or(fail(Reason::TimeOutOfRange, start), Ok);
         }
-        // Digits and a sign: only "-" is no number, and only the range can be wrong.
+        // The text has only digits and a sign here. Apart from a lone "-", parsing can fail only
+        // because of the range.
         let digits = std::str::from_utf8(&line[start..end]).unwrap_or_default();
         if digits == "-" {
             return fail(Reason::BadTimestamp, start);
@@ -106,13 +109,13 @@ impl<'t> Parser<'_, 't> {
         }
     }
 
-    /// Takes the fields in a range apart into `self.cells`.
+    /// Parses the fields in this range of the line into `self.cells`.
     fn walk(&mut self, line: &'t [u8], range: Range<usize>, key_len: usize) -> Result<(), Failure> {
         let mut at = range.start;
         let end = range.end;
         while at < end {
             let name_end = bare(&line[..end], at, at, b'=');
-            // The reference wants one byte of value at least.
+            // The reference implementation requires a value of at least one byte.
             if name_end + 1 >= end {
                 return fail(Reason::InvalidFieldValue, at);
             }
@@ -131,7 +134,8 @@ impl<'t> Parser<'_, 't> {
             } else {
                 Cow::Borrowed(name)
             };
-            // A quote in a tag can make a newline look quoted that stands in a name.
+            // A quote in a tag can make `line_end` treat a newline in a field name as quoted, so
+            // check for that here.
             if key::has_bare_newline(&name) {
                 return fail(Reason::NewlineInFieldKey, at);
             }
@@ -152,8 +156,8 @@ fn skip_blanks(line: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// Where `stop` stands first from `at` on, not counting bytes right behind a backslash unless they
-/// are the first of the section that begins at `start`; or the end.
+/// The position of the first unescaped `stop` from `at` on, or the end of the line. The byte at
+/// `start` never counts as escaped.
 fn bare(line: &[u8], start: usize, mut at: usize, stop: u8) -> usize {
     while at < line.len() && !(line[at] == stop && (at == start || line[at - 1] != b'\\')) {
         at += 1;
@@ -161,7 +165,8 @@ fn bare(line: &[u8], start: usize, mut at: usize, stop: u8) -> usize {
     at
 }
 
-/// The canonical key of the line whose first byte is at `start`, and where its spelling ends.
+/// Parses the series key that begins at `start`. Returns its canonical form, and where the key ends
+/// in the line.
 pub(super) fn series_key(line: &[u8], start: usize) -> Result<(Cow<'_, [u8]>, usize), Failure> {
     if line.get(start).is_none_or(|byte| *byte == b',') {
         return fail(Reason::MissingMeasurement, start);
@@ -178,7 +183,8 @@ pub(super) fn series_key(line: &[u8], start: usize) -> Result<(Cow<'_, [u8]>, us
     while line[at] == b',' {
         let tag = scan_tag(line, at + 1)?;
         at = tag.end;
-        // Where a tag stands takes more memory than the tag.
+        // Check the length early to bound memory: an entry in `tags` can be larger than the tag's
+        // text.
         if check_key_len(at - start, 0).is_err() {
             return fail(Reason::KeyTooLong, start);
         }
@@ -220,7 +226,7 @@ struct Tag {
     end: usize,
 }
 
-/// A tag at `start`; it ends at a comma or a space.
+/// Scans the tag that begins at `start`, up to the next unescaped comma or space.
 fn scan_tag(line: &[u8], start: usize) -> Result<Tag, Failure> {
     if line.get(start).is_none_or(|byte| matches!(byte, b' ' | b',' | b'=')) {
         return fail(Reason::MissingTagKey, start);
@@ -263,8 +269,8 @@ fn stray_equals(line: &[u8], value: Range<usize>) -> Failure {
     }
 }
 
-/// Finds the fields behind the key and checks their shape. Here a backslash takes whatever byte
-/// follows it along.
+/// Finds the fields after the key, and checks their syntax. In this scan, a backslash escapes any
+/// byte that follows it.
 fn scan_fields(line: &[u8], key_end: usize) -> Result<Range<usize>, Failure> {
     let start = skip_blanks(line, key_end);
     let mut at = start;
@@ -280,7 +286,7 @@ fn scan_fields(line: &[u8], key_end: usize) -> Result<Range<usize>, Failure> {
             b'"' if equals > commas => quoted = !quoted,
             b'=' if !quoted => {
                 equals += 1;
-                // The key and a space stand before the fields, so there are two bytes before this.
+                // The indexes are in range, because the key and a space come before the fields.
                 if matches!(line[at - 1], b' ' | b',') && line[at - 2] != b'\\' {
                     return fail(Reason::MissingFieldKey, at);
                 }
@@ -342,12 +348,13 @@ fn value_end(line: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// The value that a text says.
+/// Parses the text of a field value.
 fn value(text: &[u8]) -> Result<Value, Reason> {
     match text.first() {
         None => Err(Reason::MissingFieldValue),
         Some(b'"') => {
-            // What stands between the first and the last byte, whatever the last byte is.
+            // Like the reference implementation, strip the first and the last byte, even if the
+            // last is not a quote.
             let inner = text.get(1..text.len() - 1).ok_or(Reason::UnbalancedQuotes)?;
             let string = unescape_string(inner);
             if string.len() > MAX_STRING_LEN {
@@ -384,7 +391,7 @@ fn numeric(text: &[u8]) -> Result<Value, Reason> {
     number::float(text).map(Value::Float).ok_or(Reason::InvalidFloat)
 }
 
-/// The ways to say true and false.
+/// Parses any of the accepted spellings of true and false.
 pub(super) fn boolean(text: &[u8]) -> Option<bool> {
     match text {
         b"t" | b"T" | b"true" | b"True" | b"TRUE" => Some(true),
@@ -393,7 +400,7 @@ pub(super) fn boolean(text: &[u8]) -> Option<bool> {
     }
 }
 
-/// A string value: only `\"` and `\\` are escapes.
+/// Unescapes a string value, in which only `\"` and `\\` are escapes.
 pub(super) fn unescape_string(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.iter().copied().peekable();

@@ -1,4 +1,4 @@
-//! Examples for the parser, and the helpers that compare its fast and its strict way.
+//! Examples for the parser, and helpers that compare its fast path with its strict path.
 
 mod properties;
 
@@ -40,7 +40,7 @@ fn same_both_ways(text: &[u8]) -> Outcome {
     a
 }
 
-/// Every series has the hash of its key, and its tags one by one.
+/// Checks that every series has the hash of its key, and that its tag columns match the key.
 fn check_series(batch: &Batch) {
     for measurement in batch.measurements() {
         for (_, series, _) in measurement.rows() {
@@ -55,13 +55,13 @@ fn check_series(batch: &Batch) {
         assert!(batch.is_empty());
         return;
     };
-    // Decoding makes the keys of the tags.
+    // Decoding rebuilds the keys from the tag columns, which checks those columns.
     let part = crate::batch::EncodedBatch::parse(part).unwrap().decode().unwrap();
     let mut decoded: Vec<Vec<u8>> = part.into_rows().map(|(key, _, _)| key.to_vec()).collect();
     decoded.sort();
     let mut keys = Vec::new();
     for measurement in batch.measurements() {
-        // The one column that the part has.
+        // The part has only one column per measurement, so find that one.
         let Some(column) = measurement.columns().iter().find(|column| !column.is_empty()) else {
             continue;
         };
@@ -121,7 +121,7 @@ fn reasons_are_specific() {
     assert_eq!(reason(&text), Reason::StringTooLong);
 }
 
-/// As programs on Windows write them, with paths in tags.
+/// Programs on Windows write such lines when they put paths in tags.
 #[test]
 fn a_backslash_at_the_end_of_a_tag_value_is_named() {
     for (line, column) in [
@@ -202,7 +202,8 @@ fn spellings_of_a_key_are_one_series() {
 
 #[test]
 fn the_next_series_is_taken_for_granted_only_where_lines_end_where_they_seem_to() {
-    // The quote counts, because a space stands before it that does not end the key.
+    // The quote opens a string for the rule that ends lines, because a space precedes it, although
+    // that space does not end the key.
     let odd = r#"m,t\\ s="c v=1"#;
     let text = format!("m,t=a v=1 1\nm,t=b v=1 1\n{odd}");
     let mut batch = Batch::new();
@@ -225,20 +226,20 @@ fn windows_line_ends_are_read_as_the_reference_reads_them() {
     assert_eq!(outcome.points, 0);
 }
 
-/// No line could say such a name again, so that metadata refuses it.
+/// No line could express such a field name again, so the metadata would refuse it.
 #[test]
 fn a_quote_in_a_tag_hides_no_newline_in_a_field_key() {
     let text = b"cpu,ho\\\\ st=\"a,az=eu \nidle=5,usage=6";
     let mut batch = Batch::new();
     let outcome = parse_into(&mut batch, text, Options::default());
     assert_eq!(
-        outcome.errors.iter().map(|it| it.reason).collect::<Vec<_>>(),
+        outcome.errors.iter().map(|error| error.reason).collect::<Vec<_>>(),
         [Reason::NewlineInFieldKey]
     );
     assert!(batch.is_empty());
 }
 
-/// Short fields take far more memory than text.
+/// The limit is needed because a parsed field takes far more memory than its text.
 #[test]
 fn a_line_has_a_bounded_number_of_fields() {
     let line = |fields: usize| format!("m {}a=1 5\n", "a=1,".repeat(fields - 1)).into_bytes();
@@ -249,7 +250,8 @@ fn a_line_has_a_bounded_number_of_fields() {
     assert_eq!(batch.rows(), 1);
 }
 
-/// In pieces of any size, a text gives the same points, and each of them is a point again.
+/// A text gives the same points however it is split into portions, and each row converts back to a
+/// point.
 #[test]
 fn a_text_may_be_read_some_lines_at_a_time() {
     let text = b"cpu,host=a v=1,n=2i 5\n\n# note\nbad\ncpu,host=b s=\"two\nlines\" 6\nmem free=t 7";
@@ -285,14 +287,14 @@ fn a_portion_ends_with_its_bytes_and_its_fields() {
             parse_some(&mut Batch::new(), text.as_bytes(), Options::default(), portion);
         (outcome.points, length)
     };
-    // Ten bytes each.
+    // Each line has ten bytes.
     let lines = "m vv=1 10\n".repeat(9);
     let text = "\n".repeat(100) + &lines;
     assert_eq!(read(&text, Portion { bytes: 121, ..Portion::ALL }), (3, 130));
     assert_eq!(read(&text, Portion { bytes: 100, ..Portion::ALL }), (0, 100));
-    // Three new fields a line, in another measurement each time.
+    // Each line adds three new fields in a new measurement.
     let wide = |n: usize| {
-        // Every other line is not a plain one.
+        // Every other line has a quote in a field name, so that it needs the strict parser.
         let quote = if n.is_multiple_of(2) { "" } else { "\"" };
         format!("m{n} a{n}=1,b{n}=1i,{quote}c{n}=t 5\n")
     };
@@ -311,14 +313,17 @@ fn where_only_utf8_is_taken_other_lines_are_invalid_and_cost_no_neighbour() {
     let mut batch = Batch::new();
     let (outcome, length) = parse_some(&mut batch, text, Options::default(), portion);
     assert_eq!((outcome.lines, outcome.points, length), (4, 2, text.len()));
-    let errors: Vec<_> =
-        outcome.errors.iter().map(|it| (it.line, it.column, it.reason.to_string())).collect();
+    let errors: Vec<_> = outcome
+        .errors
+        .iter()
+        .map(|error| (error.line, error.column, error.reason.to_string()))
+        .collect();
     let reason = "not UTF-8".to_owned();
     assert_eq!(errors, [(3, 10, reason.clone()), (4, 11, reason)]);
     assert_eq!(parse_into(&mut batch, text, Options::default()).points, 4, "in any other text");
 }
 
-/// Otherwise the tags would take six times the room of a line without an end.
+/// Without the limit, the parsed tags of a very long line would take six times its size in memory.
 #[test]
 fn a_series_key_is_read_up_to_its_longest_length() {
     let line = format!("m{},bad v=1 5", ",a=b".repeat(20_000));
@@ -326,7 +331,7 @@ fn a_series_key_is_read_up_to_its_longest_length() {
     assert_eq!(outcome.errors[0].reason, Reason::KeyTooLong);
 }
 
-/// Few rows have most of the fields.
+/// The batch is sparse: most rows lack most of the fields.
 #[test]
 fn all_points_of_a_batch_are_those_of_its_rows() {
     let (mut batch, _) =

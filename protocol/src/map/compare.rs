@@ -1,6 +1,7 @@
 //! Finds the [`MapDelta`] between two maps.
 //!
-//! Invariant: parts that both maps share are skipped, so the work is as large as the difference.
+//! Invariant: parts that both maps share are skipped, so the work is proportional to the
+//! difference.
 
 use std::sync::Arc;
 
@@ -17,7 +18,8 @@ use crate::{
 };
 
 impl MapDelta {
-    /// What makes `new` of `old`. Nodes are never removed from a map.
+    /// Computes the delta that turns `old` into `new`. It relies on nodes never being removed from
+    /// a map.
     #[must_use]
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
         let mut changes = Vec::new();
@@ -32,7 +34,7 @@ impl MapDelta {
             database(old, new, &mut changes);
         }
         let grants = Differences::of(&old.grants, &new.grants, |grants| grants.client.clone());
-        changes.extend(grants.gone.iter().map(|it| MapChange::GrantsGone(it.client.clone())));
+        changes.extend(grants.gone.iter().map(|gone| MapChange::GrantsGone(gone.client.clone())));
         let changed = grants.changed.into_iter().map(|(_, new)| new.as_ref().clone());
         changes.extend(changed.map(MapChange::Grants));
         let not_whole = Differences::of(&old.not_whole, &new.not_whole, |known| known.shard);
@@ -57,7 +59,8 @@ impl MapDelta {
             changes.push(MapChange::Wishes(new.wishes.as_ref().clone()));
         }
         schemas(&old.schemas, &new.schemas, &mut changes);
-        let defined = Differences::of(&old.definitions, &new.definitions, |it| it.key());
+        let defined =
+            Differences::of(&old.definitions, &new.definitions, |definition| definition.key());
         changes.extend(defined.gone.iter().map(|gone| MapChange::DefinitionGone(gone.key())));
         let changed = defined.changed.into_iter().map(|(_, new)| Box::new(Definition::clone(new)));
         changes.extend(changed.map(MapChange::Definition));
@@ -79,7 +82,8 @@ impl MapDelta {
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 
-    /// The delta that gives a whole map its schemas, which its encoding leaves out. `None` if it has none.
+    /// The delta that adds the policy schemas to a decoded map, because the map's own encoding
+    /// omits them. Returns `None` if the map has no such schemas.
     #[must_use]
     pub fn of_schemas(map: &ClusterMap) -> Option<Self> {
         let mut changes = Vec::new();
@@ -116,8 +120,12 @@ fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapCh
 fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut Vec<MapChange>) {
     let schemas = Differences::of(old, new, |schema| schema.policy);
     let gone = schemas.gone.iter();
-    changes
-        .extend(gone.map(|it| MapChange::SchemaGone { database: it.database, policy: it.policy }));
+    changes.extend(
+        gone.map(|schema| MapChange::SchemaGone {
+            database: schema.database,
+            policy: schema.policy,
+        }),
+    );
     for (old, new) in schemas.changed {
         let head = new.without_fields();
         let database = new.database;
@@ -143,7 +151,8 @@ fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut V
     }
 }
 
-/// Adds a change for each measurement that has lost fields, and then one for each that has got some.
+/// Adds a change for each measurement that has lost fields, and then a change for each measurement
+/// that has gained fields.
 fn fields(
     old: &[Arc<Measurement>],
     new: &[Arc<Measurement>],
@@ -155,7 +164,7 @@ fn fields(
     let gone = measurements.gone.into_iter().map(|old| (old, None));
     let changed = measurements.changed.iter().filter_map(|(old, new)| Some(((*old)?, Some(*new))));
     for (old, new) in gone.chain(changed) {
-        let fields: Vec<_> = only_in(old, new.map(AsRef::as_ref)).map(|it| it.id).collect();
+        let fields: Vec<_> = only_in(old, new.map(AsRef::as_ref)).map(|field| field.id).collect();
         changes.extend((!fields.is_empty()).then(|| removed(old.name.clone(), fields)));
     }
     for (old, new) in measurements.changed {
@@ -164,24 +173,28 @@ fn fields(
     }
 }
 
-/// The fields of one measurement that the other lacks. Both lists ascend by name, so one pass finds them.
+/// The fields of `one` that `other` lacks. Both lists are sorted by name, so a single pass finds
+/// them.
 fn only_in<'a>(
     one: &'a Measurement,
     other: Option<&'a Measurement>,
 ) -> impl Iterator<Item = &'a Field> {
-    let mut others = other.into_iter().flat_map(|it| &it.fields).peekable();
+    let mut others = other.into_iter().flat_map(|measurement| &measurement.fields).peekable();
     one.fields.iter().filter(move |field| {
-        while others.next_if(|it| it.name < field.name).is_some() {}
+        while others.next_if(|candidate| candidate.name < field.name).is_some() {}
         others.next_if_eq(field).is_none()
     })
 }
 
-/// A record never changes, so its id stands for it.
+/// Adds the changes between two sets of deletions. A deletion record is immutable, so comparing ids
+/// is enough.
 fn deletions(old: Option<&Arc<Deletions>>, new: &Deletions, changes: &mut Vec<MapChange>) {
     let none = Deletions::default();
     let old = old.map_or(&none, Arc::as_ref);
-    changes.extend(new.missing_in(old).map(|it| MapChange::Deletion(Box::new(it.clone()))));
-    let gone: Vec<DeletionId> = old.missing_in(new).map(|it| it.id).collect();
+    changes.extend(
+        new.missing_in(old).map(|deletion| MapChange::Deletion(Box::new(deletion.clone()))),
+    );
+    let gone: Vec<DeletionId> = old.missing_in(new).map(|deletion| deletion.id).collect();
     if !gone.is_empty() {
         changes.push(MapChange::DeletionsGone { database: new.database(), deletions: gone });
     }

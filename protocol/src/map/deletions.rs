@@ -1,6 +1,7 @@
 //! The deletions in a map.
 //!
-//! Invariant: a database has a set exactly while it has a record. Only nodes know the records, as with grants.
+//! Invariant: a database has a set of deletions only while that set is not empty. Only nodes hold
+//! the deletion records.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ impl ClusterMap {
         find(&self.deletions, |set| set.database(), database)
     }
 
-    /// The records of a database, ascending by id.
+    /// The deletion records of a database, ascending by id.
     pub fn deletions_in(&self, database: DatabaseId) -> impl DoubleEndedIterator<Item = &Deletion> {
         self.deletions_of(database).into_iter().flat_map(|set| set.iter())
     }
@@ -28,10 +29,10 @@ impl ClusterMap {
         self.deletions.iter().map(|set| set.version()).max().unwrap_or_default()
     }
 
-    /// Adds a record to the set of its database.
+    /// Adds a deletion record to the set of its database.
     ///
     /// # Errors
-    /// Its predicate is not valid. The map is then unchanged.
+    /// Fails if the deletion's predicate is invalid. The map is then unchanged.
     pub fn insert_deletion(&mut self, deletion: Deletion) -> Result<(), DeletionError> {
         let database = deletion.request.database;
         match self.deletions.binary_search_by_key(&database, |set| set.database()) {
@@ -45,7 +46,7 @@ impl ClusterMap {
         }
     }
 
-    /// Removes records from the set of a database.
+    /// Removes deletion records from the set of a database.
     pub fn remove_deletions(&mut self, database: DatabaseId, ids: &[DeletionId]) {
         let found = self.deletions.binary_search_by_key(&database, |set| set.database());
         if let Some(at) = found.ok().filter(|_| !ids.is_empty()) {

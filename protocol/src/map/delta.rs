@@ -1,8 +1,9 @@
-//! The difference between two maps: how maps travel and how they are stored.
+//! Deltas between two cluster maps, which are the form in which map changes are sent and stored.
 //!
-//! Pure. Invariants: a delta turns the map at its `from` into exactly the map at its `index`. It is as large as
-//! the difference, whatever the size of the map, because parts that both maps share are skipped. Nodes make
-//! deltas of their commands, for watchers and for their disks. Clients and nodes apply them.
+//! This module is pure. Invariants: a delta turns the map at its `from` into exactly the map at its
+//! `index`. Its size depends only on the difference, because parts that both maps share are
+//! skipped. A node computes deltas from the commands that it applies, sends them to watchers and
+//! writes them to disk. Both clients and nodes apply deltas.
 
 use std::sync::Arc;
 
@@ -34,11 +35,11 @@ pub struct MapDelta {
     pub index: MetaIndex,
     /// The next ids of the newer map.
     pub next: NextIds,
-    /// In an order in which they can be applied.
+    /// The changes, in the order in which they must be applied.
     pub changes: Vec<MapChange>,
 }
 
-/// One part that differs. Variants are only ever appended.
+/// One difference between two maps. Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MapChange {
@@ -62,7 +63,7 @@ pub enum MapChange {
     },
     /// A database is gone with everything in it.
     DatabaseGone(DatabaseId),
-    /// A policy is new, or its settings are different. Its groups stay.
+    /// A policy is new, or its settings have changed. Its groups are unaffected.
     Policy {
         /// Its database.
         database: DatabaseId,
@@ -94,7 +95,7 @@ pub enum MapChange {
         /// The group.
         group: Arc<Group>,
     },
-    /// Fields are new.
+    /// Fields were added to a measurement.
     Fields {
         /// Their database.
         database: DatabaseId,
@@ -107,16 +108,17 @@ pub enum MapChange {
     Grants(ClientGrants),
     /// A client has no grants of its own any more. Never sent to clients.
     GrantsGone(String),
-    /// A shard is not whole, or not whole for another reason than before. Never sent to clients.
+    /// A shard is no longer whole (fully replicated), or the reason for that has changed. Never
+    /// sent to clients.
     NotWhole(NotWhole),
-    /// A shard is whole again, or gone. Never sent to clients.
+    /// A shard is whole (fully replicated) again, or was deleted. Never sent to clients.
     WholeAgain(ShardId),
     /// A token is new or different. Never sent to clients.
     Token(Token),
     /// The token of this name is gone. Never sent to clients.
     TokenGone(String),
-    /// Fields are dropped, and their measurement too if it has no others. Clients before minor 4 get the whole map instead,
-    /// because some of them could not read this.
+    /// Fields were dropped, and their measurement too if it has no others. Clients before protocol
+    /// minor version 4 get the whole map instead, because some of them cannot decode this change.
     FieldsGone {
         /// Their database.
         database: DatabaseId,
@@ -127,7 +129,7 @@ pub enum MapChange {
     },
     /// A deletion is new. Never sent to clients.
     Deletion(Box<Deletion>),
-    /// Deletions are forgotten. Never sent to clients.
+    /// Deletion records were removed from the map. Never sent to clients.
     DeletionsGone {
         /// Their database.
         database: DatabaseId,
@@ -138,12 +140,13 @@ pub enum MapChange {
     Move(Move),
     /// The move of this shard has ended. Never sent to clients.
     MoveGone(ShardId),
-    /// The wishes are different. Never sent to clients.
+    /// The operators' wishes, such as drains, have changed. Never sent to clients.
     Wishes(Wishes),
-    /// A policy has got its own list of fields, or the state of that list is different. Its fields stay. This and the next
-    /// three changes go only to clients from minor 4 on.
+    /// A policy now has its own list of fields, or the state of that list has changed. The fields
+    /// in the list are unaffected. This and the next three changes go only to clients of protocol
+    /// minor version 4 or later.
     Schema(PolicySchema),
-    /// The list of a policy is gone.
+    /// A policy's own list of fields was removed.
     SchemaGone {
         /// Its database.
         database: DatabaseId,
@@ -176,9 +179,11 @@ pub enum MapChange {
     Definition(Box<Definition>),
     /// A definition is gone. Never sent to clients.
     DefinitionGone(DefinitionKey),
-    /// The turn or the progress is different. Never sent to clients.
+    /// The record of which gateway runs the continuous queries, or of its progress, has changed.
+    /// Never sent to clients.
     Runs(Arc<Runs>),
-    /// All names are allowed from now on. Never sent to clients.
+    /// From now on, databases and policies may use the extended set of names. Never sent to
+    /// clients.
     AllNames,
     /// The state of the continuous queries is different. Never sent to clients.
     Checkpoint(Arc<Checkpoint>),
@@ -186,43 +191,43 @@ pub enum MapChange {
     ManyFields,
     /// Databases have the higher limit of measurements from now on. Never sent to clients.
     ManyMeasurements,
-    /// The fields that are about to be forgotten are different. Never sent to clients.
+    /// The set of fields that are about to be garbage-collected has changed. Never sent to clients.
     #[doc(hidden)]
     Forgetting(Arc<Forgetting>),
 }
 
-/// How a map, or news of it, travels.
+/// A map update as it is sent over the network: either a whole map or a delta.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "an update is applied as soon as it is decoded")]
 pub enum MapUpdate {
     /// The whole map.
     Whole(ClusterMap),
-    /// What differs from the map before.
+    /// The changes since the previous map.
     Delta(MapDelta),
 }
 
-/// Why news of a map could not be used: the whole map must be asked for.
+/// Why a map update could not be applied. The receiver must then request the whole map.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateError {
-    /// The bytes are no updates.
+    /// The bytes do not decode as map updates.
     #[error("map update cannot be read: {0}")]
     Encoding(#[from] postcard::Error),
-    /// There is something between the map and the delta.
+    /// The delta does not start at the map's index, so some updates are missing.
     #[error("map is at index {have}, the delta starts at {from}")]
     Gap {
         /// The map's index.
         have: MetaIndex,
-        /// The delta's start.
+        /// The index at which the delta starts.
         from: MetaIndex,
     },
-    /// The delta speaks of something that the map does not have.
+    /// The delta refers to something that the map does not have.
     #[error("map has no {0} that the delta speaks of")]
     Unknown(&'static str),
 }
 
-/// Applies updates, one after the other in `encoded`, to a map; those that are not newer are passed
-/// over. The map at the end, or none if nothing was newer.
+/// Applies the sequence of updates in `encoded` to a map, and skips any that are not newer. Returns
+/// the resulting map, or `None` if no update was newer.
 ///
 /// # Errors
 /// See [`UpdateError`].
@@ -242,7 +247,7 @@ pub fn apply_updates(
                 newest = Some(Arc::new(whole));
                 took_whole = true;
             }
-            // The schemas of a whole map follow it as a delta of the same index.
+            // A whole map is followed by its policy schemas, as a delta with the same index.
             MapUpdate::Delta(delta)
                 if delta.index > current.index || follows_whole && delta.from == current.index =>
             {
@@ -257,7 +262,7 @@ pub fn apply_updates(
 }
 
 impl MapDelta {
-    /// Makes the newer map of the older. After an error the map is in between and must be dropped.
+    /// Applies the delta to `map`. After an error the map is partly updated, and must be discarded.
     ///
     /// # Errors
     /// See [`UpdateError`].
@@ -275,7 +280,7 @@ impl MapDelta {
 }
 
 impl MapChange {
-    /// The database that it is about.
+    /// The database that this change affects, if any.
     #[must_use]
     pub fn database(&self) -> Option<DatabaseId> {
         match self {
@@ -314,7 +319,8 @@ impl MapChange {
         }
     }
 
-    /// Whether only nodes may get this change. No client's map has its subject, and earlier clients could not read it.
+    /// Whether this change is sent only to nodes. It concerns data that a client's map does not
+    /// have, and older clients could not decode it.
     #[must_use]
     pub const fn is_for_nodes(&self) -> bool {
         matches!(
@@ -341,7 +347,8 @@ impl MapChange {
         )
     }
 
-    /// Whether this changes the list of a policy, which clients before minor 4 could not read.
+    /// Whether this changes a policy's own list of fields. Clients before protocol minor version 4
+    /// cannot decode such a change.
     #[must_use]
     pub const fn is_of_schema(&self) -> bool {
         matches!(
@@ -363,7 +370,7 @@ impl MapChange {
         }
     }
 
-    /// Makes this one change.
+    /// Applies this change to `map`.
     ///
     /// # Errors
     /// [`UpdateError::Unknown`].
@@ -434,8 +441,9 @@ impl MapChange {
             }
             Self::Schema(head) => {
                 let known = map.policy_schema_mut(head.policy);
-                let measurements =
-                    known.map(|it| std::mem::take(&mut it.measurements)).unwrap_or_default();
+                let measurements = known
+                    .map(|schema| std::mem::take(&mut schema.measurements))
+                    .unwrap_or_default();
                 let new = PolicySchema { measurements, ..head.without_fields() };
                 put(&mut map.schemas, Arc::new(new), |known| known.policy);
             }
@@ -485,7 +493,7 @@ fn policy_of(
     database_of(map, database)?.policy_mut(id).ok_or(UpdateError::Unknown("policy"))
 }
 
-/// Puts an item into a list in ascending order of a key, in the place of the one with the same key.
+/// Inserts an item into a list that is sorted by `key`. It replaces any item with the same key.
 pub(crate) fn put<T, K: Ord>(list: &mut Vec<T>, item: T, key: impl Fn(&T) -> K) {
     let at = list.partition_point(|known| key(known) < key(&item));
     match list.get_mut(at) {

@@ -1,13 +1,13 @@
 //! Finds the parts in which two maps differ.
 //!
-//! Invariant: parts that both maps share are skipped without a look at their content.
+//! Invariant: parts that both maps share are skipped without comparing their content.
 
 use std::{cmp::Ordering, sync::Arc};
 
 use super::{ClusterMap, Group, Policy};
 use crate::id::{DatabaseId, PolicyId};
 
-/// The groups that are different in two maps, with where they belong.
+/// The shard groups that differ between two maps.
 #[derive(Debug, Default)]
 pub struct GroupDifferences<'a> {
     /// Groups that only the older map has.
@@ -42,14 +42,14 @@ impl<'a> GroupDifferences<'a> {
 
 pub(super) fn groups<'a>(old: Option<&'a Arc<Policy>>, new: &'a Policy) -> Differences<'a, Group> {
     let known = old.map_or(&[][..], |old| &old.groups[..]);
-    // Another group may start where one that is gone did.
+    // The key includes the id, because a new group may have the same start as a deleted group.
     Differences::of(known, &new.groups, |group| (group.start, group.id))
 }
 
-/// What two lists in ascending order of a key do not share.
+/// The differences between two lists that are sorted by the same key.
 pub(super) struct Differences<'a, T> {
     pub(super) gone: Vec<&'a Arc<T>>,
-    /// The older one, if there was one, and the newer.
+    /// Each new or changed item, as its old value (if any) and its new value.
     pub(super) changed: Vec<(Option<&'a Arc<T>>, &'a Arc<T>)>,
 }
 
@@ -60,7 +60,7 @@ impl<'a, T: PartialEq> Differences<'a, T> {
         let mut new = new.iter().peekable();
         loop {
             let order = match (old.peek(), new.peek()) {
-                // Shared ones are the rule.
+                // The common case: both lists share the item.
                 (Some(a), Some(b)) if Arc::ptr_eq(a, b) => {
                     old.next();
                     new.next();

@@ -12,36 +12,37 @@ use crate::id::{FieldId, MetaIndex, PolicyId};
 /// The fields that are about to be forgotten. A cluster has one round at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forgetting {
-    /// The command that began the last round.
+    /// The index of the command that began the latest round of garbage collection.
     pub round: MetaIndex,
-    /// The policy of that round.
+    /// The policy whose fields that round examines.
     pub policy: PolicyId,
-    /// The marked fields, ascending. There are none between two rounds.
+    /// The fields that are marked as unused, ascending. The list is empty between rounds.
     pub marked: Vec<FieldId>,
-    /// The last command that forgot a field, or 0. Only a part that was encoded before it can have a forgotten id.
+    /// The index of the last command that forgot a field, or 0. Only a part that was encoded before
+    /// that command can contain the id of a forgotten field.
     pub forgot_at: MetaIndex,
 }
 
-/// One step of a round.
+/// One step in a round of garbage collection of unused fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForgetStep {
-    /// Begins a round, in the place of any other.
+    /// Begins a round by marking fields as unused. It replaces any round in progress.
     Mark {
         /// The policy.
         policy: PolicyId,
-        /// The fields that seem to have no values in it.
+        /// The fields that appear to have no values in the policy.
         fields: Vec<FieldId>,
     },
-    /// Takes marks away, because a node is about to accept values.
+    /// Unmarks fields, because a node is about to accept values for them.
     Keep {
-        /// The fields of the values.
+        /// The fields to unmark.
         fields: Vec<FieldId>,
     },
-    /// Ends a round, and forgets those of these fields that are still marked.
+    /// Ends a round, and forgets each of the given fields that is still marked.
     Finish {
-        /// The command that began the round.
+        /// The index of the command that began the round.
         round: MetaIndex,
-        /// The fields that no member held after its fence.
+        /// The fields for which no member held a value once its earlier writes had finished.
         fields: Vec<FieldId>,
     },
 }

@@ -1,8 +1,9 @@
-//! Shards whose owners are changing by plan.
+//! Moves: planned changes to the owners of a shard.
 //!
-//! A move adds one owner, removes one, or does the first and then the second. Invariants: a shard has at most one move, and
-//! its owners change by one node at a time, so the quorums of consecutive epochs meet. A former owner keeps its copy until
-//! the owners have pulled from it. Only nodes know the moves.
+//! A move adds one owner, removes one, or does the first and then the second. Invariants: a shard
+//! has at most one move, and its owners change by one node at a time, so the quorums of consecutive
+//! epochs overlap. A former owner keeps its copy until the owners have pulled from it. Only nodes
+//! know the moves.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,19 +13,22 @@ use crate::{
     id::{Epoch, NodeId, ShardId},
 };
 
-/// How far a move has come.
+/// The current stage of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MoveStep {
-    /// The node `to` copies the shard. It is no owner yet, and clients do not know of it.
+    /// The node `to` is copying the shard. It is not an owner yet, and clients do not know about
+    /// it.
     Filling,
-    /// The node `to` is an owner, and lacks the shard until the owners have agreed.
+    /// The node `to` is now an owner, but counts as possibly missing data until the owners have
+    /// compared their copies and agree.
     Counting,
-    /// The node `from` is no owner any more, and keeps its copy until the owners have pulled from it.
+    /// The node `from` is no longer an owner, but keeps its copy until the owners have pulled from
+    /// it.
     Releasing,
 }
 
 impl MoveStep {
-    /// Its name in reports.
+    /// The name of the step in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -38,22 +42,22 @@ impl MoveStep {
 /// Why a shard moves, the most urgent reason first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MoveReason {
-    /// The shard has fewer copies than its group wants.
+    /// The shard has fewer copies than its group should have.
     LostCopy,
     /// An owner is being drained.
     Drain,
     /// An owner's disk is nearly full.
     Room,
-    /// The shard has more copies than its group wants.
+    /// The shard has more copies than its group should have.
     Surplus,
     /// A rebalance evens out zones or bytes.
     Balance,
-    /// A move was cancelled after its new owner had begun to count, so that owner is released again.
+    /// A move was cancelled after its target had become an owner, so that owner is removed again.
     Cancelled,
 }
 
 impl MoveReason {
-    /// Its name in reports.
+    /// The name of the reason in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -72,7 +76,7 @@ impl MoveReason {
 pub struct NewMove {
     /// The shard.
     pub shard: ShardId,
-    /// The shard's epoch in the map of the plan.
+    /// The shard's epoch in the map from which the move was planned.
     pub epoch: Epoch,
     /// The owner that gives its copy up, or `None` to add a copy.
     pub from: Option<NodeId>,
@@ -80,8 +84,8 @@ pub struct NewMove {
     pub to: Option<NodeId>,
     /// Why the shard moves.
     pub reason: MoveReason,
-    /// Whether the new owner counts at once, without filling up first. More owners than [`ClusterMap::may_lack`] must
-    /// then have answered a fence in `epoch`.
+    /// Whether the new node becomes an owner at once, without copying the shard first. This
+    /// requires that more than [`ClusterMap::may_lack`] owners have answered a fence in `epoch`.
     pub counts_at_once: bool,
 }
 
@@ -96,17 +100,19 @@ pub struct Move {
     pub to: Option<NodeId>,
     /// Why the shard moves.
     pub reason: MoveReason,
-    /// How far it has come.
+    /// The current stage of the move.
     pub step: MoveStep,
     /// When this step began, in ns since the Unix epoch by the cluster's clock.
     pub since_ns: u64,
-    /// Whether the node that has just come or gone is the only change since the shard was whole, and still has all that
-    /// it acknowledged. It then takes part in quorums, see [`ClusterMap::answers_quorums`] and [`ClusterMap::is_enough`].
+    /// Whether the node that was just added or removed still counts in quorums. It does if this
+    /// move is the only change since the shard was whole, and the node still has every write that
+    /// it acknowledged. See [`ClusterMap::answers_quorums`] and [`ClusterMap::is_enough`].
     pub vouches: bool,
 }
 
 impl Move {
-    /// The node that has just come or gone, if it vouches.
+    /// The node that this move has just added or removed, if it still counts in quorums (see
+    /// `vouches`).
     #[must_use]
     pub fn voucher(&self) -> Option<NodeId> {
         let node = if self.step == MoveStep::Releasing { self.from } else { self.to };
@@ -139,22 +145,25 @@ impl ClusterMap {
         self.move_at(shard, MoveStep::Releasing)?.from
     }
 
-    /// Whether a node needs its copy of a shard: it is an owner, or fills up, or is being released.
+    /// Whether a node must keep its copy of a shard, because it is an owner, is copying the shard
+    /// to become one, or is a former owner that the owners still have to pull from.
     #[must_use]
     pub fn holds(&self, shard: &Shard, node: NodeId) -> bool {
         shard.owners.contains(&node)
             || [self.filling(shard.id), self.releasing(shard.id)].contains(&Some(node))
     }
 
-    /// Whether an owner answers reads at quorum. One that was added to a whole shard does, even while it is empty,
-    /// because the other owners in a quorum then still meet every earlier quorum.
+    /// Whether an owner's answer counts towards a quorum read. An owner that was added to a whole
+    /// shard counts even while it is empty, because the other owners in such a quorum still overlap
+    /// every earlier quorum.
     #[must_use]
     pub fn answers_quorums(&self, shard: ShardId, node: NodeId) -> bool {
         !self.is_lacking(shard, node) || self.move_of(shard).and_then(Move::voucher) == Some(node)
     }
 
-    /// Whether these nodes together have every write to a shard that was acknowledged at quorum, once they have answered a
-    /// fence. A node that vouches stands in for one trusted owner, but only for the epoch in which it is an owner.
+    /// Whether these nodes together hold every write to a shard that was acknowledged at quorum,
+    /// once they have answered a fence. The node that a move has just added or removed can stand in
+    /// for one trusted owner if it `vouches`, but only for the epoch in which it is an owner.
     #[must_use]
     pub fn is_enough(&self, shard: &Shard, nodes: &[NodeId]) -> bool {
         let trusted = self.trusted(shard).filter(|owner| nodes.contains(owner)).count();

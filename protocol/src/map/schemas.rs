@@ -1,10 +1,13 @@
 //! The fields of each retention policy.
 //!
-//! A database lists the first id and type of every field name, which is all that clients before minor 4 know. While it has
-//! one policy, that list is also the policy's. With a second policy, each gets a [`PolicySchema`].
+//! A database lists the first id and type of every field name, which is all that clients before
+//! minor 4 know. While it has one policy, that list also serves the policy. Once there is a second
+//! policy, each policy gets a [`PolicySchema`].
 //!
-//! Invariants: an id stands for one name and type, and the database lists every name of its policies. Policies share the id of a
-//! name and type, unless one of them has dropped it. While a policy's stored fields are in an [inventory](FieldInventory), the database's list counts for it.
+//! Invariants: an id stands for one name and type, and the database lists every field name of its
+//! policies. Policies share the id of a name and type, unless one of them has dropped it. While an
+//! [inventory](FieldInventory) of a policy's stored fields is running, the policy uses the
+//! database's list.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,10 +20,10 @@ use crate::{
     schema::{FIELD_BYTES, MEASUREMENT_BYTES},
 };
 
-/// The measurements and fields that count in some place.
+/// A view of the measurements and fields of a database or of a policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Schema<'a> {
-    /// Sorted by name.
+    /// The measurements, sorted by name.
     pub measurements: &'a [Arc<Measurement>],
 }
 
@@ -28,7 +31,10 @@ impl<'a> Schema<'a> {
     /// The measurement with this unescaped name.
     #[must_use]
     pub fn measurement(self, name: &[u8]) -> Option<&'a Measurement> {
-        let at = self.measurements.binary_search_by(|it| it.name.as_ref().cmp(name)).ok()?;
+        let at = self
+            .measurements
+            .binary_search_by(|measurement| measurement.name.as_ref().cmp(name))
+            .ok()?;
         self.measurements.get(at).map(AsRef::as_ref)
     }
 
@@ -41,7 +47,9 @@ impl<'a> Schema<'a> {
     /// Every field, with the name of its measurement.
     pub fn fields(self) -> impl Iterator<Item = (&'a Bytes, &'a Field)> {
         let measurements = self.measurements.iter();
-        measurements.flat_map(|it| it.fields.iter().map(move |field| (&it.name, field)))
+        measurements.flat_map(|measurement| {
+            measurement.fields.iter().map(move |field| (&measurement.name, field))
+        })
     }
 }
 
@@ -52,22 +60,25 @@ pub struct PolicySchema {
     pub database: DatabaseId,
     /// The policy.
     pub policy: PolicyId,
-    /// Whether some name has another type or id here than in the database's list.
+    /// Whether any field name has a different type or id here than in the database's list.
     pub has_other_types: bool,
-    /// The search for the fields that the policy had before it got this list, until that has ended.
+    /// The running search for the fields that the policy stored before it got this list. It is
+    /// `None` once the search has ended.
     pub inventory: Option<FieldInventory>,
-    /// Sorted by name.
+    /// The policy's measurements, sorted by name.
     pub measurements: Vec<Arc<Measurement>>,
 }
 
-/// How far the members are in reporting the fields that they store of a policy.
+/// The progress of the search in which each member reports the fields that it stores for a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldInventory {
-    /// The command that began it. From there on, nodes register every field that they accept.
+    /// The index of the command that began the inventory. From then on, nodes register every field
+    /// that they accept.
     pub index: MetaIndex,
     /// When it began, in ns since the Unix epoch.
     pub at_ns: u64,
-    /// The first group that was created after that command. Only earlier ones are searched.
+    /// The id of the first group that was created after the inventory began. Only earlier groups
+    /// are searched.
     pub next_group: GroupId,
     /// The members that have finished their earlier writes and delivered their hints.
     pub settled: Vec<NodeId>,
@@ -82,7 +93,7 @@ impl PolicySchema {
         Schema { measurements: &self.measurements }
     }
 
-    /// Everything but the fields.
+    /// A copy of this schema without its measurements and fields.
     #[must_use]
     pub fn without_fields(&self) -> Self {
         Self { inventory: self.inventory.clone(), measurements: Vec::new(), ..*self }
@@ -90,7 +101,8 @@ impl PolicySchema {
 }
 
 impl Database {
-    /// The first id and type of each field name, in any policy. [`ClusterMap::schema`] has those of one policy.
+    /// The id and type that each field name was first given, in any policy. [`ClusterMap::schema`]
+    /// returns the fields of one policy.
     #[must_use]
     pub fn schema(&self) -> Schema<'_> {
         Schema { measurements: &self.measurements }
@@ -111,30 +123,32 @@ impl ClusterMap {
         Some(self.schema(database, database.policy_named(policy)?.id))
     }
 
-    /// The policy's own list, if it has one.
+    /// The policy's own list of fields, if it has one.
     #[must_use]
     pub fn policy_schema(&self, policy: PolicyId) -> Option<&PolicySchema> {
-        super::find(&self.schemas, |it| it.policy, policy).map(AsRef::as_ref)
+        super::find(&self.schemas, |schema| schema.policy, policy).map(AsRef::as_ref)
     }
 
-    /// The policy's own list, to be changed: no other map sees it.
+    /// Mutable access to the policy's own list of fields. It is copied first if another map shares
+    /// it.
     pub fn policy_schema_mut(&mut self, policy: PolicyId) -> Option<&mut PolicySchema> {
-        super::find_mut(&mut self.schemas, |it| it.policy, policy)
+        super::find_mut(&mut self.schemas, |schema| schema.policy, policy)
     }
 
-    /// The policy's own list, if that has all of its fields.
+    /// The policy's own list of fields, if it has one and its inventory has finished.
     #[must_use]
     pub fn complete_schema(&self, policy: PolicyId) -> Option<&PolicySchema> {
-        self.policy_schema(policy).filter(|it| it.inventory.is_none())
+        self.policy_schema(policy).filter(|schema| schema.inventory.is_none())
     }
 
-    /// Every list of a database: its own, and those of its policies.
+    /// All field lists of a database: the database's own, and those of its policies.
     pub fn schemas_of<'a>(&'a self, database: &'a Database) -> impl Iterator<Item = Schema<'a>> {
         let own = database.policies.iter().filter_map(|policy| self.policy_schema(policy.id));
         [database.schema()].into_iter().chain(own.map(PolicySchema::schema))
     }
 
-    /// What the names of all databases count towards their [limit](crate::schema::MAX_NAME_BYTES). Linear in the fields.
+    /// The bytes that the measurement and field names of all databases count towards their
+    /// [limit](crate::schema::MAX_NAME_BYTES). Takes time linear in the number of fields.
     #[doc(hidden)]
     #[must_use]
     pub fn name_bytes(&self) -> usize {
@@ -145,9 +159,9 @@ impl ClusterMap {
     #[doc(hidden)]
     #[must_use]
     pub fn name_bytes_of(&self, database: &Database) -> usize {
-        let bytes = |it: &Arc<Measurement>| {
-            let fields = it.fields.iter().map(|field| FIELD_BYTES + field.name.len());
-            MEASUREMENT_BYTES + it.name.len() + fields.sum::<usize>()
+        let bytes = |measurement: &Arc<Measurement>| {
+            let fields = measurement.fields.iter().map(|field| FIELD_BYTES + field.name.len());
+            MEASUREMENT_BYTES + measurement.name.len() + fields.sum::<usize>()
         };
         self.schemas_of(database).flat_map(|list| list.measurements).map(bytes).sum()
     }
@@ -158,22 +172,27 @@ impl ClusterMap {
         self.databases == other.databases && self.schemas == other.schemas
     }
 
-    /// A number that changes whenever a shard that an inventory searches gets other owners. Rows may then have moved from a
-    /// member that has not searched yet to one that has.
+    /// A hash that changes whenever a shard that the inventory searches changes owners. Rows may
+    /// then have moved from a member that has not searched yet to a member that already has.
     #[must_use]
     pub fn searched_epochs(&self, policy: PolicyId, inventory: &FieldInventory) -> u64 {
-        let groups = self.policies().filter(|it| it.id == policy).flat_map(|it| &it.groups);
-        let shards = groups.filter(|it| it.id < inventory.next_group).flat_map(|it| &it.shards);
+        let groups = self
+            .policies()
+            .filter(|candidate| candidate.id == policy)
+            .flat_map(|policy| &policy.groups);
+        let shards =
+            groups.filter(|group| group.id < inventory.next_group).flat_map(|group| &group.shards);
         let epochs = Vec::from_iter(shards.map(|shard| (shard.id, shard.epoch)));
         crate::hash::series_hash(&postcard::to_allocvec(&epochs).unwrap_or_default())
     }
 }
 
-/// Adds fields to a sorted list of measurements, each in the place of one with the same name.
+/// Adds fields to a measurement in a sorted list. Each replaces any field with the same name.
 pub fn add_fields(list: &mut Vec<Arc<Measurement>>, measurement: &Bytes, fields: &[Field]) {
     let at = list.partition_point(|known| known.name < *measurement);
     if list.get(at).is_none_or(|known| known.name != *measurement) {
-        // Most measurements of a large database have one field, and a vector would grow to four at once.
+        // Reserve the exact size: most measurements of a large database have one field, and a
+        // growing vector would allocate four.
         let fields = Vec::with_capacity(fields.len());
         list.insert(at, Arc::new(Measurement { name: measurement.clone(), fields }));
     }

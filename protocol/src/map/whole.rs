@@ -1,8 +1,8 @@
-//! Shards that are not whole: some owner lost its disk, or some owner has left.
+//! Shards that are not whole (fully replicated), because an owner has lost its disk or has left.
 //!
-//! Invariants: a shard has an entry exactly while it is not whole. Only owners that are known to have everything
-//! count as copies, never those that are merely up. Only nodes know these entries: readers need not, because an
-//! owner that lacks something says so itself.
+//! Invariants: a shard has an entry exactly while it is not whole. An owner counts as a copy only
+//! if it is known to have all data, never merely because it is up. Only nodes hold these entries.
+//! Readers do not need them, because an owner that may be missing data says so itself.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,14 +17,16 @@ use crate::{
 pub struct NotWhole {
     /// The shard.
     pub shard: ShardId,
-    /// Owners that have taken the place of a lost one, or have lost their files, and may lack anything, ascending.
+    /// The owners that may be missing any of the data, ascending. They have replaced a lost owner,
+    /// or have lost their files.
     pub lacking: Vec<NodeId>,
-    /// Owners that have left since the shard was whole.
+    /// The number of owners that have left since the shard was last whole.
     pub gone: u32,
 }
 
-/// The number of complete owners that may be without a write that was acknowledged at quorum: as many as a majority
-/// leaves out. The shard has `owners` owners, and `gone` have left since it was whole.
+/// How many complete owners may be missing a write that was acknowledged at quorum, which is the
+/// number that a majority leaves out. The shard has `owners` owners, and `gone` more have left
+/// since it was last whole.
 #[must_use]
 pub const fn may_lack(owners: usize, gone: u32) -> usize {
     (owners + gone as usize).saturating_sub(1) / 2
@@ -38,31 +40,33 @@ impl ClusterMap {
         self.not_whole.get(at).map(AsRef::as_ref)
     }
 
-    /// Whether this owner of a shard may lack what was written before it became one.
+    /// Whether this owner may be missing data that was written before it became an owner of the
+    /// shard.
     #[must_use]
     pub fn is_lacking(&self, shard: ShardId, node: NodeId) -> bool {
         self.not_whole_of(shard).is_some_and(|known| known.lacking.contains(&node))
     }
 
-    /// The owners of a shard that lack nothing, as far as the map can know.
+    /// The owners of a shard that the map does not list as possibly missing data.
     pub fn trusted<'m>(&'m self, shard: &'m Shard) -> impl Iterator<Item = NodeId> + 'm {
         let known = self.not_whole_of(shard.id);
         let lacks = move |node: &NodeId| known.is_some_and(|known| known.lacking.contains(node));
         shard.owners.iter().copied().filter(move |node| !lacks(node))
     }
 
-    /// How many trusted owners of a shard may be without a write that was acknowledged at quorum. One more of
-    /// them must agree with a lacking owner before that counts as whole.
+    /// How many trusted owners of a shard may be missing a write that was acknowledged at quorum. A
+    /// lacking owner counts as complete only after it agrees with more trusted owners than this.
     #[must_use]
     pub fn may_lack(&self, shard: &Shard) -> usize {
         may_lack(shard.owners.len(), self.not_whole_of(shard.id).map_or(0, |known| known.gone))
     }
 
-    /// Whether a shard can do without this owner: whatever was acknowledged at quorum stays on an owner that is
-    /// trusted, and in every quorum of those that stay.
+    /// Whether this owner can be removed safely. Every write that was acknowledged at quorum must
+    /// remain on a trusted owner, and in every quorum of the remaining owners.
     #[must_use]
     pub fn can_spare(&self, shard: &Shard, node: NodeId) -> bool {
-        // A second change before the shard is whole could let the quorums before and after both miss each other.
+        // After a second change of owners before the shard is whole again, the oldest and the
+        // newest quorums might not overlap.
         let added = self.not_whole_of(shard.id).and(self.move_at(shard.id, MoveStep::Counting));
         if added.is_some_and(|added| added.to != Some(node)) {
             return false;
@@ -74,7 +78,8 @@ impl ClusterMap {
         trusted > may_lack && Level::Quorum.required(staying) > may_lack
     }
 
-    /// The live shards that would be lost with this node: it is their only owner, or all others lack them yet.
+    /// The live shards that would be lost with this node, because it is their only owner or their
+    /// only complete one.
     pub fn sole_shards(&self, node: NodeId) -> impl Iterator<Item = ShardPlace<'_>> {
         self.shards().filter(move |place| {
             let shard = place.shard;

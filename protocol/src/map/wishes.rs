@@ -1,7 +1,8 @@
-//! What operators have asked the cluster to reach by moving shards, and how many copies each group wants.
+//! Wishes: the desired state that operators have requested and that the cluster reaches by moving
+//! shards. This includes the number of copies that each group should have.
 //!
-//! Invariants: only nodes know the wishes. They are empty until the first [`Wish`], so a cluster that was merely upgraded
-//! has the same state as its released members would have, and copies nothing.
+//! Invariants: only nodes hold the wishes. They are empty until the first [`Wish`]. So an upgrade
+//! alone leaves the state identical to that of members on an older release, and copies no data.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,8 +12,9 @@ use crate::id::{GroupId, NodeId, PolicyId};
 /// A request that the leader fulfils by moving shards. Repeating it changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
-    /// Keeps every group at its number of copies from now on. Every other wish includes this one, and nodes propose it
-    /// before a change of the members or of a policy would make that number unknown.
+    /// From now on, restores every group to its intended number of copies. Every other wish implies
+    /// this one. Nodes propose it before a change of members or of a policy would lose track of
+    /// that number.
     KeepCopies,
     /// Moves all shards off a node, and gives it no new ones.
     Drain {
@@ -37,7 +39,7 @@ pub enum Wish {
         /// The number of copies, at least 1.
         copies: u32,
     },
-    /// Ends all drains and the rebalance, and cancels their moves. Lost copies are still made up for.
+    /// Ends all drains and the rebalance, and cancels their moves. Lost copies are still replaced.
     StopAll,
 }
 
@@ -48,14 +50,14 @@ pub struct Wishes {
     pub draining: Vec<Draining>,
     /// Whether a rebalance is under way.
     pub rebalance: bool,
-    /// The groups that may want another number of copies than their policy, ascending by policy and group. It is `None`
-    /// before the first wish.
+    /// The groups whose number of copies may differ from their policy's, ascending by policy and
+    /// group. It is `None` before the first wish.
     pub copies: Option<Vec<GroupCopies>>,
-    /// The members that wish for no new groups, because their disks are nearly full; ascending.
+    /// The members that should get no new groups because their disks are nearly full, ascending.
     pub nearly_full: Vec<NodeId>,
 }
 
-/// A node that is to own no shards.
+/// A node that is being drained, or that must stay empty after a drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Draining {
     /// The node.
@@ -64,7 +66,8 @@ pub struct Draining {
     pub leave: bool,
 }
 
-/// The copies that consecutive groups of a policy want: those after the policy's previous entry, up to `last`.
+/// The intended number of copies for a range of a policy's groups. The range begins after the
+/// policy's previous entry, and ends with `last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCopies {
     /// The policy.
@@ -76,7 +79,7 @@ pub struct GroupCopies {
 }
 
 impl ClusterMap {
-    /// Whether a node is to own no shards.
+    /// Whether a node is being drained, or must stay empty after a drain.
     #[must_use]
     pub fn is_draining(&self, node: NodeId) -> bool {
         self.wishes.draining.iter().any(|draining| draining.node == node)
@@ -94,8 +97,8 @@ impl ClusterMap {
             .filter(|node| !self.is_draining(node.id) && !self.is_nearly_full(node.id))
     }
 
-    /// The number of copies that a group of this policy wants, which may exceed the number of nodes. Returns `None`
-    /// before the first wish.
+    /// The number of copies that a group of this policy should have, which may exceed the number of
+    /// nodes. Returns `None` before the first wish.
     #[must_use]
     pub fn copies_wanted(&self, policy: &Policy, group: GroupId) -> Option<u32> {
         let entries = self.wishes.copies.as_ref()?;

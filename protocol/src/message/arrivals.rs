@@ -1,5 +1,5 @@
-//! What the owners of a shard tell each other about the data that they have taken, so that each can prove that it has
-//! everything that the others have.
+//! Messages by which the owners of a shard tell each other what data they have received. With them,
+//! each owner can prove that it has all the data of the others.
 //!
 //! Invariants: a node numbers everything that enters its shards, and these positions only grow. The requester keeps a cursor for
 //! each shard and co-owner, and the answering node keeps nothing about the requester. Since minor 3.
@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId, ShardId, Version};
 
-/// Asks a node what has entered its shards behind the requester's cursors. Op `0x003d`, on its own stream, of minor 3. The
-/// payload is the postcard of a list of `(shard, cursor)`; a shard that is not listed has cursor 0.
+/// Asks a node what its shards have received after the requester's cursors. Op `0x003d`, on its own
+/// stream, since minor 3. The payload is a postcard-encoded list of `(shard, cursor)`. A shard that
+/// is not listed has cursor 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrivals {
     /// The metadata index of the requester's map.
@@ -17,14 +18,15 @@ pub struct Arrivals {
 }
 
 impl Arrivals {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 3;
 }
 
-/// The answer to [`Arrivals`]. The payload is the postcard of a list of `(shard, list of Arrival)`.
+/// The answer to [`Arrivals`]. The payload is a postcard-encoded list of
+/// `(shard, list of Arrival)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrivalList {
-    /// The node's latest position.
+    /// The latest position in the node's log of arrivals.
     pub position: u64,
     /// The number of hints that the node keeps for the requester.
     pub hints: u64,
@@ -33,19 +35,20 @@ pub struct ArrivalList {
 /// Describes some batches or repaired rows that have entered a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrival {
-    /// The position of the first of them.
+    /// The position of the first of these arrivals in the node's log.
     pub first: u64,
-    /// The position of the last of them.
+    /// The position of the last of these arrivals in the node's log.
     pub last: u64,
-    /// The earliest time of their rows, in ns.
+    /// The earliest time of the rows that arrived, in ns.
     pub from: i64,
-    /// The time behind the latest, in ns.
+    /// The end of the rows' time range (exclusive), in ns.
     pub to: i64,
-    /// Their highest version.
+    /// The highest version of the rows that arrived.
     pub highest: Version,
-    /// The sum of the hashes of the batches' headers. It is 0 if only a comparison of values can show that a copy has them.
+    /// The sum of the hashes of the batches' headers. It is 0 if the hashes cannot prove that a
+    /// replica has these rows, so that values must be compared.
     pub sum: u64,
-    /// How long ago the last of them arrived, in ms; at most `u32::MAX`.
+    /// How long ago the last of these rows arrived, in ms. It saturates at `u32::MAX`.
     pub age_ms: u32,
 }
 
@@ -58,12 +61,13 @@ pub struct Comparisons {
     pub shards: Vec<ShardProof>,
 }
 
-/// How far one replica has been compared.
+/// The state of the comparison between one replica and the other owners of its shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardProof {
     /// The shard.
     pub shard: ShardId,
-    /// Whether a comparison is outstanding that follows a start, or that has failed.
+    /// Whether a comparison is still due, either after a start of the node or after a failed
+    /// attempt.
     pub pending: bool,
     /// When the replica was last proved to have everything that all other owners have, in ms since the Unix epoch. It is 0
     /// if that has not happened since the node started.

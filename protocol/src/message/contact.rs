@@ -1,20 +1,21 @@
-//! What members tell each other besides their work: how far their data directories reach, and where other nodes
-//! are.
+//! Messages by which members exchange how up to date their data directories are, and at which
+//! addresses they reach other nodes.
 //!
-//! Invariant: nothing of it is believed without proof. An address is only a place to look, and the certificate
-//! there decides. What one member remembers of a data directory counts together with what the others remember.
+//! Invariant: none of this information is trusted without proof. An address is only a candidate,
+//! and the certificate presented there decides which node it is. One member's record of a data
+//! directory is weighed together with the records of the others.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId, Sequence, ShardId};
 
-/// How far the data directory of a node reaches. Both numbers only grow, and are on the disk before the node reports
-/// them. So a directory that falls short of a reported extent is an old copy.
+/// How up to date a node's data directory is. Both numbers only grow, and are durable before the
+/// node reports them. So a directory that is behind an extent that it once reported is an old copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The last record of the journal.
     pub journal: Sequence,
-    /// The index of its map.
+    /// The index of the map in the directory.
     pub meta_index: MetaIndex,
 }
 
@@ -25,7 +26,7 @@ impl Extent {
         self.journal >= other.journal && self.meta_index >= other.meta_index
     }
 
-    /// The furthest of both.
+    /// The field-wise maximum of two extents.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Self {
@@ -39,27 +40,27 @@ impl Extent {
 /// minor version 1 on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
-    /// How far it reaches.
+    /// How up to date the sender's data directory is.
     pub extent: Extent,
 }
 
-/// What the member knows.
+/// The answer to `Contact`: what the member remembers about the sender and the other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contacted {
     /// The largest extent of the sender's directory that the member remembers, if any.
     pub known: Option<Extent>,
-    /// The next id of a shard in the member's map.
+    /// The next unused shard id in the member's map.
     pub next_shard: ShardId,
-    /// Where the member reaches others.
+    /// The addresses at which the member reaches other nodes.
     pub places: Vec<Place>,
 }
 
-/// Where a node was reached.
+/// The address at which a node was reached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// Which.
+    /// The node.
     pub node: NodeId,
-    /// `HOST:PORT`.
+    /// The node's address, as `HOST:PORT`.
     pub addr: String,
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for the current map. Op `0x0026`, of minor 3, on its own stream.
+/// Asks for the current map. Op `0x0026`, since minor 3, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaSync {
     /// The index of the requester's map; 0 for none.
@@ -17,18 +17,19 @@ pub struct MetaSync {
 }
 
 impl MetaSync {
-    /// The minor version that this op and [`MetaLog`] came with.
+    /// The first minor version of the protocol that has this op and [`MetaLog`].
     pub const MINOR: u16 = 3;
 }
 
-/// The payload is map updates, as in [`super::MetaState`]. They lead to a map that is current.
+/// The answer to `MetaSync`. The payload holds map updates, as in [`super::MetaState`], which bring
+/// the requester's map up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaSynced {
-    /// The index of that map.
+    /// The index of the map after the updates.
     pub index: MetaIndex,
 }
 
-/// Asks a member how far its metadata log reaches. Op `0x0027`, of minor 3.
+/// Asks a member how far its metadata log reaches. Op `0x0027`, since minor 3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaLog {}
 

@@ -1,6 +1,8 @@
-//! Users, continuous queries and subscriptions, from any node.
+//! Requests for the definitions of users, continuous queries and subscriptions. Any node answers
+//! them.
 //!
-//! Invariant: no answer has the hash of a password. A gateway has a node compare a password with it instead.
+//! Invariant: no answer contains a password hash. A gateway asks a node to check the password
+//! instead.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,24 +11,24 @@ use crate::id::MetaIndex;
 /// Asks for the definitions that concern the asking client. Op `0x002d`, since minor 4, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListDefinitions {
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
-    /// The edition of the list that the requester has; 0 for none.
+    /// The edition of the list that the requester already has, or 0 if it has none.
     pub edition: u64,
 }
 
 impl ListDefinitions {
-    /// The minor version that this op and [`CheckPassword`] came with.
+    /// The first minor version of the protocol that has this op and [`CheckPassword`].
     pub const MINOR: u16 = 4;
 }
 
-/// The payload is the postcard of [`Runs`](crate::definition::Runs), and then of a list of
+/// The payload is the postcard encoding of [`Runs`](crate::definition::Runs), and then of a list of
 /// [`Definition`](crate::definition::Definition) unless the requester has this edition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionList {
-    /// The index of the map.
+    /// The index of the map that the answer is based on.
     pub index: MetaIndex,
-    /// Stands for what is in the list; not 0.
+    /// A number that identifies the content of the list, like an ETag. It is never 0.
     pub edition: u64,
     /// The cluster's time, in ns since the Unix epoch.
     pub now_ns: u64,
@@ -37,7 +39,7 @@ pub struct DefinitionList {
 /// Asks whether the payload is the password of a user. Op `0x002e`, since minor 4, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckPassword {
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
     /// The user.
     pub name: String,
@@ -46,6 +48,7 @@ pub struct CheckPassword {
 /// The answer to [`CheckPassword`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordChecked {
-    /// The stamp of the user's password, if the payload is that password.
+    /// The stamp that identifies the user's current password, or `None` if the payload is not that
+    /// password.
     pub stamp: Option<[u8; 32]>,
 }

@@ -1,4 +1,5 @@
-//! Deletes values, and lists the deletions that the cluster keeps. The ops came with minor 3, unless they say otherwise.
+//! Deletes values, and lists the deletions that the cluster keeps. The ops were added in minor
+//! version 3, unless they say otherwise.
 //!
 //! Invariant: a deletion is answered only when a quorum of the owners of each of its shards knows it. After a failure,
 //! the deletion may or may not be recorded, and the same request may be sent again.
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DatabaseId, DeletionId, MetaIndex, Version};
 
-/// Asks any node to delete values. The payload is the postcard of a
+/// Asks any node to delete values. The payload is a postcard-encoded
 /// [`DeletionRequest`](crate::deletion::DeletionRequest). Op `0x0028`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delete {
@@ -18,18 +19,19 @@ pub struct Delete {
 }
 
 impl Delete {
-    /// The minor version that the ops of deletions came with.
+    /// The first minor version of the protocol that has the ops of deletions.
     pub const MINOR: u16 = 3;
 }
 
 /// The deletion is in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deleted {
-    /// The id of its record, or of a later record that includes it.
+    /// The id of the deletion's record, or of a later record that includes it.
     pub id: DeletionId,
-    /// The highest version that it covers. The requester's next writes need a higher one.
+    /// The highest version that the deletion covers. The requester's next writes need a higher
+    /// version.
     pub version: Version,
-    /// The index of a map that has it.
+    /// The index of a map that contains the deletion.
     pub index: MetaIndex,
 }
 
@@ -38,37 +40,39 @@ pub struct Deleted {
 pub struct ListDeletions {
     /// The database.
     pub database: DatabaseId,
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
 }
 
-/// The payload is the postcard of a list of [`Deletion`](crate::deletion::Deletion), ascending by id.
+/// The payload is a postcard-encoded list of [`Deletion`](crate::deletion::Deletion), ascending by
+/// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletionList {
-    /// The index of the map.
+    /// The index of the map that the answer is based on.
     pub index: MetaIndex,
 }
 
-/// Asks for the deletions of a database that the asker lacks. Op `0x002f`, on its own stream. It came with minor 6.
+/// Asks for the deletions of a database that the requester does not have yet. Op `0x002f`, on its
+/// own stream, since minor 6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListNewDeletions {
     /// The database.
     pub database: DatabaseId,
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
     /// Only the records with a higher id are wanted.
     pub after: DeletionId,
 }
 
 impl ListNewDeletions {
-    /// The minor version that this op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 6;
 }
 
-/// The payload is as that of [`DeletionList`].
+/// The answer to `ListNewDeletions`. The payload has the same format as that of [`DeletionList`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewDeletions {
-    /// The number of all records of the database.
+    /// The total number of deletion records that the database has.
     pub kept: u64,
 }
 
@@ -91,11 +95,12 @@ pub struct ListDrops {
     pub database: DatabaseId,
     /// The version of the batch.
     pub version: Version,
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
 }
 
-/// The payload is the postcard of a list of `(Option<Bytes>, Option<Bytes>)`: the unescaped measurement and field, where
-/// `None` stands for all. Every value of these names with the batch's version is covered.
+/// The payload is a postcard-encoded list of `(Option<Bytes>, Option<Bytes>)`: the unescaped
+/// measurement and field, where `None` stands for all. Every value of these names with the batch's
+/// version is covered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropList {}

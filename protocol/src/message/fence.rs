@@ -1,24 +1,26 @@
-//! Waits until a node no longer accepts anything that only an older map allowed.
+//! The fence: a barrier that waits until a node no longer accepts any write that only an older map
+//! allowed.
 //!
-//! The owners of a shard ask for this before they compare their copies to make the shard whole.
+//! The owners of a shard request a fence before they compare their copies to make the shard whole.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for an answer as soon as the node has the map of this index on its disk, and every live write has ended that
-/// it began to judge by an older one. Op `0x003a`, of minor 1.
+/// Asks a node to answer once it has stored the map with this index durably, and has finished every
+/// live write that it admitted under an older map. Op `0x003a`, since minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
-    /// The index of that map, or of a later one.
+    /// The index of the map that the node must have reached.
     pub meta_index: MetaIndex,
 }
 
 impl Fence {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 1;
 }
 
-/// Each of those writes was refused, or is stored and counts in the node's answers about its shards.
+/// The answer to `Fence`. Every write that was admitted under an older map has either been refused,
+/// or is stored and shows in the node's answers about its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fenced {}

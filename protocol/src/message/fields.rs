@@ -1,6 +1,6 @@
 //! Asks a member which fields it has no values of, so that the leader can forget them.
 //!
-//! Invariant: a member that cannot tell answers with a failure.
+//! Invariant: a member that cannot be sure answers with a failure.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,17 +9,18 @@ use crate::id::{MetaIndex, PolicyId};
 /// Searches a member's shards of a policy, after a fence. The payload is a list of field ids. Op `0x0090`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchFields {
-    /// The index of the fence.
+    /// The metadata index at which the fence was taken.
     pub meta_index: MetaIndex,
     /// The policy.
     pub policy: PolicyId,
 }
 
 impl SearchFields {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 6;
 }
 
-/// The payload lists those of the fields that the member has no value of.
+/// The answer to `SearchFields`. The payload lists the requested fields for which the member has no
+/// value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldsSearched {}

@@ -1,7 +1,8 @@
-//! Following what an owner stores: batches as they become durable, by name or completely.
+//! Change streams: a follower receives the batches that an owner stores as they become durable,
+//! either with their content or only with their identity.
 //!
-//! Invariant: a follower hears only of what the owner has synced, in the order of its journal. Everything that
-//! it does not get is counted, or reported as unknown.
+//! Invariant: a follower is only told about batches that the owner has synced, in journal order.
+//! Any batch that it misses is either counted or reported as a gap.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,7 @@ use crate::{
     id::{BatchId, MetaIndex, Sequence, ShardId, Version},
 };
 
-/// Shards of one [`Follow`] at most.
+/// The maximum number of shards in one [`Follow`].
 pub const MAX_FOLLOWED: usize = 2_048;
 
 /// Follows shards of the node that is asked, for as long as the stream is open. Op `0x0036`, on a
@@ -19,13 +20,13 @@ pub const MAX_FOLLOWED: usize = 2_048;
 pub struct Follow {
     /// The metadata index of the follower's map.
     pub meta_index: MetaIndex,
-    /// At least one and at most [`MAX_FOLLOWED`], each once.
+    /// The shards to follow, without duplicates. There must be between one and [`MAX_FOLLOWED`].
     pub shards: Vec<FollowShard>,
 }
 
 impl Follow {
-    /// The minor version from which a follower is no open request for its node, and endless answers have streams of their
-    /// own kind.
+    /// The first minor version in which a follow does not count as an open request on its node, and
+    /// endless answers use a separate kind of stream.
     pub const APART: u16 = 5;
 }
 
@@ -34,26 +35,27 @@ impl Follow {
 pub struct FollowShard {
     /// The shard.
     pub shard: ShardId,
-    /// Tell what stands behind this record of the owner's journal; 0 for everything there is. None:
-    /// what comes from now on.
+    /// The record of the owner's journal after which to start, or 0 for everything that is
+    /// available. With `None`, only future batches are reported.
     pub after: Option<Sequence>,
-    /// Whether the batches come along.
+    /// Which batches are sent with their content.
     pub bodies: Bodies,
 }
 
-/// Which batches come whole, and not by name only.
+/// Which batches are sent with their content. The follower gets only the identity of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bodies {
-    /// None.
+    /// No batch is sent with its content.
     None,
-    /// All.
+    /// Every batch is sent with its content.
     All,
     /// The batches that the owner stores after the request.
     New,
 }
 
-/// A part of the answer to [`Follow`]: of each shard first where it begins, with `length` 0; then a
-/// batch each. The payload is the batch as it was appended, where its body was asked for.
+/// One frame of the answer to [`Follow`]. The first frame for each shard gives the starting
+/// position, and has `length` 0. Each later frame reports one batch. If the content was requested,
+/// the payload is the batch as it was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Followed {
     /// The shard.
@@ -61,19 +63,19 @@ pub struct Followed {
     /// The batch's sequence in the owner's journal. In the first frame of a shard, it is the record after which all
     /// batches follow.
     pub sequence: Sequence,
-    /// Its batch id; 0 without a batch.
+    /// The batch's id, or 0 if the frame reports no batch.
     pub batch: BatchId,
-    /// Its version; 0 without a batch.
+    /// The batch's version, or 0 if the frame reports no batch.
     pub version: Version,
-    /// The checksum in its header; with the id it names the batch.
+    /// The checksum in the batch's header. Together with the id, it identifies the batch.
     pub checksum: u32,
-    /// Its length in bytes; 0 without a batch.
+    /// The batch's length in bytes, or 0 if the frame reports no batch.
     pub length: u32,
-    /// Batches of this shard that were left out since the answer before, because the follower did
-    /// not take them in time.
+    /// How many batches of this shard were skipped since the previous frame, because the follower
+    /// was too slow.
     pub missed: u64,
-    /// At the beginning: there may have been batches behind `after` that the owner cannot tell of
-    /// any more.
+    /// Set in a shard's first frame if there may have been batches after `after` that the owner can
+    /// no longer report.
     pub gap: bool,
     /// The reason why no more batches of this shard follow.
     pub ended: Option<Code>,

@@ -1,5 +1,5 @@
-//! The formats of the files of shards: which one a cluster writes, and the conversion of finished shards. These ops are
-//! of minor 6.
+//! Requests about the format of shard files: checking which format a cluster supports, and
+//! converting finished shards. These ops were added in minor version 6.
 //!
 //! Invariant: a node begins to use a format only while every member speaks a minor version that knows it.
 
@@ -19,7 +19,7 @@ pub struct ConvertShard {
 /// The answer to [`ConvertShard`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardConverted {
-    /// What has become of the copy.
+    /// The result of the conversion.
     pub outcome: Conversion,
 }
 
@@ -35,13 +35,14 @@ pub enum Conversion {
     },
     /// The copy has the newest format already, or has no file.
     NotNeeded,
-    /// The copy has had no dense pass yet. That pass will convert it.
+    /// The copy has not had its dense pass (final compaction) yet. That pass will convert it.
     Unfinished,
     /// Rows have arrived meanwhile, or the copy is busy or damaged. The request can be repeated.
     Postponed,
 }
 
-/// Asks a node whether it takes images of a format. It fails if it does not. Op `0x0078`.
+/// Asks whether a node accepts shard files in this format. The request fails if it does not. Op
+/// `0x0078`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckFormat {
     /// The format of a shard's file.
@@ -49,7 +50,8 @@ pub struct CheckFormat {
 }
 
 impl CheckFormat {
-    /// The minor version that this op, [`ConvertShard`] and format 2 of shards came with.
+    /// The first minor version of the protocol that has this op, [`ConvertShard`] and format 2 of
+    /// shards.
     pub const MINOR: u16 = 6;
 }
 

@@ -20,14 +20,15 @@ pub struct Gather {
     pub shards: Vec<(ShardId, Option<Epoch>)>,
     /// What is asked about each shard.
     pub question: Question,
-    /// The bytes after which the page of a shard ends with its current entry; at most [`Self::MAX_LIMIT`] count.
+    /// The page size per shard in bytes, capped at [`Self::MAX_LIMIT`]. A page ends with the entry
+    /// that reaches this size.
     pub limit: u32,
 }
 
 impl Gather {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 3;
-    /// The most shards in a request.
+    /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 256;
     /// The largest page of a shard, in bytes. Longer answers are worth a request of their own.
     pub const MAX_LIMIT: u32 = 64 << 10;
@@ -38,7 +39,7 @@ impl Gather {
 pub enum Question {
     /// The first page of a [`Select`](super::Select).
     Select {
-        /// What to read, and what to make of it.
+        /// Which rows to read, and what to compute from them.
         selection: Selection,
         /// The seed of the digests that the answers carry, or `None` for no digests.
         digest: Option<u64>,
@@ -47,13 +48,15 @@ pub enum Question {
     List {
         /// The unescaped name of one measurement, or `None` for all.
         measurement: Option<Bytes>,
-        /// A series counts unless its tags alone make this condition false.
+        /// The filter on series. A series is included unless its tags alone make this condition
+        /// false.
         condition: Condition,
         /// Which names to list.
         listed: Listed,
     },
-    /// What the node knows without reading values. A shard without such rows has no entries. Any other shard has a key
-    /// that none of their series sorts before, and then perhaps the digest of all its values.
+    /// A summary that the node can give without reading values. A shard without matching rows has
+    /// no entries. For any other shard, the first entry is a lower bound on the keys of the
+    /// matching series. The digest of all the shard's values may follow.
     Outline {
         /// The unescaped name of one measurement, or `None` for all.
         measurement: Option<Bytes>,
@@ -66,13 +69,14 @@ pub enum Question {
     },
 }
 
-/// A frame of the answer to [`Gather`]. The payloads, joined, have `u32 length | section` for each shard, in the order of
-/// the request. A section is one of the bytes below, and then entries as `u32 length | entry`.
+/// A frame of the answer to [`Gather`]. The concatenated payloads have `u32 length | section` for
+/// each shard, in the order of the request. A section begins with one of the status bytes below,
+/// followed by entries as `u32 length | entry`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gathered {}
 
 impl Gathered {
-    /// The node does not answer for the shard here.
+    /// The node has skipped the shard, so the reader must request it separately.
     pub const SKIPPED: u8 = 0;
     /// More pages may follow the entries.
     pub const PARTIAL: u8 = 1;

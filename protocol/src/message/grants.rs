@@ -1,6 +1,7 @@
-//! The grants of clients, from any node.
+//! Requests for the grants of clients. Any node answers them.
 //!
-//! Invariant: a client without role admin sees only its own. Nodes answer from their own map.
+//! Invariant: a client without the admin role sees only its own grants. Nodes answer from their own
+//! map.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,14 +11,14 @@ use crate::id::MetaIndex;
 /// stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grants {
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
 }
 
-/// The payload is the postcard of a list of [`ClientGrants`](crate::grant::ClientGrants), ascending by
-/// client.
+/// The payload is a postcard-encoded list of [`ClientGrants`](crate::grant::ClientGrants),
+/// ascending by client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantList {
-    /// The index of the map.
+    /// The index of the map that the answer is based on.
     pub index: MetaIndex,
 }

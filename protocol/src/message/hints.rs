@@ -1,6 +1,6 @@
-//! What operators ask about hint queues and repair marks, and their commands.
+//! Operators' requests to inspect and manage hint queues and repair marks.
 //!
-//! Invariant: only [`HintsDo`] changes anything. Looking at a queue takes nothing out of it and delays no
+//! Invariant: only [`HintsDo`] changes anything. Inspecting a queue removes no hint and delays no
 //! delivery.
 
 use bytes::Bytes;
@@ -12,37 +12,41 @@ use crate::id::{DatabaseId, NodeId, PolicyId, Sequence, ShardId, Version};
 /// its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hints {
-    /// For whom they are.
+    /// The node that the hints are meant for.
     pub target: NodeId,
-    /// The quarantined ones, not those that are pending.
+    /// Whether to list the quarantined hints instead of the pending ones.
     pub quarantined: bool,
-    /// With the batches themselves.
+    /// Whether to include each hint's batch.
     pub content: bool,
-    /// How many at most; 0 for all.
+    /// The maximum number of hints to list, or 0 for all.
     pub limit: u64,
 }
 
-/// The payload, over any number of frames, is an entry per hint: `u32 length | postcard of
-/// [`HintInfo`] | u32 length | batch`. The batch is empty if it was not asked for or cannot be read.
+/// The answer to `Hints`. The payload may span several frames, and has one entry per hint:
+/// `u32 length | info | u32 length | batch`. The info is a postcard-encoded [`HintInfo`]. The batch
+/// is empty if it was not requested or cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintList {}
 
-/// A hint.
+/// The description of one hint in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintInfo {
-    /// Its place in the queue; of several that were lost together, the first; 0 if not known.
+    /// The hint's position in the queue, or 0 if it is unknown. If the entry stands for several
+    /// lost hints, this is the position of the first.
     pub sequence: Sequence,
-    /// How many hints these are: more than one only where several were lost together.
+    /// The number of hints that this entry stands for. It exceeds 1 only if several hints were lost
+    /// together.
     pub count: u64,
     /// The shard; 0 if not known.
     pub shard: ShardId,
     /// When it was accepted, in ns; 0 if not known.
     pub appended_at: u64,
-    /// Whether an `any` acknowledgement rests on it, as far as that is known.
+    /// Whether a write at level `any` is known to have been acknowledged because of this hint.
     pub any: bool,
-    /// Why it is quarantined, by the codes of the accounts; 0 for one that is pending.
+    /// The code of the reason why the hint is quarantined, as the queue records it. It is 0 for a
+    /// pending hint.
     pub reason: u32,
-    /// Bytes of the batch, or of what is left of it.
+    /// The size of the batch in bytes, or of its remains if it is damaged.
     pub bytes: u64,
     /// The content of the hint, or `None` if it is damaged.
     pub batch: Option<HintBatch>,
@@ -57,37 +61,38 @@ pub struct HintBatch {
     pub policy: PolicyId,
     /// The version of all rows.
     pub version: Version,
-    /// How many rows.
+    /// The number of rows.
     pub rows: u32,
     /// The first time, in ns.
     pub from: i64,
-    /// The last time, in ns, included.
+    /// The end of the time range (inclusive), in ns.
     pub to: i64,
-    /// How many measurements.
+    /// The number of measurements.
     pub measurements: u32,
-    /// The unescaped names of the first of them, at most 8.
+    /// The unescaped names of the first measurements, at most 8.
     pub names: Vec<Bytes>,
 }
 
-/// Has a node do something about the hints it keeps for another. Op `0x0052`, on its own stream.
+/// Asks a node to retry or drop the hints that it keeps for another node. Op `0x0052`, on its own
+/// stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsDo {
-    /// For whom they are.
+    /// The node that the hints are meant for.
     pub target: NodeId,
     /// What to do.
     pub action: HintAction,
-    /// Only hints of this shard.
+    /// Restricts the action to the hints of this shard.
     pub shard: Option<ShardId>,
-    /// Also what an `any` acknowledgement rests on, if they are dropped.
+    /// Whether to drop even the hints on which an acknowledgement at level `any` depends.
     pub force_any: bool,
 }
 
-/// What can be done about hints.
+/// An operator's action on a hint queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HintAction {
     /// Quarantined hints become pending again.
     Retry,
-    /// Pending hints end as discarded.
+    /// Pending hints are dropped, and counted as discarded.
     Drop,
     /// Quarantined hints are removed.
     DropQuarantined,
@@ -96,11 +101,12 @@ pub enum HintAction {
 /// The durable result of an action on hints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsDone {
-    /// Hints that are pending again, or dropped.
+    /// The number of hints that were retried or dropped.
     pub done: u64,
-    /// Hints that stay because an `any` acknowledgement rests on them.
+    /// The number of hints that were kept because an acknowledgement at level `any` depends on
+    /// them.
     pub any: u64,
-    /// Hints that stay because they cannot be read.
+    /// The number of hints that were kept because they cannot be read.
     pub damaged: u64,
 }
 
@@ -108,60 +114,62 @@ pub struct HintsDone {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marks {}
 
-/// The payload is the postcard of a list of [`MarkInfo`], ascending by shard, owner and reason.
+/// The payload is a postcard-encoded list of [`MarkInfo`], ascending by shard, owner and reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MarkList {}
 
-/// A repair mark: an owner may lack something of a shard.
+/// A repair mark: a note that an owner may be missing points of a shard in a time range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MarkInfo {
     /// The shard.
     pub shard: ShardId,
     /// The owner that may lack points.
     pub owner: NodeId,
-    /// Why, as marks are stored.
+    /// The code of the reason for the mark, as it is stored on disk.
     pub reason: u32,
     /// The first time, in ns.
     pub from: i64,
-    /// The last time, in ns, included.
+    /// The end of the time range (inclusive), in ns.
     pub to: i64,
 }
 
-/// Has a node read everything it stores of its hint queues and repair marks, with every checksum.
-/// Changes nothing. Op `0x0054`, on its own stream.
+/// Asks a node to read all its hint queues and repair marks, and to verify every checksum. Changes
+/// nothing. Op `0x0054`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsVerify {}
 
-/// The payload is the postcard of a list of [`QueueVerified`], ascending by target.
+/// The payload is a postcard-encoded list of [`QueueVerified`], ascending by target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsVerified {}
 
 /// The result of verifying one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueVerified {
-    /// For whom the queue is; 0 for the repair marks and what else is in their directory.
+    /// The node that the queue's hints are meant for. The value 0 stands for the repair marks and
+    /// the other files in their directory.
     pub target: NodeId,
-    /// Segment files.
+    /// The number of segment files.
     pub segments: u64,
-    /// Intact records in them; of target 0, marks.
+    /// The number of intact records in the segments. If `target` is 0, this is the number of repair
+    /// marks.
     pub records: u64,
-    /// The number of those that are pending.
+    /// The number of intact records that are still pending.
     pub pending: u64,
     /// Intact records in quarantine.
     pub aside: u64,
     /// Records that are damaged or missing.
     pub damaged: u64,
-    /// Files and directories that are not a queue's.
+    /// The number of files and directories that do not belong to a queue.
     pub unknown: u64,
-    /// Whether the last segment ends in something that was never finished, and so never accepted.
+    /// Whether the last segment ends in a torn write. Such a record was never acknowledged.
     pub torn: bool,
-    /// Hints ever accepted, by the accounts.
+    /// The total number of hints ever accepted, according to the queue's counters.
     pub accepted: u64,
-    /// Whether accepted = delivered + pending + quarantined + expired + discarded, and each hint
-    /// that is pending by the accounts is there.
+    /// Whether the queue's counters add up (accepted = delivered + pending + quarantined +
+    /// expired + discarded), and every hint that they count as pending exists.
     pub balanced: bool,
     /// How many problems there are.
     pub found: u64,
-    /// The first of them, for people; at most 100, of at most 400 bytes.
+    /// Human-readable descriptions of the first 100 problems, each of at most 400 bytes.
     pub problems: Vec<String>,
 }

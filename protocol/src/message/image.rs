@@ -1,14 +1,16 @@
-//! Copies of whole shards and of the metadata, for backups and restores. All of these ops are of minor 3.
+//! Copies of whole shards and of the metadata, for backups and restores. These ops were added in
+//! minor version 3.
 //!
-//! An *image* is the file of a finished shard. Invariants: the receiver of an image compares it with the checksum that
-//! its sender has computed. A node that sends an image keeps no state and holds nothing up: if the file changes, the
-//! transfer fails. A node installs an image only in a shard that has no stored rows.
+//! An *image* is the file of a finished shard. Invariants: the receiver of an image compares it
+//! with the checksum that its sender has computed. A node that sends an image keeps no state and
+//! blocks no other work: if the file changes, the transfer fails. A node installs an image only in
+//! a shard that has no stored rows.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, ShardId, Version};
 
-/// The most bytes of an image in one request or answer.
+/// The maximum number of image bytes in one request or answer.
 pub const IMAGE_PIECE: u32 = 1 << 20;
 
 /// Identifies one state of a shard's file on one node.
@@ -41,7 +43,7 @@ pub struct DescribeImage {
 }
 
 impl DescribeImage {
-    /// The minor version that this op and the others for images came with.
+    /// The first minor version of the protocol that has this op and the others for images.
     pub const MINOR: u16 = 3;
 }
 
@@ -49,7 +51,8 @@ impl DescribeImage {
 /// A peer is offered only the formats that its minor version knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageDescribed {
-    /// `None` if the shard is not finished, or is being changed. It can then be read as rows.
+    /// The description, or `None` if the shard is not finished or is being changed. The shard can
+    /// then still be read as rows.
     pub image: Option<Image>,
 }
 
@@ -66,11 +69,12 @@ pub struct ReadImage {
     pub length: u32,
 }
 
-/// The payload is the piece.
+/// The answer to `ReadImage`. The payload holds the requested bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRead {}
 
-/// Asks an owner to reserve room for an image. This ends any earlier upload to the shard. Op `0x0073`, on its own stream.
+/// Asks an owner to reserve disk space for an image. This ends any earlier upload to the shard. Op
+/// `0x0073`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BeginUpload {
     /// The shard.
@@ -88,7 +92,8 @@ pub struct UploadBegun {
     pub upload: Option<u64>,
 }
 
-/// A piece of an image, as the payload. Pieces may come in any order. Op `0x0074`, on its own stream.
+/// Uploads one piece of an image, which is the payload. Pieces may come in any order. Op `0x0074`,
+/// on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteImage {
     /// The shard.
@@ -99,11 +104,12 @@ pub struct WriteImage {
     pub offset: u64,
 }
 
-/// The piece is written. It does not outlast a restart of the node.
+/// The answer to `WriteImage`: the piece is written, but will not survive a restart of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageWritten {}
 
-/// Ends an upload: the node verifies the file, and makes it that of the shard. Op `0x0075`, on its own stream.
+/// Ends an upload: the node verifies the file, and installs it as the shard's file. Op `0x0075`, on
+/// its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstallImage {
     /// The shard.
@@ -128,23 +134,25 @@ pub struct Ingest {
     pub meta_index: MetaIndex,
 }
 
-/// All rows are durable and visible on this owner. After a failure some may be, and the request can be repeated.
+/// The answer to `Ingest`: all rows are durable and visible on this owner. After a failure only
+/// some may be, and the request can be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ingested {}
 
-/// Asks for the map with the parts that only nodes keep. Op `0x002c`, on its own stream.
+/// Asks for the complete map, including the parts that only nodes hold. Op `0x002c`, on its own
+/// stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaExport {
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
 }
 
 impl MetaExport {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 3;
 }
 
-/// The payload is the postcard of a [`Metadata`](crate::restore::Metadata), and then of the list of shards that are
-/// [not whole](crate::map::NotWhole). It may take several frames.
+/// The payload is a postcard-encoded [`Metadata`](crate::restore::Metadata), and then of the list
+/// of shards that are [not whole](crate::map::NotWhole). It may take several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaExported {}

@@ -20,26 +20,27 @@ pub struct ListUnion {
     pub shards: Vec<(ShardId, Option<Epoch>)>,
     /// The unescaped name of one measurement, or `None` for all.
     pub measurement: Option<Bytes>,
-    /// A series counts unless its tags alone make this condition false.
+    /// The filter on series. A series is included unless its tags alone make this condition false.
     pub condition: Condition,
     /// Which names to list.
     pub listed: Listed,
-    /// Only names that sort after this one, at which the previous page ended.
+    /// The last key of the previous page. Only names that sort after it are returned.
     pub after: Option<Bytes>,
-    /// Payload bytes after which the page ends with its current entry; 0 for no limit.
+    /// The page size in payload bytes, or 0 for no limit. A page ends with the entry that reaches
+    /// this size.
     pub limit: u32,
 }
 
 impl ListUnion {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 8;
-    /// The most shards in a request.
+    /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 256;
 }
 
 /// A frame of the answer to [`ListUnion`]. Its payload is like that of [`Names`](super::Names).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnionNames {
-    /// In the last frame: whether the list has ended, and not only the page.
+    /// Set in the last frame if there are no more names. Otherwise only this page has ended.
     pub complete: bool,
 }

@@ -1,6 +1,8 @@
-//! Tells a node that a gateway has lost data of senders that it cannot answer, so that the node raises a notice.
+//! Tells a node that a gateway has lost data and cannot report this to the programs that sent it,
+//! so that the node raises a notice.
 //!
-//! Invariant: a node keeps a report only in memory, and for a bounded time. The gateway repeats it while it holds.
+//! Invariant: a node keeps a report only in memory, and for a bounded time. The gateway repeats the
+//! report for as long as it applies.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,18 +11,18 @@ use serde::{Deserialize, Serialize};
 pub struct ReportLoss {
     /// A random number. The report replaces an earlier one with this number from the same certificate.
     pub source: u64,
-    /// How long the notice shall stay.
+    /// How long the notice stays raised, in milliseconds.
     pub for_ms: u32,
-    /// One line for people, with the cause and what to do.
+    /// A human-readable line with the cause and the remedy.
     pub detail: String,
 }
 
 impl ReportLoss {
     /// The first minor version that has this op.
     pub const MINOR: u16 = 6;
-    /// The longest that a node keeps a report.
+    /// The maximum time for which a node keeps a report, in milliseconds.
     pub const MAX_MS: u32 = 600_000;
-    /// The most characters of `detail` that a node keeps.
+    /// The maximum number of characters of `detail` that a node keeps.
     pub const MAX_DETAIL: usize = 1_000;
 }
 

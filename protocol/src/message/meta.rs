@@ -9,7 +9,7 @@ use crate::{
     id::{ClusterId, MetaIndex, NodeId},
 };
 
-/// Asks for what has come to the cluster map after `after`, once. Op `0x0020`.
+/// Asks once for the changes to the cluster map since the index `after`. Op `0x0020`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaGet {
     /// The index of the requester's map; 0 for none.
@@ -20,21 +20,21 @@ pub struct MetaGet {
 /// [`crate::map::MapUpdate`]s in postcard, in several frames if it is large. It is empty if nothing is newer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaState {
-    /// The index of the answering node.
+    /// The metadata index of the answering node.
     pub index: MetaIndex,
 }
 
-/// Asks for what comes to the cluster map after `after`, for as long as the stream is open. Op
-/// `0x0023`.
+/// Subscribes to the changes to the cluster map since the index `after`, for as long as the stream
+/// is open. Op `0x0023`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaWatch {
     /// The index of the requester's map; 0 for none.
     pub after: MetaIndex,
 }
 
-/// A part of an answer to [`MetaWatch`]: the payload, with those of the frames before it that said
-/// that more is left, is [`crate::map::MapUpdate`]s as in [`MetaState`]. Since minor 3, the highest
-/// version of any deletion follows the body, if there is a deletion.
+/// One frame of the answer to [`MetaWatch`]. The payload holds [`crate::map::MapUpdate`]s as in
+/// [`MetaState`], and continues in the next frame while `left` is not 0. Since minor 3, the body is
+/// followed by the highest version of any deletion, if there is a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaChanged {
     /// The index that the updates lead to.
@@ -43,12 +43,13 @@ pub struct MetaChanged {
     pub left: u32,
 }
 
-/// Asks for a change of metadata: the payload, see [`crate::change::Change::encode`]. Op `0x0021`.
+/// Proposes a change of metadata. The payload is the result of [`crate::change::Change::encode`].
+/// Op `0x0021`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Propose {
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,
-    /// Whether a node has passed it on already; such a request is not passed on again.
+    /// Whether a node has already forwarded this request. It is never forwarded twice.
     pub forwarded: bool,
     /// The index of the requester's map; 0 for none.
     pub after: MetaIndex,
@@ -60,7 +61,7 @@ pub struct Propose {
 pub struct Proposed {
     /// The index at which it was applied.
     pub index: MetaIndex,
-    /// What it came to.
+    /// The result of applying the change.
     pub outcome: Outcome,
 }
 
@@ -71,9 +72,11 @@ pub struct Join {
     pub addr: String,
     /// The failure domain it is in.
     pub zone: Option<String>,
-    /// Drawn once per data directory: a second disk under the same name is a stranger.
+    /// A random number that identifies the node's data directory. Another directory under the same
+    /// node name counts as a different node.
     pub instance: u128,
-    /// Whether a node has passed it on already, and for which name (from that node's peer).
+    /// Set if a member has forwarded this request. It holds the name of the joining node, as that
+    /// member saw it on their connection.
     pub forwarded_for: Option<String>,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,

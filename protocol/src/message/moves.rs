@@ -1,4 +1,5 @@
-//! Asks for moves of shards, and reports how far they are. All ops came with minor 3.
+//! Requests that start shard moves and report their progress. These ops were added in minor version
+//! 3.
 //!
 //! Invariant: any node answers. It asks the members for their loads, and runs the same planner as the leader does.
 
@@ -23,11 +24,11 @@ pub struct MakeWish {
 }
 
 impl MakeWish {
-    /// The minor version that the ops of moves came with.
+    /// The first minor version of the protocol that has the ops of moves.
     pub const MINOR: u16 = 3;
 }
 
-/// The payload is the postcard of the [`MovePlan`] with this wish in force.
+/// The payload is the postcard-encoded [`MovePlan`] with this wish in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WishMade {
     /// The index of a map that has the wish, unless this was a dry run.
@@ -37,41 +38,43 @@ pub struct WishMade {
 /// Asks for the moves that are under way or still to come. Op `0x0059`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListMoves {
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,
 }
 
-/// The payload is the postcard of a [`MovePlan`].
+/// The payload is a postcard-encoded [`MovePlan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveList {
-    /// The index of the map.
+    /// The index of the map that the answer is based on.
     pub index: MetaIndex,
 }
 
-/// Asks a member what the planner must know about it. Op `0x005a`, on its own stream.
+/// Asks a member for the disk usage and move progress that the planner needs. Op `0x005a`, on its
+/// own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadLoad {}
 
-/// The payload is the postcard of a [`Load`].
+/// The payload is a postcard-encoded [`Load`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadRead {}
 
-/// What a member stores, and how far its moves are.
+/// A member's disk usage, and the progress of the moves that it runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
     /// The free bytes of its disk; `None` if the system does not say.
     pub free_bytes: Option<u64>,
     /// The free bytes that moves must leave, so that the node is not nearly full afterwards.
     pub reserved_bytes: u64,
-    /// The bytes of each shard that it has, folded or not.
+    /// The size of each of the member's shards in bytes, including rows that are still only in the
+    /// journal.
     pub shards: Vec<(ShardId, u64)>,
-    /// The moves that it drives.
+    /// The progress of the moves that the member runs.
     pub moves: Vec<MoveProgress>,
 }
 
-/// How far a move is, according to the node that drives it.
+/// The progress of a move, as reported by the node that runs it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveProgress {
     /// The shard.
@@ -80,11 +83,11 @@ pub struct MoveProgress {
     pub copied_bytes: u64,
     /// The rate of the copy so far; 0 if it is not known.
     pub bytes_per_second: u64,
-    /// What holds the move up, in words that follow "waits:", such as "node n2 does not answer".
+    /// What the move is waiting for, worded to follow "waits:", such as "node n2 does not answer".
     pub waits_for: Option<String>,
 }
 
-/// All that remains to be moved.
+/// The plan of all moves that are in progress or still to come.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePlan {
     /// The nodes that are being drained or stay empty.
@@ -97,16 +100,17 @@ pub struct MovePlan {
     pub count: u64,
     /// The bytes that are still to be copied.
     pub bytes: u64,
-    /// An estimate of the time that this takes.
+    /// The estimated time for the remaining moves, in seconds.
     pub seconds: u64,
-    /// Each member, ascending.
+    /// The forecast for each member, ascending by id.
     pub nodes: Vec<NodeForecast>,
-    /// What cannot be planned at present, each in one line for people that says what to do.
+    /// The reasons why some moves cannot be planned now. Each is a human-readable line that says
+    /// what to do.
     pub obstacles: Vec<String>,
 }
 
 impl MovePlan {
-    /// The most moves that a plan lists.
+    /// The maximum number of moves that a plan lists.
     pub const MAX_LISTED: usize = 1_000;
 
     /// Whether all wishes are fulfilled, and every shard has its copies as far as there are nodes for them.
@@ -138,17 +142,17 @@ pub struct PlannedMove {
     pub waits_for: Option<String>,
 }
 
-/// A member now and after all moves.
+/// A member's disk usage now, and as forecast after all moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeForecast {
     /// The member.
     pub node: NodeId,
     /// The bytes of the shards that it owns.
     pub bytes: u64,
-    /// The same after all moves.
+    /// The bytes of the shards that the member will own after all moves.
     pub bytes_after: u64,
     /// The free bytes of its disk; `None` if it has not said.
     pub free_bytes: Option<u64>,
-    /// The same after all moves.
+    /// The free bytes of the member's disk after all moves.
     pub free_bytes_after: Option<u64>,
 }

@@ -1,20 +1,21 @@
-//! The columns of the table of ops: lane and priority, payload, answer, and who may use an op.
+//! The properties of an op, which are the columns of the op table: its lane and priority, how its
+//! payload is handled, how it is answered, and who may use it.
 //!
 //! Invariant: every request has all columns in the table of [`super`]; there are no defaults. An op that this
 //! version does not know has the lowest priority. Used by the lanes of clients and the sessions of nodes.
 
-/// What a request is for: decides its lane and its priority on the wire.
+/// The traffic class of a request, which decides its lane and its priority on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// Raft, metadata, signs of life: before everything else.
+    /// Raft, metadata and pings. This class has the highest priority.
     Control,
     /// Live writes.
     Write,
-    /// Scans and what else reads shards.
+    /// Scans and other reads of shards.
     Read,
-    /// Hints on their way home.
+    /// The delivery of hints to their targets.
     Drain,
-    /// Snapshots, copies, repair: behind everything else.
+    /// Snapshots, shard copies and repair. This class has the lowest priority.
     Repair,
 }
 
@@ -41,7 +42,7 @@ impl Class {
     }
 }
 
-/// What becomes of a request's payload.
+/// How a node handles the payload of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
     /// The request has no payload. One that arrives all the same is dropped at once.
@@ -60,11 +61,11 @@ pub enum Payload {
 /// How a request is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answered {
-    /// At once, or as soon as it can be.
+    /// With a single answer, as soon as possible.
     Once,
     /// The answer takes so much reading that a node limits how many such requests run at once.
     Queried,
-    /// Again and again, without an end: silence says nothing.
+    /// With an endless stream of answers. A long silence is therefore no sign of a failure.
     Endless,
 }
 
@@ -83,33 +84,33 @@ pub enum Who {
     Admins,
     /// No client.
     Nodes,
-    /// The change of metadata that is asked for says who.
+    /// The required role depends on the proposed metadata change.
     ByChange,
 }
 
-/// What a client that is limited by grants must have been granted besides.
+/// The grant that a request needs in addition to its role, if the client is limited by grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Granted {
     /// No grant: the request reveals no content of a database, or needs a role that grants do not limit.
     None,
-    /// The role on the database of each shard that is named.
+    /// The client needs the role on the database of each shard in the request.
     Shard,
-    /// The role on all databases.
+    /// The client needs the role on all databases.
     All,
 }
 
-/// The columns of an op.
+/// The properties of an op: one row of the op table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nature {
     /// Its lane and priority.
     pub class: Class,
-    /// What becomes of its payload.
+    /// How a node handles the op's payload.
     pub payload: Payload,
     /// How it is answered.
     pub answer: Answered,
     /// The certificates that may make the request.
     pub who: Who,
-    /// What it takes on top of that.
+    /// The grant that the client needs in addition to its role.
     pub grant: Granted,
 }
 
@@ -119,7 +120,7 @@ pub const fn is_credited(op: u16) -> bool {
     matches!(Nature::of(op), Some(Nature { payload: Payload::Credited, .. }))
 }
 
-/// Whether an op's payload means anything.
+/// Whether an op uses its payload, so that the receiver must keep it.
 #[must_use]
 pub const fn keeps_payload(op: u16) -> bool {
     match Nature::of(op) {

@@ -10,7 +10,8 @@ use crate::id::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftAppend {}
 
-/// The payload is the library's result in postcard.
+/// The answer to the request above. The payload is the Raft library's result, encoded with
+/// postcard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftAppended {}
 
@@ -18,7 +19,8 @@ pub struct RaftAppended {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVote {}
 
-/// The payload is the library's result in postcard.
+/// The answer to the request above. The payload is the Raft library's result, encoded with
+/// postcard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVoted {}
 
@@ -26,29 +28,31 @@ pub struct RaftVoted {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftSnapshot {}
 
-/// The payload is the library's result in postcard.
+/// The answer to the request above. The payload is the Raft library's result, encoded with
+/// postcard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftInstalled {}
 
-/// A leader that is about to stop asks a voter to stand for election at once. Op `0x0043`, of minor 1.
+/// A leader that is about to stop asks a voter to stand for election at once. Op `0x0043`, since
+/// minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftStand {
     /// The term in which the requester leads.
     pub term: u64,
 }
 
-/// The answer to [`RaftStand`] of a node that does.
+/// The answer to [`RaftStand`] from a node that will stand for election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftStanding {}
 
-/// Asks who votes on metadata. Op `0x0044`, of minor 1.
+/// Asks which nodes are the voters of the metadata's Raft group. Op `0x0044`, since minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVoters {}
 
 /// The answer to [`RaftVoters`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVoting {
-    /// The voters by the newest configuration that the node knows to be committed, in order of id; none
-    /// while they are being changed.
+    /// The voters in the newest configuration that the node knows to be committed, ascending by id.
+    /// It is `None` during a change of voters.
     pub voters: Option<Vec<NodeId>>,
 }

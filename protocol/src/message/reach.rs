@@ -1,13 +1,14 @@
-//! Finds out who reaches whom, and carries Raft's messages around a link that does not work.
+//! Requests that test which nodes can reach each other, and that relay Raft messages around a
+//! broken link.
 //!
-//! Invariant: a request is passed on at most once. All of these ops came with minor 5.
+//! Invariant: a request is passed on at most once. These ops were added in minor version 5.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// A leader asks a member to pass a message of Raft on to a node that the leader does not reach. The payload is that of
-/// the message. Op `0x0083`, on its own stream.
+/// A leader asks a member to relay a Raft message to a node that the leader cannot reach. The
+/// payload is that of the message. Op `0x0083`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relay {
     /// The receiver of the message.
@@ -19,18 +20,18 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// The minor version that this op, [`Probe`] and [`DialBack`] came with.
+    /// The first minor version of the protocol that has this op, [`Probe`] and [`DialBack`].
     pub const MINOR: u16 = 5;
 }
 
-/// The payload is that of the receiver's answer.
+/// The answer to `Relay`. Its payload is the payload of the final receiver's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relayed {}
 
 /// Asks whether a node, and the gateway in its process, reach some members now. Op `0x0084`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// The node that is to try. Any other node passes the request on to it.
+    /// The node that should make the attempts. Any other node forwards the request to it.
     pub from: NodeId,
     /// Whether a node has passed the request on already.
     pub forwarded: bool,
@@ -54,7 +55,7 @@ pub struct Unreached {
     pub node: NodeId,
     /// Whether the gateway has made the attempt. Otherwise the node itself has.
     pub by_gateway: bool,
-    /// The reason, in one line for people. It is `None` if nothing has answered.
+    /// A human-readable reason, or `None` if there was no response at all.
     pub reason: Option<String>,
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, ShardId, Version};
 
-/// Bytes of a regular expression at most.
+/// The maximum length of a regular expression, in bytes.
 pub const MAX_PATTERN_BYTES: usize = 4096;
 
 /// A condition on one tag; all conditions of a request must hold.
@@ -18,7 +18,7 @@ pub struct TagMatch {
     pub key: Bytes,
     /// The tag has one of these unescaped values; empty if `pattern` is given.
     pub values: Vec<Bytes>,
-    /// A regular expression its value matches.
+    /// A regular expression that the tag's value must match.
     pub pattern: Option<String>,
 }
 
@@ -29,33 +29,35 @@ pub struct Scan {
     pub shard: ShardId,
     /// The metadata index of the reader's map.
     pub meta_index: MetaIndex,
-    /// Unescaped name of one measurement, or all.
+    /// The unescaped name of one measurement, or `None` for all.
     pub measurement: Option<Bytes>,
     /// Conditions on tags.
     pub tags: Vec<TagMatch>,
     /// Unescaped names of fields; empty for all.
     pub fields: Vec<Bytes>,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// The time behind the last, in ns; `i64::MAX` for no end.
+    /// The end of the time range (exclusive), in ns; `i64::MAX` for no end.
     pub to: i64,
-    /// Only series whose key sorts after this one, at which the previous page ended.
+    /// The last key of the previous page. Only series whose key sorts after it are returned.
     pub after: Option<Bytes>,
-    /// Payload bytes after which the answer ends with the series it is in; 0 for no limit. Pages
-    /// let a reader of many shards read each stream to its end, whatever it waits for.
+    /// The page size in payload bytes, or 0 for no limit. A page ends with the series that reaches
+    /// this size. Paging lets a reader of many shards read each stream to its end, even while it
+    /// waits for another shard.
     pub limit: u32,
-    /// Rows after which the answer ends, within a series too: the reader wants no more; 0 for no limit. Rows of
-    /// one series and time count once.
+    /// The maximum number of rows that the reader wants, or 0 for no limit. The answer may then end
+    /// in the middle of a series. Rows with the same series and time count once.
     pub rows: u32,
 }
 
-/// Some series of a [`Scan`] as the payload: `u32 key length | key | u32 block length | row block` each. The last frame
-/// has no MORE flag. A series may continue in the next frame.
+/// A frame of the answer to [`Scan`]. Each entry of the payload is `u32 key length | key | u32
+/// block length | row block`. The last frame has no MORE flag. A series may continue in the next
+/// frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rows {
-    /// Entries in the payload.
+    /// The number of entries in the payload.
     pub entries: u32,
-    /// In the last frame: whether the scan has ended, rather than the page.
+    /// Set in the last frame if the scan has no more rows. Otherwise only this page has ended.
     pub complete: bool,
 }
 
@@ -67,32 +69,34 @@ pub struct Aggregate {
     pub shard: ShardId,
     /// The metadata index of the reader's map.
     pub meta_index: MetaIndex,
-    /// Unescaped name of one measurement, or all.
+    /// The unescaped name of one measurement, or `None` for all.
     pub measurement: Option<Bytes>,
     /// Conditions on tags.
     pub tags: Vec<TagMatch>,
     /// Unescaped names of fields; empty for all.
     pub fields: Vec<Bytes>,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// The time behind the last, in ns; `i64::MAX` for no end.
+    /// The end of the time range (exclusive), in ns; `i64::MAX` for no end.
     pub to: i64,
-    /// Length of the windows, in ns; 0 for one over all times. They are aligned as groups are.
+    /// The length of each window in ns, or 0 for a single window over all times. Windows are
+    /// aligned like shard groups.
     pub every: u64,
-    /// Only series whose key sorts after this one.
+    /// The last key of the previous page. Only series whose key sorts after it are returned.
     pub after: Option<Bytes>,
-    /// Payload bytes after which the answer ends with the series it is in; 0 for no limit.
+    /// The page size in payload bytes, or 0 for no limit. A page ends with the series that reaches
+    /// this size.
     pub limit: u32,
 }
 
-/// Some of an [`Aggregate`] as the payload: `u32 length | field windows` each. Entries come in order
-/// of (series key, field, type); a series with very many windows comes in several rounds, each
-/// later in time. The last frame has no MORE flag.
+/// A frame of the answer to [`Aggregate`]. Each entry of the payload is
+/// `u32 length | field windows`. Entries are ordered by (series key, field, type). A series with
+/// very many windows comes in several rounds, in order of time. The last frame has no MORE flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Aggregated {
-    /// Entries in the payload.
+    /// The number of entries in the payload.
     pub entries: u32,
-    /// In the last frame: whether the shard has ended, rather than the page.
+    /// Set in the last frame if the shard has no more series. Otherwise only this page has ended.
     pub complete: bool,
 }
 
@@ -103,26 +107,27 @@ pub struct Digest {
     pub shard: ShardId,
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// The time behind the last, in ns; `i64::MAX` for no end.
+    /// The end of the time range (exclusive), in ns; `i64::MAX` for no end.
     pub to: i64,
-    /// Length of the buckets, in ns; 0 for one over all times. They are aligned as groups are.
+    /// The length of each time bucket in ns, or 0 for a single bucket over all times. Buckets are
+    /// aligned like shard groups.
     pub bucket: u64,
-    /// Values that win with a later version are left out.
+    /// The highest version to include. A value whose newest write has a higher version is left out.
     pub up_to: Version,
 }
 
-/// The buckets that have content, ascending, as the payload: `i64 start | u64 values | u128 digest`
-/// each, perhaps over several frames.
+/// The answer to `Digest`. The payload lists the non-empty buckets in ascending order, each as
+/// `i64 start | u64 values | u128 digest`. It may span several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digested {
-    /// How many buckets.
+    /// The number of buckets.
     pub buckets: u32,
 }
 
-/// Has a node read everything it stores of a shard, with every checksum and invariant, and say what
-/// is wrong. Changes nothing. Op `0x0033`, on its own stream.
+/// Asks a node to read its whole copy of a shard, to check every checksum and invariant, and to
+/// report the problems. Changes nothing. Op `0x0033`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verify {
     /// The shard.
@@ -134,60 +139,61 @@ pub struct Verify {
 /// One thing that is wrong with a stored shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardProblem {
-    /// What kind of thing, in one word; later versions know more words.
+    /// The kind of problem, as one word. Later versions may add kinds.
     pub kind: String,
-    /// Where, and more about it, for people.
+    /// A human-readable description of the problem and its location.
     pub detail: String,
 }
 
 /// The result of verifying a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verified {
-    /// Live runs.
+    /// The number of live sorted runs.
     pub runs: u64,
-    /// Their blocks.
+    /// The number of blocks in the live runs.
     pub blocks: u64,
-    /// Bytes of these blocks.
+    /// The total size of the live blocks, in bytes.
     pub bytes: u64,
-    /// Rows in them, each version on its own.
+    /// The number of rows in the live blocks. Each version of a row counts separately.
     pub rows: u64,
-    /// Values in these rows.
+    /// The number of values in the live blocks.
     pub values: u64,
-    /// Series that have an id.
+    /// The number of series that have been given an id in the shard.
     pub series: u64,
     /// Blocks that are left over and will be deleted.
     pub garbage_blocks: u64,
-    /// Bytes of these.
+    /// The total size of the garbage blocks, in bytes.
     pub garbage_bytes: u64,
     /// How many problems there are.
     pub found: u64,
-    /// The first of them, at most 100.
+    /// The first problems that were found, at most 100.
     pub problems: Vec<ShardProblem>,
 }
 
-/// Asks a node how much it has of its shards. Op `0x0034`, on its own stream.
+/// Asks a node for the size and state of each of its shards. Op `0x0034`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shards {}
 
-/// The payload is the postcard of a list of [`ShardState`], ascending by shard.
+/// The payload is a postcard-encoded list of [`ShardState`], ascending by shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardList {}
 
-/// How much a node has of one shard, as it knows without reading anything.
+/// The size and state of a node's copy of one shard, as far as the node knows them without reading
+/// the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardState {
     /// The shard.
     pub shard: ShardId,
-    /// Series in its runs.
+    /// The number of series in the shard's sorted runs.
     pub series: u64,
-    /// Live runs.
+    /// The number of live sorted runs.
     pub runs: u64,
     /// Bytes of its files on disk. Nodes before minor 3 count only the blocks of its runs.
     pub bytes: u64,
-    /// Bytes of batches that are not folded yet.
+    /// The bytes of the batches that have not been folded (flushed) into the shard's file yet.
     pub fresh_bytes: u64,
     /// Whether a stored block was found damaged.
     pub damaged: bool,
-    /// Whether a failed sync has stopped its folding.
+    /// Whether the shard has stopped writing to its file because a sync failed.
     pub poisoned: bool,
 }

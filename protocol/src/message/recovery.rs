@@ -1,4 +1,5 @@
-//! Recovery after the loss of a majority: how new the metadata of every member is, and which node continues.
+//! Recovery after the loss of a Raft majority: finding out how up to date each member's metadata
+//! is, and which node continues the cluster.
 //!
 //! Invariant: a node that is asked to continue asks the other members itself, and decides by their present answers.
 //! Earlier answers do not count.
@@ -7,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId};
 
-/// Asks for the state of the members' metadata, or to continue without a majority. Op `0x0056`, on its own stream, of
-/// minor 1.
+/// Asks for the state of the members' metadata, or to continue without a majority. Op `0x0056`, on
+/// its own stream, since minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recover {
     /// Time that members have to answer, in milliseconds.
@@ -17,36 +18,39 @@ pub struct Recover {
     pub step: RecoverStep,
 }
 
-/// What [`Recover`] wants.
+/// The action that a [`Recover`] request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoverStep {
-    /// The node speaks for itself only: another node asks.
+    /// The node reports only its own state. Another node sends this step to collect the states.
     Tell,
-    /// The node asks all others and says what could be done.
+    /// The node collects the state of all members and reports whether recovery is possible, without
+    /// starting it.
     Look,
     /// Like `Look`. If the node itself has the newest metadata and recovery is allowed, it also begins the recovery.
     Begin,
 }
 
-/// The answer to [`Recover`]. The payload is the postcard of a list of [`Standing`], ascending by node.
+/// The answer to [`Recover`]. The payload is a postcard-encoded list of [`Standing`], ascending by
+/// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
     /// The node with the newest metadata among those that have answered.
     pub newest: NodeId,
-    /// Why recovery is refused, in one line for operators. It is `None` if `newest` may recover.
+    /// Why recovery is refused, as one human-readable line. It is `None` if `newest` may recover.
     pub refused: Option<String>,
     /// The id of the successor cluster, or 0 if no recovery has begun.
     pub cluster: ClusterId,
 }
 
-/// How far a member's metadata is.
+/// How up to date a member's metadata is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
     /// The member.
     pub node: NodeId,
     /// Whether it is up.
     pub alive: bool,
-    /// Why the node does not report its log, in one line for operators. The following fields are empty then.
+    /// Why the node does not report its log, as one human-readable line. The following fields are
+    /// empty then.
     pub failure: Option<String>,
     /// The term of its last log entry.
     pub term: u64,
@@ -56,6 +60,6 @@ pub struct Standing {
     pub applied: u64,
     /// The voters by the node's log. There are two lists while the voters are being changed.
     pub voters: Vec<Vec<NodeId>>,
-    /// The leader that it counts on.
+    /// The node that this member takes to be the leader.
     pub leader: Option<NodeId>,
 }

@@ -1,6 +1,8 @@
-//! The end of the payload of [`Written`], in which a node names the rows for which it refuses a part.
+//! The last section of the payload of [`Written`]. It lists the rows because of which the node
+//! refuses a part.
 //!
-//! Invariant: the verdict on a row depends only on its series and its time, so rows that replace each other share it.
+//! Invariant: whether a row is refused depends only on its series and its time, so rows that
+//! overwrite each other are treated alike.
 
 use bytes::Bytes;
 
@@ -18,23 +20,26 @@ pub struct RefusedRows {
 }
 
 impl RefusedRows {
-    /// The minor version that these names came with.
+    /// The first minor version in which a node lists the refused rows.
     pub const MINOR: u16 = 6;
 
-    /// Whether a part that is refused with this code may have good rows too.
+    /// Whether this error code refers to individual rows, so that the refused part may also have
+    /// acceptable rows.
     #[must_use]
     pub const fn explain(code: Code) -> bool {
         matches!(code, Code::SeriesLimit | Code::FutureTime)
     }
 
-    /// Whether an answer refuses its copy or a hint with such a code.
+    /// Whether `written` refuses the copy or a hint with an error code that refers to individual
+    /// rows.
     #[must_use]
     pub fn belong_to(written: &Written) -> bool {
         let mut answers = written.copy.iter().chain(written.hints.iter().map(|hint| &hint.answer));
         answers.any(|answer| answer.error.is_some_and(Self::explain))
     }
 
-    /// `series` says for each series of the part whether it is refused. It may end early.
+    /// Creates the list from one flag per series of the part, which is true if the series is
+    /// refused. Missing flags at the end count as false.
     #[must_use]
     pub fn new(latest_time: i64, series: &[bool]) -> Self {
         let byte = |bits: &[bool]| bits.iter().rfold(0, |byte, bit| (byte << 1) | u8::from(*bit));
@@ -47,7 +52,8 @@ impl RefusedRows {
         self.series.get(at / 8).is_some_and(|byte| byte & (1 << (at % 8)) != 0)
     }
 
-    /// The payload for a part of `rows` rows, which begins with the bits of its covered rows.
+    /// Encodes the payload for a part with `rows` rows. It begins with `covered`, the bitmap of the
+    /// rows that a deletion covers.
     #[must_use]
     pub fn to_payload(&self, covered: &[u8], rows: u32) -> Bytes {
         let mut payload = covered.to_vec();
@@ -57,7 +63,8 @@ impl RefusedRows {
         payload.into()
     }
 
-    /// Divides such a payload into the bits of the covered rows, and the refused rows if it names them.
+    /// Splits the payload of a `Written` into the bitmap of the rows that a deletion covers, and
+    /// the refused rows if there are any.
     #[must_use]
     pub fn from_payload(payload: &[u8], rows: u32) -> (&[u8], Option<Self>) {
         let (covered, rest) = payload.split_at(payload.len().min(rows.div_ceil(8) as usize));

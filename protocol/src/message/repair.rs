@@ -1,8 +1,9 @@
-//! What the owners of a shard ask each other to make their copies equal: where they differ, and the rows there.
+//! Anti-entropy requests between the owners of a shard: finding where their copies differ, and
+//! fetching the rows there.
 //!
-//! Invariants: both ops only read, and the requester does all the work. Both are for a slice of the series, so that
-//! the cost follows the difference, not the size of the shard. Since minor 1; nodes of an earlier version are
-//! not asked.
+//! Invariants: `Compare` and `Pull` only read, and the requester does all the work. Both apply to a
+//! slice of the series, so that the cost depends on the size of the difference and not of the
+//! shard. They were added in minor version 1, and are not sent to older nodes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,42 +13,43 @@ use crate::{
     id::{MetaIndex, NodeId, ShardId, Version},
 };
 
-/// Asks for the digests of what a shard holds, per bucket of time and part of a slice of its series. Op
-/// `0x0037`, on its own stream, of minor 1.
+/// Asks for the digests of a shard's content, with one digest for each time bucket and each part of
+/// a slice of its series. Op `0x0037`, on its own stream, since minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The shard.
     pub shard: ShardId,
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// The time behind the last, in ns; `i64::MAX` for no end.
+    /// The end of the time range (exclusive), in ns; `i64::MAX` for no end.
     pub to: i64,
-    /// Length of the buckets, in ns; 0 for one over all times. They are aligned as groups are.
+    /// The length of each time bucket in ns, or 0 for a single bucket over all times. Buckets are
+    /// aligned like shard groups.
     pub bucket: u64,
-    /// Values that win with a later version are left out.
+    /// The highest version to include. A value whose newest write has a higher version is left out.
     pub up_to: Version,
-    /// Only these series.
+    /// The range of series hashes to compare.
     pub slice: Slice,
     /// Into how many equal parts the slice is cut, at least 1; see [`Slice::part`].
     pub parts: u32,
 }
 
 impl Compare {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 1;
 }
 
-/// The cells that have content, ascending by (part, start), as the payload: `u32 part | i64 start | u64 values
-/// | u128 digest` each, perhaps over several frames.
+/// The answer to `Compare`. The payload lists the non-empty cells, ascending by (part, start), each
+/// as `u32 part | i64 start | u64 values | u128 digest`. It may span several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
-    /// How many cells.
+    /// The number of cells.
     pub cells: u32,
 }
 
-/// Asks an owner between which times its rows of a shard lie. Op `0x003c`, of minor 2.
+/// Asks an owner for the time range of its rows in a shard. Op `0x003c`, since minor 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     /// The shard.
@@ -57,28 +59,28 @@ pub struct Span {
 }
 
 impl Span {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 2;
 }
 
 /// The answer to [`Span`]: no row lies outside these times. They may be wider than the rows need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spanned {
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// The time behind the last, in ns; not after `from` if there are no rows.
+    /// The end of the time range (exclusive), in ns. It is at most `from` if there are no rows.
     pub to: i64,
     /// About how many rows there are; 0 if the owner cannot tell.
     pub rows: u64,
 }
 
 impl Spanned {
-    /// The span of no rows.
+    /// The span of a shard without rows.
     pub const EMPTY: Self = Self { from: i64::MAX, to: i64::MIN, rows: 0 };
-    /// True of any shard.
+    /// The span of all times, which is a correct answer for any shard.
     pub const UNKNOWN: Self = Self { from: i64::MIN, to: i64::MAX, rows: 0 };
 
-    /// The span of the rows of both.
+    /// The smallest span that covers both spans, with the sum of their rows.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let rows = self.rows.saturating_add(other.rows);
@@ -86,37 +88,38 @@ impl Spanned {
     }
 }
 
-/// Reads all rows of a slice of a shard's series, merged, in order of (series key, time). Op `0x0038`, on its
-/// own stream, of minor 1.
+/// Reads all rows of a slice of a shard's series, merged, in order of (series key, time). Op
+/// `0x0038`, on its own stream, since minor 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull {
     /// The shard.
     pub shard: ShardId,
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// The time behind the last, in ns; `i64::MAX` for no end.
+    /// The end of the time range (exclusive), in ns; `i64::MAX` for no end.
     pub to: i64,
-    /// Only these series.
+    /// The range of series hashes to read.
     pub slice: Slice,
-    /// Only series whose key sorts after this one, at which the previous page ended.
+    /// The last key of the previous page. Only series whose key sorts after it are returned.
     pub after: Option<Bytes>,
-    /// Payload bytes after which the answer ends with the series it is in; 0 for no limit.
+    /// The page size in payload bytes, or 0 for no limit. A page ends with the series that reaches
+    /// this size.
     pub limit: u32,
 }
 
 impl Pull {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 1;
 }
 
-/// Some series of a [`Pull`]; the payload is that of [`super::Rows`].
+/// A frame of the answer to [`Pull`]. The payload has the same format as that of [`super::Rows`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pulled {
-    /// Entries in the payload.
+    /// The number of entries in the payload.
     pub entries: u32,
-    /// In the last frame: whether nothing is left, rather than the page over.
+    /// Set in the last frame if there are no more rows. Otherwise only this page has ended.
     pub complete: bool,
 }
 
@@ -128,43 +131,45 @@ pub struct Repair {
     pub shard: ShardId,
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// The time behind the last, in ns; `i64::MAX` for no end.
+    /// The end of the time range (exclusive), in ns; `i64::MAX` for no end.
     pub to: i64,
-    /// Values that win with a later version are not compared: they may still be on their way.
+    /// The highest version to compare. Newer values are skipped, because they may still be on their
+    /// way to some owners.
     pub up_to: Version,
-    /// The owner that it is to be compared with; 0 for all others.
+    /// The owner to compare with, or 0 for all other owners.
     pub with: NodeId,
-    /// When, and whether at all.
+    /// Whether to repair now, later or not at all.
     pub mode: RepairMode,
 }
 
-/// Tells an owner of a shard that it may lack rows of these times, since a read has found them on others. Op `0x003b`, of
-/// minor 1. Clients of protocol 1.1 and 1.2 send it. Nodes of minor 3 only answer it, because they compare their copies anyway.
-/// Since minor 6, it says that a read cannot do without this owner, so that no rate limit holds its repair back.
+/// Tells an owner that it may be missing rows in this time range, because a read has found them on
+/// other owners. Op `0x003b`, since minor 1. Clients of protocol 1.1 and 1.2 send it. Nodes of
+/// minor 3 acknowledge it and do nothing, because they compare their copies anyway. Since minor 6,
+/// it means that a read depends on this owner, so its repair is exempt from rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recheck {
     /// The shard.
     pub shard: ShardId,
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// Last time, in ns, included.
+    /// The end of the time range (inclusive), in ns.
     pub to: i64,
 }
 
 impl Recheck {
-    /// The first minor version of the protocol that has it.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 1;
 }
 
-/// The answer to [`Recheck`]: the owner has heard it.
+/// The owner's acknowledgement of a [`Recheck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rechecked {}
 
-/// What an owner does that is asked for a [`Repair`].
+/// How an owner carries out a [`Repair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepairMode {
     /// The owner repairs its copy, and reports its progress.
@@ -179,22 +184,24 @@ pub enum RepairMode {
 }
 
 impl Repair {
-    /// The first minor version of the protocol that has it.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 1;
 }
 
-/// How far a [`Repair`] is, now and then, in frames with the MORE flag; at last what it came to. The payload of the last
-/// frame is a postcard list of `(node, reason)`: the owners whose copies could not be compared.
+/// A progress report of a [`Repair`] in frames with the MORE flag, and its result in the last
+/// frame. The payload of the last frame is a postcard list of `(node, reason)` for the owners whose
+/// copies could not be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repaired {
     /// The number of values of other owners that were compared.
     pub compared: u64,
-    /// Values that it did not have as others do, roughly.
+    /// The approximate number of values that this owner was missing, or had in another version.
     pub lacking: u64,
-    /// Rows that came from others; some may have been here already.
+    /// The number of rows fetched from other owners. This owner may have had some of them already.
     pub rows: u64,
     /// Bytes that came from others, digests included.
     pub bytes: u64,
-    /// Rows of others that are ahead of this owner's clock, and can only come once it is that late.
+    /// The number of other owners' rows that are ahead of this owner's clock. They can be fetched
+    /// only once its clock has caught up.
     pub early: u64,
 }

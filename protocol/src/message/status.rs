@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId};
 
-/// Asks a node how it is. Op `0x0050`.
+/// Asks a node for its status. Op `0x0050`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {}
 
-/// A node's part of the Raft group.
+/// A node's role in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftRole {
-    /// Leads.
+    /// The node is the leader.
     Leader,
-    /// Votes and follows.
+    /// The node is a voter that follows the leader.
     Follower,
-    /// Votes and is campaigning.
+    /// The node is a voter that is standing for election.
     Candidate,
-    /// Follows without a vote.
+    /// The node replicates the log, but does not vote.
     Learner,
 }
 
@@ -36,10 +36,11 @@ impl RaftRole {
     }
 }
 
-/// One hint queue. accepted = delivered + pending + quarantined + expired + discarded.
+/// The counters of one hint queue. They satisfy: accepted = delivered + pending + quarantined +
+/// expired + discarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueStatus {
-    /// For whom the hints are.
+    /// The node that the hints are meant for.
     pub target: NodeId,
     /// Hints ever accepted.
     pub accepted: u64,
@@ -76,7 +77,7 @@ impl QueueStatus {
 pub struct NodeStatus {
     /// The answering node.
     pub node: NodeId,
-    /// Its part of the Raft group.
+    /// The node's role in the Raft group.
     pub role: RaftRole,
     /// The leader, as far as the node knows.
     pub leader: Option<NodeId>,
@@ -84,7 +85,8 @@ pub struct NodeStatus {
     pub meta_index: MetaIndex,
     /// Whether a failed sync has stopped its writes.
     pub poisoned: bool,
-    /// Bytes of fresh batches in memory, not yet folded into runs.
+    /// The bytes of the batches that are held in memory and have not been folded (flushed) to shard
+    /// files yet.
     pub fresh_bytes: u64,
     /// Bytes of the journal.
     pub journal_bytes: u64,
@@ -92,12 +94,13 @@ pub struct NodeStatus {
     pub queues: Vec<QueueStatus>,
     /// The software version.
     pub version: String,
-    /// How long a write may be answered before its sync, in milliseconds; 0: it never is.
+    /// How long before its sync a write may be acknowledged, in milliseconds. With 0, every write
+    /// is synced first.
     pub sync_interval_ms: u32,
-    /// The last entry of the metadata's log that it has.
+    /// The index of the last entry in the node's metadata log.
     pub log_index: u64,
-    /// The last entry of it that its map includes. A node is behind the leader by the leader's
-    /// `log_index` less this.
+    /// The index of the last log entry that the node has applied to its map. The node's lag is the
+    /// leader's `log_index` minus this.
     pub applied_index: u64,
     /// The last moment at which peers accept its certificate, in seconds since 1970.
     pub certificate_expires_s: u64,

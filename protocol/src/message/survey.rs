@@ -1,8 +1,9 @@
 //! The state of all members, from one request to any of them.
 //!
-//! Invariants: every member in the map of the answering node is in the list once, with its answer or with the
-//! reason why there is none. So a member that is down affects only its own entry. The answer of a member travels
-//! on as the bytes that it sent. Each part has its length in front, so that parts can grow.
+//! Invariants: the answer lists every member in the answering node's map once, with its report or
+//! with the reason why there is none. So a member that is down affects only its own entry. A
+//! member's report is passed on as the bytes that it sent. Each section has a length prefix, so
+//! that later versions can extend it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -10,38 +11,39 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{Comparisons, NodeStatus, ShardState};
 use crate::id::{MetaIndex, NodeId, ShardId};
 
-/// Asks a node how all members are; it asks the others. Op `0x0055`, on its own stream.
+/// Asks a node for the state of all members, which it collects from them. Op `0x0055`, on its own
+/// stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// Time that members have to answer, in milliseconds.
     pub deadline_ms: u32,
-    /// Whether a node has passed it on; the receiver then speaks for itself only.
+    /// Whether another node has forwarded the request. The receiver then reports only on itself.
     pub forwarded: bool,
 }
 
-/// The payload is the postcard of a list of [`Member`], ascending by node.
+/// The payload is a postcard-encoded list of [`Member`], ascending by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Surveyed {
     /// The node that was asked.
     pub node: NodeId,
-    /// The index of its map, whose members these are.
+    /// The index of the map from which the list of members was taken.
     pub meta_index: MetaIndex,
 }
 
 /// A condition of a node that an operator should see. Most need an action, and the others are information.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
-    /// What it is about: a short word that stays the same, for programs and labels of metrics.
+    /// The kind of condition, as a short and stable identifier for programs and metric labels.
     pub kind: String,
-    /// One line for people, which ends with what to type.
+    /// A human-readable line, which ends with the command to run.
     pub detail: String,
     /// Whether the node cannot do some of its own work because of it.
     pub stops: bool,
 }
 
 impl Notice {
-    /// Whether the notice asks nothing of an operator, so that it is neither a problem nor an alert. The kind decides, which
-    /// also covers the notices of earlier nodes.
+    /// Whether the notice is only informational and needs no action from an operator. This is
+    /// derived from `kind`, so it also works for the notices of older nodes.
     #[doc(hidden)]
     #[must_use]
     pub fn is_information(&self) -> bool {
@@ -68,25 +70,27 @@ pub struct MemoryUse {
     pub used: u64,
 }
 
-/// One member, and what it said.
+/// One member's entry in a survey: its encoded report, or the reason why there is none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Which.
+    /// The member.
     pub node: NodeId,
-    /// Why it did not answer, if so, in one line for people; the rest is empty then.
+    /// A human-readable reason if the member did not answer. The remaining fields are then empty.
     pub failure: Option<String>,
-    /// The postcard of a [`NodeStatus`]; from minor version 1 on those of a list of [`Notice`] and of a list of
-    /// names of joining nodes stand behind it. From minor version 4 on, that of a [`MemoryUse`] may follow.
+    /// A postcard-encoded [`NodeStatus`]. Since minor version 1, it is followed by a list of
+    /// [`Notice`] and a list of the names of joining nodes. Since minor version 4, a [`MemoryUse`]
+    /// may follow.
     pub status: Bytes,
-    /// The postcard of a list of [`ShardState`], ascending by shard. From minor version 3 on, that of
-    /// [`Comparisons`] may stand behind it.
+    /// A postcard-encoded list of [`ShardState`], ascending by shard. Since minor version 3,
+    /// [`Comparisons`] may follow it.
     pub shards: Bytes,
-    /// The postcard of a list of [`Lacking`], ascending by shard and owner. That of a list of targets with the bytes
-    /// of their pending hints may stand behind it, and then that of a list of targets with their hints in quarantine.
+    /// A postcard-encoded list of [`Lacking`], ascending by shard and owner. Two more lists may
+    /// follow: the bytes of pending hints per target, and then the quarantined hints per target.
     pub lacking: Bytes,
 }
 
-/// What an owner lacks of a shard, as far as the node knows that says so.
+/// The hints and repair marks that the reporting node holds for one owner of a shard. They show
+/// that the owner is missing data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lacking {
     /// The shard; 0 for hints whose shards are not known.
@@ -102,30 +106,33 @@ pub struct Lacking {
 /// What one member said about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberReport {
-    /// How it is.
+    /// The member's status.
     pub status: NodeStatus,
-    /// How much it has of its shards.
+    /// The size and state of each of the member's shards.
     pub shards: Vec<ShardState>,
-    /// What it keeps or notes because others lack it.
+    /// The hints and repair marks that the member holds for other owners.
     pub lacking: Vec<Lacking>,
     /// The node's notices. It is `None` for a member of minor version 0, which cannot report them.
     pub notices: Option<Vec<Notice>>,
-    /// The names of nodes that are joining the cluster and have not arrived, as far as it knows.
+    /// The names of the nodes that, as far as the member knows, have begun to join the cluster and
+    /// have not finished.
     pub joining: Vec<String>,
     /// How far the node's replicas are compared. It is `None` if the node does not compare them.
     pub comparisons: Option<Comparisons>,
     /// The memory of the node's process. It is `None` if the process has no limit, and before minor version 4.
     pub memory: Option<MemoryUse>,
-    /// The target of each queue, with the bytes from its oldest pending hint on. Nodes up to 0.1.5 report none.
+    /// For each hint queue, its target and its size in bytes from the oldest pending hint on. Nodes
+    /// up to 0.1.5 report none.
     #[doc(hidden)]
     pub pending_bytes: Vec<(NodeId, u64)>,
-    /// The target of each queue whose quarantine is counted, with the hints that are in it now. Nodes up to 0.1.7 report none.
+    /// For each hint queue whose quarantine has been counted, its target and the number of hints
+    /// now in quarantine. Nodes up to 0.1.7 report none.
     #[doc(hidden)]
     pub in_quarantine: Vec<(NodeId, u64)>,
 }
 
 impl Member {
-    /// A member that has answered.
+    /// Creates the entry for a member that has answered.
     ///
     /// # Errors
     /// If something cannot be encoded.
@@ -155,7 +162,7 @@ impl Member {
         })
     }
 
-    /// A member that has not.
+    /// Creates the entry for a member that has not answered.
     #[must_use]
     pub fn silent(node: NodeId, why: impl Into<String>) -> Self {
         let nothing = Bytes::new;
@@ -163,10 +170,11 @@ impl Member {
         Self { node, failure, status: nothing(), shards: nothing(), lacking: nothing() }
     }
 
-    /// What the member said, or why it said nothing that can be read.
+    /// Decodes the member's report.
     ///
     /// # Errors
-    /// The reason, for people.
+    /// Returns a human-readable reason if the member did not answer, or if its report cannot be
+    /// decoded.
     pub fn report(&self) -> Result<MemberReport, String> {
         if let Some(why) = &self.failure {
             return Err(why.clone());
@@ -200,7 +208,8 @@ impl Member {
     }
 }
 
-/// The value in front, and what a later version has put behind it.
+/// Decodes the value at the start of `bytes`. Also returns the remaining bytes, which a later
+/// version may have appended.
 fn read<'a, T: DeserializeOwned>(what: &str, bytes: &'a [u8]) -> Result<(T, &'a [u8]), String> {
     postcard::take_from_bytes(bytes).map_err(|error| format!("its {what} cannot be read: {error}"))
 }
@@ -275,7 +284,7 @@ mod tests {
         assert_eq!(member.report(), Ok(earlier));
     }
 
-    /// A status of a later version: its entry does not spoil the ones behind it.
+    /// A report from a later version has extra bytes, which must not corrupt the entries after it.
     #[test]
     fn parts_may_grow() {
         let mut later = Member::answered(&report()).unwrap();

@@ -1,4 +1,5 @@
-//! Asks a node for the times by which it judges, and confirms a time after a jump of the clocks.
+//! Requests that read the times on which a node bases expiry and version checks, and that confirm
+//! the time after a clock jump.
 //!
 //! Invariant: a node answers [`ReadTimes`] from memory. All times are in ns since the Unix epoch.
 
@@ -16,23 +17,25 @@ impl ReadTimes {
     pub const MINOR: u16 = 6;
 }
 
-/// The times by which a node judges.
+/// The times on which a node bases expiry and version checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimesRead {
     /// The node's own clock, and the median of the members' clocks.
     pub clock: ClockRead,
-    /// The time by which data may be given up for its age. It is 0 while a new node has none.
+    /// The trusted time, which decides when data expires. It is 0 while a new node has none yet.
     pub trusted_ns: u64,
-    /// The floor of versions, or 0 if the node has none. It advances at half the pace of a clock.
+    /// The version floor, or 0 if the node has none. It takes the place of the clock while the
+    /// clocks are behind versions that were already accepted, and advances at half the speed of a
+    /// clock.
     pub floor_ns: u64,
     /// The highest version that the node has reached.
     pub reached: Version,
 }
 
-/// Has a node read the members' clocks again, and believe their median. Op `0x0007`.
+/// Asks a node to read the members' clocks again, and to trust their median. Op `0x0007`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmTime {
-    /// The node does not believe a later median. With 0, the request only reads.
+    /// The latest median that the node may trust. With 0, the request only reads the times.
     pub up_to_ns: u64,
 }
 
@@ -41,16 +44,16 @@ impl ConfirmTime {
     pub const MINOR: u16 = 6;
 }
 
-/// A node's times after [`ConfirmTime`]. They are equal unless a jump still waits.
+/// A node's times after [`ConfirmTime`]. They are equal unless a clock jump is still unconfirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeConfirmed {
-    /// The earliest that the median can be.
+    /// A lower bound on the median of the members' clocks.
     pub median_ns: u64,
-    /// The trusted time.
+    /// The node's trusted time, which decides when data expires.
     pub trusted_ns: u64,
 }
 
-/// Has a node raise the floor of versions to the highest version that it stores. Op `0x0008`.
+/// Asks a node to raise its version floor to the highest version that it stores. Op `0x0008`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptVersions {}
 

@@ -1,7 +1,8 @@
-//! The tokens that gateways check, from any node.
+//! Requests for the tokens that gateways check. Any node answers them.
 //!
-//! Invariants: a client learns of a token only what it may do itself ([`Token::within`](crate::token::Token::within)).
-//! Nodes answer from their own map. A list that the requester has already is not sent again.
+//! Invariants: a client sees only those rights of a token that it has itself
+//! ([`Token::within`](crate::token::Token::within)). Nodes answer from their own map. A list that
+//! the requester has already is not sent again.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,24 +12,25 @@ use crate::id::MetaIndex;
 /// stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tokens {
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
-    /// The edition of the list that the requester has; 0 for none.
+    /// The edition of the list that the requester already has, or 0 if it has none.
     pub edition: u64,
 }
 
 impl Tokens {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 2;
 }
 
-/// The payload is the postcard of a list of [`Token`](crate::token::Token), ascending by name; none if the requester has
-/// this edition.
+/// The answer to `Tokens`. The payload is a postcard-encoded list of
+/// [`Token`](crate::token::Token), ascending by name. It is empty if the requester already has this
+/// edition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenList {
-    /// The index of the map.
+    /// The index of the map that the answer is based on.
     pub index: MetaIndex,
-    /// Stands for what is in the list; not 0. A list with other content has another one.
+    /// A number that identifies the content of the list, like an ETag. It is never 0.
     pub edition: u64,
     /// Whether the cluster has any token, even if none of them concerns the requester.
     pub any: bool,

@@ -1,4 +1,5 @@
-//! What the gateway that runs continuous queries and subscriptions asks of every node. Since minor 5.
+//! The requests that the gateway which runs continuous queries and subscriptions sends to every
+//! node. Its lease on that role is called the turn. Since minor 5.
 //!
 //! Invariant: none of these ops writes to a disk.
 
@@ -6,26 +7,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BatchId, MetaIndex, PolicyId, Sequence, ShardId};
 
-/// Renews a turn in the memory of one node, or asks whether it has ended. Op `0x0080`, on its own stream. The payload is the
-/// postcard of a list of [`Progress`](crate::definition::Progress), with the records that differ from the stored ones. Since
-/// minor 6, the postcard of a [`Handover`] may follow.
+/// Renews the gateway's turn (its lease on running continuous queries) in the memory of one node,
+/// or asks whether the turn has ended. Op `0x0080`, on its own stream. The payload is the postcard
+/// of a list of [`Progress`](crate::definition::Progress), with the records that differ from the
+/// stored ones. Since minor 6, the postcard of a [`Handover`] may follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepTurn {
-    /// The number that the gateway has drawn.
+    /// The random number that identifies the gateway.
     pub runner: u128,
 }
 
 impl KeepTurn {
-    /// The minor version that this op, [`ReadCheckpoint`] and [`ListArrivedTimes`] came with.
+    /// The first minor version of the protocol that has this op, [`ReadCheckpoint`] and
+    /// [`ListArrivedTimes`].
     pub const MINOR: u16 = 5;
-    /// How long a turn lasts for a node after a renewal, in ns.
+    /// How long a node considers a turn valid after a renewal, in ns.
     pub const LEASE_NS: u64 = 15_000_000_000;
 }
 
 /// The answer to [`KeepTurn`]. Times are in ns since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TurnKept {
-    /// Whether all members know this op. Until then, turns are kept with [`Change::Run`](crate::change::Change::Run).
+    /// Whether all members support this op. Until they do, turns are renewed with
+    /// [`Change::Run`](crate::change::Change::Run).
     pub is_in_use: bool,
     /// Whether the requester has the turn, which is now renewed on this node.
     pub is_renewed: bool,
@@ -33,19 +37,19 @@ pub struct TurnKept {
     pub has_ended: bool,
     /// The end of the latest turn, or 0 if there was none.
     pub until_ns: u64,
-    /// The latest time at which its gateway is known to have run.
+    /// The latest time at which the gateway that holds the turn is known to have been running.
     pub heard_ns: u64,
 }
 
 /// Asks for the stored state of the continuous queries. Op `0x0081`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadCheckpoint {
-    /// The answer is of a map at or beyond this index.
+    /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
 }
 
-/// The payload is the postcard of the stored [`Runs`](crate::definition::Runs), and then of the
-/// [`Checkpoint`](crate::definition::Checkpoint).
+/// The payload is the postcard encoding of the stored [`Runs`](crate::definition::Runs), and then
+/// of the [`Checkpoint`](crate::definition::Checkpoint).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointRead {}
 
@@ -53,16 +57,18 @@ pub struct CheckpointRead {}
 /// stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListArrivedTimes {
-    /// The position of an earlier answer. Without it, the answer has only the position.
+    /// The `position` from an earlier answer, after which to list arrivals. With `None`, the answer
+    /// has only the current position.
     pub after: Option<u64>,
 }
 
-/// The answer to [`ListArrivedTimes`]. The payload is the postcard of a list of [`ArrivedTimes`], ascending by policy.
+/// The answer to [`ListArrivedTimes`]. The payload is a postcard-encoded list of [`ArrivedTimes`],
+/// ascending by policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrivedTimesList {
-    /// The node's latest position.
+    /// The latest position in the node's log of arrivals.
     pub position: u64,
-    /// Whether the list covers everything behind the requested position.
+    /// Whether the list covers all arrivals after the requested position.
     pub is_complete: bool,
 }
 
@@ -73,34 +79,38 @@ pub struct ArrivedTimes {
     pub policy: PolicyId,
     /// The first time, in ns, or `i64::MIN` if the node does not know it.
     pub from: i64,
-    /// The end of the times, exclusive.
+    /// The end of the time range (exclusive), in ns.
     pub to: i64,
-    /// The last of the rows arrived at least so many ms ago.
+    /// A lower bound on how long ago the last of these rows arrived, in ms.
     pub age_ms: u32,
 }
 
-/// Asks how far the writes of a node were forwarded. Op `0x0086`, on its own stream.
+/// Asks a node how far its writes have been forwarded to subscriptions. Op `0x0086`, on its own
+/// stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadHandover {}
 
 impl ReadHandover {
-    /// The minor version that this op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 6;
 }
 
 /// The answer to [`ReadHandover`]. The payload is the [`Handover`] of the latest renewal, if that had one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandoverRead {
-    /// The node's last synced record at that renewal, or 0 if there was none since the node started.
+    /// The node's last synced journal record at the latest renewal, or 0 if there was no renewal
+    /// since the node started.
     pub sequence: Sequence,
 }
 
-/// What the gateway that has the turn leaves with one node, so that its successor can go on from there.
+/// The forwarding progress that the gateway with the turn stores on one node, so that its successor
+/// can resume from there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
     /// The policies that have subscriptions.
     pub policies: Vec<ForwardedPolicy>,
-    /// Batches that were forwarded, although an owner may have them behind its position.
+    /// Batches that have already been forwarded, but that may come after the saved position in some
+    /// owner's journal.
     pub batches: Vec<BatchName>,
 }
 
@@ -109,9 +119,9 @@ pub struct Handover {
 pub struct ForwardedPolicy {
     /// The policy.
     pub policy: PolicyId,
-    /// The queues that have reached these positions.
+    /// The subscription queues that have been filled up to the positions in `shards`.
     pub queues: Vec<ForwardingQueue>,
-    /// The positions in this node's journal.
+    /// The position of each shard in this node's journal.
     pub shards: Vec<ShardPosition>,
 }
 
@@ -124,7 +134,7 @@ pub struct ForwardingQueue {
     pub destination: u32,
 }
 
-/// How far a follower has got with one owner of a shard.
+/// A follower's position in the journal of one owner of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardPosition {
     /// The shard.

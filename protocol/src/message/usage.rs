@@ -1,4 +1,4 @@
-//! Asks a node what takes the space in some of its shards.
+//! Asks a node which measurements and series take up the space in some of its shards.
 //!
 //! Invariant: the node answers from series keys and the headers of blocks, and decodes no stored value. Each shard of the
 //! request is either in the footprint completely, or in the list of failures.
@@ -20,14 +20,14 @@ pub struct Measure {
 }
 
 impl Measure {
-    /// The minor version that the op came with.
+    /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 3;
-    /// The most shards in a request.
+    /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 64;
 }
 
-/// A frame of the answer to [`Measure`]. The payloads, joined, are the postcard of [`Measures`]. A frame without a payload
-/// shows that the node is still working.
+/// A frame of the answer to [`Measure`]. The payloads, joined, are the postcard encoding of
+/// [`Measures`]. A frame without a payload shows that the node is still working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measured {}
 
@@ -36,6 +36,6 @@ pub struct Measured {}
 pub struct Measures {
     /// The sum of the shards that could be read.
     pub footprint: Footprint,
-    /// The other shards, each with the reason in one line for people.
+    /// The other shards, each with the reason as one human-readable line.
     pub failed: Vec<(ShardId, String)>,
 }

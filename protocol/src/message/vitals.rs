@@ -1,4 +1,5 @@
-//! Asks a node whether anything holds up its answers. Clients rank nodes by this, and nodes compare their disks.
+//! Asks a node whether anything is delaying its answers. Clients use this to rank nodes, and nodes
+//! use it to compare their disks.
 //!
 //! Invariant: a node answers from memory and at once, whatever its disk does. The time until the answer therefore measures
 //! the link and the process alone.
@@ -16,16 +17,18 @@ impl ReadVitals {
     pub const MINOR: u16 = 6;
 }
 
-/// What holds up the answers of a node.
+/// The health indicators that show whether a node's answers are being delayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vitals {
     /// The index of the node's map.
     pub meta_index: MetaIndex,
-    /// The node's disk has failed or stalled, and the node refuses what it cannot do.
+    /// Whether the node's disk has failed or stalled, so that the node refuses the requests that
+    /// need it.
     pub is_withdrawn: bool,
-    /// How long a small sync takes on this node now. One that has not ended counts with its age.
+    /// How long a small sync currently takes on this node, in ms. A sync that is still running
+    /// counts with its duration so far.
     pub sync_ms: u32,
-    /// The longest that a read has been waiting for the disk or the map without advancing. A read that computes, or waits for
-    /// its turn or for its reader, does not count.
+    /// The longest time, in ms, that any read has been blocked on the disk or the map. Time spent
+    /// computing, queueing or waiting for the client does not count.
     pub blocked_read_ms: u32,
 }

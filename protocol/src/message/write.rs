@@ -18,35 +18,35 @@ pub struct Write {
     pub shard: ShardId,
     /// The shard's epoch in the sender's map.
     pub epoch: Epoch,
-    /// The metadata index the batch was resolved at.
+    /// The index of the map that the sender used to resolve the batch's shard and field ids.
     pub meta_index: MetaIndex,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,
     /// Whether the receiver shall store a copy as an owner.
     pub store: bool,
-    /// Whether an `any` acknowledgement rests on the hints.
+    /// Whether the hints will be used to acknowledge the write at level `any`.
     pub any: bool,
     /// Nodes for which the receiver shall keep a hint.
     pub hint_for: Vec<NodeId>,
 }
 
-/// What became of one copy or hint.
+/// The result of storing one copy or hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// The reason for a failure, or `None` after success.
     pub error: Option<Code>,
-    /// Where it stands in the journal or queue if it did not.
+    /// After success, the position of the record in the journal or hint queue.
     pub sequence: Sequence,
-    /// When to come back, in milliseconds, if `error` is [`Code::Busy`].
+    /// How long to wait before a retry, in milliseconds, if `error` is [`Code::Busy`].
     pub retry_after_ms: u32,
 }
 
-/// A hint's answer.
+/// The result of storing a hint for one target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintAnswer {
-    /// For whom the hint is.
+    /// The node that the hint is meant for.
     pub target: NodeId,
-    /// What became of it.
+    /// Whether the hint was stored.
     pub answer: Answer,
 }
 
@@ -57,13 +57,14 @@ pub struct HintAnswer {
 pub struct Written {
     /// The owner's copy, if one was asked for.
     pub copy: Option<Answer>,
-    /// One per node in `hint_for`, in that order.
+    /// The result for each node in `hint_for`, in the same order.
     pub hints: Vec<HintAnswer>,
     /// The highest version this node has accepted.
     pub highest_version: Version,
     /// The node's metadata index.
     pub meta_index: MetaIndex,
-    /// The copy is written and not yet synced, as the node's operator chose.
+    /// Whether the copy is written but not yet synced, because the operator has configured a sync
+    /// interval.
     pub buffered: bool,
 }
 
@@ -72,7 +73,8 @@ pub struct Written {
 pub struct OrderedWrite {
     /// The fields of earlier minor versions.
     pub write: Write,
-    /// Whether the batch's version is ahead of the sender's clock, so that later writes must be told of it.
+    /// Whether the batch's version is ahead of the sender's clock. Other writers must then learn
+    /// that version, so that their later writes get higher ones.
     pub is_ahead: bool,
 }
 
@@ -81,12 +83,13 @@ pub struct OrderedWrite {
 pub struct OrderedWritten {
     /// The fields of earlier minor versions.
     pub written: Written,
-    /// The highest version that the node knows to have been ahead, apart from the writes of this connection.
+    /// The highest version that the node has seen flagged as ahead of its sender's clock, not
+    /// counting the writes of this connection.
     pub ahead: Version,
 }
 
 impl OrderedWrite {
-    /// The minor version that the appended fields came with.
+    /// The first minor version of the protocol that has the appended fields.
     pub const MINOR: u16 = 4;
 }
 
@@ -111,55 +114,56 @@ pub struct HintItem {
     pub length: u32,
 }
 
-/// Hints for the receiver, from a holder's queue. Op `0x0011`.
+/// Delivers hints from a holder's queue to their target. Op `0x0011`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deliver {
     /// The holder's metadata index.
     pub meta_index: MetaIndex,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,
-    /// At most 1,024.
+    /// The hints in the payload, at most 1,024.
     pub items: Vec<HintItem>,
 }
 
 /// The answer to [`Deliver`]: one answer per record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivered {
-    /// In the order of the request's items.
+    /// The result for each of the request's items, in the same order.
     pub answers: Vec<Answer>,
 }
 
-/// Asks an owner that has a batch to keep a durable repair mark for an owner whose copy was given
-/// up: it lacks something of this shard in this time range. Op `0x0012`.
+/// Asks an owner that has stored a batch to record a durable repair mark for another owner, to
+/// which the batch could not be delivered. The mark says that the other owner is missing points of
+/// this shard in this time range. Op `0x0012`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The shard.
     pub shard: ShardId,
     /// The owner that may lack points.
     pub owner: NodeId,
-    /// First time, in ns.
+    /// The start of the time range, in ns.
     pub from: i64,
-    /// Last time, in ns, included.
+    /// The end of the time range (inclusive), in ns.
     pub to: i64,
 }
 
 /// The answer to [`Mark`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marked {
-    /// What became of the mark.
+    /// Whether the mark was stored.
     pub answer: Answer,
 }
 
 /// Asks a holder what has become of one of its hints. Op `0x0013`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintFate {
-    /// For whom the hint is.
+    /// The node that the hint is meant for.
     pub target: NodeId,
-    /// Its place in the holder's queue.
+    /// The hint's position in the holder's queue.
     pub sequence: Sequence,
 }
 
-/// How a hint stands.
+/// The state of a hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fate {
     /// The hint waits for its delivery.
@@ -168,35 +172,35 @@ pub enum Fate {
     Delivered,
     /// The hint is in quarantine, and an operator must look at it.
     Quarantined,
-    /// The hint has expired, and a repair mark stands for it.
+    /// The hint has expired, and was replaced by a repair mark.
     Expired,
     /// The hint is no longer needed: its shard is gone, or an operator has dropped it.
     Discarded,
     /// The hint went to the shard's present owners, or to another holder.
     Retargeted,
-    /// The holder has forgotten the hint's end, or never accepted such a hint.
+    /// The holder no longer remembers what happened to the hint, or never accepted it.
     Unknown,
 }
 
 /// The answer to [`HintFate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintFated {
-    /// How the hint stands.
+    /// The state of the hint.
     pub fate: Fate,
 }
 
 /// Asks a holder to give its hints to other nodes that are up, before it leaves. Op `0x0014`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandOn {
-    /// Time left for it, in milliseconds.
+    /// Time left for handing the hints on, in milliseconds.
     pub deadline_ms: u32,
 }
 
 /// The answer to [`HandOn`], when nothing is pending any more or the time is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandedOn {
-    /// Hints that others keep now.
+    /// The number of hints that were handed to other nodes.
     pub moved: u64,
-    /// Hints that are still here.
+    /// The number of hints that this node still holds.
     pub pending: u64,
 }

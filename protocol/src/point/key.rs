@@ -1,9 +1,9 @@
 //! Series keys: the escaped measurement, then `,key=value` per tag, sorted bytewise by escaped key.
 //!
-//! Invariant: one series has one key, whoever made it (a line, a [`super::PointBuilder`], a decoded
-//! batch). In names as they stand in a key ("escaped") a comma, a space and, in tags, an equals
-//! sign counts as text if and only if the byte before it is a backslash; every other backslash is
-//! text as well. Called by the builder, the parser, the batch codec and queries.
+//! Invariant: a series has exactly one key, whether it came from a line, a [`super::PointBuilder`]
+//! or a decoded batch. Names in a key are *escaped*: a comma, a space and (in tags) an equals sign
+//! are literal exactly if a backslash precedes them. Every other backslash is literal too. The
+//! builder, the parser, the batch codec and queries use this module.
 
 use std::{borrow::Cow, ops::Range};
 
@@ -33,7 +33,7 @@ fn escape(out: &mut Vec<u8>, name: &[u8], special: impl Fn(u8) -> bool) {
     }
 }
 
-/// The measurement name that people see for an escaped one.
+/// Removes the escapes from a measurement name.
 #[must_use]
 pub fn unescape_measurement(name: &[u8]) -> Vec<u8> {
     unescape(name, |byte| matches!(byte, b',' | b' '))
@@ -44,7 +44,7 @@ pub(crate) fn unescaped_measurement(name: &[u8]) -> Cow<'_, [u8]> {
     if find(name, b'\\', b'\\').is_some() { unescape_measurement(name).into() } else { name.into() }
 }
 
-/// The tag key or value that people see for an escaped one.
+/// Removes the escapes from a tag key or value.
 #[must_use]
 pub fn unescape_tag(name: &[u8]) -> Vec<u8> {
     unescape(name, |byte| matches!(byte, b',' | b' ' | b'='))
@@ -56,7 +56,7 @@ pub fn unescaped_tag(name: &[u8]) -> Cow<'_, [u8]> {
     if find(name, b'\\', b'\\').is_some() { unescape_tag(name).into() } else { name.into() }
 }
 
-/// The field name that people see for one as it stands in a line, where quotes may be escaped too.
+/// Removes the escapes from a field name of a line. Unlike in tags, quotes may be escaped too.
 #[must_use]
 pub fn unescape_field(name: &[u8]) -> Vec<u8> {
     unescape(name, |byte| matches!(byte, b',' | b' ' | b'=' | b'"'))
@@ -76,7 +76,8 @@ fn unescape(name: &[u8], special: impl Fn(u8) -> bool) -> Vec<u8> {
 /// The canonical key of a series, from unescaped names in any order.
 ///
 /// # Errors
-/// Names that are empty or cannot be said in a key, a tag given twice, a key that is too long.
+/// Fails if a name is empty or cannot be expressed in a key, if a tag is given twice, or if the key
+/// is too long.
 pub fn series_key<K, V>(measurement: &[u8], tags: &[(K, V)]) -> Result<Vec<u8>, PointError>
 where
     K: AsRef<[u8]>,
@@ -99,7 +100,8 @@ where
     V: AsRef<[u8]>,
 {
     let start = out.len();
-    // Where each tag is behind `start`, its comma, and how long its key is.
+    // For each tag: its byte range relative to `start`, including its comma, and the length of its
+    // key.
     let mut pairs: Vec<(Range<usize>, usize)> = Vec::with_capacity(tags.len());
     for (key, value) in tags {
         check_tag(key.as_ref(), Part::TagKey)?;
@@ -164,8 +166,9 @@ pub(crate) fn check_field_name(name: &[u8]) -> Result<(), PointError> {
     Ok(())
 }
 
-/// Refuses the names (unescaped) of a new field that no line can say, however its points are written: they could be
-/// exported, and not read again. Lines say more than points do, such as a newline behind a backslash.
+/// Refuses the unescaped names of a new field if no line can express them, because such data could
+/// be exported but not imported again. This is more lenient than the checks for points: for
+/// example, a line can have a newline after a backslash.
 ///
 /// # Errors
 /// The first rule that a name breaks.
@@ -184,7 +187,7 @@ pub fn check_new_field(measurement: &[u8], field: &[u8]) -> Result<(), PointErro
     Ok(())
 }
 
-/// Whether a newline stands in a name without a backslash before it, where it would end the line.
+/// Whether a name has a newline without a backslash before it, which would end the line.
 pub(crate) fn has_bare_newline(name: &[u8]) -> bool {
     name.first() == Some(&b'\n') || name.windows(2).any(|two| two[1] == b'\n' && two[0] != b'\\')
 }
@@ -236,8 +239,8 @@ impl SeriesName {
     }
 }
 
-/// Where the first `stop` stands that no backslash precedes, not counting the byte at `from`
-/// itself (the first byte of a name is always text), or the end.
+/// The position of the first unescaped `stop` after `from`, or the end of the key. The byte at
+/// `from` is skipped, because the first byte of a name is always literal.
 fn end_of(key: &[u8], from: usize, stop: u8) -> usize {
     let mut at = from + 1;
     while let Some(ahead) = key.get(at..).and_then(|rest| find(rest, stop, stop)) {
@@ -262,18 +265,19 @@ pub fn is_series_key(key: &[u8]) -> bool {
         })
 }
 
-/// Whether this is a measurement as it may stand in a key.
+/// Whether this is a validly escaped measurement name for a series key.
 pub(crate) fn is_escaped_measurement(name: &[u8]) -> bool {
     !matches!(name.first(), None | Some(b',' | b' ')) && no_bare(name, |b| matches!(b, b',' | b' '))
 }
 
-/// Whether this is a tag key as it may stand in a key.
+/// Whether this is a validly escaped tag key for a series key.
 pub(crate) fn is_escaped_tag_key(name: &[u8]) -> bool {
     let special = |byte| matches!(byte, b',' | b' ' | b'=');
     !name.first().is_none_or(|byte| special(*byte)) && no_bare(name, special)
 }
 
-/// Whether this is a tag value as it may stand in a key. Its first byte may be an equals sign.
+/// Whether this is a validly escaped tag value for a series key. Its first byte may be an equals
+/// sign.
 pub(crate) fn is_escaped_tag_value(name: &[u8]) -> bool {
     let special = |byte| matches!(byte, b',' | b' ' | b'=');
     !matches!(name.first(), None | Some(b',' | b' ')) && no_bare(name, special)

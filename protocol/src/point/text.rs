@@ -1,4 +1,4 @@
-//! The canonical line of a point, and of a row read back.
+//! Formats a point, or a row that was read back, as a canonical line of line protocol.
 //!
 //! Invariant: parsing a canonical line gives the same series key, field names, types, bits and
 //! time; two equal points have equal lines. Called by [`super::Point::to_line`], `export`, the
@@ -28,7 +28,7 @@ pub fn write_line<'a>(
     let _ = write!(out, " {time}");
 }
 
-/// Appends a field's name, escaped. A quote needs it only where a backslash would escape it.
+/// Appends a field's name, escaped. A quote is escaped only if a backslash precedes it.
 pub fn write_field_name(out: &mut Vec<u8>, name: &[u8]) {
     let mut previous = 0;
     for &byte in name {
@@ -62,7 +62,8 @@ pub fn write_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
     };
 }
 
-/// The shortest digits that read back equal, as a plain decimal where that stays short.
+/// Writes the shortest digits that parse back to the same float. It uses an exponent only for very
+/// large or small values.
 fn write_float(out: &mut Vec<u8>, value: f64) -> std::io::Result<()> {
     if is_plain(value) { write!(out, "{value}") } else { write!(out, "{value:e}") }
 }

@@ -1,11 +1,13 @@
-//! Times as the standard library has them, and as nanoseconds since the Unix epoch.
+//! Conversions between `SystemTime` and nanoseconds since the Unix epoch.
 //!
-//! Invariant: a time that the nanoseconds cannot say becomes `i64::MIN` or `i64::MAX`. No point has those, so it is
-//! refused where a point is made; in a range of times they mean that it has no end.
+//! Invariant: a time that does not fit into `i64` nanoseconds becomes `i64::MIN` or `i64::MAX`.
+//! Those are invalid for a point, so building one fails. As the bound of a time range, they mean
+//! that the range is unbounded.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Nanoseconds since the Unix epoch, of a [`SystemTime`] or of what turns into one.
+/// Converts a [`SystemTime`], or a type that converts into one, to nanoseconds since the Unix
+/// epoch.
 ///
 /// ```
 /// use std::time::{Duration, UNIX_EPOCH};

@@ -1,7 +1,7 @@
 //! The values of fields.
 //!
-//! Invariant: two values are equal if their bits are, so that replicas agree on it. Nothing is rounded or cut to
-//! fit another type, apart from what [`Value::as_f64`] says of itself.
+//! Invariant: two values are equal if their bits are, so that replicas agree on it. No conversion
+//! rounds or truncates a value, except [`Value::as_f64`].
 
 use std::{
     borrow::Cow,
@@ -71,25 +71,25 @@ impl Value {
         self.as_ref().as_f64()
     }
 
-    /// An integer that `i64` can hold, signed or not.
+    /// The value as an `i64`, if it is a signed or unsigned integer that fits.
     #[must_use]
     pub fn as_i64(&self) -> Option<i64> {
         self.as_ref().as_i64()
     }
 
-    /// An integer that `u64` can hold, signed or not.
+    /// The value as a `u64`, if it is a signed or unsigned integer that fits.
     #[must_use]
     pub fn as_u64(&self) -> Option<u64> {
         self.as_ref().as_u64()
     }
 
-    /// A boolean.
+    /// The value, if it is a boolean.
     #[must_use]
     pub fn as_bool(&self) -> Option<bool> {
         self.as_ref().as_bool()
     }
 
-    /// A string that is UTF-8.
+    /// The value, if it is a string of valid UTF-8.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         self.as_ref().as_str()
@@ -144,7 +144,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// An integer that `i64` can hold, signed or not.
+    /// The value as an `i64`, if it is a signed or unsigned integer that fits.
     #[must_use]
     pub fn as_i64(self) -> Option<i64> {
         match self {
@@ -154,7 +154,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// An integer that `u64` can hold, signed or not.
+    /// The value as a `u64`, if it is a signed or unsigned integer that fits.
     #[must_use]
     pub fn as_u64(self) -> Option<u64> {
         match self {
@@ -189,13 +189,13 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// A boolean.
+    /// The value, if it is a boolean.
     #[must_use]
     pub const fn as_bool(self) -> Option<bool> {
         if let Self::Boolean(value) = self { Some(value) } else { None }
     }
 
-    /// A string that is UTF-8.
+    /// The value, if it is a string of valid UTF-8.
     #[must_use]
     pub fn as_str(self) -> Option<&'a str> {
         if let Self::String(value) = self { str::from_utf8(value).ok() } else { None }
@@ -225,7 +225,7 @@ impl<'a> ValueRef<'a> {
     }
 }
 
-/// Equal bits, so that `-0.0 != 0.0`: what replicas compare.
+/// Values are equal if their bits are, so `-0.0 != 0.0`. Replicas compare values this way.
 impl PartialEq for ValueRef<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.canonical_cmp(*other).is_eq()
@@ -283,7 +283,7 @@ value_from! {
 
 impl From<usize> for Value {
     fn from(value: usize) -> Self {
-        // No machine has more.
+        // The cast is lossless, because `usize` has at most 64 bits.
         Self::Unsigned(value as u64)
     }
 }

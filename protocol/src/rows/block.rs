@@ -1,7 +1,8 @@
-//! Rows as a checksummed block: what scans send.
+//! The row block: a checksummed encoding of rows, which scans send.
 //!
-//! Invariant: a block that decodes obeys the rules of [`Rows`], apart from which values win, which
-//! only a merge can tell. Versions stand in a small table, each row names one by its index.
+//! Invariant: a block that decodes obeys the rules of [`Rows`], except that it may hold overwritten
+//! values, which only a merge removes. The distinct versions are stored in a small table, and each
+//! row has an index into it.
 
 use bytes::Bytes;
 
@@ -29,7 +30,7 @@ pub enum BlockError {
     /// A format this build does not know.
     #[error("row block format {0} is not known here; upgrade this node or client")]
     UnknownFormat(u8),
-    /// Damaged, cut off, or against the rules.
+    /// The block is damaged or truncated, or breaks a rule of the format.
     #[error("row block: {0}")]
     Format(#[from] DecodeError),
 }
@@ -58,7 +59,7 @@ pub(super) fn encode(rows: &Rows, out: &mut Vec<u8>) {
 }
 
 fn encode_versions(out: &mut Vec<u8>, versions: &[Version]) {
-    // The rows of one write are neighbours.
+    // Rows from one write are usually adjacent, so handle each run of equal versions once.
     let writes = || versions.chunk_by(|a, b| a == b);
     let mut table: Vec<Version> = writes().map(|same| same[0]).collect();
     table.sort_unstable();

@@ -11,7 +11,7 @@ use crate::{
     frame::MAX_PAYLOAD,
 };
 
-/// The bytes that a column takes in a block besides its name and its values, at most.
+/// An upper bound on a column's overhead in a block, in bytes, besides its name and its values.
 const HEAD_BYTES: usize = 16;
 
 /// The size of some data, or the limit for it.
@@ -29,8 +29,8 @@ impl Size {
     /// The limit that everything meets.
     pub const UNLIMITED: Self = Self { rows: usize::MAX, cells: usize::MAX, bytes: usize::MAX };
 
-    /// The limit of rows that travel as one block. The rest of a frame is for the names of their fields, their series key, and the small
-    /// entries before them.
+    /// The limit for rows that are sent as one block. The rest of a frame is reserved for their
+    /// field names, their series key, and small entries that precede them.
     pub const FRAME: Self = Self { rows: MAX_ROWS, cells: MAX_CELLS, bytes: MAX_PAYLOAD / 2 };
 
     /// Whether no part of this size exceeds the limit.
@@ -66,7 +66,8 @@ impl Cutter {
         Self { limit, piece: None }
     }
 
-    /// Counts the next item. Returns whether the piece must end before it, in which case the item begins the next one.
+    /// Adds the next item. Returns true if it does not fit into the current piece, and so begins a
+    /// new piece.
     pub fn cuts_before(&mut self, item: Size) -> bool {
         let grown = self.piece.map(|piece| piece + item);
         let is_cut = grown.is_some_and(|grown| !grown.fits(self.limit));
@@ -135,9 +136,11 @@ impl RowsRef<'_> {
 }
 
 impl Rows {
-    /// Cuts the rows into pieces that ascend by their first times, or returns `None` if they fit as they are. Unlike
-    /// [`RowsRef::cuts`], this also divides a time that is too large, first by version and then by field. So only a single value exceeds the
-    /// limit. With the names of its fields, a piece of several fields exceeds the limit of bytes by at most a quarter.
+    /// Cuts the rows into pieces that ascend by their first times, or returns `None` if they fit as
+    /// they are. Unlike [`RowsRef::cuts`], this also divides the rows of a single time if they are
+    /// too large, first by version and then by field. So only a piece with a single value can
+    /// exceed the limit. With the names of its fields, a piece of several fields exceeds the limit
+    /// of bytes by at most a quarter.
     #[must_use]
     pub fn split(&self, limit: Size) -> Option<Vec<Self>> {
         if self.fits(limit) {

@@ -1,8 +1,10 @@
 //! Hashes values for digests, in scans, in the dense pass and in backups.
 //!
-//! Invariant: the hash of a value is the XXH3-128 of its cell, as `docs/spec/shards.md`, section 17, defines it. The cell of a
-//! number always has 45 bytes, and half of the work depends only on its row. This file does that half once for all
-//! columns, so that digests add little to a dense pass. Tests compare the result with the library's.
+//! Invariant: the hash of a value is the XXH3-128 of its *cell*, the byte string that
+//! `docs/spec/shards.md`, section 17, defines. The cell of a number always has 45 bytes, and half
+//! of the hashing depends only on its row. This file inlines XXH3 and does that half once for all
+//! columns, so that digests add little to the cost of a dense pass. Tests compare the result with
+//! the XXH3 library's.
 
 use std::ops::Range;
 
@@ -27,7 +29,8 @@ const PRIME_1: u64 = 0x9e37_79b1_85eb_ca87;
 const PRIME_2: u64 = 0xc2b2_ae3d_27d4_eb4f;
 const PRIME_4: u64 = 0x85eb_ca77_c2b2_ae63;
 const PRIME_AVALANCHE: u64 = 0x1656_6791_9e37_79f9;
-/// The number of rows whose common part is kept at once. They fit into the processor's L1 cache.
+/// The number of rows whose partial hash state is kept at once. That many fit into the CPU's L1
+/// cache.
 const ROWS: usize = 512;
 
 /// A number of values and the sum of their hashes.
@@ -44,7 +47,7 @@ impl Sum {
         Self { values: 1, digest }
     }
 
-    /// The sum of the values of both.
+    /// Combines the counts and digests of two sets of values.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {
@@ -136,7 +139,7 @@ impl Hasher {
     }
 }
 
-/// The state of XXH3 for the cells of a row, as far as it depends on neither field nor value.
+/// The partial XXH3 state of a row: the work that depends on neither the field nor the value.
 struct Row {
     at: usize,
     low: u64,

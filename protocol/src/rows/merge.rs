@@ -1,9 +1,9 @@
 //! Merging versioned rows.
 //!
-//! Invariant: the result is a function of the set of winners (per time and field the highest
-//! (version, canonical value)) and of nothing else, which makes merging associative, commutative
-//! and idempotent. Rows exist for the (time, version) pairs among the winners.
-//! Beside its result, a merge takes memory only in proportion to the cells of its parts.
+//! Invariant: for each time and field, the value with the highest (version, canonical value) wins,
+//! and the result depends only on these winners. So merging is associative, commutative and
+//! idempotent. The result has one row for each (time, version) pair among the winners. Apart from
+//! its result, a merge takes memory only in proportion to the cells of its parts.
 
 use std::{
     cmp::Reverse,
@@ -18,12 +18,13 @@ use crate::{
     point::ValueRef,
 };
 
-/// The cells of one step of a merge, unless the rows of a single time have more.
+/// The maximum number of cells in one step of a merge. The rows of a single time may exceed it.
 pub(super) const STEP_CELLS: usize = 1 << 20;
 /// A merge takes several steps only if its result would have this many times the cells of its parts.
 const GROWTH: usize = 4;
 
-/// Whole rows of one part. Parts mostly overlap in a few rows only, so these are many.
+/// A run of consecutive rows that is copied unchanged from one part. Runs are usually long, because
+/// parts mostly overlap in only a few rows.
 struct Taken {
     part: u32,
     rows: Range<usize>,
@@ -31,7 +32,7 @@ struct Taken {
     at: usize,
 }
 
-/// A value that has won its field among several rows of one time.
+/// The value that wins its field, where several rows have the same time.
 #[derive(Clone, Copy)]
 struct Winner<'a> {
     column: &'a Column,
@@ -40,14 +41,15 @@ struct Winner<'a> {
     at: u32,
 }
 
-/// A row of a part that takes part in the general merge; orders by (time, version).
+/// A cursor of the k-way merge, which points to one row of a part. Cursors are ordered by (time,
+/// version).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
     time: i64,
     version: Version,
     part: u32,
     row: u32,
-    /// The end of the row's stretch, in which times ascend strictly.
+    /// The end of the row's stretch, which is a run of rows with strictly ascending times.
     end: u32,
 }
 
@@ -71,7 +73,7 @@ impl Entry {
 pub(super) fn merge(mut parts: Vec<Rows>) -> Rows {
     parts.retain(|part| !part.is_empty());
     parts.sort_by_key(Rows::time_range);
-    // Replicas that agree are the common case of a merge with overlap.
+    // Overlapping parts mostly come from replicas that agree, so drop identical parts first.
     parts.dedup();
     let once = |part: &Rows| part.times.is_sorted_by(|a, b| a < b);
     let apart = |two: &[Rows]| match (two[0].times.last(), two[1].times.first()) {
@@ -87,7 +89,7 @@ pub(super) fn merge(mut parts: Vec<Rows>) -> Rows {
     columns.gather(plan)
 }
 
-/// The times at which the second and the later steps of a merge begin.
+/// The times at which a large merge is split into steps. The list is empty if one step is enough.
 pub(super) fn cuts(parts: &[Rows]) -> Vec<i64> {
     let rows: usize = parts.iter().map(Rows::len).sum();
     let cells: usize = parts.iter().map(|part| part.len() * part.columns.len()).sum();
@@ -125,11 +127,11 @@ fn tidy(mut rows: Rows) -> Rows {
     rows.filter(&(0..rows.len()).map(|row| has_field.get(row)).collect::<Vec<_>>())
 }
 
-/// The columns of the result and where each part has them.
+/// The mapping between the columns of the result and the columns of each part.
 struct Columns<'a> {
-    /// Per column of the result: the parts that have it, each with its own column.
+    /// For each column of the result, the parts that have this field, each with its column.
     holders: Vec<Vec<(u32, &'a Column)>>,
-    /// Per part, per column of the part: the column of the result.
+    /// For each part and each of its columns, the index of the result's column.
     places: Vec<Vec<usize>>,
 }
 
@@ -158,8 +160,11 @@ impl<'a> Columns<'a> {
         let mut columns = Vec::new();
         let mut winners = winners.into_iter();
         for holders in &self.holders {
-            // One field has one name; the least only keeps the result independent of the order.
-            let Some((_, head)) = holders.iter().min_by_key(|(_, it)| &it.name) else { continue };
+            // A field should have the same name in all parts. Taking the minimum only makes the
+            // result independent of their order.
+            let Some((_, head)) = holders.iter().min_by_key(|(_, column)| &column.name) else {
+                continue;
+            };
             let values = Values::with_capacity(head.kind(), times.len());
             let field = head.field;
             let name = head.name.clone();
@@ -173,9 +178,12 @@ impl<'a> Columns<'a> {
             holders.iter().for_each(|(part, own)| of_part[*part as usize] = Some(*own));
             let mut taken = taken.iter().peekable();
             for winner in winners.next().into_iter().flatten().map(Some).chain([None]) {
-                let is_before = |it: &&Taken| winner.is_none_or(|won| it.at < won.at as usize);
+                let is_before =
+                    |taken: &&Taken| winner.is_none_or(|won| taken.at < won.at as usize);
                 while let Some(Taken { part, rows, at }) = taken.next_if(is_before) {
-                    of_part[*part as usize].into_iter().for_each(|it| put(*at, it, rows.clone()));
+                    of_part[*part as usize]
+                        .into_iter()
+                        .for_each(|source| put(*at, source, rows.clone()));
                 }
                 if let Some(Winner { column, row, at }) = winner {
                     put(at as usize, column, row as usize..row as usize + 1);
@@ -197,16 +205,18 @@ struct Plan<'a> {
     times: Vec<i64>,
     versions: Vec<Version>,
     taken: Vec<Taken>,
-    /// Per column of the result, ascending by row. It is empty until a time is decided field by field, and so is `best`.
+    /// For each column of the result, its winning values, ascending by row. This and `best` stay
+    /// empty until a time has to be resolved field by field.
     winners: Vec<Vec<Winner<'a>>>,
-    /// Per column of the result: the best value so far of the time that is being decided.
+    /// For each column of the result, the best value so far for the time that is being resolved.
     best: Vec<Option<(Entry, &'a Column)>>,
     /// The columns that have a value in `best`.
     contested: Vec<usize>,
 }
 
 impl<'a> Plan<'a> {
-    /// Joins parts that follow each other in time, and have every time once.
+    /// Plans a plain concatenation, for parts that follow each other in time and have no duplicate
+    /// times.
     fn in_order(parts: &[Rows]) -> Self {
         let rows = parts.iter().map(Rows::len).sum();
         let times = Vec::with_capacity(rows);
@@ -240,7 +250,9 @@ impl<'a> Plan<'a> {
                 0 => plan.resolve(parts, columns, &group),
                 _ => plan.take(parts, newest, count),
             }
-            next.extend(group.drain(..).filter_map(|it| it.skip(parts, count.max(1))).map(Reverse));
+            next.extend(
+                group.drain(..).filter_map(|cursor| cursor.skip(parts, count.max(1))).map(Reverse),
+            );
         }
         plan
     }
@@ -259,7 +271,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Decides one time field by field. `group` has all rows of that time, in ascending order of version.
+    /// Resolves the conflicts at one time, field by field. `group` has all rows of that time, in
+    /// ascending order of version.
     fn resolve(&mut self, parts: &'a [Rows], columns: &Columns<'_>, group: &[Entry]) {
         if let [only, others @ ..] = group
             && others.iter().all(|other| is_twin(parts, columns, *only, *other))
@@ -268,7 +281,8 @@ impl<'a> Plan<'a> {
         }
         self.winners.resize_with(columns.holders.len(), Vec::new);
         self.best.resize(columns.holders.len(), None);
-        // A version can win only the fields that no later one has, so the latest goes first.
+        // Visit the newest version first: an older one can win only the fields that no newer one
+        // has.
         for entry in group.iter().rev() {
             let part = entry.part as usize;
             for (column, &place) in parts[part].columns.iter().zip(&columns.places[part]) {
@@ -292,7 +306,7 @@ impl<'a> Plan<'a> {
                 self.times.push(entry.time);
                 self.versions.push(entry.version);
             }
-            // Rows are counted in u32 throughout.
+            // The cast is lossless, because a merge numbers its rows with `u32`.
             let at = self.times.len() as u32 - 1;
             self.winners[place].push(Winner { column, row: entry.row, at });
         }
@@ -311,8 +325,9 @@ fn stretches(parts: &[Rows]) -> impl Iterator<Item = Entry> {
     })
 }
 
-/// Counts the rows from `newest` on that lie before `until`, for as long as each `older` stretch has the same times
-/// with lower versions. Rows that were written again form long sequences of this kind.
+/// Counts how many rows from `newest` on win outright. Such a row lies before `until`, and each
+/// `older` stretch has a row with the same time and a lower version. Data that was written twice
+/// has long runs of these rows.
 fn winning_rows(parts: &[Rows], newest: Entry, older: &[Entry], until: Option<i64>) -> usize {
     let (times, versions) = newest.rest(parts);
     let wins = |at: &usize| {

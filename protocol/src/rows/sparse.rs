@@ -1,9 +1,11 @@
-//! Rows of one series whose fields mostly come alone, so that a slot for every row and field would be nearly always empty.
+//! Sparse rows: a series with many fields, of which each row has only a few. A slot for every row
+//! and field would nearly always be empty.
 //!
 //! Such rows are kept as *bundles*. A bundle is a [`Rows`] with some of the fields, and only the rows that have them. No field is in
 //! two bundles, so bundles need not be merged with each other, although their times overlap.
 //!
-//! Invariant: bundles have the same winning values as [`Rows::merge`] gives, and cost time and memory for these values alone.
+//! Invariant: bundles have the same winning values as [`Rows::merge`] gives, and cost time and
+//! memory only in proportion to these values.
 
 use std::{
     cmp::Reverse,
@@ -27,31 +29,33 @@ pub const FEW_FIELDS: usize = 32;
 /// Rows are sparse if they have more slots than this for each value.
 const SLOTS_PER_VALUE: usize = 8;
 
-/// Whether so many rows, fields and values are sparse.
+/// Whether data with these numbers of rows, fields and values counts as sparse.
 #[must_use]
 pub const fn is_sparse(rows: usize, fields: usize, values: usize) -> bool {
     fields > FEW_FIELDS && rows.saturating_mul(fields) > SLOTS_PER_VALUE * values
 }
 
-/// Whether the parts would be sparse in one piece.
+/// Whether merging the parts into a single `Rows` would give a sparse result.
 #[must_use]
 pub fn are_sparse(parts: &[Rows]) -> bool {
     sparse_cells(parts).is_some()
 }
 
-/// The cells that the parts would have in one piece, if they would be sparse in it.
+/// The number of cells that a merge of the parts would have, or `None` if the result would not be
+/// sparse.
 #[must_use]
 pub fn sparse_cells(parts: &[Rows]) -> Option<usize> {
     let ids = |part: &Rows| part.columns.iter().map(|column| column.field).collect::<Vec<_>>();
     let is_alike = |a: &Rows, b: &Rows| {
-        a.columns.iter().map(|it| it.field).eq(b.columns.iter().map(|it| it.field))
+        a.columns.iter().map(|column| column.field).eq(b.columns.iter().map(|column| column.field))
     };
     let layouts = parts.chunk_by(is_alike).map(|alike| &alike[0]);
     if layouts.clone().map(|part| part.columns.len()).sum::<usize>() <= FEW_FIELDS {
         return None;
     }
     let fields = layouts.flat_map(ids).collect::<BTreeSet<_>>().len();
-    let values = parts.iter().flat_map(|part| &part.columns).map(|it| it.present.count()).sum();
+    let values =
+        parts.iter().flat_map(|part| &part.columns).map(|column| column.present.count()).sum();
     let rows = parts.iter().map(Rows::len).sum();
     is_sparse(rows, fields, values).then(|| rows.saturating_mul(fields))
 }
@@ -63,7 +67,8 @@ pub fn time_spans(parts: &[Rows], limit: Size) -> Vec<Range<i64>> {
     let size = |part: &Rows, rows| part.borrowed().size(rows);
     let mut spans = Vec::new();
     let mut start = i64::MIN;
-    if !parts.iter().fold(Size::default(), |sum, it| sum + size(it, 0..it.len())).fits(limit) {
+    if !parts.iter().fold(Size::default(), |sum, part| sum + size(part, 0..part.len())).fits(limit)
+    {
         let first = |(at, part): (usize, &Rows)| Some(Reverse((*part.times.first()?, at, 0)));
         let mut next = BinaryHeap::from_iter(parts.iter().enumerate().filter_map(first));
         let mut cutter = Cutter::new(limit);
@@ -111,7 +116,8 @@ impl Fields {
         }
     }
 
-    /// Adds a range of a column that has no gap there. `row` gives the time and the version for a position.
+    /// Adds a range of a column in which every row has a value. `row` gives the time and the
+    /// version for a position.
     pub fn add_values(
         &mut self,
         column: &Column,
@@ -130,7 +136,8 @@ impl Fields {
         own.columns[0].extend(column, range);
     }
 
-    /// Resolves all conflicts. Fields ascend over the bundles, and neighbours that have the same rows share one.
+    /// Resolves all conflicts, and returns the bundles in ascending order of field. Adjacent fields
+    /// with the same times and versions share a bundle.
     #[must_use]
     pub fn into_bundles(self) -> Vec<Rows> {
         let mut bundles: Vec<Rows> = Vec::new();
@@ -156,13 +163,15 @@ pub fn bundles(parts: Vec<Rows>) -> Vec<Rows> {
     fields.into_bundles()
 }
 
-/// Puts the result of [`bundles`] into rows with all fields, in steps that follow each other in time. Without `keeps_versions`, the rows are
-/// those of [`Rows::collapse`]. A step is `None` if the rows of one time have more cells than a block may have.
+/// Joins the result of [`bundles`] into rows with all fields, and yields them in consecutive time
+/// ranges. Without `keeps_versions`, the rows are those of [`Rows::collapse`]. A step is `None` if
+/// the rows of one time have more cells than a block may have.
 pub fn join(
     bundles: Vec<Rows>,
     keeps_versions: bool,
 ) -> impl DoubleEndedIterator<Item = Option<Rows>> {
-    let rows = bundles.iter().flat_map(|it| it.times.iter().copied().zip(it.versions.clone()));
+    let rows =
+        bundles.iter().flat_map(|bundle| bundle.times.iter().copied().zip(bundle.versions.clone()));
     let mut rows = Vec::from_iter(rows);
     rows.sort_unstable();
     rows.dedup_by(|next, kept| {
@@ -190,7 +199,7 @@ fn join_step(bundles: &[Rows], rows: &[(i64, Version)], keeps_versions: bool) ->
     let last = rows.last()?.0;
     let within = |bundle: &Rows| {
         let times = &bundle.times;
-        times.partition_point(|it| *it < first)..times.partition_point(|it| *it <= last)
+        times.partition_point(|time| *time < first)..times.partition_point(|time| *time <= last)
     };
     let used: Vec<_> = bundles.iter().filter(|bundle| !within(bundle).is_empty()).collect();
     if rows.len() * used.iter().map(|bundle| bundle.columns.len()).sum::<usize>() > MAX_CELLS {

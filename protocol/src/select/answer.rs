@@ -26,7 +26,8 @@ const HAS_WINDOWS: u8 = 4;
 pub struct SeriesAnswer {
     /// The canonical series key.
     pub key: Bytes,
-    /// The result. It may be empty if a digest was asked for, because the filtered values count too.
+    /// The result. It may be empty if a digest was requested, because the digest also covers values
+    /// that the condition filtered out.
     pub content: Content,
     /// The digest of all values that were read for the result, if one was asked for. If the owners' digests are equal,
     /// their merged rows give the same answer as each owner alone.
@@ -98,11 +99,11 @@ impl SeriesAnswer {
 /// decodes only one of them.
 #[derive(Clone, Debug)]
 pub struct EncodedAnswer {
-    /// [`SeriesAnswer::key`].
+    /// The canonical series key, as in [`SeriesAnswer::key`].
     pub key: Bytes,
-    /// [`SeriesAnswer::digest`].
+    /// The digest of the values that were read, as in [`SeriesAnswer::digest`].
     pub digest: Option<u64>,
-    /// [`SeriesAnswer::rest`].
+    /// The times that remain if the answer was cut, as in [`SeriesAnswer::rest`].
     pub rest: Option<Range<i64>>,
     /// Whether the content is windows, and not rows.
     pub has_windows: bool,
@@ -149,8 +150,9 @@ impl EncodedAnswer {
         Ok(SeriesAnswer { key, content, digest: self.digest, rest })
     }
 
-    /// Decodes an entry of the answer to a selection with a [`Grouping`](super::Grouping). `None` says that the node has declined,
-    /// so that all series after the entry before this one must be read with another output.
+    /// Decodes an entry of the answer to a selection with a [`Grouping`](super::Grouping). `None`
+    /// means that the node has declined to build a table. The reader must then read all series
+    /// after the previous entry with another output.
     ///
     /// # Errors
     /// The content breaks a rule of the format.
@@ -158,7 +160,8 @@ impl EncodedAnswer {
         (!self.content.is_empty()).then(|| Table::decode(&self.content)).transpose()
     }
 
-    /// Whether the entry is a table that only confirms that of another owner.
+    /// Whether the entry is a table with digests only, which serves to confirm another owner's
+    /// table.
     #[must_use]
     pub fn has_only_digests(&self) -> bool {
         self.content.first() == Some(&ONLY_DIGESTS)

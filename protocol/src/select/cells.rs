@@ -1,4 +1,5 @@
-//! Finds the cell of a group and a window, which is a position in the flat columns of a table.
+//! Maps a group of series and a time window to its *cell*, which is a position in the flat columns
+//! of a table.
 //!
 //! Invariant: a group has at most one cell for each window, and only for windows in which it has rows.
 
@@ -11,7 +12,7 @@ use super::Grid;
 
 /// The memory of a group, apart from its key and its cells.
 const GROUP_BYTES: usize = 96;
-/// What a cell takes in addition if it is in the tree.
+/// The additional memory of a cell that is stored in the `late` tree, in bytes.
 const LATE_BYTES: usize = 16;
 
 /// Consecutive rows, and the cell that they belong to.
@@ -27,9 +28,10 @@ pub(super) struct Cell {
 #[derive(Debug, Default)]
 pub(super) struct Cells {
     numbers: HashMap<Box<[u8]>, usize>,
-    /// For each group, the windows that began in ascending order, as nearly all do.
+    /// For each group, the cells that were created in ascending order of time, as nearly all are.
     ascending: Vec<Vec<Cell>>,
-    /// The other windows, by group and start. Inserting them above would take quadratic time.
+    /// The cells that were created out of order, by group and start. Inserting them into
+    /// `ascending` would take quadratic time.
     late: BTreeMap<(usize, i64), Cell>,
     len: usize,
     bytes: usize,
@@ -60,7 +62,8 @@ impl Cells {
         self.ascending.len() - 1
     }
 
-    /// Divides some ascending times of a group by window. Returns false as soon as the cells take more than `most` bytes.
+    /// Splits the `rows` of a group into one run per window, and creates the missing cells. `times`
+    /// must ascend. Returns false as soon as the cells exceed the memory limit.
     pub(super) fn locate(
         &mut self,
         (group, grid): (usize, &Grid),
@@ -73,7 +76,8 @@ impl Cells {
         let mut run = rows.start..rows.start;
         let mut next = 0;
         loop {
-            // The series of a group mostly have the same windows, so the following ones are tried first.
+            // The series of a group mostly have the same windows, so try the group's next known
+            // windows first.
             for cell in self.ascending[group].get(next..).unwrap_or_default() {
                 if !times.get(run.end).is_some_and(|time| (cell.start..cell.end).contains(time)) {
                     break;
@@ -136,10 +140,12 @@ impl Cells {
     }
 }
 
-/// The rows that follow a run and lie before the time `end`. The row after the run must exist, and always belongs to them.
+/// The run of rows that follows the run `before` and ends before the time `end`. The first row
+/// after `before` must exist, and is always included.
 #[inline]
 fn next_run(times: &[i64], before: Range<usize>, end: i64) -> Range<usize> {
-    // Values that come at a steady pace give each window as many rows as the one before.
+    // Guess that this window has as many rows as the previous one, which holds for a steady
+    // sampling interval.
     let start = before.end;
     let last = start + (start - before.start).saturating_sub(1);
     if let Some([inside, beyond]) = times.get(last..last + 2)

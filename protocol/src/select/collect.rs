@@ -1,7 +1,8 @@
 //! Collects the filtered rows of one series into the form of an [`Output`].
 //!
-//! Invariant: where a collector stops depends only on the rows, and not on the pieces in which they came. It always takes
-//! at least one time or window before it cuts, so continuing a cut answer makes progress.
+//! Invariant: where a collector stops depends only on the rows, and not on the pieces in which they
+//! came. It always takes at least one timestamp or window before it cuts the answer off, so
+//! continuing a cut answer makes progress.
 
 use std::{cmp::Ordering, collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -21,15 +22,17 @@ const ROW_BYTES: usize = 16;
 const VALUE_BYTES: usize = 8;
 const PARTIAL_BYTES: usize = 64;
 
-/// The rows at some positions, which belong to one series.
+/// A range of rows within borrowed columns. The rows belong to one series.
 pub(super) type Piece<'a> = (RowsRef<'a>, Range<usize>);
 
 /// The point at which a series needs no more rows.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stop {
-    /// The times before this one were consumed. If the series is read newest first, this time and all later ones were.
+    /// The boundary of the consumed rows: all earlier times were consumed. If the series is read
+    /// newest first, this time and all later ones were consumed instead.
     pub(super) edge: i64,
-    /// Whether the other times still belong to the answer.
+    /// Whether the answer was cut off, so that the reader must request the remaining times.
+    /// Otherwise it is complete.
     pub(super) is_cut: bool,
 }
 
@@ -45,29 +48,31 @@ struct Field {
 #[derive(Debug)]
 struct Picked {
     field: FieldId,
-    /// Its position among the sorted names of [`Pick::fields`], if the pick names fields.
+    /// The field's position among the sorted names of [`Pick::fields`], if the pick names fields.
     named: Option<usize>,
     value: Value,
-    /// Fields that pick the same row share it, because it holds a value of each of them.
+    /// A copy of the whole row. Fields that pick the same row share one copy.
     row: Arc<Rows>,
 }
 
-/// The result of one series so far. Each output uses the members that it needs.
+/// Accumulates the result of one series. Each kind of output uses only some of the struct's fields.
 #[derive(Debug, Default)]
 pub(super) struct Collector {
     most_bytes: usize,
     /// The size of the result, without the open window.
     size: Size,
-    /// The number of times that were taken.
+    /// The number of distinct timestamps in the result so far.
     times: u64,
     pieces: Vec<Rows>,
     /// The start of the window that may still get rows.
     open: Option<i64>,
-    /// The size of its partial aggregates.
+    /// The size of the open window's partial aggregates, in bytes.
     open_bytes: usize,
-    /// The start of a window that was read, and then left to the next answer because its picks were too wide.
+    /// The start of a window that was read but deferred to the next answer, because its picked rows
+    /// had too many fields to fit.
     pub(super) put_off: Option<i64>,
-    /// Both lists ascend by field. They are vectors because most reads have few fields and very many series.
+    /// The picked rows of the open window. This list and `fields` ascend by field. They are vectors
+    /// instead of maps, because most reads have few fields and very many series.
     picks: Vec<Picked>,
     fields: Vec<Field>,
 }
@@ -101,7 +106,8 @@ impl Collector {
     ) -> Option<Stop> {
         let mut left = all.clone();
         let mut stop = None;
-        // Most pieces fit whole. Of the others, ever smaller parts are tried, so that few rows are measured time by time.
+        // Most pieces fit whole. If not, keep halving the number of rows to take at once, so that
+        // the loop below has to measure only a few rows one by one.
         let below_limit = if limit == 0 { u64::MAX } else { limit.saturating_sub(self.times + 1) };
         let mut count = left.len().min(usize::try_from(below_limit).unwrap_or(usize::MAX));
         while (1..=left.len()).contains(&count) {
@@ -150,14 +156,16 @@ impl Collector {
         for rows in bundles {
             parts.extend(windows(grid, (rows.borrowed(), 0..rows.len())));
         }
-        // Windows then ascend, and each begins with its first time.
+        // Sorting by the first time puts the windows in order, and starts each window with its
+        // earliest row.
         parts.sort_by_key(|(_, (rows, range))| rows.times[range.start]);
         let Output::Picked(pick) = output else { return self.add_windows(parts) };
         let joiner = Joiner::new(bundles);
         self.add_picked(parts, pick, |_, time| joiner.row(time))
     }
 
-    /// Picks from the parts of ascending windows. `copy` gives the whole row for a position in a part, which has this time.
+    /// Applies the pick to `parts`, which are row ranges with the start of their window, in
+    /// ascending order. `copy` returns the whole row for a position and its time.
     fn add_picked<'a>(
         &mut self,
         parts: impl IntoIterator<Item = (i64, Piece<'a>)>,
@@ -191,7 +199,7 @@ impl Collector {
             return None;
         }
         let mut is_picked = vec![false; names.len()];
-        self.picks.iter().filter_map(|it| it.named).for_each(|at| is_picked[at] = true);
+        self.picks.iter().filter_map(|pick| pick.named).for_each(|at| is_picked[at] = true);
         if is_picked.contains(&false) {
             return None;
         }
@@ -200,7 +208,8 @@ impl Collector {
         Some(Stop { edge, is_cut: false })
     }
 
-    /// Lets one field pick from some rows of the open window. `shared` gives the copy of a row that all fields share.
+    /// Updates one field's pick with some rows of the open window. `shared` returns the copy of a
+    /// row that all fields share.
     fn pick(
         &mut self,
         rows: RowsRef<'_>,
@@ -276,7 +285,8 @@ impl Collector {
         None
     }
 
-    /// Makes this window the open one. Returns false if it is a new window for which the answer has no room.
+    /// Makes this window the open one. Returns false if it is a new window and the answer is
+    /// already full.
     fn enter_window(&mut self, start: i64) -> bool {
         if self.open != Some(start) {
             self.close_window();
@@ -291,7 +301,8 @@ impl Collector {
         let Some(open) = self.open.take() else { return };
         self.size.bytes += std::mem::take(&mut self.open_bytes);
         if !self.picks.is_empty() {
-            // Only the last field that has picked a row gets it.
+            // `Arc::into_inner` succeeds only for the last reference, so a row that several fields
+            // picked is taken once.
             let rows = self.picks.drain(..).filter_map(|picked| Arc::into_inner(picked.row));
             let rows = Rows::merge(rows.collect());
             match self.size.add_unless_too_wide(rows.borrowed(), 0..rows.len(), self.most_bytes) {
@@ -324,7 +335,8 @@ fn bytes_of(partial: &Partial) -> usize {
     PARTIAL_BYTES + length(&partial.first.1) + length(&partial.last.1)
 }
 
-/// Takes `count` rows off one end of some rows, and with them all rows of their times. Returns them and the rest.
+/// Splits `count` rows off the start of `rows`, or off the end if `newest_first`. Rows with the
+/// same time stay together. Returns the rows that were split off, and the rest.
 fn split(
     times: &[i64],
     rows: Range<usize>,
@@ -348,7 +360,7 @@ fn windows<'a>(grid: &'a Grid, (rows, all): Piece<'a>) -> impl Iterator<Item = (
     parts.map(move |(start, range)| (start, (rows, first + range.start..first + range.end)))
 }
 
-/// Puts single rows together from bundles.
+/// Reassembles whole rows from bundles, each of which has only some of the fields.
 struct Joiner<'a> {
     bundles: &'a [Rows],
     /// The time, the bundle and the position of every row, ascending.
@@ -398,7 +410,8 @@ fn best_row(column: &Column, range: Range<usize>, selector: Selector) -> Option<
     }
 }
 
-/// The first row with the best rank. Which value is the best so far is hard to predict, so no branch depends on it.
+/// The first row whose rank is the minimum or the maximum, as `better` says. It makes two passes,
+/// which avoids an unpredictable branch on the best value so far.
 fn best_rank(
     mut rows: impl Iterator<Item = usize> + Clone,
     better: Ordering,
@@ -409,7 +422,7 @@ fn best_rank(
     rows.find(|row| rank(*row) == best)
 }
 
-/// The size of a result, by which it is cut.
+/// The size of a result so far, which decides when the answer is cut off.
 #[derive(Clone, Debug, Default)]
 struct Size {
     bytes: usize,
@@ -436,8 +449,9 @@ impl Size {
         }
     }
 
-    /// Like [`Self::add`], and returns true unless the rows must begin the next answer. A single wide row gives every earlier row a slot for
-    /// each of its fields, which could be more cells than a block may have. The size is of no use after a refusal.
+    /// Like [`Self::add`], but returns false if the rows must be left for the next answer. A single
+    /// wide row gives every earlier row a slot for each of its fields, which could exceed the cells
+    /// that a block may have. After a result of false, this size is no longer valid.
     fn add_unless_too_wide(&mut self, rows: RowsRef<'_>, range: Range<usize>, most: usize) -> bool {
         let is_first = self.rows == 0;
         self.add(rows, range);
@@ -445,7 +459,8 @@ impl Size {
         is_first || self.rows.saturating_mul(self.fields.len()) <= most_cells
     }
 
-    /// Rows hold a slot for every field, so a sparse series is also limited by its cells.
+    /// Whether both the bytes and the cells are below `most`. Cells matter for sparse series,
+    /// because every row has a slot for every field.
     fn is_below(&self, most: usize) -> bool {
         self.bytes < most && self.rows.saturating_mul(self.fields.len()) < most
     }

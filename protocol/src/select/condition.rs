@@ -20,11 +20,11 @@ pub const MAX_DEPTH: usize = 128;
 /// Names and values are unescaped, and a pattern matches anywhere unless it is anchored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// All of these hold. The empty list is always true.
+    /// True if all of these conditions hold, and so for an empty list.
     All(Vec<Self>),
-    /// At least one of these holds. The empty list is always false.
+    /// True if at least one of these conditions holds, and so false for an empty list.
     Any(Vec<Self>),
-    /// This does not hold.
+    /// True if the inner condition does not hold.
     Not(Box<Self>),
     /// A tag has one of the values.
     TagIn {

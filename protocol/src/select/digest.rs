@@ -10,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::cells::Run;
 use crate::rows::{Column, RowsRef, Values};
 
-/// The digest of some rows that have each time once. The seed is the reader's, so no stored data collides for good.
+/// The digest of some rows with distinct times. The reader chooses the seed, so a hash collision
+/// does not repeat in later reads.
 pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 {
     let of = |column: &Column| {
         let field = mix(seed ^ (u64::from(column.field.0) << 8 | column.kind() as u64));
@@ -29,8 +30,9 @@ pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 
     rows.columns.iter().map(of).fold(0, u64::wrapping_add)
 }
 
-/// Adds the values of each run of rows to the digest of its cell. At quorum this loop runs over all values of a dashboard, so it
-/// has a cheaper function than [`digest`], which older nodes fix.
+/// Adds the values of each run of rows to the digest of its cell. A quorum read runs this over
+/// every value of a query, so it uses a cheaper hash than [`digest`], which must stay compatible
+/// with older nodes.
 pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[Run], digests: &mut [u64]) {
     for column in rows.columns {
         let a = mix(seed ^ (u64::from(column.field.0) << 8 | column.kind() as u64));
@@ -56,11 +58,11 @@ pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[Run], digests: 
             };
         }
         match &column.values {
-            Values::Float(slots) => add!(slots, |it| it.to_bits()),
-            Values::Integer(slots) => add!(slots, |it| it.cast_unsigned()),
-            Values::Unsigned(slots) => add!(slots, |it| *it),
-            Values::Boolean(slots) => add!(slots, |it| u64::from(*it)),
-            Values::String(slots) => add!(slots, |it| xxh3_64_with_seed(it, a)),
+            Values::Float(slots) => add!(slots, |value| value.to_bits()),
+            Values::Integer(slots) => add!(slots, |value| value.cast_unsigned()),
+            Values::Unsigned(slots) => add!(slots, |value| *value),
+            Values::Boolean(slots) => add!(slots, |value| u64::from(*value)),
+            Values::String(slots) => add!(slots, |value| xxh3_64_with_seed(value, a)),
         }
     }
 }
@@ -72,7 +74,8 @@ const fn product(one: u64, other: u64) -> (u64, u64) {
 }
 
 fn sum(column: &Column, range: &Range<usize>, word: impl Fn(usize) -> u64) -> u64 {
-    // The range may be one of very many short ones, so the rest of the column is not looked at.
+    // Test only the rows in the range, because the caller may pass very many short ranges of one
+    // column.
     let is_all = column.present.is_all();
     let rows = range.clone().filter(|row| is_all || column.present.get(*row));
     rows.map(|row| mix(word(row))).fold(0, u64::wrapping_add)

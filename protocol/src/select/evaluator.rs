@@ -22,7 +22,8 @@ use crate::{
 /// The approximate size in bytes after which the answer for one series is cut.
 pub const ANSWER_BYTES: usize = 1 << 20;
 
-/// The number of simple tests of one value that take a few milliseconds.
+/// The maximum number of simple condition tests in one portion of work. That many take a few
+/// milliseconds.
 const TESTS_AT_ONCE: usize = 1 << 20;
 
 /// A compiled [`Selection`]. Cloning it is cheap.
@@ -41,9 +42,11 @@ struct Compiled {
     measurement: Option<Vec<u8>>,
     /// The fields of the answer, sorted; empty for all.
     answered: Vec<Bytes>,
-    /// Those and the fields that the condition tests, sorted; empty for all.
+    /// The fields to read, which are those of the answer and those that the condition tests. The
+    /// list is sorted, and empty for all.
     read: Vec<Bytes>,
-    /// The number of tests for each row, and how many of them match a field against a pattern.
+    /// The number of tests that the condition makes on each row, and how many of them match a field
+    /// against a pattern.
     tests: (usize, usize),
 }
 
@@ -51,7 +54,7 @@ impl Evaluator {
     /// Compiles a selection. Its answers have no digest, and are cut after [`ANSWER_BYTES`].
     ///
     /// # Errors
-    /// What is wrong with the selection.
+    /// Fails if the selection is invalid.
     pub fn new(selection: Selection) -> Result<Self, SelectionError> {
         let matcher = Matcher::new(&selection.condition)?;
         if !selection.series.is_sorted() {
@@ -159,7 +162,7 @@ impl Evaluator {
         let (tests, patterns) = self.compiled.tests;
         let limit = Size {
             rows: TESTS_AT_ONCE / tests.max(1),
-            // A pattern may take as long for one byte as some simple tests do.
+            // Matching a pattern against one byte can take as long as several simple tests.
             bytes: TESTS_AT_ONCE.checked_div(8 * patterns).unwrap_or(usize::MAX),
             ..Size::UNLIMITED
         };
@@ -183,7 +186,8 @@ impl Evaluator {
         self.compiled.tests
     }
 
-    /// The selected times and the fields to read of a piece. Unless versions are kept, it then has each time once.
+    /// Narrows a piece to the selected times and the fields to read. Unless versions are kept, the
+    /// result has one row per time.
     pub(super) fn selected(&self, mut rows: Rows) -> Rows {
         let Compiled { selection, read, .. } = &*self.compiled;
         let is_beyond = |(first, last)| first < selection.from || last >= selection.to;
@@ -202,16 +206,21 @@ impl Evaluator {
 
     /// Like [`Self::selected`], for each bundle. Those that are then empty are left out.
     pub(super) fn selected_bundles(&self, bundles: Vec<Rows>) -> Vec<Rows> {
-        bundles.into_iter().map(|it| self.selected(it)).filter(|it| !it.is_empty()).collect()
+        bundles
+            .into_iter()
+            .map(|bundle| self.selected(bundle))
+            .filter(|bundle| !bundle.is_empty())
+            .collect()
     }
 
-    /// Whether the rows at some positions have no versions and no gaps, and need not be merged or narrowed.
+    /// Whether a range of rows can be used as it is. That requires no versions, no absent values,
+    /// distinct ascending times, and only selected times and fields.
     pub(super) fn is_plain(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         self.is_plain_if_ascending(rows, range)
             && rows.times[range.clone()].is_sorted_by(|one, next| one < next)
     }
 
-    /// Like [`Self::is_plain`], but takes the order of the times on trust.
+    /// Like [`Self::is_plain`], but assumes that the times ascend strictly.
     pub(super) fn is_plain_if_ascending(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
         let is_plain = |column: &Column| column.present.is_all() && self.answers(&column.name);
@@ -227,7 +236,8 @@ impl Evaluator {
         is_named(&self.compiled.answered, name)
     }
 
-    /// Whether all rows of a series are selected, or none. `None` if that depends on their fields.
+    /// `Some(true)` if all rows of a series are selected, `Some(false)` if none is, and `None` if
+    /// that depends on their fields.
     pub(super) fn verdict(&self, key: &[u8]) -> Option<bool> {
         let Compiled { selection: Selection { series, .. }, matcher, measurement, .. } =
             &*self.compiled;
@@ -276,10 +286,11 @@ fn projected(rows: &Rows, fields: &[Bytes]) -> Option<Rows> {
 pub struct SeriesEvaluator {
     evaluator: Evaluator,
     key: Bytes,
-    /// Whether each row has to be tested.
+    /// Whether the condition must be tested on each row, because the series key alone does not
+    /// decide it.
     filters: bool,
     collector: Collector,
-    /// `None` until a value has been digested.
+    /// The digest of the values so far, or `None` before the first value.
     digest: Option<u64>,
     stop: Option<Stop>,
 }
@@ -320,8 +331,9 @@ impl SeriesEvaluator {
         self.add_digest((rows.borrowed(), 0..rows.len()));
     }
 
-    /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and takes nothing, if
-    /// those rows have versions or gaps, or if they would have to be merged, filtered or narrowed first.
+    /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and
+    /// takes nothing, if those rows have versions or absent values, or if they would have to be
+    /// merged, filtered or narrowed first.
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
         let selection = self.evaluator.selection();
@@ -333,7 +345,8 @@ impl SeriesEvaluator {
         fits
     }
 
-    /// Whether [`Self::push_bundles`] may stand in for the next piece: the output reduces fields, and no row has to be tested.
+    /// Whether [`Self::push_bundles`] may be used for the next piece. That requires an output of
+    /// windows or picks, and no condition to test on each row.
     #[doc(hidden)]
     #[must_use]
     pub fn takes_bundles(&self) -> bool {
@@ -342,7 +355,8 @@ impl SeriesEvaluator {
         reduces && !self.filters && answered.len() == read.len()
     }
 
-    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, at the cost of their values. [`Self::takes_bundles`] must hold.
+    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, in time proportional
+    /// to their values. [`Self::takes_bundles`] must hold.
     #[doc(hidden)]
     pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
         if self.stop.is_some() {
@@ -350,10 +364,10 @@ impl SeriesEvaluator {
         }
         let bundles = self.evaluator.selected_bundles(bundles);
         self.stop = self.collector.add_bundles(&self.evaluator.selection().output, &bundles);
-        bundles.iter().for_each(|it| self.add_digest((it.borrowed(), 0..it.len())));
+        bundles.iter().for_each(|bundle| self.add_digest((bundle.borrowed(), 0..bundle.len())));
     }
 
-    /// Digests the rows of the last piece, as far as the answer has needed them.
+    /// Adds the rows of the last piece to the digest, up to the point at which the answer stopped.
     fn add_digest(&mut self, (rows, all): Piece<'_>) {
         let Some(seed) = self.evaluator.seed else { return };
         let times = &rows.times[all.clone()];
@@ -370,7 +384,8 @@ impl SeriesEvaluator {
         }
     }
 
-    /// Whether [`Self::push_summary`] may stand in for rows: the output is windows, without a filter or a digest.
+    /// Whether [`Self::push_summary`] may be used instead of pushing rows. That requires an output
+    /// of windows, without a row filter or a digest.
     #[must_use]
     pub fn takes_summaries(&self) -> bool {
         let has_windows = matches!(self.evaluator.selection().output, Output::Windows(_));
@@ -389,8 +404,8 @@ impl SeriesEvaluator {
         }
     }
 
-    /// Takes the result so far, so that a long series needs no cut to be evaluated in bounded memory. The last window that
-    /// it returns may continue in the next result.
+    /// Takes the result so far, so that a long series can be evaluated in bounded memory without a
+    /// cut. The last window that it returns may continue in the next result.
     pub fn drain(&mut self) -> Content {
         self.collector.drain(&self.evaluator.selection().output, &self.key)
     }

@@ -13,31 +13,36 @@ use super::SelectionError;
 use crate::aggregate::Windows;
 
 const SECOND: i64 = 1_000_000_000;
-/// The step at which a zone is sampled. No zone changes its clock and changes it back within a day.
+/// The interval at which a zone's offset is sampled to find its changes. No zone changes its clock
+/// and changes it back within a day.
 const STEP: i64 = 86_400 * SECOND;
 /// The years 1840 to 2100, outside which zone databases list no changes.
 const CHANGES: Range<i64> = -4_102_444_800 * SECOND..4_133_980_800 * SECOND;
 
 /// Cuts time into windows. The default is [`Grid::WHOLE`].
 ///
-/// A window begins whenever the local clock shows the Unix epoch, plus the offset, plus a multiple of the length. A
-/// change of the clock makes a window that is longer than the change shorter or longer, so a day may have 23 or 25
-/// hours: a skipped boundary moves to the change, and a repeated boundary counts the first time.
+/// A window begins whenever the local clock shows the Unix epoch, plus the offset, plus a multiple
+/// of the window length. A clock change shortens or lengthens any window that is longer than the
+/// change, so a day may have 23 or 25 hours. A boundary that the change skips moves to the moment
+/// of the change. A boundary that it repeats counts only the first time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grid {
     every: u64,
     offset: i64,
-    /// From each time on, the local clock is this many seconds ahead of UTC. The first entry also holds before its time.
+    /// The zone's offsets, as `(time, seconds ahead of UTC from then on)`. The first entry also
+    /// applies to all earlier times.
     zone: Vec<(i64, i32)>,
 }
 
-/// A stretch of time in which the local clock is not changed.
+/// A period between two changes of the local clock.
 struct Stretch {
-    /// The times at which the clock's boundaries count.
+    /// The times in which this period's window boundaries are valid. It excludes local times that
+    /// are repeated after the clock was set back.
     counted: Range<i128>,
-    /// One boundary of the clock, which need not lie in the stretch.
+    /// The time of any one window boundary under this period's offset. It need not lie in the
+    /// period.
     origin: i128,
-    /// The beginning of the stretch, if the change there skipped a boundary.
+    /// The start of the period, if the clock change at that moment skipped a window boundary.
     skipped: Option<i128>,
 }
 
@@ -59,7 +64,7 @@ impl Grid {
         if self.every == 0 {
             return self;
         }
-        // The first and the last window reach beyond the times.
+        // Add a margin, because the first and the last window extend beyond `times`.
         let margin = self.every.saturating_add_signed(2 * STEP);
         let within = |time: i64| time.clamp(CHANGES.start, CHANGES.end);
         let mut time = within(times.start.saturating_sub_unsigned(margin));
@@ -81,11 +86,13 @@ impl Grid {
         self
     }
 
-    /// Windows of unequal lengths, such as months. They begin `nanos` after each of these ascending seconds since the Unix
-    /// epoch, and the windows outside those are arbitrary. The lengths must fall short of the longest by less than 68 years in all.
+    /// Creates windows of unequal lengths, such as months. Each begins `nanos` after one of the
+    /// ascending `seconds` since the Unix epoch. The windows outside that range are arbitrary. The
+    /// differences between each length and the longest must add up to less than 68 years.
     ///
-    /// Every window is as long as the longest, on a clock that is put forward when a shorter one ends. So all nodes
-    /// understand such a grid, and [`Self::every`] is the longest length.
+    /// This is encoded as windows of the longest length, in an artificial time zone whose clock
+    /// jumps forward at the end of each shorter window. So nodes need no special support, and
+    /// [`Self::every`] returns the longest length.
     #[doc(hidden)]
     #[must_use]
     pub fn beginning_at(seconds: &[i64], nanos: i64) -> Self {
@@ -116,19 +123,22 @@ impl Grid {
     pub fn within(&self, times: Range<i64>) -> Self {
         let start = self.bounds(times.start).0;
         let end = self.bounds(times.end).1;
-        // A boundary depends on the clock of its time, and on the clock before that one.
+        // Keep one more entry at the start, because a boundary depends on the offset at its time
+        // and on the previous offset.
         let first = self.zone.partition_point(|(at, _)| *at <= start).saturating_sub(2);
         let last = self.zone.partition_point(|(at, _)| *at <= end);
         let zone = self.zone.iter().take(last + 1).skip(first).copied().collect();
         Self { every: self.every, offset: self.offset, zone }
     }
 
-    /// Numbers that two grids share only if they divide the times from `first` to `last` alike. Unlike the grid itself, they do
-    /// not depend on the range of the query for which it was made.
+    /// A cache key for the windows from `first` to `last`: two grids have the same signature only
+    /// if they divide these times alike. Unlike the grid itself, it does not depend on the time
+    /// range of the query.
     #[doc(hidden)]
     #[must_use]
     pub fn signature(&self, (first, last): (i64, i64)) -> Vec<i64> {
-        // From one boundary to the next change of the clock, all windows have the same length.
+        // The boundaries around each clock change are enough, because all windows between two
+        // changes have the same length.
         let changes = self.changes(first..last.saturating_add(1)).iter().flat_map(|(at, _)| {
             let (start, end) = self.bounds(*at);
             [*at, start, end]
@@ -167,11 +177,12 @@ impl Grid {
             skipped.filter(|at| *at > time).or((boundary < counted.end).then_some(boundary))
         });
         let fit =
-            |time: Option<i128>, limit| time.and_then(|it| it.try_into().ok()).unwrap_or(limit);
+            |time: Option<i128>, limit| time.and_then(|time| time.try_into().ok()).unwrap_or(limit);
         (fit(start, i64::MIN), fit(end, i64::MAX))
     }
 
-    /// Like [`Self::bounds`], for a time at or after the end of a known window. The next window needs no division.
+    /// Like [`Self::bounds`], for a time at or after `end`, the end of a known window. It avoids a
+    /// division if the time is in the very next window.
     #[inline]
     pub(super) fn bounds_after(&self, end: i64, time: i64) -> (i64, i64) {
         match end.checked_add_unsigned(self.every) {
@@ -218,8 +229,10 @@ impl Grid {
             return Stretch { counted: -FAR..end, origin, skipped: None };
         };
         let start = i128::from(self.zone[index].0);
-        // Windows that are no longer than the change just continue on the new clock.
-        let forward = Some(before - origin).filter(|it| it.abs() < self.every.into()).unwrap_or(0);
+        // A window that is no longer than the clock change needs no adjustment, and simply follows
+        // the new offset.
+        let forward =
+            Some(before - origin).filter(|shift| shift.abs() < self.every.into()).unwrap_or(0);
         let skips = self.floor(start + forward - 1, before) >= start;
         Stretch { counted: start + (-forward).max(0)..end, origin, skipped: skips.then_some(start) }
     }

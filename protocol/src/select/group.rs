@@ -1,6 +1,7 @@
 //! The groups of series that have the same values in some tags, each named by a compact key.
 //!
-//! Invariant: the keys of groups order as their lists of values do. Each value ends with a zero, and has none within.
+//! Invariant: the keys of groups sort in the same order as their lists of values. Each value in a
+//! key ends with a zero byte, and contains none.
 
 use std::{borrow::Cow, iter::zip};
 
@@ -9,7 +10,8 @@ use bytes::Bytes;
 use crate::point::key::{escape_tag, tags_of, unescaped_tag};
 
 const END: u8 = 0;
-/// Comes before a byte that stands for [`END`] or for this byte itself, and is greater by one.
+/// The escape byte. [`END`] and this byte itself are written as `ESCAPE`, followed by their value
+/// plus 1.
 const ESCAPE: u8 = 1;
 
 /// The key of the group with these unescaped values.
@@ -27,22 +29,24 @@ fn push(key: &mut Vec<u8>, value: &[u8]) {
     key.push(END);
 }
 
-/// The values of a key, each still in the form that it has there.
+/// Splits a group's key into its values, each still escaped and with its terminator.
 pub fn parts(key: &[u8]) -> impl Iterator<Item = &[u8]> {
     key.split_inclusive(|byte| *byte == END)
 }
 
-/// The value that one of the [`parts`] stands for.
+/// Decodes one of the [`parts`] of a key to its value.
 #[must_use]
 pub fn value_of(part: &[u8]) -> Bytes {
     let mut bytes = part.iter().copied().take_while(|byte| *byte != END);
     let next = || {
-        bytes.next().and_then(|it| if it == ESCAPE { Some(bytes.next()? - 1) } else { Some(it) })
+        bytes
+            .next()
+            .and_then(|byte| if byte == ESCAPE { Some(bytes.next()? - 1) } else { Some(byte) })
     };
     std::iter::from_fn(next).collect()
 }
 
-/// The values of a key, most of them without a copy.
+/// The decoded values of a group's key. Only values with an escape are copied.
 pub fn texts(key: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
     parts(key).map(|part| match part.split_last() {
         Some((_, plain)) if !plain.contains(&ESCAPE) => Cow::Borrowed(plain),
@@ -59,7 +63,7 @@ pub fn shared(one: &[u8], other: &[u8]) -> usize {
 /// Finds the group of a series.
 #[derive(Debug)]
 pub struct Grouper {
-    /// The escaped keys of the tags, in order, each with its position in a group.
+    /// The escaped tag keys in sorted order, each with the position of its value in a group's key.
     tags: Vec<(Vec<u8>, usize)>,
     key: Vec<u8>,
 }

@@ -1,4 +1,4 @@
-//! Compiled conditions, which judge series by their keys and rows by their fields.
+//! Compiled conditions, which are evaluated on a series' key or on the fields of its rows.
 //!
 //! Invariant: if [`Matcher::decide`] gives a verdict for a series, [`Matcher::rows`] gives that verdict for each of its
 //! rows. So a series can be left unread, or read without a filter.
@@ -21,7 +21,8 @@ use crate::{
 /// The maximum number of regular expressions in one condition. It bounds the time and memory of compiling them.
 pub const MAX_PATTERNS: usize = 256;
 
-/// A [`Condition`] whose patterns are compiled and whose lists of values are sorted. An index can walk it.
+/// A [`Condition`] whose patterns are compiled and whose lists of values are sorted. It is public
+/// so that a series index can traverse it.
 #[derive(Clone, Debug)]
 pub enum Matcher {
     /// [`Condition::All`].
@@ -83,10 +84,12 @@ impl Matcher {
         })
     }
 
-    /// Judges a series by its canonical key. Returns `None` if the verdict depends on the fields of each row.
+    /// Evaluates the condition on a series' canonical key. Returns `None` if the result depends on
+    /// the fields of each row.
     #[must_use]
     pub fn decide(&self, series: &[u8]) -> Option<bool> {
-        // One part with the `decisive` verdict decides the whole list.
+        // `decisive` is the value that short-circuits the list: false for `All`, and true for
+        // `Any`.
         let list = |parts: &[Self], decisive: bool| {
             let mut verdict = Some(!decisive);
             for part in parts {
@@ -112,7 +115,7 @@ impl Matcher {
         }
     }
 
-    /// Judges each row of a series. The rows must have each time once.
+    /// Evaluates the condition on each row of a series. The rows must have distinct times.
     #[must_use]
     pub fn rows(&self, series: &[u8], rows: &Rows) -> Vec<bool> {
         let list = |parts: &[Self], decisive: bool| {

@@ -1,12 +1,15 @@
 //! Reduces consecutive series to tables, with a cell for each group and window.
 //!
-//! A table ends after a series by a lot that is drawn from the series' key, with odds that grow with its rows. Counting to a
-//! limit instead would let one late row move all later ends, and owners could then compare nothing. A table that has used up its memory
-//! still takes the series of the groups that it has, because those mostly need no further cell.
+//! Tables are split like content-defined chunks: the hash of a series' key decides whether the
+//! table ends after it, with a probability that grows with the series' rows. With a fixed limit
+//! instead, one late row would shift all later boundaries, and the tables of different owners could
+//! not be compared. A table that has used up its memory still takes series of the groups that it
+//! already has, because those mostly need no further cell.
 //!
-//! Invariants: a table covers all series after the key of the table before it, up to its own key. Its digests and its end
-//! depend only on the values of those series, and not on the pieces in which they were pushed. The reducer declines before
-//! its columns would exceed their size.
+//! Invariants: a table covers all series after the previous table's last key, up to its own. Its
+//! digests and its end depend only on the values of those series, and not on the pieces in which
+//! they were pushed. If its columns would exceed the memory limit, the reducer *declines*, and the
+//! reader must read the remaining series another way.
 
 pub(super) mod recording;
 
@@ -31,7 +34,8 @@ use crate::{
     schema::FieldType,
 };
 
-/// The rows of an average table. A read that is interrupted repeats at most the work for one table.
+/// The average number of rows per table. A read that is interrupted repeats at most the work for
+/// one table.
 pub(super) const TABLE_ROWS: usize = 1 << 20;
 /// Finding a series is as much work as adding this many rows.
 const SERIES_ROWS: usize = 64;
@@ -43,15 +47,16 @@ pub struct Reducer {
     grouping: Grouping,
     grouper: Grouper,
     most_bytes: usize,
-    /// See [`Selection::end`](super::Selection::end).
+    /// `First` or `Last` if only that value of each series is needed. See
+    /// [`Selection::end`](super::Selection::end).
     end: Option<Selector>,
     table: OpenTable,
-    /// The table that has ended before the current series, encoded.
+    /// The encoded table that ended just before the current series, until `end` outputs it.
     ended: Vec<u8>,
     series: Option<Series>,
     runs: Vec<Run>,
     has_declined: bool,
-    /// The open recording, and the rows that the series had before it.
+    /// The recording in progress, and the number of rows that the series had when it began.
     recording: Option<(Recording, usize)>,
 }
 
@@ -59,7 +64,7 @@ pub struct Reducer {
 struct OpenTable {
     cells: Cells,
     digests: Vec<u64>,
-    /// Ascending by id and type.
+    /// The aggregate columns of each field, ascending by id and type.
     fields: Vec<Totals>,
     /// The bytes of each cell in the columns of all fields.
     width: usize,
@@ -67,7 +72,8 @@ struct OpenTable {
     series: u64,
     /// The key of the last series that had rows.
     last: Bytes,
-    /// Whether the table takes no further group, and whether it takes no further series.
+    /// Whether the table accepts no new group. If `is_closed` is set, it accepts no further series
+    /// at all.
     is_full: bool,
     is_closed: bool,
 }
@@ -75,15 +81,17 @@ struct OpenTable {
 #[derive(Debug)]
 struct Series {
     key: Bytes,
-    /// Whether each row has to be tested.
+    /// Whether the condition must be tested on each row, because the series key alone does not
+    /// decide it.
     filters: bool,
-    /// It is looked up with the first row, so that a series without rows leaves no trace.
+    /// The number of the series' group. It is looked up at the first row, so that a series without
+    /// rows creates no group.
     group: Option<usize>,
     rows: usize,
     has_values: bool,
-    /// Whether it has added its first or last value, and no other is wanted.
+    /// Whether the series has added its first or last value, and the query needs no other.
     is_done: bool,
-    /// The size of the table before this series.
+    /// The size of the table before this series, in bytes.
     bytes: usize,
 }
 
@@ -108,7 +116,8 @@ impl Reducer {
         })
     }
 
-    /// Begins the series with this canonical key, and returns whether [`Self::push_summary`] may stand in for its rows.
+    /// Begins the series with this canonical key, and returns whether [`Self::push_summary`] may be
+    /// used instead of pushing its rows.
     pub fn begin(&mut self, key: Bytes) -> bool {
         let verdict = self.evaluator.verdict(&key);
         let filters = verdict.is_none();
@@ -122,18 +131,19 @@ impl Reducer {
             bytes: 0,
         };
         self.series = (verdict != Some(false) && !self.has_declined).then_some(series);
-        let is_extreme = |it: &Selector| matches!(it, Selector::Min | Selector::Max);
+        let is_extreme = |selector: &Selector| matches!(selector, Selector::Min | Selector::Max);
         let needs_rows = self.grouping.has_times && self.grouping.selectors.iter().any(is_extreme);
         !filters && !needs_rows && self.end.is_none() && self.evaluator.seed.is_none()
     }
 
-    /// Whether further rows of the current series count.
+    /// Whether the reducer still needs more rows of the current series.
     #[must_use]
     pub const fn wants_rows(&self) -> bool {
         matches!(self.series, Some(Series { is_done: false, .. })) && !self.has_declined
     }
 
-    /// Whether the reducer has declined in an earlier series, so that it will give no further entry.
+    /// Whether the reducer gave up (declined) during an earlier series, so that it will produce no
+    /// further entry.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         self.has_declined && self.series.is_none()
@@ -147,10 +157,11 @@ impl Reducer {
         let mut passes = series.filters.then(|| self.evaluator.matcher().rows(&series.key, &rows));
         let mut range = 0..rows.len();
         if let Some(end) = self.end {
-            let answered = rows.columns.iter().filter(|it| self.evaluator.answers(&it.name));
+            let answered =
+                rows.columns.iter().filter(|column| self.evaluator.answers(&column.name));
             let counts = |row: &usize| {
-                passes.as_ref().is_none_or(|it| it[*row])
-                    && answered.clone().any(|it| it.present.get(*row))
+                passes.as_ref().is_none_or(|passes| passes[*row])
+                    && answered.clone().any(|column| column.present.get(*row))
             };
             let mut found = range.clone().filter(counts);
             if let Some(row) = if end == Selector::Last { found.next_back() } else { found.next() }
@@ -165,39 +176,46 @@ impl Reducer {
         };
         passes[..range.start].fill(false);
         passes[range.end..].fill(false);
-        // A guard against spikes mostly rejects nothing, and the rows then need no copy.
+        // Many conditions, such as a filter for outliers, usually reject no row. The rows then need
+        // no copy.
         if !passes.contains(&false) {
             return self.add((rows.borrowed(), range), true, true);
         }
         let kept = rows.filter(passes);
-        // A row that one owner rejects may pass once it is merged with that of another.
+        // The digest covers rejected rows too, because such a row may pass once it is merged with
+        // another owner's row.
         if self.evaluator.seed.is_some() {
             self.add((rows.borrowed(), range), true, false);
         }
         self.add((kept.borrowed(), 0..kept.len()), false, true);
     }
 
-    /// Whether [`Self::push_bundles`] may stand in for the next piece, because nothing depends on which values share a row.
+    /// Whether [`Self::push_bundles`] may be used for the next piece, because the result does not
+    /// depend on which values share a row.
     #[doc(hidden)]
     #[must_use]
     pub fn takes_bundles(&self) -> bool {
         self.end.is_none() && self.series.as_ref().is_none_or(|series| !series.filters)
     }
 
-    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, at the cost of their values. [`Self::takes_bundles`] must hold.
+    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, in time proportional
+    /// to their values. [`Self::takes_bundles`] must hold.
     #[doc(hidden)]
     pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
         let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else { return };
         let bundles = self.evaluator.selected_bundles(bundles);
         // Where a table ends depends on the number of rows, and on the order in which its cells were added. Both must be those of the
         // joined rows, because other owners may have the same values in that form.
-        let mut times: Vec<_> = bundles.iter().flat_map(|it| it.times.iter().copied()).collect();
+        let mut times: Vec<_> =
+            bundles.iter().flat_map(|bundle| bundle.times.iter().copied()).collect();
         times.sort_unstable();
         times.dedup();
         series.rows += times.len();
         if !times.is_empty() && self.locate(&times, 0..times.len()) {
             self.add_recorded(RowsRef { times: &times, versions: &[], columns: &[] }, true, true);
-            bundles.iter().for_each(|it| self.add((it.borrowed(), 0..it.len()), true, true));
+            bundles
+                .iter()
+                .for_each(|bundle| self.add((bundle.borrowed(), 0..bundle.len()), true, true));
         }
     }
 
@@ -205,7 +223,7 @@ impl Reducer {
     /// would have to be merged, filtered or narrowed first.
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
-        let is_ignored = self.series.as_ref().is_none_or(|it| it.is_done);
+        let is_ignored = self.series.as_ref().is_none_or(|series| series.is_done);
         (is_ignored || self.evaluator.is_plain(rows, &range)) && self.push_ascending(rows, range)
     }
 
@@ -213,7 +231,9 @@ impl Reducer {
     #[doc(hidden)]
     #[must_use]
     pub fn push_ascending(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
-        let Some(series) = self.series.as_mut().filter(|it| !it.is_done) else { return true };
+        let Some(series) = self.series.as_mut().filter(|series| !series.is_done) else {
+            return true;
+        };
         let fits = !series.filters && self.evaluator.is_plain_if_ascending(rows, &range);
         if fits {
             let range = match self.end {
@@ -230,7 +250,8 @@ impl Reducer {
 
     /// Takes the summary of a field instead of its rows, which must lie within one window and within the selected times.
     pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: &Partial) {
-        // A field that only the condition reads gives its window a cell, as its rows would.
+        // Create the cell first: even a field that is not in the answer gives its window a cell, as
+        // its rows would.
         if self.locate(&[partial.first.0], 0..1)
             && self.evaluator.answers(name)
             && let Some(at) = self.field((field, partial.kind()))
@@ -242,7 +263,8 @@ impl Reducer {
         }
     }
 
-    /// Ends the series. If a table has ended before it, this appends that as an entry of the answer.
+    /// Ends the current series. If a table ended just before it, this appends that table to `out`
+    /// as an entry of the answer.
     pub fn end(&mut self, out: &mut Vec<u8>) {
         let Some(series) = self.series.take() else { return };
         if self.has_declined {
@@ -311,7 +333,8 @@ impl Reducer {
         self.table.cells.bytes(self.width())
     }
 
-    /// The seed for the digests of the current series. Without its key, two series of a group could swap their values unnoticed.
+    /// The seed for the digests of the current series. It includes the series key, because
+    /// otherwise two series of a group could swap their values unnoticed.
     fn series_seed(&self) -> Option<u64> {
         Some(xxh3_64_with_seed(&self.series.as_ref()?.key, self.evaluator.seed?))
     }
@@ -328,7 +351,7 @@ impl Reducer {
             self.table.digests.resize(self.table.cells.len(), 0);
             add_to_cells(seed, rows, &self.runs, &mut self.table.digests);
         }
-        for column in rows.columns.iter().filter(|it| reduces && it.present.any()) {
+        for column in rows.columns.iter().filter(|column| reduces && column.present.any()) {
             if self.evaluator.answers(&column.name) {
                 let Some(at) = self.field((column.field, column.kind())) else { return };
                 if !self.grouping.only_digests {
@@ -358,7 +381,8 @@ impl Reducer {
         series.group
     }
 
-    /// Finds the cells of some rows. Returns false if the reducer declines.
+    /// Finds or creates the cells of some rows, and stores the result in `self.runs`. Returns false
+    /// if the reducer declines, because the table would be too large.
     fn locate(&mut self, times: &[i64], rows: Range<usize>) -> bool {
         let Some(group) = self.group() else { return false };
         let room = (self.width(), self.most_bytes);
@@ -368,7 +392,8 @@ impl Reducer {
         !self.has_declined
     }
 
-    /// The position of a field's columns, which then have room for all cells. Returns `None` if the reducer declines.
+    /// Finds or creates the columns of a field, sized for all cells, and returns their position.
+    /// Returns `None` if the reducer declines, because the table cannot hold them.
     fn field(&mut self, id: (FieldId, FieldType)) -> Option<usize> {
         let OpenTable { fields, width, .. } = &mut self.table;
         let at = fields.binary_search_by_key(&id, |field| field.id).unwrap_or_else(|at| {
@@ -382,7 +407,8 @@ impl Reducer {
         if self.has_declined {
             return None;
         }
-        // The width counts even without columns, so that all owners end their tables alike.
+        // A table with only digests allocates no columns. It still counts their width, so that all
+        // owners end their tables at the same series.
         if !self.grouping.only_digests {
             self.table.fields[at].resize(self.table.cells.len());
         }

@@ -30,7 +30,7 @@ pub struct Table {
     pub series: u64,
     groups: Vec<(Bytes, Range<usize>)>,
     starts: Vec<i64>,
-    /// Empty if no digests were asked for.
+    /// The digest of each cell. The list is empty if no digests were requested.
     digests: Vec<u64>,
     fields: Vec<FieldCells>,
     /// The length of the encoding, without the fields.
@@ -40,12 +40,13 @@ pub struct Table {
 /// The columns of one field in a [`Table`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldCells {
-    /// The field, as metadata numbers it.
+    /// The field's id in the cluster map.
     pub field: FieldId,
     /// The type of its values.
     pub kind: FieldType,
     counts: Vec<u64>,
-    /// This column and the following ones are empty if they were not asked for.
+    /// The sum of each cell. This column and those in `selected` are empty unless they were
+    /// requested.
     sums: Vec<[u64; 2]>,
     selected: [Vec<[u64; 2]>; 4],
 }
@@ -150,8 +151,8 @@ impl Table {
     /// The approximate memory of the table, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let pairs = |it: &FieldCells| it.sums.len() + it.selected.iter().flatten().count();
-        let fields = self.fields.iter().map(|it| 8 * it.counts.len() + 16 * pairs(it));
+        let pairs = |field: &FieldCells| field.sums.len() + field.selected.iter().flatten().count();
+        let fields = self.fields.iter().map(|field| 8 * field.counts.len() + 16 * pairs(field));
         let keys = self.groups.iter().map(|group| size_of_val(group) + group.0.len());
         8 * (self.starts.len() + self.digests.len()) + fields.chain(keys).sum::<usize>()
     }
@@ -159,10 +160,10 @@ impl Table {
     /// Whether the table has the groups and the columns that were asked for.
     #[must_use]
     pub fn fits(&self, grouping: &Grouping) -> bool {
-        let has_columns = |it: &FieldCells| {
-            let is_number = !matches!(it.kind, FieldType::String | FieldType::Boolean);
-            let has = |selector: &Selector| !it.selected[*selector as usize].is_empty();
-            (!grouping.sums || !is_number || !it.sums.is_empty())
+        let has_columns = |field: &FieldCells| {
+            let is_number = !matches!(field.kind, FieldType::String | FieldType::Boolean);
+            let has = |selector: &Selector| !field.selected[*selector as usize].is_empty();
+            (!grouping.sums || !is_number || !field.sums.is_empty())
                 && grouping.selectors.iter().all(has)
         };
         let has_tags = |key: &Bytes| group::parts(key).count() == grouping.tags.len();
@@ -175,8 +176,8 @@ impl Table {
         !self.digests.is_empty()
     }
 
-    /// The start and the group of each cell that the two tables have not computed from the same values, or that only one of
-    /// them has. A cell without a digest agrees with none.
+    /// The window start and group key of each cell in which the two tables differ, because its
+    /// digests differ or only one table has it. A cell without a digest always counts as different.
     #[must_use]
     pub fn differences<'a>(&'a self, other: &'a Self) -> Vec<(i64, &'a Bytes)> {
         let cells = |table: &'a Self| {

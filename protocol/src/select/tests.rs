@@ -1,4 +1,5 @@
-//! The evaluator agrees with a computation row by row, however a series is cut into pieces or its answer into parts.
+//! The evaluator agrees with a naive row-by-row computation, however a series or its answer is
+//! split.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -43,7 +44,7 @@ fn table() -> impl Strategy<Value = Table> {
     })
 }
 
-/// The rows of some times. With `split`, each value comes from a write of its own.
+/// The table's rows in a time range. With `split`, each value comes from a separate write.
 fn rows(table: &Table, times: Range<i64>, split: bool) -> Rows {
     let cells =
         table.range(times).flat_map(|(time, row)| row.iter().map(move |cell| (*time, cell)));
@@ -324,12 +325,12 @@ proptest! {
         selection in selection(), table in table(), time in -30_i64..30, field in 0_usize..3, number in -3_i64..4,
     ) {
         let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(7));
-        // The second owner has one write more, so it has the merged rows.
+        // The second owner has one more write, so its rows equal the merge of both owners' rows.
         let mut merged = table.clone();
         merged.entry(time).or_default().insert(field, value(field, number));
         let [behind, ahead] = [&table, &merged].map(|table| answer(&evaluator, table, 9, false));
-        if behind.as_ref().map(|it| it.digest) == ahead.as_ref().map(|it| it.digest) {
-            prop_assert_eq!(behind.map(|it| it.content), ahead.map(|it| it.content));
+        if behind.as_ref().map(|answer| answer.digest) == ahead.as_ref().map(|answer| answer.digest) {
+            prop_assert_eq!(behind.map(|answer| answer.content), ahead.map(|answer| answer.content));
         }
     }
 }
@@ -383,7 +384,7 @@ fn a_condition_beyond_a_limit_is_refused() {
     assert!(travels(&nested(MAX_DEPTH)) && Matcher::new(&nested(MAX_DEPTH)).is_ok());
     assert!(!travels(&nested(MAX_DEPTH + 1)));
     assert_eq!(Matcher::new(&nested(MAX_DEPTH + 1)).unwrap_err(), SelectionError::TooDeep);
-    // No terms, a list that lacks its parts, and two conditions.
+    // Invalid encodings: no terms, a list that lacks its parts, and two conditions in a row.
     for terms in [&b"\x00"[..], b"\x01\x00\xff\xff\xff\xff\x0f", b"\x02\x00\x00\x00\x00"] {
         assert!(postcard::from_bytes::<Condition>(terms).is_err());
     }

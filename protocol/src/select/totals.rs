@@ -15,12 +15,12 @@ use crate::{
 };
 
 const SIGN: u64 = 1 << 63;
-/// So many sums of floats are computed side by side.
+/// The number of float sums that are computed in parallel.
 const LANES: usize = 4;
-/// A run of at least so many rows is divided among the lanes.
+/// The minimum number of rows at which a single run is divided among the lanes.
 const LONG: usize = 4 * LANES;
 
-/// What a selector looks at first, and what it looks at to break a tie. The highest score wins.
+/// How well a value suits a selector, as a primary key and a tie-breaker. The highest score wins.
 type Score = (u64, u64);
 
 #[derive(Debug)]
@@ -35,7 +35,8 @@ pub(super) struct Totals {
 impl Totals {
     pub(super) fn new(id: (FieldId, FieldType), grouping: &Grouping) -> Self {
         let is_whole = matches!(id.1, FieldType::Integer | FieldType::Unsigned);
-        let selectors = SELECTORS.into_iter().filter(|it| grouping.selectors.contains(it));
+        let selectors =
+            SELECTORS.into_iter().filter(|selector| grouping.selectors.contains(selector));
         Self {
             id,
             counts: Vec::new(),
@@ -45,7 +46,7 @@ impl Totals {
         }
     }
 
-    /// The bytes of each cell.
+    /// The bytes that each cell takes in all columns together.
     pub(super) const fn width(&self) -> usize {
         8 + 16 * (self.has_sums() as usize + self.scores.len())
     }
@@ -54,7 +55,7 @@ impl Totals {
         self.floats.is_some() || self.integers.is_some()
     }
 
-    /// Makes room for so many cells.
+    /// Resizes every column to this number of cells.
     pub(super) fn resize(&mut self, cells: usize) {
         self.counts.resize(cells, 0);
         self.floats.iter_mut().for_each(|sums| sums.resize(cells, (0.0, 0.0)));
@@ -114,7 +115,7 @@ impl Totals {
         value: impl Fn(usize) -> i128,
     ) {
         let Some(sums) = &mut self.integers else { return };
-        // More than 2^63 values would be needed to leave the range.
+        // This cannot overflow with fewer than 2^63 values.
         runs.for_each(|(cell, rows)| sums[cell] += rows.map(&value).sum::<i128>());
     }
 
@@ -126,7 +127,8 @@ impl Totals {
     ) {
         for (selector, scores) in &mut self.scores {
             for (cell, mut rows) in runs.clone() {
-                // Of equal keys, the first is the minimum.
+                // `min_by_key` returns the first of equal keys, so the earliest row wins ties for
+                // `Max` too.
                 let best = match selector {
                     Selector::Min => rows.min_by_key(|row| rank(*row)),
                     Selector::Max => rows.min_by_key(|row| !rank(*row)),
@@ -140,7 +142,8 @@ impl Totals {
         }
     }
 
-    /// Adds columns with one cell for each run. That gives the same bits as adding the values of those runs.
+    /// Merges in `other`, which has one cell for each of the `runs`. The result has the same bits
+    /// as adding the values of those runs.
     pub(super) fn merge(&mut self, other: &Self, runs: &[Run]) {
         fn each<T: Copy>(ours: &mut [T], theirs: &[T], runs: &[Run], add: impl Fn(T, T) -> T) {
             runs.iter()
@@ -165,7 +168,8 @@ impl Totals {
             + self.scores.capacity() * size_of::<(Selector, Vec<Score>)>()
     }
 
-    /// Adds a summary of some values. Its first time stands in for those of its smallest and its largest value.
+    /// Adds a precomputed aggregate to a cell. A `Partial` has no times for its minimum and
+    /// maximum, so its first time is used for them.
     pub(super) fn add_summary(&mut self, cell: usize, partial: &Partial) {
         self.counts[cell] += partial.count;
         match (partial.sum, &mut self.floats, &mut self.integers) {
@@ -231,8 +235,9 @@ impl Totals {
     }
 }
 
-/// Adds each run of floats to the sum of its cell. Short runs of equal length take a lane each, so that the processor adds several at
-/// once. The values of a run keep their order, so every sum has exactly the bits that [`sum_of`] gives it.
+/// Adds each run of floats to the sum of its cell. Short runs of equal length take a lane each, so
+/// that the CPU adds several at once. The values of a run keep their order, so every sum has
+/// exactly the bits that [`sum_of`] gives it.
 fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
     let mut add = |cell: usize, run: (f64, f64)| sums[cell] = plus(sums[cell], run);
     let (groups, rest) = runs.as_chunks::<LANES>();
@@ -256,7 +261,7 @@ fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
     rest.iter().for_each(|(cell, rows)| add(*cell, sum_of(&slots[rows.clone()])));
 }
 
-/// Adds a value to the sum of each lane, and its rounding error to those of that lane.
+/// Adds one value to the sum of each lane, and accumulates the rounding errors in `lows`.
 #[inline]
 fn add_lanes(highs: &mut [f64; LANES], lows: &mut [f64; LANES], values: &[f64; LANES]) {
     for ((high, low), value) in highs.iter_mut().zip(lows).zip(values) {
@@ -279,7 +284,8 @@ fn sum_of(values: &[f64]) -> (f64, f64) {
             add_lanes(&mut highs, &mut lows, chunk);
         }
         let all = highs.into_iter().zip(lows).fold(sum, plus);
-        // Huge values that cancel each other in their order may overflow in a lane.
+        // Keep the result only if it is finite: a lane can overflow even though the sum in the
+        // original order would not.
         if all.0.is_finite() {
             sum = all;
             rest = tail;
@@ -288,21 +294,22 @@ fn sum_of(values: &[f64]) -> (f64, f64) {
     rest.iter().fold(sum, |sum, value| plus(sum, (*value, 0.0)))
 }
 
-/// Adds two sums of floats, each of which has its rounding error beside it.
+/// Adds two compensated sums, each given as its value and its rounding error.
 #[inline]
 fn plus((high, low): (f64, f64), (more, rest): (f64, f64)) -> (f64, f64) {
     let (sum, error) = two_sum(high, more);
     (sum, low + (rest + error))
 }
 
-/// These integers have the order of `f64::total_cmp`.
+/// Maps a float to an integer that sorts in the order of `f64::total_cmp`.
 #[inline]
 const fn float_rank(value: f64) -> u64 {
     let bits = value.to_bits();
     if bits & SIGN == 0 { bits | SIGN } else { !bits }
 }
 
-/// Of equal values the earliest wins, and of equal times the largest value.
+/// The score of a value for a selector. Among equal values the earliest wins, and among equal times
+/// the largest value wins.
 #[inline]
 const fn score(selector: Selector, time: i64, rank: u64) -> Score {
     let lateness = time.cast_unsigned() ^ SIGN;

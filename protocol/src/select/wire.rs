@@ -1,4 +1,4 @@
-//! A selection as it travels, where a grouping is one more kind of output.
+//! The wire format of a selection, in which a grouping is one more kind of output.
 //!
 //! Invariant: a selection without a grouping has the bytes that it had before minor 5. The public [`Output`](super::Output) has
 //! no such variant, because released programs may match on all of its variants.

@@ -1,14 +1,15 @@
 //! Turns the bytes of a text into UTF-8 with newlines, piece by piece.
 //!
-//! Invariant: the result depends on the text, not on the pieces in which it comes. What is no character becomes a
-//! byte that never occurs in UTF-8, so that its line can be refused and its neighbours are not touched.
+//! Invariant: the result depends only on the text, and not on how it is split into pieces. An
+//! invalid character becomes a byte that never occurs in UTF-8, so that only its own line is
+//! refused.
 
 use super::{
     encoding::{Encoding, Form, detect},
     line_endings::Ends,
 };
 
-/// A byte that UTF-8 never has.
+/// The replacement for an invalid character: a byte that never occurs in UTF-8.
 const NO_CHARACTER: u8 = 0xff;
 
 /// Windows-1252 from 0x80 to 0x9f; elsewhere it is Latin-1. The five bytes without a character are control
@@ -18,19 +19,19 @@ const WINDOWS: [char; 32] = [
     '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',
 ];
 
-/// Reads one text, from its first byte to its last.
+/// A streaming decoder for one text.
 #[derive(Clone, Debug)]
 pub struct Decoder {
     asked: Encoding,
     form: Option<Form>,
-    /// The first bytes, while they do not say yet what the text is.
+    /// The first bytes of the text, which are buffered until its encoding can be detected.
     head: Vec<u8>,
     utf16: Utf16,
     ends: Ends,
 }
 
 impl Decoder {
-    /// For a text whose encoding was named, or is to be found out.
+    /// Creates a decoder for this encoding, or one that detects it.
     #[must_use]
     pub fn new(encoding: Encoding) -> Self {
         Self {
@@ -42,15 +43,15 @@ impl Decoder {
         }
     }
 
-    /// Also takes a text whose lines end in carriage returns only, as some spreadsheets write tables. Not for line
-    /// protocol, where a carriage return may be part of a value.
+    /// Also accepts a text whose lines end in carriage returns only, as some spreadsheets write
+    /// them. Do not use this for line protocol, where a carriage return may be part of a value.
     #[must_use]
     pub fn with_bare_returns(mut self) -> Self {
         self.ends = Ends::perhaps_bare();
         self
     }
 
-    /// Takes the next bytes of the text and appends what they say.
+    /// Decodes the next bytes of the text, and appends the result to `out`.
     pub fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
         if let Some(form) = self.form {
             return self.decode(form, bytes, out);
@@ -59,7 +60,7 @@ impl Decoder {
         self.begin(false, out);
     }
 
-    /// Appends what is left at the end of the text.
+    /// Ends the text, and appends any buffered bytes to `out`.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
         if self.form.is_none() {
             self.begin(true, out);
@@ -105,11 +106,11 @@ fn push_char(out: &mut Vec<u8>, character: char) {
     out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
 }
 
-/// What of a UTF-16 text waits for the next bytes.
+/// The incomplete code unit or surrogate pair that a UTF-16 decoder carries over to the next piece.
 #[derive(Clone, Copy, Debug, Default)]
 struct Utf16 {
     byte: Option<u8>,
-    /// The first half of a character beyond U+FFFF.
+    /// A high surrogate that waits for its low surrogate.
     high: Option<u16>,
 }
 

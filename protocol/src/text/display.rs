@@ -1,10 +1,11 @@
-//! Text from users, made fit for logs and spreadsheets, and counts for messages.
+//! Makes text from users safe for logs and spreadsheets, and formats counts for messages.
 //!
 //! Invariant: text that needs no change is borrowed.
 
 use std::borrow::Cow;
 
-/// The most characters of a text in a log line. The journal of systemd splits lines of more than 48 KiB.
+/// The maximum number of characters of a text in a log line. The journal of systemd splits lines of
+/// more than 48 KiB.
 const MAX_LOGGED: usize = 4_000;
 
 /// The text, or its beginning and an ellipsis if it is too long for a log line.
@@ -22,7 +23,8 @@ pub fn is_formula(text: &str) -> bool {
     text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r'])
 }
 
-/// Puts an apostrophe before a formula, and before a text that looks like a guarded formula.
+/// Guards a CSV cell against formula injection by putting an apostrophe before it. A text that
+/// already looks like a guarded formula gets one too.
 #[must_use]
 pub fn guard(text: &str) -> Cow<'_, str> {
     if is_formula(text.trim_start_matches('\'')) { format!("'{text}").into() } else { text.into() }

@@ -5,10 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What U+FEFF is in UTF-8.
+/// The byte-order mark U+FEFF in UTF-8.
 pub(super) const MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// How a text says characters.
+/// The character encoding of an input text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Encoding {
     /// UTF-8, or UTF-16 where the text shows that it is.
@@ -20,7 +20,7 @@ pub enum Encoding {
     Utf16,
     /// Latin-1 with the additions of Windows (code page 1252).
     Latin1,
-    /// None: bytes as they are, such as `quorate export` writes them.
+    /// No decoding: the bytes are taken as they are, such as `quorate export` writes them.
     Bytes,
 }
 
@@ -44,7 +44,7 @@ impl std::str::FromStr for Encoding {
     }
 }
 
-/// How the bytes of a text are read.
+/// The encoding that was detected for a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Utf8,
@@ -75,7 +75,7 @@ pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<Form> 
         Encoding::Utf16 => Form::Utf16Le,
         Encoding::Auto => Form::Utf8,
     };
-    // Every other byte of ASCII in UTF-16 is zero.
+    // ASCII text in UTF-16 has a zero in every other byte.
     let zeros: Vec<bool> = head.iter().take(4).map(|byte| *byte == 0).collect();
     for (pattern, form) in
         [([false, true, false, true], Form::Utf16Le), ([true, false, true, false], Form::Utf16Be)]

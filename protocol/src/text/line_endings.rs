@@ -1,43 +1,46 @@
 //! Drops what Windows adds to lines: carriage returns before newlines, and byte-order marks.
 //!
-//! Invariant: the result depends on the text, not on the pieces in which it comes. A mark goes at the beginning of
-//! any line, because people join files that each begin with one.
+//! Invariant: the result depends only on the text, and not on how it is split into pieces. A
+//! byte-order mark is removed at the start of any line, because people concatenate files that each
+//! begin with one.
 
 use super::encoding::MARK;
 use crate::{find::find, line::line_end};
 
-/// Bytes in which the first line ends, or else is taken for one that ends in a newline alone; and those behind the
-/// first bare carriage return in which a newline shows that lines end in newlines.
+/// How many bytes are examined to detect the style of line endings. A first line that is longer
+/// counts as ending in a plain newline. A lone carriage return counts as a line ending only if no
+/// newline follows within this distance.
 const LOOK: usize = 64 << 10;
 
-/// What a carriage return means that no newline follows.
+/// The meaning of a carriage return that is not followed by a newline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Bare {
-    /// Itself.
+    /// It is an ordinary character.
     #[default]
     Text,
-    /// No line has ended yet.
+    /// Its meaning is still unknown, because no line has ended yet.
     Unknown,
-    /// The end of a line.
+    /// It ends a line.
     End,
 }
 
-/// Reads UTF-8 text.
+/// A streaming filter that normalises the line endings of UTF-8 text.
 #[derive(Clone, Debug)]
 pub(super) struct Ends {
     bare: Bare,
-    /// Whether carriage returns before newlines go. None before the first line has ended.
+    /// Whether carriage returns before newlines are removed. It is `None` until the first line has
+    /// ended.
     windows: Option<bool>,
-    /// The end of what came, whose meaning depends on what follows.
+    /// Buffered bytes from the end of the input so far, whose meaning depends on what follows.
     held: Vec<u8>,
-    /// The next byte begins a line.
+    /// Whether the next byte begins a line.
     begins: bool,
 }
 
 /// What to do with the next bytes.
 enum Step {
     Keep(usize),
-    /// Replace this many bytes with these.
+    /// Replace the given number of input bytes with the given text.
     Replace(usize, &'static [u8]),
     Wait,
 }
@@ -49,7 +52,7 @@ impl Default for Ends {
 }
 
 impl Ends {
-    /// For a text whose lines may end in carriage returns only.
+    /// Creates a filter for a text whose lines may end in carriage returns only.
     pub(super) fn perhaps_bare() -> Self {
         Self { bare: Bare::Unknown, windows: Some(true), ..Self::default() }
     }
@@ -67,7 +70,8 @@ impl Ends {
         }
     }
 
-    /// At the end of the text. A carriage return there ends the last line.
+    /// Flushes the buffered bytes at the end of the text. A final carriage return counts as the end
+    /// of the last line.
     pub(super) fn finish(&mut self, out: &mut Vec<u8>) {
         self.windows.get_or_insert(false);
         if self.bare == Bare::Unknown {
@@ -81,7 +85,8 @@ impl Ends {
     }
 
     fn take(&mut self, text: &[u8], out: &mut Vec<u8>) {
-        // Everything before `done` is in `out` as it should be, and there is nothing special up to `at`.
+        // The text before `done` has been written to `out`. The text from `done` to `at` only needs
+        // to be copied.
         let mut done = 0;
         let mut at = 0;
         while let Some(next) = find(&text[at..], b'\r', MARK[0]) {
@@ -111,7 +116,7 @@ impl Ends {
         self.pass(text);
     }
 
-    /// Remembers of a text what decides about the text behind it.
+    /// Updates the state that the next piece depends on, after `text` has been processed.
     fn pass(&mut self, text: &[u8]) {
         self.begins = text.last().map_or(self.begins, |last| *last == b'\n');
         if self.bare == Bare::Unknown && text.contains(&b'\n') {
@@ -119,7 +124,8 @@ impl Ends {
         }
     }
 
-    /// `rest` begins with a carriage return, and `before` is what came with it.
+    /// Decides what to do with the carriage return at the start of `rest`. `before` is the
+    /// preceding text of the same piece.
     fn carriage_return(&mut self, before: &[u8], rest: &[u8]) -> Step {
         let count = rest.iter().take_while(|byte| **byte == b'\r').count();
         match rest.get(count) {
@@ -147,12 +153,14 @@ impl Ends {
 pub(super) fn is_from_windows(text: &[u8]) -> Option<bool> {
     let near = &text[..text.len().min(LOOK)];
     let end = line_end(near, 0);
-    // What a backslash does at the very end shows only with the next byte.
+    // A final backslash and newline are ambiguous: whether the newline is escaped depends on
+    // whether more bytes follow.
     let is_end = end < near.len() && (end + 1 < near.len() || !near.ends_with(b"\\\n"));
     if is_end { Some(near[..end].ends_with(b"\r")) } else { (near.len() == LOOK).then_some(false) }
 }
 
-/// `rest` begins with the first byte of a mark.
+/// Decides what to do with a possible byte-order mark at the start of `rest`. `begins` says whether
+/// a line begins there.
 fn mark(rest: &[u8], begins: bool) -> Step {
     match begins {
         true if rest.starts_with(MARK) => Step::Replace(MARK.len(), b""),

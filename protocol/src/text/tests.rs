@@ -59,7 +59,7 @@ fn latin1_is_taken_only_by_name() {
     let text = b"enc,ort=M\xfcnchen v=1,t=\"\x80 5 \x96 10\" 5\n";
     assert_eq!(read(Encoding::Latin1, text), "enc,ort=München v=1,t=\"€ 5 – 10\" 5\n");
     assert_eq!(decode(Decoder::new(Encoding::Auto), text, 7), text);
-    // A mark says more than a name.
+    // A byte-order mark overrides the named encoding.
     assert_eq!(read(Encoding::Latin1, "\u{feff}ü v=1\n".as_bytes()), "ü v=1\n");
 }
 
@@ -93,7 +93,8 @@ fn bare_carriage_returns_end_lines_only_where_nothing_else_does() {
     assert_eq!(read(Encoding::Auto, b"a s=\"x\ry\" 1"), "a s=\"x\ry\" 1");
 }
 
-/// The second text was recorded: InfluxDB stores nothing of its line with the carriage return.
+/// The second case was observed with InfluxDB, which stores nothing of the line with the carriage
+/// return.
 #[test]
 fn only_texts_from_windows_lose_carriage_returns_over_http() {
     for (text, expected) in [
@@ -132,7 +133,7 @@ fn encodings_have_names() {
 }
 
 proptest! {
-    /// Whatever the bytes are, and however they come.
+    /// The output is the same for any input bytes, however they are split into pieces.
     #[test]
     fn pieces_make_no_difference(
         text in prop::collection::vec(

@@ -8,7 +8,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The hashes that a set must be expected to have in the common sample, before they are taken to represent it.
+/// The minimum number of hashes that a set must be expected to have in the common sample for them
+/// to count as representative.
 const REPRESENTATIVE: u64 = 16;
 
 /// The size of a set, with a sample of its members' hashes.
@@ -20,11 +21,12 @@ pub struct Distinct {
 }
 
 impl Distinct {
-    /// The most hashes in a sample. A union of up to this many members is exact. The standard error of a larger one is
-    /// about 3 % at most.
+    /// The maximum number of hashes in a sample. A union of up to this many members is exact. The
+    /// standard error of a larger one is about 3 % at most.
     pub const SAMPLE: usize = 1024;
 
-    /// The set whose hashes that begin with `zeros` zero bits are these. The hashes must differ from each other.
+    /// Creates a set from a sample of its distinct hashes: all of those that begin with `zeros`
+    /// zero bits. With `zeros` = 0, the count is exact.
     #[must_use]
     pub fn of(mut hashes: Vec<u64>, zeros: u32) -> Self {
         let count = (hashes.len() as u64).saturating_mul(2_u64.saturating_pow(zeros));
@@ -80,7 +82,7 @@ impl Distinct {
         !self.is_estimate && self.sample.len() as u64 == self.count
     }
 
-    /// The sample has all hashes of the set up to this one.
+    /// The highest hash up to which the sample has every hash of the set.
     fn ceiling(&self) -> u64 {
         if self.is_complete() { u64::MAX } else { self.sample.last().copied().unwrap_or(0) }
     }

@@ -61,8 +61,14 @@ fn footprints_add_up_by_measurement_and_tag() {
     let mut sum = footprint("mem", 0..4, 1);
     sum.add(footprint("cpu", 0..9, 0));
     sum.add(footprint("mem", 2..6, 2));
-    let row = |it: &MeasurementFootprint| {
-        (it.name.clone(), it.series.count(), it.values, it.bytes, it.tags.len())
+    let row = |measurement: &MeasurementFootprint| {
+        (
+            measurement.name.clone(),
+            measurement.series.count(),
+            measurement.values,
+            measurement.bytes,
+            measurement.tags.len(),
+        )
     };
     let rows: Vec<_> = sum.measurements.iter().map(row).collect();
     assert_eq!(rows, [("cpu".into(), 9, 10, 100, 0), ("mem".into(), 6, 20, 200, 2)]);

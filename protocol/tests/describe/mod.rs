@@ -1,8 +1,9 @@
-//! Says of a type how it travels: its fields in order, with their types.
+//! Describes the wire format of a type: its fields in order, with their types.
 //!
-//! The types themselves say how they are read: a deserializer that has no input answers every question with a value
-//! and writes the question down. An enumeration is answered with one variant at a time, so a type is read again
-//! until every variant has had its turn. So a description can neither lack a field nor name a wrong type.
+//! The description comes from the type's own `Deserialize` implementation: a deserializer without
+//! input answers every request with a dummy value, and records the request. An enum gets one
+//! variant at a time, so a type is read repeatedly until every variant has been seen. So a
+//! description can neither lack a field nor name a wrong type.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -14,7 +15,8 @@ use serde::{
 
 /// Enumerations of more variants than this are named, and have a table of their own.
 const INLINE: usize = 8;
-/// Readings of one type at most: several for each variant of the largest enumeration.
+/// The maximum number of times that one type is deserialised. It allows several for each variant of
+/// the largest enum.
 const READINGS: usize = 10_000;
 
 /// Why a type could not be described.
@@ -42,7 +44,7 @@ struct Enumeration {
     met: usize,
 }
 
-/// What is known of types. In texts, `<Name>` stands for an enumeration.
+/// The descriptions of all types seen so far. In a description, `<Name>` stands for an enum.
 #[derive(Default)]
 pub(crate) struct Types {
     structures: BTreeMap<&'static str, String>,
@@ -55,7 +57,8 @@ impl Types {
         for _ in 0..READINGS {
             let mut text = String::new();
             if let Err(Wrong(why)) = T::deserialize(Describe { types: self, text: &mut text }) {
-                // Every list has one item here, and the term `Not` alone is refused after it has been read.
+                // The dummy list has one term, and `Condition` refuses a lone `Not` after reading
+                // it. That error is expected.
                 assert!(why.contains("not one condition"), "{why}");
                 continue;
             }
@@ -108,7 +111,7 @@ impl Types {
     }
 }
 
-/// Answers for one value, and appends its type to `text`.
+/// A deserializer that supplies one dummy value, and appends its type to `text`.
 struct Describe<'t> {
     types: &'t mut Types,
     text: &'t mut String,
@@ -161,7 +164,7 @@ impl<'de> Deserializer<'de> for Describe<'_> {
         let describe = Describe { types, text: &mut inner };
         let value = visitor.visit_seq(Items { describe, names: &[], at: 0, len })?;
         let first = inner.split(", ").next().unwrap_or_default();
-        // Two of one type are a pair.
+        // Two items of one type are described as a pair, and more as an array.
         let is_array = len > 2 && inner.split(", ").all(|item| item == first);
         text.push_str(&if is_array { format!("{len} of {first}") } else { format!("({inner})") });
         Ok(value)
@@ -228,7 +231,7 @@ impl<'de> Deserializer<'de> for Describe<'_> {
 /// The fields of a structure, the parts of a pair, or one item of a list.
 struct Items<'t> {
     describe: Describe<'t>,
-    /// None but of a structure.
+    /// The field names of a struct. The list is empty for anything else.
     names: &'static [&'static str],
     at: usize,
     len: usize,

@@ -1,5 +1,5 @@
-//! A second writer of the format, by the letter of `SPEC.md` and without any rule of its own: for
-//! parts that the real one would never write, and for what a client's first writer makes.
+//! An independent encoder that follows `SPEC.md` literally and validates nothing. It builds parts
+//! that the real encoder would never write, and the simple parts that a minimal client would.
 
 /// One part with one measurement.
 #[derive(Clone)]
@@ -15,12 +15,12 @@ pub(crate) struct Part {
     pub(crate) dictionary: Vec<&'static [u8]>,
     pub(crate) indices: Vec<i64>,
     pub(crate) counts: Vec<i64>,
-    /// As they are kept: distances from the expected.
+    /// The times in their stored form, as differences from their predictions.
     pub(crate) times: Vec<i64>,
     pub(crate) fields: Vec<Fields>,
-    /// After the last measurement.
+    /// Extra bytes to append after the last measurement.
     pub(crate) tail: Vec<u8>,
-    /// Instead of the measurement.
+    /// Raw bytes to write instead of the measurement's block.
     pub(crate) raw_block: Option<Vec<u8>>,
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct Fields {
     pub(crate) name: &'static [u8],
     pub(crate) kind: u8,
     pub(crate) present: Vec<u8>,
-    /// Encoding and values.
+    /// The encoding byte, followed by the encoded values.
     pub(crate) values: Vec<u8>,
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend(bytes);
 }
 
-/// Makes the checksum right.
+/// Recomputes the checksum of a part.
 pub(crate) fn seal(part: &mut [u8]) {
     let checksum = crc32fast::hash(&part[8..]);
     part[4..8].copy_from_slice(&checksum.to_le_bytes());

@@ -1,15 +1,17 @@
 //! Reads the test vectors out of the specification, for the tests of every crate (they include this file by
 //! its path).
 //!
-//! Invariant: nothing in the document is passed over in silence. A missing or unlisted file, a fence, head or line of another
-//! form, a kind without vectors and an entry that is not there are all panics.
+//! Invariant: nothing in the document is silently skipped. The reader panics on a missing or
+//! unlisted file, on a malformed fence, head or line, on a kind without vectors, and on a missing
+//! entry.
 
 // Compiled into several test crates, none of which uses all of it.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 
 use std::{fmt::Debug, path::Path, str::FromStr};
 
-/// One fenced block: its head, its `key: value` lines but `hex`, and the bytes of its `hex` lines.
+/// One fenced block: its head, its `key: value` lines other than `hex`, and the bytes of its `hex`
+/// lines.
 #[derive(Clone, Debug)]
 pub struct Vector {
     pub name: String,
@@ -41,7 +43,7 @@ impl Vector {
     }
 }
 
-/// The bytes of a text of hexadecimal digits; white space between them says nothing.
+/// Decodes a text of hexadecimal digits, ignoring white space.
 pub fn unhex(text: &str) -> Vec<u8> {
     let digits = text.chars().filter(|c| !c.is_whitespace());
     let digits: Vec<u32> = digits.map(|c| c.to_digit(16).expect("a digit")).collect();

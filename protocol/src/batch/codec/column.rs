@@ -1,7 +1,8 @@
-//! One field over a run of rows: id, name, type, presence, values.
+//! The encoding of one column: the field's id, name and type, which rows have a value, and the
+//! values.
 //!
-//! Invariant: only present values are written; what is read back has one slot per row, finite
-//! floats, strings within their limit, and at least one present value.
+//! Invariant: only present values are written. A decoded column has one slot per row and at least
+//! one present value. Its floats are finite, and its strings are within the length limit.
 
 use std::ops::Range;
 
@@ -17,17 +18,18 @@ use crate::{
 
 /// Every row has a value.
 const PRESENT_ALL: u8 = 0;
-/// A bitmap follows.
+/// Only some rows have a value, and a bitmap of them follows.
 const PRESENT_SOME: u8 = 1;
 
-/// Eight bytes a value, or bits, or lengths and bytes.
+/// The uncompressed encoding: eight bytes per number, one bit per boolean, or the lengths and then
+/// the bytes of strings.
 const RAW: u8 = 0;
-/// Integers, packed.
+/// Bit-packed integers.
 const PACKED: u8 = 1;
-/// Floats as a scale and packed integers.
+/// Floats that are stored as a decimal scale and bit-packed integers.
 const SCALED: u8 = 2;
 
-/// What stands before the values of a column.
+/// The header of a column, which is encoded before its values.
 pub(crate) struct Head<'a> {
     pub(crate) field: FieldId,
     pub(crate) name: &'a [u8],
@@ -106,7 +108,7 @@ fn encode_integers(out: &mut Vec<u8>, values: &[i64]) {
     }
 }
 
-/// A column whose values are still to be read.
+/// A column whose header has been read, but not yet its values.
 #[derive(Debug)]
 pub(crate) struct Opened<'a> {
     pub(crate) field: FieldId,
@@ -131,7 +133,7 @@ pub(crate) fn head<'a>(
     Ok((field, name, kind))
 }
 
-/// Reads what stands before the values of a column over `rows` rows.
+/// Reads the header of a column with `rows` rows, and stops before its values.
 fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeError> {
     let (field, name, kind) = head(reader)?;
     let present = decode_presence(reader, rows)?;
@@ -142,7 +144,7 @@ fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeEr
     Ok(Opened { field, name, kind, present, count })
 }
 
-/// Reads which of its `rows` rows a column has a value in.
+/// Reads only which rows have a value, for a column with `rows` rows.
 pub(crate) fn presence(reader: &mut Reader<'_>, rows: usize) -> Result<Presence, DecodeError> {
     open(reader, rows).map(|opened| opened.present)
 }
@@ -203,7 +205,8 @@ pub(crate) fn decode_rows(
     Ok(column)
 }
 
-/// Like [`check`], but does not look at floats. Returns the id of the field.
+/// Skips a column like [`check`], but without checking that its floats are finite. Returns the id
+/// of the field.
 pub(crate) fn pass(reader: &mut Reader<'_>, rows: usize) -> Result<FieldId, DecodeError> {
     let Opened { field, kind, count, .. } = open(reader, rows)?;
     let is_raw = kind == FieldType::Float && reader.rest().first() == Some(&RAW);
@@ -211,7 +214,7 @@ pub(crate) fn pass(reader: &mut Reader<'_>, rows: usize) -> Result<FieldId, Deco
     Ok(field)
 }
 
-/// Holds a column over `rows` rows against every rule of [`decode`] without keeping its values.
+/// Checks a column with `rows` rows against every rule of [`decode`], without keeping its values.
 pub(crate) fn check<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeError> {
     let opened = open(reader, rows)?;
     check_values(reader, opened.kind, opened.count)?;
@@ -273,13 +276,14 @@ fn decode_values(
     })
 }
 
-/// Passes over values that [`decode_values`] would take, and refuses all others as it does.
+/// Skips the values of a column. It accepts and rejects the same input as [`decode_values`].
 fn check_values(reader: &mut Reader<'_>, kind: FieldType, count: usize) -> Result<(), DecodeError> {
     let encoding = reader.u8()?;
     match (kind, encoding) {
         (FieldType::Float, RAW) => floats(reader, count).map(drop),
         (FieldType::Float, SCALED) => {
-            // Whatever the integer, the quotient is finite.
+            // Scaled floats need no check for finiteness: any integer divided by a power of ten is
+            // finite.
             scale(reader)?;
             packed::check(reader, count)
         }
@@ -293,13 +297,13 @@ fn check_values(reader: &mut Reader<'_>, kind: FieldType, count: usize) -> Resul
 
 const UNSUITED: DecodeError = DecodeError::Invalid("an encoding does not suit its type");
 
-/// Finite floats of eight bytes each.
+/// Reads `count` floats of eight bytes each, and checks that they are finite.
 fn floats<'a>(
     reader: &mut Reader<'a>,
     count: usize,
 ) -> Result<impl Iterator<Item = f64> + Clone + use<'a>, DecodeError> {
     let values = raw(reader, count)?.map(f64::from_le_bytes);
-    // Without a way out of the loop the processor compares several at once.
+    // The loop has no early exit, so that the compiler can vectorise it.
     if !values.clone().fold(true, |finite, value| finite & (value.abs() < f64::INFINITY)) {
         return Err(DecodeError::Invalid("a float is not finite"));
     }
@@ -314,7 +318,7 @@ fn scale(reader: &mut Reader<'_>) -> Result<u8, DecodeError> {
     Ok(scale)
 }
 
-/// A bit for each of `count` values.
+/// Reads a bitmap of `count` bits, and checks that its padding is zero.
 fn bits<'a>(reader: &mut Reader<'a>, count: usize) -> Result<&'a [u8], DecodeError> {
     let bytes = reader.take(count.div_ceil(8))?;
     let tail = count % 8;
@@ -324,7 +328,8 @@ fn bits<'a>(reader: &mut Reader<'a>, count: usize) -> Result<&'a [u8], DecodeErr
     Ok(bytes)
 }
 
-/// Lengths, then the bytes of all strings; `each` gets them in order.
+/// Reads `count` strings, which are encoded as all lengths and then all bytes, and passes each to
+/// `each`.
 fn strings<'a>(
     reader: &mut Reader<'a>,
     count: usize,
@@ -349,7 +354,7 @@ fn raw<'a>(
     Ok(words.iter().copied())
 }
 
-/// Gives absent rows a slot of their own.
+/// Expands the present values to one slot per row, with a default value for each absent row.
 fn spread(values: Values, present: &Presence) -> Values {
     fn each<T: Clone + Default>(values: Vec<T>, present: &Presence) -> Vec<T> {
         let mut values = values.into_iter();
@@ -366,14 +371,14 @@ fn spread(values: Values, present: &Presence) -> Values {
     }
 }
 
-/// The present values only, ready to encode.
+/// Collects only the present values of a column, ready to encode.
 pub(crate) fn squeeze(column: &Column) -> Values {
     let mut values = Values::with_capacity(column.kind(), column.present.count());
     column.present.runs().for_each(|run| values.extend(&column.values, run));
     values
 }
 
-/// Refuses rows without a value in any column.
+/// Checks that every row has a value in at least one column.
 pub(crate) fn every_row<'a>(
     columns: impl Iterator<Item = &'a Presence> + Clone,
     rows: usize,

@@ -7,20 +7,21 @@
 
 use std::slice;
 
-/// The largest scale there is.
+/// The largest scale that the format allows.
 pub const MAX_SCALE: u8 = 9;
 /// The largest scale that the writer tries.
 const TRIED_SCALE: u8 = 6;
-/// How many values decide which scale to try first.
+/// How many values are sampled to choose the first scale to try.
 const SAMPLE: usize = 8;
-/// Beyond this (2^51) adding `ROUND` no longer rounds to whole numbers.
+/// The magnitude (2^51) above which adding `ROUND` no longer rounds to whole numbers.
 const LIMIT: f64 = 2_251_799_813_685_248.0;
 /// 1.5 * 2^52: adding and subtracting it rounds a double to a whole number.
 const ROUND: f64 = 6_755_399_441_055_744.0;
 
 const POWERS: [f64; MAX_SCALE as usize + 1] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 
-/// The integers for a scale that fits all values, in `out`; `None` if there is no such scale.
+/// Finds a decimal scale that fits all values, and stores the scaled integers in `out`. Returns
+/// `None` if there is no such scale.
 #[must_use]
 pub fn scale(values: &[f64], out: &mut Vec<i64>) -> Option<u8> {
     let mut scale = 0;
@@ -58,7 +59,8 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
             integer
         }));
         if wrong != 0 {
-            // The values are fractions, or integers that are too large for the fast way.
+            // Slow path: the values are fractions, or integers that are too large for the trick
+            // above.
             out.truncate(start);
             for value in chunk {
                 let integer = *value as i64;
@@ -79,7 +81,8 @@ fn decimals(values: &[f64], scale: u8, out: &mut Vec<i64>) -> bool {
         out.extend(chunk.iter().map(|value| {
             let scaled = value * power;
             let sum = scaled + ROUND;
-            // No branch and no conversion, so that several values are divided at once.
+            // This has no branch and no conversion, so that the compiler can vectorise the
+            // divisions.
             fits &= (scaled.abs() < LIMIT) & (((sum - ROUND) / power).to_bits() == value.to_bits());
             sum.to_bits().wrapping_sub(ROUND.to_bits()).cast_signed()
         }));
@@ -90,7 +93,7 @@ fn decimals(values: &[f64], scale: u8, out: &mut Vec<i64>) -> bool {
     true
 }
 
-/// The values for integers and a scale of at most [`MAX_SCALE`].
+/// Converts scaled integers back to floats. The scale is at most [`MAX_SCALE`].
 #[must_use]
 pub fn unscale(integers: Vec<i64>, scale: u8) -> Vec<f64> {
     let power = POWERS[usize::from(scale.min(MAX_SCALE))];
@@ -137,7 +140,7 @@ mod tests {
     fn whole_numbers_up_to_the_largest_fit() {
         for shift in 0..64 {
             for near in [-1.0, 0.0, 1.0] {
-                // Up to 2^63, which is what the largest integer becomes.
+                // The test goes up to 2^63, which is `i64::MAX` rounded to a float.
                 let value = (1_u64 << shift) as f64 + near;
                 assert_eq!(check(&[value, 1.0]), Some(0), "{value}");
                 assert_eq!(check(&[-value.max(1.0)]), Some(0), "-{value}");

@@ -1,9 +1,10 @@
-//! Integers in chunks of 64, each a base and as few bits per number as the chunk allows.
+//! Frame-of-reference bit packing: integers are stored in chunks of 64, each as a base and as few
+//! bits per number as the chunk allows.
 //!
 //! A chunk is either *plain* (numbers minus the smallest of them) or *delta* (differences minus the
 //! smallest of them), whichever is shorter. Invariant: all arithmetic wraps at 64 bits, so every
-//! input has an encoding and every encoding that is long enough has a meaning. The number of
-//! numbers is known from elsewhere.
+//! input has an encoding and decoding cannot overflow. The count of numbers is not stored, so the
+//! caller must know it.
 
 mod short;
 
@@ -12,7 +13,7 @@ use crate::batch::DecodeError;
 
 /// Numbers per chunk.
 const CHUNK: usize = 64;
-/// Eight numbers of this width fit a word.
+/// The largest width in bits at which eight numbers fit into one 64-bit word.
 const NARROW: u8 = 8;
 /// The flag of a delta chunk, beside the width in the chunk's first byte.
 const DELTA: u8 = 0x80;
@@ -46,7 +47,8 @@ fn encode_chunk(out: &mut Vec<u8>, chunk: &[i64], last: i64) {
     pack(out, chunk, plain);
 }
 
-/// The smallest of some numbers, and the bits that the largest distance from it takes.
+/// A frame of reference: the smallest of some numbers, and the bits needed for the largest offset
+/// from it.
 #[derive(Clone, Copy)]
 struct Frame {
     base: i64,
@@ -54,19 +56,19 @@ struct Frame {
 }
 
 impl Frame {
-    /// Whether these numbers are shorter as differences in this frame. Differences cost a second base of about two
-    /// bytes.
+    /// Whether a delta chunk with this frame is shorter than a plain chunk with the frame `plain`.
+    /// A delta chunk needs a second base of about two bytes.
     fn is_shorter(self, plain: Self, count: usize) -> bool {
         usize::from(self.width) * (count - 1) + 16 < usize::from(plain.width) * count
     }
 
-    /// Begins a plain chunk behind the number `last`.
+    /// Writes the header of a plain chunk. `last` is the last number of the previous chunk.
     fn put_plain(self, out: &mut Vec<u8>, last: i64) {
         out.push(self.width);
         put_varint(out, zigzag(self.base.wrapping_sub(last)));
     }
 
-    /// Begins a delta chunk behind the number `last`.
+    /// Writes the header of a delta chunk. `last` is the last number of the previous chunk.
     fn put_delta(self, out: &mut Vec<u8>, first: i64, last: i64) {
         out.push(DELTA | self.width);
         put_varint(out, zigzag(first.wrapping_sub(last)));
@@ -130,8 +132,8 @@ fn pack(out: &mut Vec<u8>, numbers: &[i64], Frame { base, width }: Frame) {
             buffer[at..at + 8].copy_from_slice(&pending.to_le_bytes());
             at += 8;
             bits -= 64;
-            // These are the bits that did not fit. There are none if `bits` is 0, where the shift may be the whole
-            // width.
+            // Keep the bits of `number` that did not fit into the word. If `bits` is 0 there are
+            // none, and the shift may be a full 64 bits.
             pending = number.checked_shr(width_bits - bits).unwrap_or(0);
         }
     }
@@ -211,7 +213,7 @@ pub(crate) fn decode_into(
     Ok(())
 }
 
-/// Passes over `count` numbers that [`decode`] would read, and refuses what it refuses.
+/// Skips `count` numbers. It accepts and rejects the same input as [`decode`].
 ///
 /// # Errors
 /// As [`decode`].
@@ -241,7 +243,7 @@ pub fn check(reader: &mut Reader<'_>, count: usize) -> Result<(), DecodeError> {
 
 const TOO_WIDE: DecodeError = DecodeError::Invalid("a chunk is wider than 64 bits");
 
-/// The bits of `count` numbers.
+/// Takes the bytes of `count` packed numbers of `width` bits, and checks that the padding is zero.
 fn bits<'a>(reader: &mut Reader<'a>, count: usize, width: u8) -> Result<&'a [u8], DecodeError> {
     let bytes = reader.take(packed_len(count, width))?;
     let tail = count * usize::from(width) % 8;
@@ -255,7 +257,7 @@ fn unpack(out: &mut Vec<i64>, bytes: &[u8], count: usize, Frame { base, width }:
     if width == 0 {
         return out.resize(out.len() + count, base);
     }
-    // Room beyond the last number, so that every number can be read with a full word.
+    // The buffer is padded, so that even the last number can be read with a full word.
     let mut buffer = [0_u8; CHUNK * 8 + 16];
     buffer[..bytes.len()].copy_from_slice(bytes);
     let width = usize::from(width);
@@ -354,7 +356,7 @@ mod tests {
         ) {
             for width in 0..18 {
                 let near = |(at, noise): (i64, &i64)| at * slope + noise % (1 << width);
-                let numbers: Vec<i64> = (0..).zip(&noise).map(|it| start.wrapping_add(near(it))).collect();
+                let numbers: Vec<i64> = (0..).zip(&noise).map(|indexed_noise| start.wrapping_add(near(indexed_noise))).collect();
                 let mut general = Vec::new();
                 let mut out = Vec::new();
                 encode_chunk(&mut general, &numbers, last);

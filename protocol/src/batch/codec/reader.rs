@@ -5,14 +5,14 @@
 use super::unzigzag;
 use crate::batch::DecodeError;
 
-/// The unread rest of some bytes.
+/// A cursor over the bytes that have not been read yet.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    /// Reads these bytes.
+    /// Creates a reader at the start of these bytes.
     #[must_use]
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
@@ -33,7 +33,7 @@ impl<'a> Reader<'a> {
     /// The next `len` bytes.
     ///
     /// # Errors
-    /// Fewer bytes are left.
+    /// Fails if too few bytes are left.
     #[inline]
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (head, tail) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated)?;
@@ -44,17 +44,17 @@ impl<'a> Reader<'a> {
     /// The next `N` bytes.
     ///
     /// # Errors
-    /// Fewer bytes are left.
+    /// Fails if too few bytes are left.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (head, tail) = self.rest.split_first_chunk().ok_or(DecodeError::Truncated)?;
         self.rest = tail;
         Ok(*head)
     }
 
-    /// A byte.
+    /// Reads one byte.
     ///
     /// # Errors
-    /// Fewer bytes are left.
+    /// Fails if no byte is left.
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         self.array::<1>().map(|[byte]| byte)
     }
@@ -62,18 +62,19 @@ impl<'a> Reader<'a> {
     /// A little-endian number of four bytes.
     ///
     /// # Errors
-    /// Fewer bytes are left.
+    /// Fails if too few bytes are left.
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         self.array().map(u32::from_le_bytes)
     }
 
-    /// An unsigned LEB128 number in the fewest bytes.
+    /// Reads an unsigned LEB128 number, which must have its shortest encoding.
     ///
     /// # Errors
-    /// Fewer bytes are left, or the number is no valid one.
+    /// Fails if too few bytes are left, or if the number is not validly encoded.
     #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
-        // Most are lengths of tag values and bases of chunks, in one byte.
+        // Fast path: most numbers, such as the lengths of tag values and the bases of chunks, take
+        // one byte.
         if let [byte @ ..0x80, rest @ ..] = self.rest {
             self.rest = rest;
             return Ok(u64::from(*byte));
@@ -100,49 +101,49 @@ impl<'a> Reader<'a> {
         Err(DecodeError::Invalid("a number is too long"))
     }
 
-    /// A signed number, as [`super::zigzag`] folds it.
+    /// Reads a signed number that was encoded with [`super::zigzag`].
     ///
     /// # Errors
-    /// Fewer bytes are left, or the number is no valid one.
+    /// Fails if too few bytes are left, or if the number is not validly encoded.
     #[inline]
     pub fn zigzag(&mut self) -> Result<i64, DecodeError> {
         self.varint().map(unzigzag)
     }
 
-    /// A count of things that take at least `per` bytes each.
+    /// Reads the count of a list whose items take at least `per` bytes each.
     ///
     /// # Errors
-    /// Fewer bytes are left, or the number is no valid one.
+    /// Fails if the count is not validly encoded, or if too few bytes are left for that many items.
     #[inline]
     pub fn count(&mut self, per: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         self.count_check(count, per)
     }
 
-    /// A count known from elsewhere, of things that take at least `per` bytes each.
+    /// Checks that the remaining bytes can hold `count` items of at least `per` bytes each.
     ///
     /// # Errors
-    /// Fewer bytes are left, or the number is no valid one.
+    /// Fails if too few bytes are left for that many items.
     #[inline]
     pub fn count_check(&self, count: usize, per: usize) -> Result<usize, DecodeError> {
         let least = count.checked_mul(per).ok_or(DecodeError::Truncated)?;
         if least > self.remaining() { Err(DecodeError::Truncated) } else { Ok(count) }
     }
 
-    /// A length and that many bytes.
+    /// Reads a length, and then that many bytes.
     ///
     /// # Errors
-    /// Fewer bytes are left, or the number is no valid one.
+    /// Fails if too few bytes are left, or if the length is not validly encoded.
     #[inline]
     pub fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.count(1)?;
         self.take(len)
     }
 
-    /// Refuses bytes that are left over.
+    /// Checks that all bytes have been read.
     ///
     /// # Errors
-    /// There are some.
+    /// Fails if any bytes are left.
     pub fn finish(&self) -> Result<(), DecodeError> {
         if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Invalid("bytes are left over")) }
     }

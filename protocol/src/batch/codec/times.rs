@@ -1,15 +1,15 @@
-//! Times of rows, grouped by series.
+//! Delta-of-delta encoding of the times of rows, which are grouped by series.
 //!
-//! Invariant: what is kept of each time is how far it is from where the rows before say it should
-//! be: a first row at the time of the first row before, another row one step after its
-//! predecessor, where the step is the one seen last, in whatever series. Series that are sampled
-//! together at a steady pace leave only zeros.
+//! Invariant: each time is stored as its difference from a prediction. The first row of a series is
+//! predicted to have the first time of the previous series. Any other row is predicted to follow
+//! its predecessor by the most recent step, which may come from an earlier series. So series that
+//! are sampled together at a steady interval encode as zeros.
 
 use super::{Reader, packed};
 use crate::batch::DecodeError;
 
-/// Appends to `out` how far each time is from where it is expected; `counts` are the group sizes,
-/// which add up to the number of times.
+/// Appends the difference between each time and its prediction to `out`. `counts` holds the number
+/// of rows of each series, and adds up to the number of times.
 pub fn distances(times: &[i64], counts: impl IntoIterator<Item = usize>, out: &mut Vec<i64>) {
     let mut anchor = 0_i64;
     let mut step = 0_i64;
@@ -32,7 +32,8 @@ pub fn distances(times: &[i64], counts: impl IntoIterator<Item = usize>, out: &m
     }
 }
 
-/// Makes times of distances, in place: undoes [`distances`] for the same group sizes.
+/// Converts the differences back to times, in place. This undoes [`distances`] for the same
+/// `counts`.
 pub fn restore(numbers: &mut [i64], counts: impl IntoIterator<Item = usize>) {
     let mut anchor = 0_i64;
     let mut step = 0_i64;
@@ -52,14 +53,14 @@ pub fn restore(numbers: &mut [i64], counts: impl IntoIterator<Item = usize>) {
     }
 }
 
-/// Appends the times of groups of rows; `counts` are the group sizes.
+/// Appends the encoded times. `counts` holds the number of rows of each series.
 pub(crate) fn encode(out: &mut Vec<u8>, times: &[i64], counts: &[i64], buffer: &mut Vec<i64>) {
     buffer.clear();
     distances(times, counts.iter().map(|count| *count as usize), buffer);
     packed::encode(out, buffer);
 }
 
-/// Reads the times of groups of rows. Whether they ascend is for the caller to check.
+/// Reads the times of series with these numbers of rows. The caller must check that they ascend.
 pub(crate) fn decode(reader: &mut Reader<'_>, counts: &[usize]) -> Result<Vec<i64>, DecodeError> {
     let mut times = packed::decode(reader, counts.iter().sum())?;
     restore(&mut times, counts.iter().copied());

@@ -25,11 +25,11 @@ use crate::{
 /// What the cluster map says of the shard that a part names.
 #[derive(Clone, Copy, Debug)]
 pub struct Home<'a> {
-    /// The database: its registered fields.
+    /// The shard's database, which lists the registered fields.
     pub database: &'a Database,
     /// How many shards the shard's group has.
     pub shards: usize,
-    /// Which of them it is, from 0.
+    /// The shard's position in its group, from 0.
     pub index: usize,
 }
 
@@ -72,19 +72,19 @@ pub enum PartError {
 }
 
 impl EncodedBatch {
-    /// Holds the part against every rule of its format, and against `home` if it is given, without
+    /// Checks the part against every rule of its format, and against `home` if it is given, without
     /// building its rows.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// Returns the first rule that the part breaks.
     pub fn check(&self, home: Option<&Home<'_>>, known: &KnownSeries) -> Result<(), PartError> {
         self.check_with(home.map(|home| (home, home.database.schema())), known)
     }
 
-    /// Like [`Self::check`], with the fields of the part's policy in the place of the database's.
+    /// Like [`Self::check`], but uses the fields of the part's policy instead of the database's.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// Returns the first rule that the part breaks.
     pub fn check_with(
         &self,
         home: Option<(&Home<'_>, Schema<'_>)>,
@@ -95,7 +95,7 @@ impl EncodedBatch {
     }
 }
 
-/// What the measurements of a part use in turn.
+/// Buffers that are reused for each measurement of a part.
 #[derive(Default)]
 struct Buffers<'a> {
     tags: tags::Buffers<'a>,
@@ -158,7 +158,8 @@ fn measurement<'a>(
     Ok(Extent { name, rows: times.len(), range: *range })
 }
 
-/// Refuses a series of another shard. The only shard of a group has all series, so their keys are not needed.
+/// Checks that every series belongs to this shard. Callers skip this for a group with one shard,
+/// which avoids building the keys.
 fn check_shard(tags: &SeriesTags<'_>, place: ShardSlot) -> Result<(), PartError> {
     let Some(stray) = tags.hashes().into_iter().position(|hash| !place.has(hash)) else {
         return Ok(());
@@ -168,7 +169,7 @@ fn check_shard(tags: &SeriesTags<'_>, place: ShardSlot) -> Result<(), PartError>
     Err(PartError::OtherShard(key.into()))
 }
 
-/// Holds a column against the registered field of its name.
+/// Checks that a column has the id and type of the registered field with its name.
 fn fits(
     name: &[u8],
     registered: Option<&Measurement>,

@@ -3,8 +3,8 @@
 //! A part has one list of series for each measurement, with a dictionary for each tag. A search reads only the dictionary of its
 //! tag, and builds only the keys that it has found.
 //!
-//! Invariant: for a part that follows the format, every result equals what decoding the whole part gives. Only what is returned
-//! is checked, so another part gives an error or well-formed rows.
+//! Invariant: for a valid part, every result equals what decoding the whole part gives. Only the
+//! returned data is checked, so an invalid part gives either an error or well-formed rows.
 
 use std::ops::Range;
 
@@ -24,30 +24,31 @@ use crate::{
     point::{MAX_TIME, MIN_TIME, key},
 };
 
-/// One measurement of a part, with the places at which its pieces begin.
+/// One encoded measurement of a part, with the offsets of its tags and columns.
 #[derive(Debug)]
 pub struct EncodedMeasurement {
     block: Bytes,
     list: u128,
     series: usize,
     rows: usize,
-    /// Where the tags begin, and where they end.
+    /// The byte range of the tags in `block`.
     tags: Range<usize>,
-    /// Where each column begins.
+    /// The offset of each column in `block`.
     columns: Box<[u32]>,
 }
 
 /// The rows of some series of a measurement.
 #[derive(Debug)]
 pub struct Excerpt {
-    /// For each series, its rows in the columns of the measurement.
+    /// For each selected series, the range of its rows in the measurement's columns.
     pub rows: Vec<Range<usize>>,
-    /// The times of these rows only.
+    /// The times of the selected rows.
     pub times: Vec<i64>,
 }
 
 impl EncodedBatch {
-    /// The *block* of each measurement, which is all of its bytes. The blocks end early if the part is cut off.
+    /// The encoded bytes of each measurement, called its *block*. The iterator ends early if the
+    /// part is truncated.
     pub fn blocks(&self) -> impl Iterator<Item = &[u8]> {
         let mut reader = Reader::new(self.bytes.get(HEADER_LEN..).unwrap_or_default());
         (0..self.header.measurements).map_while(move |_| {
@@ -59,15 +60,16 @@ impl EncodedBatch {
     /// The block of the measurement with this escaped name, if the part has it.
     #[must_use]
     pub fn block(&self, name: &[u8]) -> Option<&[u8]> {
-        self.blocks().find(|block| Reader::new(block).bytes().is_ok_and(|it| it == name))
+        self.blocks()
+            .find(|block| Reader::new(block).bytes().is_ok_and(|block_name| block_name == name))
     }
 }
 
 impl EncodedMeasurement {
-    /// Finds the pieces of a [block](EncodedBatch::block).
+    /// Finds the offsets of the tags and columns in a [block](EncodedBatch::block).
     ///
     /// # Errors
-    /// The pieces do not add up to the block.
+    /// Fails if the block is malformed, or has bytes left over.
     pub fn new(block: Bytes) -> Result<Self, DecodeError> {
         let reader = &mut Reader::new(&block);
         let budget = &mut Budget::new(MAX_ROWS);
@@ -82,7 +84,7 @@ impl EncodedMeasurement {
         let mut columns = Vec::new();
         let mut last = None;
         for _ in 0..measurement::column_count(reader, rows, budget)? {
-            // The length of a block is a u32.
+            // The cast is lossless, because the length of a block is a `u32`.
             columns.push(place(reader) as u32);
             let field = Some(column::pass(reader, rows)?);
             if std::mem::replace(&mut last, field) >= field {
@@ -100,7 +102,7 @@ impl EncodedMeasurement {
         &self.block
     }
 
-    /// A hash of the list of series. A sender that writes the same series again repeats it.
+    /// A hash of the encoded list of series. It repeats when a writer sends the same series again.
     #[must_use]
     pub const fn list(&self) -> u128 {
         self.list
@@ -130,7 +132,8 @@ impl EncodedMeasurement {
         Ok((counts, times))
     }
 
-    /// The columns whose names are wanted, by id, each with its position among all columns.
+    /// The columns whose names pass `is_wanted`, ascending by field id, each with its position
+    /// among all columns.
     pub fn columns(
         &self,
         is_wanted: impl Fn(&[u8]) -> bool,
@@ -167,7 +170,7 @@ impl EncodedMeasurement {
                 let value = reader.bytes()?;
                 let is_wanted = || match values {
                     [only] => only == value,
-                    _ => values.binary_search_by(|it| it[..].cmp(value)).is_ok(),
+                    _ => values.binary_search_by(|listed| listed[..].cmp(value)).is_ok(),
                 };
                 if is_tag && is_wanted() {
                     found.push(index);
@@ -213,7 +216,8 @@ impl EncodedMeasurement {
         if keys.iter().all(|key| key::is_series_key(key)) { Ok(keys) } else { Err(NO_KEY) }
     }
 
-    /// The rows of the series at some ascending positions, within some times. [`EncodedColumn::decode_rows`] gives their values.
+    /// Finds the rows in the time range `within` for the series at these ascending positions.
+    /// [`EncodedColumn::decode_rows`] gives their values.
     ///
     /// # Errors
     /// The times break a rule of the format, or there is no such position.
@@ -226,7 +230,8 @@ impl EncodedMeasurement {
         let end = positions.last().map_or(0, |last| last + 1);
         // `new` has checked the counts.
         let counts = packed::decode_start(&mut reader.clone(), self.series, end)?;
-        let counts = counts.get(..end).ok_or(DecodeError::Truncated)?.iter().map(|it| *it as usize);
+        let counts =
+            counts.get(..end).ok_or(DecodeError::Truncated)?.iter().map(|count| *count as usize);
         packed::check(reader, self.series)?;
         let mut rows = Vec::with_capacity(positions.len());
         let mut end = 0;
@@ -245,7 +250,7 @@ impl EncodedMeasurement {
             if !of.is_sorted_by(|a, b| a < b) || !of.iter().all(is_time) {
                 return Err(DecodeError::Invalid("times do not ascend within a series"));
             }
-            let before = |time: i64| rows.start + of.partition_point(|it| *it < time);
+            let before = |time: i64| rows.start + of.partition_point(|row_time| *row_time < time);
             *rows = before(within.start)..before(within.end.max(within.start));
             times.extend_from_slice(&all[rows.clone()]);
         }
@@ -295,9 +300,9 @@ mod tests {
             let whole = part.decode_listed(&mut DecodedKeys::default()).unwrap().remove(1);
             let measurement = EncodedMeasurement::new(Bytes::copy_from_slice(part.block(b"m").unwrap())).unwrap();
             prop_assert_eq!(measurement.times().unwrap(), (whole.counts.clone(), whole.times.clone()));
-            let mut values: Vec<_> = hosts.iter().map(|it| format!(r"h\ {it}").into_bytes()).collect();
+            let mut values: Vec<_> = hosts.iter().map(|host| format!(r"h\ {host}").into_bytes()).collect();
             values.sort();
-            let is_wanted = |at: &usize| values.iter().any(|it| whole.series.keys[*at].0.ends_with(it));
+            let is_wanted = |at: &usize| values.iter().any(|value| whole.series.keys[*at].0.ends_with(value));
             let positions: Vec<_> = (0..whole.counts.len()).filter(is_wanted).collect();
             prop_assert_eq!(&measurement.having(b"host", &values).unwrap(), &positions);
             prop_assert!(measurement.having(b"zone", &values).unwrap().is_empty());

@@ -1,7 +1,8 @@
-//! Remembers the series keys of parts that were decoded, for the next parts that list the same series.
+//! A cache of decoded series keys, for later parts that list the same series.
 //!
-//! Invariant: a part decodes to the same with and without it, because only the very same bytes are recognised. With one row
-//! in each series, building and hashing keys is most of the work of decoding. Bounded in bytes.
+//! Invariant: the cache never changes the result of decoding, because it matches only identical
+//! bytes. Its size is bounded in bytes. It pays off because building and hashing keys is most of
+//! the work of decoding when each series has one row.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -17,9 +18,11 @@ use crate::batch::{DecodeError, codec::Reader};
 /// The series of one measurement of a part.
 #[derive(Clone, Debug, Default)]
 pub struct SeriesList {
-    /// Canonical keys with their hashes. They share their memory: copy what is kept.
+    /// The canonical keys with their hashes. They share one buffer, so copy a key to keep it for
+    /// long.
     pub keys: Arc<Vec<(Bytes, u64)>>,
-    /// Lists of one [`DecodedKeys`] that have the same number are equal. None if it is not remembered.
+    /// The list's number in its [`DecodedKeys`] cache, or `None` if it is not cached. Lists from
+    /// one cache with the same number are equal.
     pub number: Option<usize>,
 }
 
@@ -27,27 +30,30 @@ pub struct SeriesList {
 struct Remembered {
     section: Box<[u8]>,
     list: SeriesList,
-    /// What its keys take together.
+    /// The total length of the list's keys, in bytes.
     key_bytes: usize,
 }
 
-/// The keys of parts that are decoded one after the other; see [`super::EncodedBatch::decode_with`].
+/// A cache of series keys for parts that are decoded one after another. See
+/// [`super::EncodedBatch::decode_with`].
 #[derive(Debug, Default)]
 pub struct DecodedKeys {
-    /// Bytes that may still be added.
+    /// The remaining capacity of the cache, in bytes.
     headroom: usize,
-    /// By the checksum of the section. Nothing is taken out or replaced.
+    /// The cached lists, by the checksum of their encoded bytes. Entries are never evicted or
+    /// replaced.
     sections: HashMap<u32, Remembered>,
 }
 
 impl DecodedKeys {
-    /// Remembers about `headroom` bytes at most: what comes first.
+    /// Creates a cache of about `headroom` bytes. Once it is full, it adds no more lists.
     #[must_use]
     pub fn new(headroom: usize) -> Self {
         Self { headroom, sections: HashMap::new() }
     }
 
-    /// Reads the keys of a measurement, where `reader` reads `block`.
+    /// Reads the series keys of a measurement, from the cache if possible. `reader` must be
+    /// positioned at the tags of `block`.
     pub(super) fn read<'a>(
         &mut self,
         (block, reader): (&'a [u8], &mut Reader<'a>),
@@ -67,7 +73,7 @@ impl DecodedKeys {
         }
         let keys = Arc::new(SeriesTags::decode(reader, name, series, budget)?.keys());
         let mut list = SeriesList { keys, number: None };
-        if let Some(section) = section.filter(|it| !self.sections.contains_key(&it.sum)) {
+        if let Some(section) = section.filter(|section| !self.sections.contains_key(&section.sum)) {
             let key_bytes = list.keys.iter().map(|(key, _)| key.len()).sum();
             let bytes = section.bytes.len() + key_bytes + size_of_val(&list.keys[..]);
             if let Some(headroom) = self.headroom.checked_sub(bytes) {

@@ -1,9 +1,9 @@
-//! Remembers series that were checked recently, by their bytes.
+//! A cache of the series lists that were validated recently, keyed by their encoded bytes.
 //!
-//! Invariant: series that are found here have passed all rules of series keys and belong to the same shard,
-//! because the very same bytes did so before. The bytes of a *section* are those of a measurement's block up to
-//! its last tag; a sender that writes the same series again repeats them. Bounded in bytes; what does not fit is
-//! checked again.
+//! A *section* is the start of a measurement's block, up to the end of its tags. A writer that
+//! sends the same series again repeats these bytes. Invariant: the series of a cached section are
+//! valid and belong to the shard, because identical bytes passed these checks before. The cache is
+//! bounded in bytes, and a section that is not in it is simply checked again.
 
 use std::{
     collections::HashMap,
@@ -16,12 +16,13 @@ use crate::batch::{
     misses::Misses,
 };
 
-/// Fewer series are checked sooner than found.
+/// The minimum number of series for using the cache. Shorter lists are faster to check than to look
+/// up.
 const LEAST_SERIES: usize = 16;
-/// What an entry takes besides its bytes, roughly.
+/// The approximate overhead of a cache entry, in bytes.
 const ENTRY_BYTES: usize = 128;
 
-/// A shard among those of its group.
+/// The position of a shard in its group, which decides the series hashes that belong to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ShardSlot {
     shards: u64,
@@ -29,7 +30,7 @@ pub(super) struct ShardSlot {
 }
 
 impl Default for ShardSlot {
-    /// The only one: every series belongs there.
+    /// The slot of a group's only shard, to which every series belongs.
     fn default() -> Self {
         Self { shards: 1, index: 0 }
     }
@@ -45,7 +46,7 @@ impl ShardSlot {
     }
 }
 
-/// The name and the tags of a measurement's series, as they stand in a part.
+/// The encoded name and tags of a measurement's series, with their checksum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Section<'a> {
     pub(super) bytes: &'a [u8],
@@ -53,8 +54,8 @@ pub(super) struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    /// The section at the beginning of `block`, whose tags begin where `reader` stands; none if it is
-    /// too small or has no end.
+    /// Finds the section at the start of `block`. `reader` must be positioned at its tags. Returns
+    /// `None` if it has too few series to be worth caching, or is malformed.
     pub(super) fn find(block: &'a [u8], reader: &Reader<'a>, series: usize) -> Option<Self> {
         if series < LEAST_SERIES {
             return None;
@@ -65,7 +66,7 @@ impl<'a> Section<'a> {
         Some(Self { bytes, sum: crc32fast::hash(bytes) })
     }
 
-    /// Passes over the tags of `series` series.
+    /// Skips the encoded tags of `series` series.
     pub(super) fn pass(reader: &mut Reader<'_>, series: usize) -> Result<(), DecodeError> {
         for _ in 0..reader.count(4)? {
             reader.bytes()?;
@@ -77,7 +78,7 @@ impl<'a> Section<'a> {
         Ok(())
     }
 
-    /// What follows it in its block.
+    /// The bytes of `block` that follow this section.
     pub(super) fn behind(&self, block: &'a [u8]) -> &'a [u8] {
         block.get(self.bytes.len()..).unwrap_or_default()
     }
@@ -86,19 +87,19 @@ impl<'a> Section<'a> {
 #[derive(Clone, Debug)]
 struct Entry {
     bytes: Arc<[u8]>,
-    /// What its keys take together.
+    /// The total length of the section's series keys, in bytes.
     key_bytes: usize,
 }
 
 #[derive(Debug, Default)]
 struct Entries {
     by_sum: HashMap<(u32, ShardSlot), Entry>,
-    /// The keys of the map, in no order: where victims are drawn.
+    /// The keys of `by_sum` in no particular order, for choosing a random entry to evict.
     sums: Vec<(u32, ShardSlot)>,
     bytes: usize,
 }
 
-/// Remembers the series of parts that were checked, within a number of bytes.
+/// A size-limited cache of the series lists of parts that have passed their check.
 #[derive(Debug)]
 pub struct KnownSeries {
     headroom: usize,
@@ -107,13 +108,13 @@ pub struct KnownSeries {
 }
 
 impl KnownSeries {
-    /// Remembers nothing yet, and never more than `headroom` bytes; with 0 nothing at all.
+    /// Creates an empty cache of at most `headroom` bytes. With 0, nothing is cached.
     #[must_use]
     pub fn new(headroom: usize) -> Self {
         Self { headroom, entries: Mutex::default(), misses: Misses::default() }
     }
 
-    /// Like [`Section::find`], unless the section is unlikely to be known now or later.
+    /// Like [`Section::find`], but returns `None` if a cache hit is unlikely now or later.
     pub(super) fn section<'a>(
         &self,
         block: &'a [u8],
@@ -125,21 +126,21 @@ impl KnownSeries {
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        // Never left half changed: nothing that holds it panics.
+        // Poisoning can be ignored, because no code panics while it holds this lock.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the keys of the section take, if its bytes are known.
+    /// Looks up a section. On a hit, returns the total length of its series keys.
     pub(super) fn find(&self, section: &Section<'_>, place: ShardSlot) -> Option<usize> {
         let entry = self.entries().by_sum.get(&(section.sum, place)).cloned()?;
         (*entry.bytes == *section.bytes).then(|| self.misses.reset())?;
         Some(entry.key_bytes)
     }
 
-    /// Remembers a section that was checked for this place.
+    /// Caches a section that has passed the check for this shard slot.
     pub(super) fn add(&self, section: &Section<'_>, place: ShardSlot, key_bytes: usize) {
         let size = section.bytes.len() + ENTRY_BYTES;
-        // One sender must not take all of the room with one part.
+        // A single part must not take up the whole cache.
         if size > self.headroom / 4 {
             return;
         }
@@ -151,8 +152,8 @@ impl KnownSeries {
             Some(old) => entries.bytes -= old.bytes.len() + ENTRY_BYTES,
             None => entries.sums.push(sum),
         }
-        // Which one goes is as good as drawn: in turn, sections that come round one time too late would
-        // never be found.
+        // Evict pseudo-randomly. With FIFO eviction, a cycle of sections slightly larger than the
+        // cache would never get a hit.
         let mut draw = section.sum as usize;
         while entries.bytes > self.headroom && !entries.sums.is_empty() {
             let at = draw % entries.sums.len();

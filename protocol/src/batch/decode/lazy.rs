@@ -29,7 +29,7 @@ pub struct LazyMeasurement<S = SeriesList> {
     pub counts: Vec<usize>,
     /// The time of every row; strictly ascending within a series.
     pub times: Vec<i64>,
-    /// The fields, by id.
+    /// The encoded columns, ascending by field id.
     pub columns: Vec<EncodedColumn>,
 }
 
@@ -98,7 +98,8 @@ impl EncodedColumn {
         &self.name
     }
 
-    /// The number of values, and that of rows with or without one. No value is decoded.
+    /// Returns the number of present values and the total number of rows, without decoding any
+    /// value.
     #[doc(hidden)]
     #[must_use]
     pub fn values_and_rows(&self) -> (usize, usize) {
@@ -151,7 +152,8 @@ impl EncodedBatch {
         Ok(self.decode_samples(0)?.0)
     }
 
-    /// As [`Self::decode_times`], but the measurements that have one field of numbers in at most `most_rows` rows become samples.
+    /// Like [`Self::decode_times`], but a measurement with a single float or integer field and at
+    /// most `most_rows` rows is returned in the flat list of samples.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -180,11 +182,11 @@ impl EncodedBatch {
     }
 }
 
-/// The name that [`LazyMeasurement`] was released under.
+/// The former name of [`LazyMeasurement`], kept for compatibility.
 #[doc(hidden)]
 pub type Outline<S = SeriesList> = LazyMeasurement<S>;
 
-/// The names that these methods were released under.
+/// The former names of these methods, kept for compatibility.
 #[doc(hidden)]
 impl EncodedBatch {
     pub fn outlines(&self, keys: &mut DecodedKeys) -> Result<Vec<Outline>, DecodeError> {
@@ -282,7 +284,8 @@ mod tests {
             let measurements = part.decode_lazily(keys);
             assert_eq!(decoded.is_ok(), measurements.is_ok(), "byte {changed}");
             let lazy = part.decode_times();
-            let lazy = lazy.is_ok_and(|all| all.iter().all(|it| it.series.decode().is_ok()));
+            let lazy = lazy
+                .is_ok_and(|all| all.iter().all(|measurement| measurement.series.decode().is_ok()));
             assert_eq!(decoded.is_ok(), lazy, "byte {changed}");
             assert!(decoded.is_ok() || changed < whole.len());
             for (decoded, all) in
@@ -290,7 +293,8 @@ mod tests {
             {
                 let one = part.outline(&decoded.escaped_name, keys).unwrap().unwrap();
                 for LazyMeasurement { series, counts, times, columns } in [all, one] {
-                    let columns: Vec<_> = columns.iter().map(|it| it.decode().unwrap()).collect();
+                    let columns: Vec<_> =
+                        columns.iter().map(|column| column.decode().unwrap()).collect();
                     assert_eq!((&series.keys, &counts), (&decoded.series.keys, &decoded.counts));
                     assert_eq!((&times, &columns), (&decoded.times, &decoded.columns));
                 }

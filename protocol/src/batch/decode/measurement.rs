@@ -1,7 +1,7 @@
 //! Reading one measurement of a part.
 //!
-//! Invariant: memory is bounded before it is taken: rows and cells by [`Budget`], keys by
-//! [`MAX_KEY_BYTES`], everything else by the bytes that are there.
+//! Invariant: every size is checked before memory is allocated for it. Rows and cells are limited
+//! by [`Budget`], keys by [`MAX_KEY_BYTES`], and everything else by the length of the input.
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ use crate::{
     point::{MAX_TIME, MIN_TIME, key},
 };
 
-/// What the part may still take.
+/// How many more rows, cells and key bytes the part may contain.
 pub(super) struct Budget {
     rows: usize,
     cells: usize,
@@ -22,7 +22,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// `rows` is the header's count.
+    /// Creates the budget for a part whose header declares `rows` rows.
     pub(super) const fn new(rows: usize) -> Self {
         Self { rows, cells: MAX_CELLS, key_bytes: MAX_KEY_BYTES }
     }
@@ -38,7 +38,7 @@ fn spend(budget: &mut usize, amount: usize, what: &'static str) -> Result<(), De
     Ok(())
 }
 
-/// What one measurement adds to a part.
+/// The name, row count and time range of one measurement, to be checked against the part's header.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent<'a> {
     /// Its name, escaped.
@@ -48,7 +48,7 @@ pub(super) struct Extent<'a> {
     pub(super) range: (i64, i64),
 }
 
-/// `block` is a slice of `part`.
+/// Decodes one measurement. `block` must be a slice of `part`.
 pub(super) fn decode<'a>(
     part: &Bytes,
     block: &'a [u8],
@@ -66,7 +66,7 @@ pub(super) fn decode<'a>(
     Ok((ListedMeasurement { escaped_name, series: keys, counts, times, columns }, extent))
 }
 
-/// The escaped name and the number of series.
+/// Reads the start of a measurement: its escaped name and its number of series.
 pub(super) fn begin<'a>(
     reader: &mut Reader<'a>,
     budget: &Budget,
@@ -82,7 +82,7 @@ pub(super) fn begin<'a>(
     Ok((escaped, series))
 }
 
-/// When the rows of a measurement are.
+/// The decoded times of a measurement's rows.
 #[derive(Default)]
 pub(super) struct Times {
     /// The number of rows of each series.
@@ -139,7 +139,7 @@ impl Times {
     }
 }
 
-/// The number of rows of all series together.
+/// Reads the row count of each series, and returns their sum.
 pub(super) fn rows(
     reader: &mut Reader<'_>,
     series: usize,
@@ -148,7 +148,7 @@ pub(super) fn rows(
     packed::decode(reader, series)?.into_iter().map(|count| spend_rows(count, budget)).sum()
 }
 
-/// Checks the number of rows of a series.
+/// Validates the row count of one series, and charges it to the budget.
 fn spend_rows(count: i64, budget: &mut Budget) -> Result<usize, DecodeError> {
     let count = usize::try_from(count).ok().filter(|count| *count > 0);
     let count = count.ok_or(DecodeError::Invalid("impossible row count"))?;
@@ -156,7 +156,8 @@ fn spend_rows(count: i64, budget: &mut Budget) -> Result<usize, DecodeError> {
     Ok(count)
 }
 
-/// The number of tag columns. Each has an index per series: they are bounded before the first is read.
+/// Reads the number of tag columns. Each has one index per series, and these are charged to the
+/// budget before any is read.
 pub(super) fn tag_count(
     reader: &mut Reader<'_>,
     series: usize,
@@ -188,7 +189,7 @@ fn columns(
 
 pub(super) const UNORDERED: DecodeError = DecodeError::Invalid("field ids do not ascend");
 
-/// The number of fields over `rows` rows.
+/// Reads the number of columns, and charges `rows` cells for each to the budget.
 pub(super) fn column_count(
     reader: &mut Reader<'_>,
     rows: usize,

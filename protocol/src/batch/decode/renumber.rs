@@ -19,7 +19,12 @@ impl EncodedBatch {
     /// The part breaks a rule of the format.
     #[doc(hidden)]
     pub fn field_ids(&self) -> Result<Vec<FieldId>, DecodeError> {
-        Ok(self.decode_times()?.iter().flat_map(|it| &it.columns).map(|it| it.field).collect())
+        Ok(self
+            .decode_times()?
+            .iter()
+            .flat_map(|measurement| &measurement.columns)
+            .map(|column| column.field)
+            .collect())
     }
 }
 
@@ -40,13 +45,14 @@ impl DecodedBatch {
         for (key, _, rows) in self.into_rows() {
             for (row, time) in rows.times.iter().enumerate() {
                 let columns = rows.columns.iter();
-                let fields =
-                    columns.filter_map(|it| Some((it.name.clone(), it.get(row)?.to_value())));
+                let fields = columns
+                    .filter_map(|column| Some((column.name.clone(), column.get(row)?.to_value())));
                 batch.push(&Point::from_row(key.clone(), fields.collect(), *time));
             }
         }
-        let id =
-            |measurement: &[u8], field: &[u8], _| schema.field(measurement, field).map(|it| it.id);
+        let id = |measurement: &[u8], field: &[u8], _| {
+            schema.field(measurement, field).map(|known| known.id)
+        };
         encode_part(&batch, &header, Selection::All, &id)
     }
 }

@@ -1,7 +1,8 @@
 //! Reads short measurements with one field of numbers into one flat list.
 //!
-//! Prometheus, Graphite and collectd have a measurement for each metric, so a part has hundreds of them with a row or two in
-//! each. Columns of their own would cost many times what their values do.
+//! Prometheus, Graphite and collectd have a measurement for each metric, so a part has hundreds of
+//! them with a row or two in each. Separate columns for them would cost many times more than the
+//! values themselves.
 //!
 //! Invariant: the samples follow every rule that the format has for times and columns. Their series are not checked.
 
@@ -48,7 +49,8 @@ pub struct Sample {
 }
 
 impl<'a> Samples<'a> {
-    /// Adds a measurement whose only column is what `reader` has left. Returns false if that has values of another type.
+    /// Adds a measurement with a single column, which is all that `reader` has left. Returns false,
+    /// and adds nothing, if the column holds neither floats nor integers.
     pub(super) fn add(
         &mut self,
         series: EncodedSeries<'a>,
@@ -111,7 +113,11 @@ mod tests {
             let mut rows = samples.rows.iter();
             for field in &samples.fields {
                 let is_own = |name: &[u8]| name == field.series.measurement();
-                let own = decoded.measurements.iter().find(|it| is_own(&it.escaped_name)).unwrap();
+                let own = decoded
+                    .measurements
+                    .iter()
+                    .find(|candidate| is_own(&candidate.escaped_name))
+                    .unwrap();
                 for (row, sample) in (0..field.rows).zip(&mut rows) {
                     let value = match field.kind {
                         FieldType::Float => ValueRef::Float(f64::from_bits(sample.bits)),

@@ -17,7 +17,7 @@ use crate::{
     point::{MAX_KEY_LEN, key},
 };
 
-/// Tags up to this length are copied as an array, which needs no call.
+/// Tags of up to this many bytes are copied as a fixed-size array, which avoids a call to `memcpy`.
 const SHORT: usize = 32;
 
 /// The series of one measurement of a part, each once, in row order.
@@ -32,13 +32,14 @@ pub struct SeriesTags<'a> {
 #[derive(Clone, Debug, Default)]
 struct Tag<'a> {
     key: &'a [u8],
-    /// The first value is empty, and stands for a series without this tag.
+    /// The tag's values. The first entry is empty, and stands for a series without this tag.
     dictionary: Vec<&'a [u8]>,
     /// The index in `dictionary` for each series.
     indices: Vec<i64>,
 }
 
-/// What reading the tags of a measurement needs. A part of Prometheus has hundreds of measurements with one series each.
+/// Reusable buffers for reading tags. Reuse matters because a part from Prometheus has hundreds of
+/// measurements with one series each.
 #[derive(Default)]
 pub(super) struct Buffers<'a> {
     tag: Tag<'a>,
@@ -73,7 +74,8 @@ impl<'a> Tag<'a> {
             dictionary.push(value);
         }
         packed::decode_into(reader, series, indices)?;
-        // The sign of either number shows an index that is out of range.
+        // An index is out of range if `index` or `count - index` is negative, so OR all their sign
+        // bits together.
         let signs = |signs: i64, index: &i64| signs | index | (count as i64).wrapping_sub(*index);
         if indices.iter().fold(0, signs) < 0 {
             return Err(DecodeError::Invalid("a dictionary index is out of range"));
@@ -81,7 +83,8 @@ impl<'a> Tag<'a> {
         Ok(())
     }
 
-    /// Adds the number of each series' value to its sum. `numbers` is a buffer.
+    /// Maps each tag value to a number with `number`, and adds that to the sum of every series with
+    /// this value. `numbers` is a scratch buffer.
     #[inline]
     fn add_to(
         &self,
@@ -97,7 +100,7 @@ impl<'a> Tag<'a> {
         }
     }
 
-    /// Appends the tag with this value as it stands in a key.
+    /// Appends `,key=value` as in a series key, or nothing if the value is empty.
     fn append(&self, value: &[u8], out: &mut Vec<u8>) {
         if !value.is_empty() {
             out.push(b',');
@@ -124,7 +127,7 @@ impl<'a> SeriesTags<'a> {
         Ok(read)
     }
 
-    /// Like [`Self::decode`], but returns only the length of all keys together.
+    /// Like [`Self::decode`], but returns only the total length of all keys.
     pub(super) fn check(
         reader: &mut Reader<'a>,
         name: &'a [u8],
@@ -140,8 +143,9 @@ impl<'a> SeriesTags<'a> {
         Ok(read.key_bytes)
     }
 
-    /// Checks all rules but one, and returns whether two series have the same hash. Unless it `keeps` the tags, they all
-    /// pass through one buffer.
+    /// Reads the tags and checks every rule, except that series must be distinct. The returned flag
+    /// says whether two series have the same hash, and so may be equal. If `keeps` is false, the
+    /// tags are read into one reused buffer and are not returned.
     fn read(
         reader: &mut Reader<'a>,
         name: &'a [u8],
@@ -157,7 +161,8 @@ impl<'a> SeriesTags<'a> {
         sums.resize(series, name.len() as u128);
         for seed in 0..count as u64 {
             tag.read_next(reader, series)?;
-            // One pass sums both: the lengths in the low half, which cannot overflow, and hashes in the high half.
+            // One pass computes two sums per series: its key length in the low 64 bits, which
+            // cannot overflow, and its hash in the high 64 bits.
             tag.add_to(sums, numbers, |key, value| {
                 let hash = if series > 1 { wide_hash(value, seed) } else { 0 };
                 u128::from(hash) << 64 | (key.len() + value.len() + 2) as u128
@@ -182,7 +187,8 @@ impl<'a> SeriesTags<'a> {
 
     /// Refuses a series that occurs twice.
     fn check_distinct(&self) -> Result<(), DecodeError> {
-        // Equal hashes are rare, and equal keys with them; sorting the keys bounds the time.
+        // This runs only after a hash collision, which is rare. Sorting the keys bounds the
+        // worst-case time.
         let mut keys: Vec<Bytes> = self.keys().into_iter().map(|(key, _)| key).collect();
         keys.sort_unstable();
         if keys.is_sorted_by(|a, b| a < b) {
@@ -226,7 +232,7 @@ impl<'a> SeriesTags<'a> {
 
     /// All keys, concatenated, and where each ends.
     fn concatenated(&self) -> (Vec<u8>, Vec<usize>) {
-        // Each short value is spelled once with its key, and padded.
+        // Format each short `,key=value` once, padded to a fixed size for fast copying.
         let mut spelled = Vec::new();
         let mut firsts = Vec::with_capacity(self.tags.len());
         let mut text = Vec::with_capacity(SHORT);
@@ -302,8 +308,8 @@ mod tests {
                 put_bytes(&mut bytes, tag.as_bytes());
                 put_varint(&mut bytes, 3);
                 dictionary.iter().for_each(|value| put_bytes(&mut bytes, value.as_bytes()));
-                packed::encode(&mut bytes, &series.iter().map(|it| it[at] as i64).collect::<Vec<_>>());
-                for (key, indices) in keys.iter_mut().zip(&series).filter(|(_, it)| it[at] > 0) {
+                packed::encode(&mut bytes, &series.iter().map(|indices| indices[at] as i64).collect::<Vec<_>>());
+                for (key, indices) in keys.iter_mut().zip(&series).filter(|(_, indices)| indices[at] > 0) {
                     key.extend(format!(",{tag}={}", dictionary[indices[at] - 1]).bytes());
                 }
             }

@@ -1,7 +1,7 @@
 //! Which rows of a measurement go into a part, and in which order.
 //!
-//! Invariant: series in order of first appearance; within a series, times strictly ascending; rows
-//! of equal series and time form one output row, later rows last.
+//! Invariant: series are in order of first appearance, and times strictly ascend within a series.
+//! Rows with the same series and time form one output row, and keep their order within it.
 
 use super::{EncodeError, write::Places};
 use crate::{
@@ -16,17 +16,19 @@ use crate::{
 pub(super) struct Plan {
     /// The series of the part.
     pub(super) series: Vec<u32>,
-    /// The output rows of each series.
+    /// The number of output rows of each series.
     pub(super) counts: Vec<i64>,
     /// The time of each output row.
     pub(super) times: Vec<i64>,
     /// The rows of the batch, in output order.
     pub(super) order: Vec<u32>,
-    /// Where in `order` each output row begins, and the end; `None`: one row each.
+    /// The offset in `order` at which each output row begins, followed by the total length. It is
+    /// `None` if each output row comes from exactly one row of the batch.
     pub(super) starts: Option<Vec<u32>>,
     /// The length of all keys.
     pub(super) key_bytes: usize,
-    /// Buffers: the rows in the order of the batch, and where the next row of each series goes.
+    /// Scratch buffers: `rows` holds the selected rows in batch order, and `next` holds the next
+    /// free position of each series in `order`.
     rows: Vec<u32>,
     next: Vec<usize>,
 }
@@ -61,7 +63,8 @@ impl Plan {
     fn group(&mut self, measurement: &MeasurementBuilder, places: &mut Places) {
         let Self { series, counts, order, rows, next, .. } = self;
         let series_of = |row: &u32| measurement.rows[*row as usize].series;
-        // One row of each series, as scrapes have them.
+        // Fast path: each series has one row and they are already in order, as is typical of a
+        // scrape.
         if rows.is_sorted_by(|a, b| series_of(a) < series_of(b)) {
             series.extend(rows.iter().map(series_of));
             counts.resize(rows.len(), 1);
@@ -117,7 +120,7 @@ impl Plan {
         once
     }
 
-    /// Makes one output row of rows with equal series and time.
+    /// Combines rows with the same series and time into one output row.
     fn merge(&mut self) {
         let times = std::mem::take(&mut self.times);
         let mut starts = Vec::with_capacity(times.len() + 1);
@@ -127,7 +130,7 @@ impl Plan {
             let before = starts.len();
             for at in start..end {
                 if at == start || times[at] != times[at - 1] {
-                    // The order has at most u32::MAX rows: it names them by u32.
+                    // The cast is lossless, because rows are numbered with `u32`.
                     starts.push(at as u32);
                     self.times.push(times[at]);
                 }

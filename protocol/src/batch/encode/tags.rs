@@ -1,8 +1,8 @@
 //! The tags of the series of one measurement of a part.
 //!
-//! Invariant: their bytes depend only on the list of series, because the tags of a series never change. So a batch that is
-//! filled again and again keeps them for the lists that come back. With one row in each series, they are most of the work of
-//! encoding.
+//! Invariant: the encoded tags depend only on the list of series, because the tags of a series
+//! never change. So a reused batch can cache them for the lists that recur. This pays off because
+//! tags are most of the work of encoding when each series has one row.
 
 use std::{
     collections::BTreeMap,
@@ -20,12 +20,13 @@ use crate::{
     point::key::tags_of,
 };
 
-/// Shorter lists are encoded as soon as they are found.
+/// The minimum number of series for using the cache. Shorter lists are as fast to encode as to look
+/// up.
 const LEAST_SERIES: usize = 16;
-/// The lists that are kept name each series of the batch so often at most, on average.
+/// Limits the cache: its lists together may hold this many times the number of series in the batch.
 const OVERLAP: usize = 2;
 
-/// Encoded tags of lists of series.
+/// A cache of encoded tags, keyed by the list of series.
 #[derive(Debug, Default)]
 pub(in crate::batch) struct EncodedTags {
     kept: Mutex<Kept>,
@@ -35,13 +36,13 @@ pub(in crate::batch) struct EncodedTags {
 #[derive(Debug, Default)]
 struct Kept {
     lists: BTreeMap<Box<[u32]>, Box<[u8]>>,
-    /// The length of all lists together.
+    /// The total number of series in all cached lists.
     series: usize,
     bytes: usize,
 }
 
 impl Clone for EncodedTags {
-    /// A copy begins without any.
+    /// A clone starts with an empty cache.
     fn clone(&self) -> Self {
         Self::default()
     }
@@ -49,7 +50,7 @@ impl Clone for EncodedTags {
 
 impl EncodedTags {
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        // Never left half changed: nothing that holds it panics.
+        // Poisoning can be ignored, because no code panics while it holds this lock.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -57,7 +58,8 @@ impl EncodedTags {
         self.kept().bytes
     }
 
-    /// Forgets all others if the lists would have more than `most` series.
+    /// Caches the encoded tags of a list. It clears the cache first if that would otherwise hold
+    /// more than `most` series.
     fn keep(&self, list: &[u32], bytes: &[u8], most: usize) {
         let mut kept = self.kept();
         if kept.series + list.len() > most {
@@ -80,7 +82,7 @@ pub(super) fn write(
         return encode_key(out, measurement.table.key(*series));
     }
     let encoded = measurement.encoded.as_ref().filter(|_| list.len() >= LEAST_SERIES);
-    let Some(encoded) = encoded.filter(|it| it.misses.is_worth_trying()) else {
+    let Some(encoded) = encoded.filter(|encoded| encoded.misses.is_worth_trying()) else {
         return encode(out, measurement, list, scratch);
     };
     if let Some(bytes) = encoded.kept().lists.get(list) {
@@ -92,7 +94,8 @@ pub(super) fn write(
     encoded.keep(list, &out[start..], OVERLAP * measurement.table.len());
 }
 
-/// What [`encode`] gives for one series. Its key has the tags in one place and in their order.
+/// A fast path that gives the same bytes as [`encode`] for a single series. It reads the tags from
+/// the series key, where they are already sorted.
 fn encode_key(out: &mut Vec<u8>, key: &[u8]) {
     put_varint(out, 1);
     let start = out.len();
@@ -114,7 +117,8 @@ fn encode_key(out: &mut Vec<u8>, key: &[u8]) {
     }
 }
 
-/// The number of series, then the tag columns, each with its dictionary and its indices.
+/// Appends the number of series, and then the tag columns, each with its dictionary and its
+/// indices.
 fn encode(
     out: &mut Vec<u8>,
     measurement: &MeasurementBuilder,
@@ -128,7 +132,8 @@ fn encode(
     put_varint(out, tags.len() as u64);
     let Scratch { integers: indices, places, dictionary, .. } = scratch;
     indices.resize(list.len(), 0);
-    // The spare entry takes the values that are not new.
+    // The loop below writes every value at the end of the dictionary, even a repeated one, so it
+    // needs one spare entry.
     dictionary.resize(list.len() + 1, 0);
     for tag in tags {
         // For each value of the batch, this is its index in the part's dictionary plus 1.

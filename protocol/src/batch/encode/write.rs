@@ -14,13 +14,13 @@ use crate::{
     id::FieldId,
 };
 
-/// A table by series or by tag value. A reused batch has far more of those than a part, so each user clears only the
-/// entries that it has set.
+/// A scratch table that is indexed by series or by tag value. A reused batch has far more of these
+/// than one part does, so each caller clears only the entries that it has set.
 #[derive(Default)]
 pub(super) struct Places(Vec<u32>);
 
 impl Places {
-    /// At least `len` zeros, which the caller must leave as zeros.
+    /// Returns at least `len` zeros. The caller must reset every entry that it changes.
     pub(super) fn zeros(&mut self, len: usize) -> &mut [u32] {
         if self.0.len() < len {
             self.0 = vec![0; len + len / 8];
@@ -35,7 +35,8 @@ pub(super) struct Scratch {
     pub(super) integers: Vec<i64>,
     pub(super) places: Places,
     pub(super) dictionary: Vec<u32>,
-    /// Per row of the batch, where a column has its value, plus one; all zero between uses.
+    /// For each row of the batch, the position of its value in the current column plus 1, or 0 if
+    /// it has none. All entries are 0 between uses.
     positions: Vec<u32>,
     fields: Vec<u8>,
     column: column::Scratch,

@@ -1,7 +1,7 @@
-//! One value of a row that is added by handles.
+//! The types that can be one value of a row that is added through a `Filler`.
 //!
-//! Invariant: `check` is asked before `put`, and what it allowed can be put. Used by [`super::cells`]
-//! for rows and by [`super::whole_column`] for columns.
+//! Invariant: `check` is called before `put`, and `put` cannot fail for a value that has passed it.
+//! Used by [`super::cells`] for rows and by [`super::whole_column`] for columns.
 
 use bytes::Bytes;
 
@@ -30,10 +30,12 @@ pub(super) mod sealed {
             true
         }
 
-        /// Puts the value; says how many bytes of string it has.
+        /// Stores the value in a row of the column. Returns its length in bytes if it is a string,
+        /// and otherwise 0.
         fn put(self, column: &mut FieldColumn, row: u32) -> usize;
 
-        /// Puts many in rows one behind another.
+        /// Stores the values in consecutive rows, starting at `row`. Returns the total bytes of
+        /// strings.
         fn put_all(all: &[Self], column: &mut FieldColumn, row: u32) -> usize
         where
             Self: Clone,

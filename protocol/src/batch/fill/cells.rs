@@ -1,6 +1,6 @@
-//! All values of a row that is added by handles.
+//! The types that can hold all values of a row that is added through a `Filler`.
 //!
-//! Invariant: nothing of a row is put before all of it has been checked. Used by
+//! Invariant: no value of a row is stored before all of them have been checked. Used by
 //! [`super::Filler::push`].
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ impl<T: sealed::Cells> Cells for T {}
 #[derive(Debug)]
 pub struct Target<'a> {
     pub(super) columns: &'a mut [FieldColumn],
-    /// Per column of the layout, the column of the batch.
+    /// For each column of the layout, the index of the batch's column.
     pub(super) places: &'a [u32],
     pub(super) row: u32,
     pub(super) string_bytes: &'a mut usize,
@@ -37,7 +37,8 @@ pub(super) mod sealed {
 
     pub trait Cells {
         fn count(&self) -> usize;
-        /// Whether there is a value; there are as many columns as cells.
+        /// Checks each cell against its column, and returns whether any cell has a value. The
+        /// caller ensures that there are as many columns as cells.
         fn check(&self, columns: &[(Bytes, FieldType)]) -> Result<bool, PointError>;
         fn put(self, target: &mut Target<'_>);
     }
@@ -83,7 +84,7 @@ impl<T: Cell, const N: usize> sealed::Cells for [T; N] {
     }
 }
 
-/// For one number of cells after the other, up to all of them.
+/// Implements `Cells` recursively for tuples of each length, up to the number of names given.
 macro_rules! tuples {
     ([$($name:ident $at:tt)*]) => {};
     ([$($name:ident $at:tt)*] $next:ident $next_at:tt $($rest:ident $rest_at:tt)*) => {

@@ -11,7 +11,7 @@ pub enum FillError {
     /// The series was made by another layout.
     #[error("row {row}: the series belongs to another layout")]
     OtherLayout {
-        /// From 0, among the rows that were given.
+        /// The index of the row among the rows that were given, from 0.
         row: usize,
     },
     /// The number of values, or of slices of values, differs from the layout's number of columns.
@@ -22,7 +22,7 @@ pub enum FillError {
         /// The number that was given.
         given: usize,
     },
-    /// A slice of values or of series that is longer or shorter than that of the times.
+    /// A slice of values or of series has a different length than the slice of times.
     #[error("{given} were given for {rows} times{}", of_what(*.column))]
     RowCount {
         /// The position of the slice, from 0. It is `None` for the slice of series.
@@ -32,10 +32,10 @@ pub enum FillError {
         /// The length of the slice.
         given: usize,
     },
-    /// A time or a value that no point can have.
+    /// A row has an invalid time or value, or no value at all.
     #[error("row {row}: {reason}")]
     Row {
-        /// From 0, among the rows that were given.
+        /// The index of the row among the rows that were given, from 0.
         row: usize,
         /// The reason.
         reason: PointError,

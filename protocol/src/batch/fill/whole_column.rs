@@ -1,7 +1,7 @@
-//! All values of a column over many rows that are added by handles.
+//! The types that can hold one column's values for many rows that are added through a `Filler`.
 //!
-//! Invariant: as for single values: `check_all` is asked before `put_all`. Used by
-//! [`super::Filler::push_columns`] and [`super::Filler::push_series`].
+//! Invariant: `check_all` is called before `put_all`. Used by [`super::Filler::push_columns`] and
+//! [`super::Filler::push_series`].
 
 use super::{FieldColumn, FillError, cell::sealed::Cell};
 use crate::schema::FieldType;
@@ -17,10 +17,11 @@ pub(super) mod sealed {
 
     pub trait CellSlice {
         fn rows(&self) -> usize;
-        /// Whether every row has a value.
+        /// Checks every value against the column's type, and returns whether every row has a value.
         fn check_all(&self, kind: FieldType) -> Result<bool, FillError>;
         fn has(&self, row: usize) -> bool;
-        /// See [`crate::batch::Cell`].
+        /// Stores the values in consecutive rows from `row`, and returns the total bytes of
+        /// strings. See [`crate::batch::Cell`].
         fn put_all(&self, column: &mut FieldColumn, row: u32) -> usize;
     }
 }
@@ -45,7 +46,7 @@ macro_rules! slices {
             }
 
             fn has(&self, row: usize) -> bool {
-                // The type has been checked.
+                // Only presence matters here, because `check_all` has already checked the type.
                 self.get(row).is_some_and(Cell::has)
             }
 

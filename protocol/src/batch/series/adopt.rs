@@ -1,4 +1,4 @@
-//! Copies series from one table into another, which is how handles get into a batch.
+//! Copies series from one table into another. This is how a layout's series get into a batch.
 //!
 //! Invariant: the result is the same series as a look-up by its key would give, with less work. Only the key is hashed,
 //! and it is not parsed. A tag value that came before is mapped by its number instead of its name, which halves the

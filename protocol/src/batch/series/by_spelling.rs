@@ -1,28 +1,30 @@
-//! Finds series by their spelling in a line: known spellings, and new ones with the tags of the line before.
+//! Fast paths that find a series by its *spelling*, which is its key exactly as a line of line
+//! protocol has it. They handle known spellings, and new ones with the same tag keys as the
+//! previous lines.
 //!
-//! Invariant: the result is what [`crate::line`] reads from the same bytes by its rules for keys. A key that needs
-//! those rules (an escape, another set or order of tags, an equals sign in a value) is left to them. Agents write the
-//! same tags in the same order again and again, sorted or not, so scanning, sorting and checking the tags need not be
-//! repeated.
+//! Invariant: the result is what the full parser in [`crate::line`] would read from the same bytes.
+//! Any unusual key (with an escape, another set or order of tags, or an equals sign in a value) is
+//! left to that parser. Agents repeat the same tags in the same order, sorted or not, so the tags
+//! need not be scanned, sorted and checked again.
 
 use super::SeriesTable;
 use crate::{find::find, point::key};
 
-/// The tags of a spelling.
+/// The tag keys of recent lines, in the order in which the lines have them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shape {
-    /// `,key=` each, in the order of the line, without escapes.
+    /// The text `,key=` for each tag, in the order of the line. None of them contains an escape.
     tags: Vec<Vec<u8>>,
-    /// In key order: the position in the line and the tag column.
+    /// For each tag in sorted order, its position in the line and the index of its tag column.
     sorted: Vec<(usize, usize)>,
     /// For each tag, the offsets of its beginning, its value and its end. The list is reused.
     found: Vec<(usize, usize, usize)>,
-    /// The number of new series in a row that had other tags.
+    /// The number of consecutive new series whose tag keys did not match this shape.
     misses: u8,
 }
 
-/// The misses before other tags are learned. Otherwise lines that alternate between sets of tags would pay for learning
-/// each time.
+/// The number of consecutive misses after which a new shape is learned. Without this delay, lines
+/// that alternate between sets of tags would relearn it each time.
 const MAX_MISSES: u8 = 3;
 
 impl Shape {
@@ -35,7 +37,8 @@ impl Shape {
                 return false;
             }
             let value = at + tag.len();
-            // If the value has an equals sign, no tag matches after it, and the key does not end there.
+            // Stopping at `=` rejects a value that contains one: neither the next tag nor the end
+            // of the key can match there.
             let len = find(&spelling[value..], b',', b'=');
             let end = len.map_or(spelling.len(), |len| value + len);
             if end == value {
@@ -49,9 +52,9 @@ impl Shape {
 }
 
 impl SeriesTable {
-    /// The series that an earlier line with this spelling had; its tags may be unsorted. This is only for plain
-    /// spellings without two backslashes in a row, because for others the rules for the end of a line and for the end
-    /// of a name disagree.
+    /// Looks up the series of an earlier line with this spelling, whose tags may be unsorted.
+    /// Spellings with two backslashes in a row are never found, because the rules for the end of a
+    /// line and for the end of a name disagree about them.
     pub(in crate::batch) fn by_spelling(&mut self, spelling: &[u8]) -> Option<u32> {
         let id = self.keys.find(spelling)?;
         let (series, plain) = self.key_series[id as usize];
@@ -66,8 +69,8 @@ impl SeriesTable {
         let next = last.wrapping_add(step);
         let &(series, plain) = self.key_series.get(next as usize)?;
         let spelling = self.keys.get(next);
-        // A space without a backslash before it ends a key, and there is none within one. A newline
-        // in a key has a backslash before it, and does not end a line either.
+        // The key ends at the first unescaped space, and a known spelling contains none. Any
+        // newline in it is escaped, so it cannot end the line either.
         if plain && line.get(spelling.len()) == Some(&b' ') && line.starts_with(spelling) {
             self.last.0 = next;
             Some((series, spelling.len()))
@@ -80,8 +83,8 @@ impl SeriesTable {
         self.last = (id, id.wrapping_sub(self.last.0));
     }
 
-    /// The series of a line's key, which has no space, newline or backslash, if its tags are those of
-    /// the line before. The spelling is new.
+    /// Finds or adds the series for a new spelling, if it has the same tag keys as the previous
+    /// lines. The spelling must contain no space, newline or backslash.
     pub(in crate::batch) fn by_spelled_tags(&mut self, spelling: &[u8]) -> Option<u32> {
         let mut shape = std::mem::take(&mut self.spelled);
         let known = spelling.starts_with(&self.escaped) && shape.find(spelling, self.escaped.len());

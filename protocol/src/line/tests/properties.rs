@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn name(first: &'static str) -> impl Strategy<Value = String> {
-    // Backslashes only before letters, as the builder demands.
+    // Backslashes occur only before letters, because the point builder refuses others.
     (first, r#"([a-zA-Z0-9_.,= "'#µ]|\\[a-z]){0,6}"#).prop_map(|(first, rest)| first + &rest)
 }
 
@@ -48,7 +48,7 @@ fn point() -> impl Strategy<Value = Point> {
     })
 }
 
-/// Texts that are nearly lines.
+/// Generates texts from fragments of line protocol, so that they are almost valid.
 fn nearly() -> impl Strategy<Value = Vec<u8>> {
     const PIECES: &[&[u8]] = &[
         b"cpu",
@@ -101,7 +101,7 @@ fn usual() -> impl Strategy<Value = Vec<Vec<u8>>> {
         "mem,host=b",
         "m\\ x,host=a\\,b",
         "cpu,host=a\\\\,az=eu",
-        // Where a line ends, and where its key ends, is not the same here.
+        // In these keys, the rules for the end of a line and for the end of a key disagree.
         "cpu,host=a\\\\ b,az=eu",
         "cpu,ho\\\\ st=\"a,az=eu",
         "cpu,host=g\\\nh,az=eu",
@@ -122,12 +122,12 @@ fn usual() -> impl Strategy<Value = Vec<Vec<u8>>> {
     let select = prop::sample::select;
     let line = (select(KEYS), select(FIELDS), select(TIMES));
     let line = line.prop_map(|(key, fields, time)| format!("{key} {fields}{time}").into_bytes());
-    // Several rounds over the same lines, so that what is remembered of a round is used.
+    // Repeat the lines several times, so that the parser's caches are used.
     (prop::collection::vec(line, 1..8), 1_usize..4)
         .prop_map(|(lines, rounds)| vec![lines; rounds].concat())
 }
 
-/// Changes of a text: where (of 65,536), what, and with which byte.
+/// Generates mutations of a text, each as a position (out of 65,536), a kind and a byte.
 fn changes() -> impl Strategy<Value = Vec<(u16, u8, u8)>> {
     let byte = prop_oneof![prop::sample::select(&b"\\\"\n ,=#\t\0\r-.0e1it"[..]), any::<u8>()];
     prop::collection::vec((any::<u16>(), 0_u8..4, byte), 0..5)
@@ -141,13 +141,13 @@ fn change(text: &mut Vec<u8>, changes: &[(u16, u8, u8)]) {
             _ if text.is_empty() => {}
             1 => text[at] = byte,
             2 => drop(text.remove(at)),
-            // What is in front of it once more.
+            // Duplicate the bytes just before this position.
             _ => drop(text.splice(at..at, text[at.saturating_sub(9)..at].to_vec())),
         }
     }
 }
 
-/// Twenty times as many where somebody has the time.
+/// The number of test cases. Setting `QUORATE_SOAK` runs twenty times as many.
 fn cases() -> ProptestConfig {
     let soak = std::env::var_os("QUORATE_SOAK").is_some();
     ProptestConfig::with_cases(if soak { 40_000 } else { 2_000 })
@@ -203,7 +203,7 @@ proptest! {
         }
     }
 
-    /// What became of a line does not depend on the lines around it.
+    /// The result of parsing a line does not depend on the lines around it.
     #[test]
     fn lines_do_not_depend_on_their_neighbours(lines_in in usual(), changes in changes()) {
         let mut text = lines_in.join(&b'\n');
@@ -230,7 +230,7 @@ proptest! {
         prop_assert_eq!(expected, errors);
     }
 
-    /// Also not on what the batch was given before.
+    /// The result of parsing a line does not depend on what the batch held before.
     #[test]
     fn a_batch_that_was_used_reads_the_same(
         (before, text) in (usual(), usual()),
@@ -248,7 +248,7 @@ proptest! {
         let (fresh, expected) = parse(&text, false);
         prop_assert_eq!((outcome.points, &outcome.errors), (expected.points, &expected.errors));
         check_series(&used);
-        // Measurements are in the order in which they came first.
+        // Sort first, because a batch lists its measurements in order of first appearance.
         let mut used = lines(&used);
         let mut fresh = lines(&fresh);
         used.sort();
@@ -292,12 +292,14 @@ proptest! {
                 let mut fields: Vec<(&[u8], ValueRef<'_>)> = measurement.columns().iter()
                     .filter_map(|column| Some((&column.name()[..], column.get(row)?))).collect();
                 fields.sort_by_key(|(name, _)| *name);
-                // A blank at the front of the fields is skipped: such names cannot be said there.
+                // The parser skips blanks before the first field, so a line cannot begin its fields
+                // with such a name.
                 if fields[0].0.starts_with(b"\t") || fields[0].0.starts_with(b"\0") {
                     continue;
                 }
-                // Behind a blank at the front of the line a quote in the measurement counts, and so
-                // a newline can get into a name: that cannot be said without the blank.
+                // After a leading blank, a quote in the measurement opens a string, so a newline
+                // can get into a field name. The canonical line has no such blank, and cannot
+                // express this.
                 if fields.iter().any(|(name, _)| name.contains(&b'\n')) {
                     continue;
                 }

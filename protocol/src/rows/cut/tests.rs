@@ -10,7 +10,7 @@ use crate::{
     rows::Presence,
 };
 
-/// One value. Odd fields have strings of this length.
+/// Rows with a single value. Fields with odd ids hold strings of this length.
 fn write(time: i64, version: u64, field: u32, name: usize, length: usize) -> Rows {
     let values = match field % 2 {
         0 => Values::Integer(vec![length as i64]),

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{id::FieldId, point::Value};
 
-/// Winners by (time, field).
+/// The winning version and value for each (time, field).
 type Model = BTreeMap<(i64, u32), (u64, Value)>;
 
 /// One written cell: time, field, version, value.
@@ -23,7 +23,7 @@ fn model(cells: &[Cell]) -> Model {
     model
 }
 
-/// What rows say, and that they keep their rules.
+/// Converts rows to the model, and checks their invariants.
 fn read(rows: &Rows) -> Model {
     let mut model = Model::new();
     let keys: Vec<_> = rows.times.iter().zip(&rows.versions).collect();

@@ -8,14 +8,16 @@ use bytes::Bytes;
 use super::{Reducer, Selector, Totals, add_to_cells};
 use crate::{rows::RowsRef, select::Condition};
 
-/// What a reducer computes from the rows of one window.
+/// Describes what a reducer computes from the rows of each window. It is part of the cache key of a
+/// recording.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Reduction {
     /// The fields of the answer; empty for all.
     fields: Vec<Box<[u8]>>,
     /// The encoded [`row_filters`] of the condition.
     filters: Box<[u8]>,
-    /// These counts decide which rows are added together, and so how their sums are rounded.
+    /// The evaluator's numbers of tests and patterns. They decide which rows are added together,
+    /// and so how their sums are rounded.
     tests: (usize, usize),
     sums: bool,
     selectors: Vec<Selector>,
@@ -24,7 +26,7 @@ pub struct Reduction {
 }
 
 impl Reduction {
-    /// Its memory.
+    /// The memory that this takes, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let names = self.fields.iter().map(|name| size_of::<Box<[u8]>>() + name.len());
@@ -32,8 +34,8 @@ impl Reduction {
     }
 }
 
-/// The conjuncts of a condition that test fields. The others hold for every row of a selected series, so a long list of hosts
-/// need not be part of each key.
+/// The conjuncts of a condition that test fields. The others hold for every row of a selected
+/// series, so a long list of hosts need not be part of each cache key.
 fn row_filters(condition: &Condition) -> Vec<&Condition> {
     match condition {
         Condition::All(parts) => parts.iter().flat_map(row_filters).collect(),
@@ -42,24 +44,25 @@ fn row_filters(condition: &Condition) -> Vec<&Condition> {
     }
 }
 
-/// The windows of some rows of one series.
+/// The recorded aggregates and digests of some rows of one series, by window.
 #[derive(Debug)]
 pub struct Recording {
     rows: usize,
     pieces: Vec<Piece>,
 }
 
-/// The windows of rows that were added together. Each list has an item for each window, or is empty.
+/// The recorded windows of rows that were pushed in one call. Each list has one item per window, or
+/// is empty.
 #[derive(Debug)]
 struct Piece {
-    /// The time of a row in the window.
+    /// For each window, the time of one of its rows.
     times: Vec<i64>,
     digests: Vec<u64>,
     fields: Vec<Totals>,
 }
 
 impl Recording {
-    /// Its memory.
+    /// The memory that the recording takes, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let of = |Piece { times, digests, fields }: &Piece| {
@@ -71,7 +74,8 @@ impl Recording {
 }
 
 impl Reducer {
-    /// What the reducer computes. Returns `None` if it cannot record, because it wants only an end of each series.
+    /// Describes what the reducer computes. Returns `None` if it cannot record, because it needs
+    /// only the first or last value of each series.
     #[doc(hidden)]
     #[must_use]
     pub fn reduction(&self) -> Option<Reduction> {
@@ -80,7 +84,7 @@ impl Reducer {
         }
         let filters = row_filters(&self.evaluator.selection().condition);
         let read = self.evaluator.fields_to_read().iter();
-        // A shared name would keep its whole request in memory.
+        // Copy each name, because a shared `Bytes` would keep the whole request in memory.
         let copy = |name: &Bytes| name[..].into();
         Some(Reduction {
             fields: read.filter(|name| self.evaluator.answers(name)).map(copy).collect(),
@@ -93,7 +97,8 @@ impl Reducer {
         })
     }
 
-    /// Records the next rows of the current series, which must lie within the selected times. There must be a [`Self::reduction`].
+    /// Starts recording the next rows of the current series, which must lie within the selected
+    /// times. [`Self::reduction`] must not be `None`.
     #[doc(hidden)]
     pub fn begin_recording(&mut self) {
         let empty = Recording { rows: 0, pieces: Vec::with_capacity(1) };
@@ -118,8 +123,9 @@ impl Reducer {
         }
     }
 
-    /// Adds the rows that were just located to the open recording, and from there to the table. Returns false if none is open.
-    /// The flags say whether the rows count for the digests, and for the aggregates.
+    /// Adds the rows whose cells `locate` has just found to the recording in progress, and then to
+    /// the table. Returns false if nothing is being recorded. The flags say whether the rows count
+    /// for the digests, and for the aggregates.
     pub(super) fn add_recorded(&mut self, rows: RowsRef<'_>, digests: bool, reduces: bool) -> bool {
         let Some((mut recording, before)) = self.recording.take() else { return false };
         let runs: Vec<_> = self.runs.iter().map(|(_, rows)| rows.clone()).enumerate().collect();
@@ -145,7 +151,7 @@ impl Reducer {
         true
     }
 
-    /// Adds a piece whose windows were just located.
+    /// Adds a recorded piece to the table. `locate` must just have found the cells of its windows.
     fn add_piece(&mut self, piece: &Piece) {
         debug_assert_eq!(self.runs.len(), piece.times.len());
         if !piece.digests.is_empty() {
@@ -185,7 +191,9 @@ mod tests {
         let mut reducers = [(); 3].map(|()| Reducer::new(&evaluator).unwrap());
         let mut tables = 0;
         for host in 100..200 {
-            reducers.iter_mut().for_each(|it| _ = it.begin(format!("m,host={host}").into()));
+            reducers
+                .iter_mut()
+                .for_each(|reducer| _ = reducer.begin(format!("m,host={host}").into()));
             let [plain, recording, replaying] = &mut reducers;
             recording.begin_recording();
             assert!(
@@ -194,7 +202,7 @@ mod tests {
             );
             replaying.replay(&recording.end_recording().unwrap());
             let mut ended = [Vec::new(), Vec::new(), Vec::new()];
-            reducers.iter_mut().zip(&mut ended).for_each(|(it, out)| it.end(out));
+            reducers.iter_mut().zip(&mut ended).for_each(|(reducer, out)| reducer.end(out));
             assert!(ended[0] == ended[1] && ended[0] == ended[2], "host {host}");
             tables += usize::from(!ended[0].is_empty());
         }

@@ -1,5 +1,6 @@
-//! Bundles give the bytes that their joined rows give: results, digests, cuts and the ends of tables. An owner that joins
-//! them, as 0.1.5 does, therefore agrees with one that does not.
+//! Pushing bundles gives the same bytes as pushing their joined rows, including digests, cuts and
+//! the ends of tables. An owner that joins them, as 0.1.5 does, therefore agrees with one that does
+//! not.
 
 use std::sync::LazyLock;
 
@@ -8,7 +9,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::*;
 use crate::{rows::sparse, select::reducer::TABLE_ROWS};
 
-/// Keys whose lots lie so that the exact number of a few rows decides whether a table ends after their series.
+/// Series keys whose hashes are so close to the threshold that a few rows decide whether a table
+/// ends after them.
 static KEYS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
     let keys = (0..).map(|n| format!("cpu,host=h{n},rack=r{}", n % 2));
     let is_close =

@@ -68,7 +68,7 @@ proptest! {
         prop_assert_eq!((grid.bounds(start - 1).1, grid.bounds(end).0), (start, end));
         for grid in [grid.clone(), Grid::new((minutes * MINUTE).cast_unsigned(), offset * MINUTE)] {
             let end = grid.bounds(time).1;
-            for later in [0, minutes * MINUTE - 1, minutes * MINUTE, distance.abs()].map(|it| end + it) {
+            for later in [0, minutes * MINUTE - 1, minutes * MINUTE, distance.abs()].map(|delay| end + delay) {
                 prop_assert_eq!(grid.bounds_after(end, later), grid.bounds(later));
             }
         }

@@ -23,7 +23,7 @@ fn key(number: usize) -> Bytes {
     format!("cpu,host=h{number},rack=r{}{zone}", number % 2).into()
 }
 
-/// The entries for some series, each of which is pushed in two pieces.
+/// The reducer's answer entries for some series, each of which is pushed in two pieces.
 fn entries(evaluator: &Evaluator, all: &[Series], cut: i64) -> Vec<Bytes> {
     let mut reducer = Reducer::new(evaluator).unwrap();
     let mut entries = Vec::new();
@@ -135,7 +135,7 @@ proptest! {
             }
             prop_assert_eq!(table.series, series);
             for (group, cells) in table.groups() {
-                for (cell, field) in cells.clone().flat_map(|cell| table.fields().iter().map(move |it| (cell, it))) {
+                for (cell, field) in cells.clone().flat_map(|cell| table.fields().iter().map(move |field| (cell, field))) {
                     let Some(partial) = expected.remove(&(group.to_vec(), table.starts()[cell], field.field.0)) else {
                         prop_assert_eq!(field.count(cell), 0);
                         continue;
@@ -200,7 +200,7 @@ proptest! {
         let values = |entries: Vec<Bytes>| {
             let mut found = Vec::new();
             for table in entries.iter().filter_map(|entry| decoded(entry).1) {
-                for ((group, cells), field) in table.groups().iter().flat_map(|it| table.fields().iter().map(move |field| (it, field))) {
+                for ((group, cells), field) in table.groups().iter().flat_map(|group| table.fields().iter().map(move |field| (group, field))) {
                     found.push((group.clone(), field.selected(selector, cells.start)));
                 }
             }
@@ -235,7 +235,7 @@ proptest! {
             let at = at.index(entry.len());
             changed[at] = byte;
             for bytes in [changed.into(), entry.slice(..at)] {
-                let Ok(Ok(Some(mut table))) = EncodedAnswer::parse(&bytes).map(|it| it.table()) else { continue };
+                let Ok(Ok(Some(mut table))) = EncodedAnswer::parse(&bytes).map(|answer| answer.table()) else { continue };
                 let _ = (table.fits(&grouping), table.differences(&table));
                 table.clear(&table.groups()[0].0.clone(), &(i64::MIN..i64::MAX));
             }
@@ -259,7 +259,7 @@ fn digests_tell_apart_what_aggregates_do_not() {
     let differences = |one: &Table, other: &Table| {
         one.differences(other)
             .into_iter()
-            .map(|(start, it)| (start, it.to_vec()))
+            .map(|(start, group)| (start, group.to_vec()))
             .collect::<Vec<_>>()
     };
     let all = Condition::default;
@@ -269,7 +269,8 @@ fn digests_tell_apart_what_aggregates_do_not() {
     let swapped = sums(&[&[(1, 2), (11, 5)], &[(1, 9)], &[(1, 1)]], all());
     assert_eq!(table.fields(), swapped.fields());
     assert_eq!(differences(&table, &swapped), [(0, b"r0\0".to_vec())]);
-    // The changes cancel out in every sum of times, values and their products.
+    // These changes cancel out in any sum of times, values or their products, but the digest must
+    // detect them.
     let [level, bent] =
         [[5, 5, 5], [6, 3, 6]].map(|[a, b, c]| sums(&[&[(1, a), (2, b), (3, c)]], all()));
     assert_eq!(differences(&level, &bent), [(0, b"r0\0".to_vec())]);

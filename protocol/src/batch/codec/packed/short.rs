@@ -1,11 +1,13 @@
-//! Whole chunks whose numbers lie close together, as most measurements do.
+//! A fast path for full chunks whose numbers lie close together, as most measured values do.
 //!
-//! Every processor compares eight numbers of 16 bits at once, and shifts by a constant faster than by a variable.
-//! Invariant: bytes and numbers are exactly those of the general way in [`super`].
+//! It works on 16-bit numbers, because every CPU can compare eight of them at once, and it shifts
+//! by constants, which is faster than by variables. Invariant: the results are exactly those of the
+//! general code in [`super`].
 
 use super::{CHUNK, Frame, packed_len};
 
-/// How far a number may be from the first of its chunk, in bits: differences then fit 16 bits too.
+/// The maximum distance of a number from the first of its chunk, in bits. It ensures that
+/// differences fit into 16 bits too.
 const REACH: u32 = 14;
 
 /// Appends a chunk. Returns false, and appends nothing, if its numbers are too far apart.
@@ -24,7 +26,8 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
     let (least, width) = frame(&numbers);
     let plain = Frame { base: origin + i64::from(least), width };
     if width > 0 {
-        // There is one difference less than numbers; the spare place must not widen the frame.
+        // A chunk has only 63 differences. Fill the unused slot with a real one, so that it does
+        // not widen the frame.
         let mut deltas = [numbers[1] - numbers[0]; CHUNK];
         for at in 0..CHUNK - 1 {
             deltas[at] = numbers[at + 1] - numbers[at];
@@ -33,7 +36,7 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
         let delta = Frame { base: step.into(), width };
         if delta.is_shorter(plain, CHUNK) {
             delta.put_delta(out, chunk[0], last);
-            // The last difference becomes the padding.
+            // The unused last slot must be packed as zero bits, because it becomes the padding.
             deltas[CHUNK - 1] = step;
             pack(out, &deltas, CHUNK - 1, step, width);
             return true;
@@ -44,7 +47,7 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
     true
 }
 
-/// As [`super::frame`].
+/// Like [`super::frame`], for 16-bit numbers. Returns the base and the width.
 #[inline(never)]
 fn frame(numbers: &[i16; CHUNK]) -> (i16, u8) {
     let mut least = i16::MAX;
@@ -56,7 +59,7 @@ fn frame(numbers: &[i16; CHUNK]) -> (i16, u8) {
     (least, (16 - most.abs_diff(least).leading_zeros()) as u8)
 }
 
-/// As [`super::pack`], of the first `count` numbers.
+/// Like [`super::pack`], for the first `count` of these 16-bit numbers.
 fn pack(out: &mut Vec<u8>, numbers: &[i16; CHUNK], count: usize, base: i16, width: u8) {
     if width == 0 {
         return;
@@ -66,7 +69,7 @@ fn pack(out: &mut Vec<u8>, numbers: &[i16; CHUNK], count: usize, base: i16, widt
     for (lane, number) in lanes.as_chunks_mut().0.iter_mut().zip(numbers) {
         *lane = number.wrapping_sub(base).to_le_bytes();
     }
-    // The gaps between the four numbers of a word close in two steps.
+    // Each word holds four 16-bit numbers. Remove the unused bits between them in two steps.
     let mut fours = [0_u64; CHUNK / 4];
     for (four, word) in fours.iter_mut().zip(lanes.as_chunks().0) {
         let word = u64::from_le_bytes(*word);
@@ -81,10 +84,11 @@ fn pack(out: &mut Vec<u8>, numbers: &[i16; CHUNK], count: usize, base: i16, widt
     out.extend_from_slice(&buffer[..packed_len(count, width)]);
 }
 
-/// Appends the numbers of a chunk with these bits. `step` is the base of the differences in a delta chunk.
+/// A function that unpacks one chunk from `bytes` and appends it to `out`. `step` is the base of
+/// the differences in a delta chunk.
 pub(super) type Unpack = fn(out: &mut Vec<i64>, bytes: &[u8], first: i64, step: Option<i64>);
 
-/// How a chunk of this width is read, if it is a short one.
+/// The specialised unpacking function for this width, if the width is from 1 to 16 bits.
 pub(super) const fn unpacker(width: u8) -> Option<Unpack> {
     macro_rules! of {
         ($($width:literal)*) => {
