@@ -1,6 +1,8 @@
-//! Runs the statements about the cluster.
+//! Runs the statements that administer the cluster: continuous queries, users, subscriptions, and
+//! the lists for operators.
 //!
-//! Invariants: running a statement again does no harm. No error repeats a password, or a URL that may contain one.
+//! Invariants: the statements are idempotent, so running one again does no harm. No error message
+//! contains a password, or a URL that may hold one.
 
 mod continuous;
 mod lists;

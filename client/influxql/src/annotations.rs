@@ -1,8 +1,10 @@
-//! The fields and tags that say how the stored values of OTLP and Prometheus are meant. The gateway writes them, remote read
-//! interprets them, and a rewrite moves them with their values.
+//! Annotations are the fields and tags that record how stored OTLP and Prometheus values are to be
+//! interpreted. The gateway writes them, remote read interprets them, and a rewrite moves them
+//! together with their values.
 //!
-//! Invariant: an annotation is a string. Remote read makes no metric of a string, also in gateways that know no annotations. A call on a
-//! wildcard or a pattern leaves annotations out, but raw rows have them, so that copies keep them.
+//! Invariants: an annotation is a string. Remote read never turns a string into a metric, even in
+//! older gateways that do not know annotations. A function call on a wildcard or a pattern skips
+//! annotations, but raw rows include them, so that copies keep them.
 
 /// A field with a fixed text.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,9 @@
-//! Typed columns with nulls, and frames of them: what all operators take and give.
+//! Typed, nullable columns and frames of such columns. Every operator takes and returns data in
+//! this columnar form.
 //!
-//! Invariants: a column has one slot and one bit of presence for each row, and the slot of a null means nothing.
-//! Floats are finite, because a computation that has no finite result gives null.
+//! Invariants: a column has one value slot and one bit in its validity bitmap for each row. The
+//! slot of a null has no meaning. Floats are finite, because a computation without a finite result
+//! gives null.
 
 use std::{iter::repeat_n, ops::Range};
 

@@ -1,11 +1,18 @@
-//! Computes the windows of continuous queries, and decides which results may be written. A gateway says when.
+//! Computes the windows of continuous queries, and decides which results may be written. A gateway
+//! decides when they run.
 //!
-//! The rule: an open window is computed as in InfluxDB. A finished result changes only if its query has written it, and its
-//! source is still complete. `rule` states it for one result. `lineage` knows the source of a result, `history` and `losses`
-//! know what that source has lost, and `stored` reads what the target has. `pass` executes runs under the rule, and
-//! `stride` chooses those of a backfill. `selection` limits the results that an overwriting backfill writes.
+//! The *write rule*: an open window is computed as in InfluxDB. The result of a finished window
+//! changes only if the same query wrote it and its source is still complete.
 //!
-//! Invariant: this file and `rule`, `lineage`, `history` and `stride` are pure.
+//! - `rule` applies the write rule to one result.
+//! - `lineage` finds the source data of a result.
+//! - `history` and `losses` track which data that source has lost.
+//! - `stored` reads the values that the target already has.
+//! - `pass` executes runs under the write rule.
+//! - `stride` chooses the runs of a backfill.
+//! - `selection` limits the results that an overwriting backfill writes.
+//!
+//! Invariant: this file and `rule`, `lineage`, `history` and `stride` do no I/O.
 
 mod history;
 mod lineage;
@@ -93,12 +100,12 @@ impl Query {
         let schedule = Schedule::of(query)?;
         let target =
             select.into.clone().ok_or_else(|| Error::statement("a continuous query needs INTO"))?;
-        let unrepeatable = if schedule.follows_now() {
+        let unrepeatable = if schedule.is_aligned_to_now() {
             Some("its windows have now() as their offset")
         } else if calls(select, &["top", "bottom", "distinct"]) || samples(select) {
             Some("it chooses its own rows")
         } else {
-            schedule.forecasts().then_some(FORECASTS)
+            schedule.has_forecasts().then_some(FORECASTS)
         };
         Ok(Self {
             schedule,
@@ -228,10 +235,10 @@ impl Query {
     /// Warns if the source keeps its points for less time than they have to wait for their run, or if a column can get no results.
     #[must_use]
     pub fn warning(&self, map: &ClusterMap) -> Option<String> {
-        if let Some(why) = self.schedule.why_no_column() {
+        if let Some(why) = self.schedule.empty_column_reason() {
             return Some(format!("a column gets no results, because {why}"));
         }
-        let needed = self.schedule.longest_wait();
+        let needed = self.schedule.max_wait_for_final_run();
         self.sources().find_map(|place| {
             let (_, policy) = find(map, place)?;
             let kept = Duration::from_nanos(policy.duration);
@@ -251,7 +258,7 @@ impl Query {
     /// only windows before `from` do not count.
     #[must_use]
     pub fn first_window(&self, map: &ClusterMap, from: i64) -> i64 {
-        let read = self.schedule.read_by(moment(from), true).start;
+        let read = self.schedule.source_range(moment(from), true).start;
         let starts = self.sources().filter_map(|place| {
             Some(find(map, place)?.1.groups.iter().find(|group| group.end > read)?.start)
         });

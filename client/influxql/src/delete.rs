@@ -1,9 +1,13 @@
 //! Runs `DELETE`, `DROP SERIES` and `DROP MEASUREMENT`.
 //!
-//! Invariants: nothing is deleted unless the whole condition is understood as one on tags and time. A missing tag has
-//! the empty value, so any other name that was taken for a tag could select every series. All checks come before the
-//! first deletion. Deleting from a measurement that does not exist is no error. A statement without a condition drops its
-//! measurements, because InfluxDB forgets a measurement with its last series; it does not if it keeps to one policy.
+//! Invariants:
+//!
+//! - Nothing is deleted unless the whole condition tests only tags and time. A missing tag has the
+//!   empty value, so mistaking another name for a tag could select every series.
+//! - All checks come before the first deletion.
+//! - Deleting from a measurement that does not exist is not an error.
+//! - A statement without a condition drops its measurements, because InfluxDB forgets a measurement
+//!   with its last series. A statement that is limited to one policy does not drop them.
 
 mod measurements;
 

@@ -1,7 +1,8 @@
-//! Runs statements.
+//! The query engine, which runs parsed statements and returns their answers as streams.
 //!
-//! Invariants: nothing happens before an answer is polled. Whatever reads points or the index runs under the engine's
-//! [`Governor`]. A database that the caller may not see appears not to exist.
+//! Invariants: nothing happens before an answer is polled. Every statement that reads points or the
+//! index runs under the engine's [`Governor`]. A database that the caller may not see appears not
+//! to exist.
 
 mod explain;
 

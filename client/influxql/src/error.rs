@@ -1,7 +1,7 @@
-//! Why a statement fails.
+//! The errors with which a statement can fail.
 //!
-//! Invariant: the text of an error is fit to be shown to the author of the statement. Where clients of InfluxDB match
-//! on a text, such as `database not found`, the text begins with the same words.
+//! Invariant: the text of an error is safe to show to the author of the statement. Where clients of
+//! InfluxDB match on a text, such as `database not found`, the text begins with the same words.
 
 use quorate_client::error::{Blocked, Code, RowError, WriteError};
 

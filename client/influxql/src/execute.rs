@@ -1,13 +1,19 @@
-//! Runs a `SELECT` over a [`Source`].
+//! Runs a `SELECT` over a [`Source`]. Execution is pull-based, as in the iterator (Volcano) model,
+//! and works on batches of rows: each node of the plan's tree becomes a stream of `piece`s.
 //!
-//! Each node of the plan's tree becomes a stream of `piece`s. `scan` reads a measurement, in `portions` if it is large.
-//! `regroup` collects the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
-//! through `pipeline`s, `join`s those, and computes the columns. `together` lets the scans of many measurements share
-//! reads, and `nearest` ends a read of first or last rows early. `lookup` asks the shards for the names that planning needs.
-//! `seed` finds the values with which `fill(previous, 30d)` begins.
+//! - `scan` reads a measurement, in `portions` if it is large.
+//! - `regroup` collects the rows of subqueries.
+//! - `shape` converts the rows of both to columns, and `collect` gathers them by group.
+//! - `stage` runs the rows through `pipeline`s, `join`s their outputs, and computes the result
+//!   columns.
+//! - `together` lets the scans of many measurements share reads.
+//! - `stretches` reads a few shards at a time, and ends a read of first or last rows early.
+//! - `lookup` asks the shards for the names that planning needs.
+//! - `seed` finds the values with which `fill(previous, 30d)` begins.
 //!
-//! Invariants: work is done only when the next chunk is asked for. Every buffer that can grow large is counted in the
-//! query's budget before it grows, and every loop pauses there. Rows pass in small pieces, which are counted once made.
+//! Invariants: work is done only when the next chunk is requested. Every buffer that can grow large
+//! is charged to the query's budget before it grows, and every loop yields through that budget.
+//! Rows travel in small pieces, which are charged after they are built.
 
 mod collect;
 mod empty_windows;

@@ -1,8 +1,10 @@
-//! Writes the answers to statements as InfluxDB's clients read them: JSON, chunked JSON, CSV and MessagePack.
+//! Encodes the answers to statements in the formats that InfluxDB's clients read: JSON, chunked
+//! JSON, CSV and MessagePack.
 //!
-//! Invariants: the encoder holds one chunk and one piece of text at a time, so an answer of any size takes constant
-//! memory. Unchunked MessagePack is the exception, and [`Encoder::held_bytes`] tells its memory. The text does not depend on where the engine has cut its chunks. A statement that fails says so in every
-//! format, also after rows.
+//! Invariants: the encoder holds one chunk and one piece of output at a time, so an answer of any
+//! size takes constant memory. Unchunked MessagePack is the exception, and [`Encoder::held_bytes`]
+//! reports its memory. The output does not depend on where the engine has split its chunks. Every
+//! format reports a failed statement, even after some of its rows were written.
 //!
 //! ```
 //! use quorate_influxql::format::{Encoder, Style};

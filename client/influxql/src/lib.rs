@@ -47,7 +47,7 @@
 //! # }
 //! ```
 //!
-//! The engine may do whatever its client may. A server that runs the statements of others first checks
+//! The engine may do whatever its client may. A server that runs statements for other users first checks
 //! [`Statement::needs`]. [`Limits`] bound the time and the memory of each query, and of all together. [`Engine::over`] runs
 //! statements on another [`source`].
 //!

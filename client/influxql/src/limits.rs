@@ -1,6 +1,7 @@
-//! The limits of queries, for each one and for all together.
+//! The resource limits of queries, both per query and for all queries together.
 //!
-//! Invariant: a query that reaches a limit ends with an error that names the setting. It is never cut short silently.
+//! Invariant: a query that reaches a limit ends with an error that names the setting. Its answer is
+//! never truncated silently.
 
 use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};

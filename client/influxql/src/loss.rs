@@ -1,6 +1,7 @@
-//! What a statement would destroy.
+//! Describes the data that a statement would destroy.
 //!
-//! Invariant: a statement that can remove stored points has a loss. `INTO` has none, because it only writes.
+//! Invariant: every statement that can remove stored points has a loss. `INTO` has none, because it
+//! only writes.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Creates, alters and drops databases and retention policies.
 //!
-//! Invariant: running a statement again does no harm. Creating what exists is no error unless its settings differ, and
-//! dropping what does not exist is no error.
+//! Invariant: the statements are idempotent. Creating a database or policy that exists is not an
+//! error unless its settings differ, and neither is dropping one that does not exist.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,7 +1,8 @@
 //! A [`Source`] over points in memory, to run statements without a cluster.
 //!
-//! Invariant: it answers through the same [`Evaluator`] and [`Reducer`] as a node. With pushdown switched off, it leaves as much work
-//! to the engine as a source may, and no statement may notice the difference.
+//! Invariant: it answers through the same [`Evaluator`] and [`Reducer`] as a node. With pushdown
+//! switched off, it leaves as much work to the engine as a source is allowed to, and every
+//! statement must still give the same answer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,9 @@
-//! Decides where the values of a field with several types go, for the import and the loader. InfluxDB allows a field another
-//! type in each shard, and Quorate has one for the whole policy.
+//! Decides where the import and the loader store the values of a field that has several types.
+//! InfluxDB allows a field to have a different type in each shard, whereas Quorate has one type for
+//! the whole policy.
 //!
-//! Invariant: every type of the field has a target, and a value is converted only if that is exact.
+//! Invariant: every type of the field has a target, and a value is converted only if the conversion
+//! is exact.
 
 use quorate_protocol::{point::Value, schema::FieldType};
 use serde::{Deserialize, Serialize};

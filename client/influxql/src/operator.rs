@@ -1,8 +1,9 @@
-//! The operators of a query: pure functions over [columns](crate::column).
+//! The operators of a query: pure, vectorised functions over [columns](crate::column).
 //!
-//! Invariants: an operator never panics on its data. Types are checked beforehand, with the `result` and `kind`
-//! methods. An operator fails only if an integer result does not fit its type, and a float that is not finite becomes
-//! null. An operator that keeps data says with `bytes` how much, so that its caller can limit it.
+//! Invariants: an operator never panics on its data. Types are checked beforehand, with the
+//! `result` and `kind` methods. An operator fails only if an integer result does not fit its type,
+//! and a float that is not finite becomes null. An operator that buffers data reports the size
+//! through `bytes`, so that its caller can limit it.
 
 mod aggregate;
 mod expression;

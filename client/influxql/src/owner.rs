@@ -1,9 +1,11 @@
-//! The owner of a continuous query: the user who has created it without being an admin.
+//! The owner of a continuous query is the user who created it, if that user is not an admin.
 //!
-//! The owner stands in a line of its own before the stored statement. So it goes wherever the query goes, also through the
-//! nodes and backups of earlier versions. Their gateways, which would run the query with all rights, cannot read that line.
+//! The owner is stored in a separate line before the statement. It therefore travels with the
+//! query, even through the nodes and backups of earlier versions. Gateways of those versions would
+//! run the query with all rights, but they cannot parse that line, so they do not run it.
 //!
-//! Invariants: no statement can name an owner. A user that is dropped and created again owns none of the earlier queries.
+//! Invariants: no statement can name an owner. A user that is dropped and created again owns none
+//! of the earlier queries.
 
 use quorate_client::{ClusterMap, Token, admin::Definitions};
 

@@ -1,10 +1,11 @@
-//! Plans a `SELECT`: what it means, and which part of it the nodes compute.
+//! Plans a `SELECT`: works out its meaning, and which part of the work is pushed down to the nodes.
 //!
-//! Planning has two steps. `resolve` checks the statement against the schema, once. `build` then makes the `tree` of
-//! reads and operators for one measurement at a time, so a source that matches thousands costs no more memory than one.
+//! Planning has two steps. `resolve` checks the statement against the schema, once. `build` then
+//! makes the `tree` of reads and operators for one measurement at a time, so a source that matches
+//! thousands of measurements needs no more memory than a single one.
 //!
-//! Invariants: planning is pure, and pays its `allowance` for work and memory. Whatever is pushed down gives the same
-//! answer as computing it from all rows.
+//! Invariants: planning does no I/O, and charges its work and memory to an `allowance`. Pushdown
+//! never changes the answer.
 
 // `resolve` uses `time` for the range, `scope` and `expand` for the sources, `grouping` and `calendar` for GROUP BY, and `columns`, `outputs` and
 // `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`, and `seed` for `fill(previous, 30d)`.

@@ -1,7 +1,8 @@
-//! A query in one call: a text with typed parameters, whose rows become values of the application's type.
+//! Runs a query in one call: takes a text with typed parameters, and returns the rows as values of
+//! the application's type.
 //!
-//! Invariants: nothing runs unless the whole text is valid. Each run takes its own `now()`. Statements run in order, and
-//! none runs after one has failed.
+//! Invariants: nothing runs unless the whole text is valid. Each execution takes its own `now()`.
+//! Statements run in order, and none runs after one has failed.
 
 #[cfg(feature = "blocking")]
 pub mod blocking;

@@ -1,8 +1,8 @@
-//! What a statement returns: a stream of chunks, each with some rows of one series, or on request with many short
-//! series.
+//! The answer of a statement is a stream of chunks. Each chunk has some rows of one series or, on
+//! request, many short series.
 //!
-//! Invariants: the chunks of a series follow each other. A stream that ends without an error is complete, and nothing
-//! follows an error. Dropping a stream ends its work, on the nodes too.
+//! Invariants: the chunks of a series are consecutive. A stream that ends without an error is
+//! complete, and nothing follows an error. Dropping a stream cancels its work, on the nodes too.
 
 use std::sync::Arc;
 

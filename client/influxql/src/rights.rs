@@ -1,7 +1,8 @@
-//! What a statement needs from whoever runs it.
+//! Determines the access rights that a caller needs to run a statement.
 //!
-//! Invariant: a statement touches no database that its needs do not name. A regular expression matches measurements of
-//! one database only, so the needs follow from the text alone and can be checked before anything runs.
+//! Invariant: a statement touches only the databases that its needs name. A regular expression
+//! matches measurements of one database only, so the needs follow from the text alone and can be
+//! checked before anything runs.
 
 use std::collections::BTreeSet;
 

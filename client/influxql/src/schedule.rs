@@ -1,12 +1,14 @@
-//! Computes when a continuous query runs, and over which times.
+//! Computes when a continuous query runs, and which time range each run covers.
 //!
 //! The schedule is that of InfluxDB's `RESAMPLE`. A run is *due* at each multiple of `EVERY`, and
-//! covers the windows within `FOR` before it. A result can depend on that range, as with
-//! `fill(linear)`, so missed runs are caught up one by one. They are coalesced into one run only if
-//! the query's windows are independent of each other.
+//! covers the windows within `FOR` before that time. A result can depend on the run's range, as
+//! with `fill(linear)`, so missed runs are caught up one by one. They are *joined* (coalesced into
+//! one run) only if that changes no result, as when the query's windows are independent of each
+//! other.
 //!
-//! Invariant: the runs that this module returns leave the same results as all scheduled runs would,
-//! in their order. The module is pure. Times are in ns since the Unix epoch.
+//! Invariants: the runs that this module returns write the same final results as executing every
+//! scheduled run in order. The module does no I/O and reads no clock. Times are in ns since the
+//! Unix epoch, and lengths are in ns.
 
 mod look_back;
 mod reach;
@@ -25,248 +27,312 @@ use crate::{
     syntax::duration::short,
 };
 
-/// Joined runs cover at most this time and this many windows, so that they take little more memory than one run does.
-const MAX_JOINED_RUN: (i64, i64) = (3_600_000_000_000, 1_000);
-/// A late point may wait this long for a scheduled run that covers its window.
-const MAX_LATE_POINT_WAIT: i64 = 60_000_000_000;
+/// The longest time range of a run that replaces several scheduled runs: one hour. The limit keeps
+/// its memory use close to that of a single run.
+const MAX_JOINED_RUN_NS: i64 = 3_600_000_000_000;
+/// The most windows in a run that replaces several scheduled runs, which also limits its memory
+/// use.
+const MAX_JOINED_RUN_WINDOWS: i64 = 1_000;
+/// How long a late point may wait for the next scheduled run to recompute its window, in ns. If
+/// that run is further away, the window is recomputed separately.
+const MAX_LATE_POINT_WAIT_NS: i64 = 60_000_000_000;
 
 /// The schedule of one continuous query.
 #[derive(Clone, Debug)]
 pub struct Schedule {
-    /// The length of a window. Of months, it is the shortest length.
-    window: i64,
+    /// The length of a `GROUP BY time()` window in ns. For calendar months, this is the shortest
+    /// possible length.
+    window_length: i64,
+    /// The offset argument of `GROUP BY time()`, in ns.
     offset: i64,
     /// Set if the windows are calendar months or years.
     months: Option<Months>,
-    /// Whether `RESAMPLE` gives an `EVERY`, and whether it gives anything.
+    /// Whether the query has `RESAMPLE EVERY`.
     has_every: bool,
-    is_resampled: bool,
+    /// Whether the query has a `RESAMPLE` clause, with `EVERY`, `FOR` or both.
+    has_resample: bool,
+    /// The time zone from the query's `tz()` clause.
     zone: Option<Tz>,
-    every: i64,
-    span: i64,
-    /// How long before its range a run may read, as a derivative does.
-    reach: i64,
-    /// How long before that `fill(previous, 30d)` may read, for the gaps at the beginning of a run.
-    fill_reach: i64,
-    /// How long after its range a run may write forecasts.
-    ahead: i64,
-    /// How that look-back may be cut, and when runs that have it may be joined.
-    cut: Option<Cut>,
-    joining: Option<Joining>,
-    /// Whether each window has the same result in any run, so that runs may be joined and divided.
-    is_separable: bool,
-    /// Whether a result may rest on the points of other windows of its run.
+    /// The interval between runs in ns. It defaults to the window length.
+    resample_every: i64,
+    /// The length of time that each run covers, in ns. It defaults to the window length or the
+    /// interval between runs, whichever is longer.
+    resample_for: i64,
+    /// How far before its time range a run may read for transformations such as `derivative()`, in
+    /// ns.
+    transform_lookback: i64,
+    /// How much further back `fill(previous, 30d)` may search for a value to fill the first windows
+    /// of a run, in ns.
+    fill_lookback: i64,
+    /// How far past its time range a run may write `holt_winters()` forecasts, in ns.
+    forecast_horizon: i64,
+    /// How a run can shorten the look-back of `fill(previous, 30d)` without changing a result.
+    /// `None` if the query has no such look-back, or if shortening it is unsafe.
+    lookback_cut: Option<Cut>,
+    /// The conditions under which several runs of a query with `fill(previous, 30d)` may be joined
+    /// into one. `None` if the query has no such look-back, or if joining is unsafe.
+    join_rules: Option<Joining>,
+    /// Whether a window's result is the same in any run that covers it. If so, runs may be joined
+    /// and split freely.
+    has_independent_windows: bool,
+    /// Whether a window's result may depend on points in other windows of the same run, as with
+    /// `fill(linear)`.
     reads_neighbours: bool,
-    /// Whether the windows have `now()` as their offset.
-    follows_now: bool,
-    /// The statement, and the parts of its condition that are not about time.
+    /// Whether the query or a subquery uses `now()` as the window offset, as in
+    /// `GROUP BY time(1h, now())`.
+    is_aligned_to_now: bool,
+    /// The query's `SELECT` statement, without its `WHERE` clause.
     select: Select,
+    /// The parts of the `WHERE` clause that do not test time. Each run adds its own time range to
+    /// them.
     conditions: Vec<Expr>,
 }
 
 /// One execution of a continuous query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// When it is due, which is its value of `now()`. It stands for some runs before it too.
+    /// The time at which the run is due, which is also its value of `now()`. A run that replaces
+    /// several scheduled runs has the due time of the last one, or a later time.
     pub due: i64,
-    /// The times of its windows. There may be none.
+    /// The time range of the windows that the run computes. It may be empty.
     pub times: Range<i64>,
 }
 
+/// Describes how to find the start or the end of a run's time range from the run's due time.
+struct RangeEdge {
+    /// The offset from the due time, in ns. The edge lies on a boundary of the window that contains
+    /// `due + shift`.
+    shift: i64,
+    /// Whether the edge is the end of the window at `due + shift` instead of its start. Calendar
+    /// months need this, because they differ in length.
+    is_window_end: bool,
+}
+
 impl Schedule {
+    /// Derives the schedule from the definition of a continuous query.
+    ///
     /// # Errors
-    /// The query has no windows, or its `FOR` is too short.
+    /// Fails if the query has no `GROUP BY time()`, or if its `RESAMPLE FOR` is shorter than a
+    /// window or than `EVERY`.
     pub fn of(query: &ContinuousQuery) -> Result<Self, Error> {
-        let Some((window, offset)) = plan::windows_of(&query.select)? else {
+        let Some((window_length, offset)) = plan::windows_of(&query.select)? else {
             return Err(Error::statement(
                 "a continuous query needs an aggregate and GROUP BY time(...), or it never writes",
             ));
         };
         let months = query.select.calendar.map(Months::new).transpose()?;
-        let window = months.map_or(window, Months::shortest);
-        let ns = |duration: Duration| i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
-        let every = query.every.map_or(window, ns);
-        let least = window.max(every);
+        let window_length = months.map_or(window_length, Months::shortest);
+        let to_nanos = |duration: Duration| i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
+        let every = query.every.map_or(window_length, to_nanos);
+        let min_span = window_length.max(every);
         let mut select = query.select.clone();
-        let span = query.span.map_or(least, ns);
-        if span < least {
-            let [least, span] =
-                [least, span].map(|nanos| short(Duration::from_nanos(nanos.unsigned_abs())));
+        let span = query.span.map_or(min_span, to_nanos);
+        if span < min_span {
+            let [min_span, span] =
+                [min_span, span].map(|nanos| short(Duration::from_nanos(nanos.unsigned_abs())));
             return Err(Error::statement(format!(
-                "FOR duration must be >= GROUP BY time duration: must be a minimum of {least}, got {span}"
+                "FOR duration must be >= GROUP BY time duration: must be a minimum of {min_span}, got {span}"
             )));
         }
-        let reach = reach::behind(&select)?;
-        let ahead = reach::ahead(&select)?;
-        let follows_now = reach::follows_now(&select);
-        let fill_reach = reach::fill_reach(&select);
+        let transform_lookback = reach::behind(&select)?;
+        let forecast_horizon = reach::ahead(&select)?;
+        let is_aligned_to_now = reach::follows_now(&select);
+        let fill_lookback = reach::fill_reach(&select);
         let has_subquery = select.from.iter().any(|input| matches!(input, Input::Subquery(_)));
-        let reads_neighbours =
-            has_subquery || ahead > 0 || matches!(select.fill, Fill::Previous | Fill::Linear);
-        let is_plain = !follows_now
+        let reads_neighbours = has_subquery
+            || forecast_horizon > 0
+            || matches!(select.fill, Fill::Previous | Fill::Linear);
+        let is_simple_select = !is_aligned_to_now
             && !has_subquery
             && (select.rows, select.series) == (Page::default(), Page::default());
-        let is_separable =
-            is_plain && (reach, ahead) == (0, 0) && matches!(select.fill, Fill::Null | Fill::None);
+        let has_independent_windows = is_simple_select
+            && (transform_lookback, forecast_horizon) == (0, 0)
+            && matches!(select.fill, Fill::Null | Fill::None);
         let conditions = plan::without_times(&select)?;
         select.condition = (!conditions.is_empty()).then(|| Expr::And(conditions.clone()));
-        let (cut, joining) =
+        let (lookback_cut, join_rules) =
             Chain::of(&select).map_or((None, None), |chain| (chain.cut(), chain.joining()));
         select.condition = None;
         Ok(Self {
-            window,
+            window_length,
             offset,
             months,
             has_every: query.every.is_some(),
-            is_resampled: query.every.or(query.span).is_some(),
+            has_resample: query.every.or(query.span).is_some(),
             zone: select.zone,
-            every,
-            span,
-            reach,
-            fill_reach,
-            ahead,
-            cut,
-            joining,
-            is_separable,
+            resample_every: every,
+            resample_for: span,
+            transform_lookback,
+            fill_lookback,
+            forecast_horizon,
+            lookback_cut,
+            join_rules,
+            has_independent_windows,
             reads_neighbours,
-            follows_now,
+            is_aligned_to_now,
             select,
             conditions,
         })
     }
 
-    fn bounds(&self, length: i64, time: i64) -> Range<i64> {
+    /// Divides time into intervals of `length` ns, using the query's offset and time zone, and
+    /// returns the interval that contains `time`.
+    fn fixed_interval_at(&self, length: i64, time: i64) -> Range<i64> {
         let (start, end) = plan::grid(length, self.offset, self.zone, time..time).bounds(time);
         start..end
     }
 
-    /// The window that holds a time.
+    /// Returns the `GROUP BY time()` window that contains `time`.
     #[must_use]
     pub fn window(&self, time: i64) -> Range<i64> {
         match self.months {
             Some(months) => months.window(self.zone, time),
-            None => self.bounds(self.window, time),
+            None => self.fixed_interval_at(self.window_length, time),
         }
     }
 
-    /// The length of the longest window, apart from changes of the clock.
-    fn longest(&self) -> i64 {
-        self.months.map_or(self.window, Months::longest)
+    /// Returns the length of the longest window in ns, ignoring daylight saving changes.
+    fn max_window_length(&self) -> i64 {
+        self.months.map_or(self.window_length, Months::longest)
     }
 
-    /// The times from the last run at or before a time to the next run.
-    fn between_runs(&self, time: i64) -> Range<i64> {
-        if self.has_every { self.bounds(self.every, time) } else { self.window(time) }
+    /// Returns the interval from the last due time at or before `time` to the next due time.
+    fn run_interval_at(&self, time: i64) -> Range<i64> {
+        if self.has_every {
+            self.fixed_interval_at(self.resample_every, time)
+        } else {
+            self.window(time)
+        }
     }
 
-    /// When the first run after this time is due.
+    /// Returns the due time of the first run after `time`.
     #[must_use]
     pub fn next_due(&self, time: i64) -> i64 {
-        self.between_runs(time).end
+        self.run_interval_at(time).end
     }
 
-    /// When the last run at or before this time is due.
+    /// Returns the due time of the last run at or before `time`.
     #[must_use]
     pub fn last_due(&self, time: i64) -> i64 {
-        self.between_runs(time).start
+        self.run_interval_at(time).start
     }
 
-    /// What is added to the time of a run to find the window at which its times begin, and the one at which they end. They do so
-    /// at the start of that window, or at its end if the flag is set, because no fixed length leads from a month to the next.
-    const fn shifts(&self) -> [(i64, bool); 2] {
-        let is_early = self.every < self.window;
+    /// Returns the rules that locate the start and the end of a run's time range, in that order.
+    const fn range_edges(&self) -> [RangeEdge; 2] {
+        let runs_within_window = self.resample_every < self.window_length;
         if self.months.is_some() {
-            return [(-self.span - 1, true), if is_early { (-1, true) } else { (0, false) }];
+            let start = RangeEdge { shift: -self.resample_for - 1, is_window_end: true };
+            let end = if runs_within_window {
+                RangeEdge { shift: -1, is_window_end: true }
+            } else {
+                RangeEdge { shift: 0, is_window_end: false }
+            };
+            return [start, end];
         }
+        let start_shift = self.window_length - self.resample_for - 1;
+        let end_shift =
+            if runs_within_window { self.window_length - self.resample_every } else { 0 };
         [
-            (self.window - self.span - 1, false),
-            (if is_early { self.window - self.every } else { 0 }, false),
+            RangeEdge { shift: start_shift, is_window_end: false },
+            RangeEdge { shift: end_shift, is_window_end: false },
         ]
     }
 
-    /// The times of the run that is due at this time. They reach back at least to the window that was open at the run before,
-    /// which may lie more than `FOR` ago, as on a day of 25 hours.
+    /// Returns the time range of the run that is due at `due`.
+    ///
+    /// The range always includes the window that was still open at the previous run. That window
+    /// may have started more than `FOR` ago, for example on a day of 25 hours.
     #[must_use]
     pub fn times(&self, due: i64) -> Range<i64> {
-        let [start, end] = self.shifts().map(|(shift, is_at_end)| {
+        let [start, end] = self.range_edges().map(|RangeEdge { shift, is_window_end }| {
             let window = self.window(due.saturating_add(shift));
-            if is_at_end { window.end } else { window.start }
+            if is_window_end { window.end } else { window.start }
         });
         start.min(self.open_before(due))..end
     }
 
-    /// The start of the window that was open at the run before this one. All earlier windows are finished.
+    /// Returns the start of the window that was still open at the last run before `due`. All
+    /// earlier windows had ended by then.
     #[doc(hidden)]
     #[must_use]
     pub fn open_before(&self, due: i64) -> i64 {
         self.window(self.last_due(due.saturating_sub(1))).start
     }
 
-    /// The start of the first window that a run after this time still covers.
+    /// Returns the start of the oldest window that the next run after `time` will compute.
     #[doc(hidden)]
     #[must_use]
     pub fn pending_after(&self, time: i64) -> i64 {
         self.times(self.next_due(time)).start
     }
 
-    /// The end of the windows that miss a point which arrives at this time, and that no run covers within a minute.
+    /// Returns the cutoff for points that arrive at `time`: a point with an earlier timestamp is
+    /// late. Its window was already computed, and no scheduled run will recompute it within a
+    /// minute.
     #[must_use]
     pub fn finished_at(&self, time: i64) -> i64 {
         match self.next_due(time) {
-            next if next.saturating_sub(time) <= MAX_LATE_POINT_WAIT => self.times(next).start,
+            next if next.saturating_sub(time) <= MAX_LATE_POINT_WAIT_NS => self.times(next).start,
             _ => self.window(self.last_due(time)).start,
         }
     }
 
-    /// The value of `now()` in a run.
-    pub(crate) fn now_of(&self, run: &Run) -> i64 {
-        // The first run is due at the creation of its query, which must not move its windows.
-        if self.follows_now { self.last_due(run.due) } else { run.due }
+    /// Returns the value that `now()` has while `run` executes.
+    pub(crate) fn now_for_run(&self, run: &Run) -> i64 {
+        // The first run is due when the query is created, which can be any time. Round down to a
+        // regular due time, so that this run has the same window boundaries as later ones.
+        if self.is_aligned_to_now { self.last_due(run.due) } else { run.due }
     }
 
-    pub(crate) const fn follows_now(&self) -> bool {
-        self.follows_now
+    pub(crate) const fn is_aligned_to_now(&self) -> bool {
+        self.is_aligned_to_now
     }
 
-    pub(crate) const fn is_separable(&self) -> bool {
-        self.is_separable
+    pub(crate) const fn has_independent_windows(&self) -> bool {
+        self.has_independent_windows
     }
 
-    pub(crate) const fn forecasts(&self) -> bool {
-        self.ahead > 0
+    pub(crate) const fn has_forecasts(&self) -> bool {
+        self.forecast_horizon > 0
     }
 
-    /// Whether it has `fill(previous, 30d)`, also in a subquery.
-    pub(crate) const fn looks_back(&self) -> bool {
-        self.fill_reach > 0
+    /// Whether the query or one of its subqueries uses `fill(previous, <duration>)`.
+    pub(crate) const fn has_fill_lookback(&self) -> bool {
+        self.fill_lookback > 0
     }
 
-    pub(crate) const fn cut(&self) -> Option<Cut> {
-        self.cut
+    pub(crate) const fn lookback_cut(&self) -> Option<Cut> {
+        self.lookback_cut
     }
 
-    pub(crate) const fn joining(&self) -> Option<Joining> {
-        self.joining
+    pub(crate) const fn join_rules(&self) -> Option<Joining> {
+        self.join_rules
     }
 
-    /// Why no run can give any result, and what to do.
-    pub(crate) fn why_no_results(&self) -> Option<String> {
+    /// If no run of the query can ever produce a result, returns a message with the reason and the
+    /// fix.
+    pub(crate) fn no_results_reason(&self) -> Option<String> {
         if reach::forecasts_in_vain(&self.select) {
             return Some("holt_winters gives no rows with ORDER BY time DESC; remove that".into());
         }
-        self.why_too_short(i64::min).and_then(|_| self.why_no_column())
+        self.short_range_reason(i64::min).and_then(|_| self.empty_column_reason())
     }
 
-    /// Why no run can give a result in one of the columns, and what to do.
-    pub(crate) fn why_no_column(&self) -> Option<String> {
-        self.why_too_short(i64::max)
+    /// If at least one column can never get a result, returns a message with the reason and the
+    /// fix.
+    pub(crate) fn empty_column_reason(&self) -> Option<String> {
+        self.short_range_reason(i64::max)
     }
 
-    fn why_too_short(&self, pick: fn(i64, i64) -> i64) -> Option<String> {
-        let length = self.longest();
-        let lacking = reach::too_short(&self.select, length, self.offset, pick).ok()?;
-        let needed = (lacking / length).saturating_add(1).saturating_mul(length);
-        (self.neighbour_reach().saturating_add(length) <= lacking).then(|| {
+    /// Returns a message if a run covers fewer windows than the query's functions need. Pass
+    /// `i64::min` as `combine_columns` to require that all columns lack windows, or `i64::max` if
+    /// one such column is enough.
+    fn short_range_reason(&self, combine_columns: fn(i64, i64) -> i64) -> Option<String> {
+        let length = self.max_window_length();
+        let longest_too_short =
+            reach::too_short(&self.select, length, self.offset, combine_columns).ok()?;
+        let needed = (longest_too_short / length).saturating_add(1).saturating_mul(length);
+        (self.max_neighbour_distance().saturating_add(length) <= longest_too_short).then(|| {
             format!(
                 "a function needs more windows than one run computes; write RESAMPLE FOR {} or longer before BEGIN",
                 short(Duration::from_nanos(needed.unsigned_abs()))
@@ -274,145 +340,179 @@ impl Schedule {
         })
     }
 
-    /// Whether a run may write a window that an earlier one has written.
+    /// Whether a run may overwrite a window that an earlier run has written.
     pub(crate) const fn overlaps_earlier_runs(&self) -> bool {
-        if self.forecasts() {
+        if self.has_forecasts() {
             return true;
         }
         if self.months.is_some() {
-            return self.is_resampled;
+            return self.has_resample;
         }
-        self.every % self.window != 0 || self.span > self.every
+        self.resample_every % self.window_length != 0 || self.resample_for > self.resample_every
     }
 
-    /// The longest time from a point to the run that finishes its window.
-    pub(crate) fn longest_wait(&self) -> Duration {
-        Duration::from_nanos(self.every.max(self.longest()).unsigned_abs())
+    /// Returns the longest time between a point's timestamp and the first run after its window has
+    /// ended.
+    pub(crate) fn max_wait_for_final_run(&self) -> Duration {
+        Duration::from_nanos(self.resample_every.max(self.max_window_length()).unsigned_abs())
     }
 
-    /// The times whose points go into these windows. With `neighbours`, also those that only fill the gaps in them, and
-    /// those from which they are forecast.
-    pub(crate) fn read_by(&self, windows: Range<i64>, neighbours: bool) -> Range<i64> {
-        let around = if neighbours && self.reads_neighbours { self.neighbour_reach() } else { 0 };
-        let far = if neighbours { self.fill_reach.saturating_add(self.ahead) } else { 0 };
-        let reach = self.reach.saturating_add(far);
-        let start = windows.start.saturating_sub(around).saturating_sub(reach);
-        start..windows.end.saturating_add(around)
+    /// Returns the time range of the source points from which `windows` are computed.
+    ///
+    /// If `with_neighbours` is set, the range also includes points that affect the windows only
+    /// through `fill()`, a subquery or a forecast.
+    pub(crate) fn source_range(&self, windows: Range<i64>, with_neighbours: bool) -> Range<i64> {
+        let neighbour_distance = if with_neighbours && self.reads_neighbours {
+            self.max_neighbour_distance()
+        } else {
+            0
+        };
+        let fill_and_forecast = if with_neighbours {
+            self.fill_lookback.saturating_add(self.forecast_horizon)
+        } else {
+            0
+        };
+        let total_lookback = self.transform_lookback.saturating_add(fill_and_forecast);
+        let start = windows.start.saturating_sub(neighbour_distance).saturating_sub(total_lookback);
+        start..windows.end.saturating_add(neighbour_distance)
     }
 
-    /// How far the transformations of a run may read beyond its times.
-    pub(crate) fn widening(&self) -> i64 {
-        // Only such windows all have the length with which the reach was computed, and begin where the run does.
+    /// Returns how far outside its time range a run may read for transformations such as
+    /// `derivative()`, in ns.
+    pub(crate) fn transform_margin(&self) -> i64 {
+        // The look-back is exact only if all windows have the same length and are aligned with the
+        // run. A time zone or a subquery can break that, so the margin is doubled then.
         let is_exact = self.zone.is_none()
             && self.select.from.iter().all(|input| matches!(input, Input::Measurement(_)));
-        self.reach.saturating_mul(if is_exact { 1 } else { 2 })
+        self.transform_lookback.saturating_mul(if is_exact { 1 } else { 2 })
     }
 
-    /// How long before and after its times a run may read.
-    pub(crate) fn margins(&self) -> (i64, i64) {
-        let reach = self.widening();
-        let after = if self.select.order == Some(Order::Descending) { reach } else { 0 };
-        (reach.saturating_add(self.fill_reach), after)
+    /// Returns how far a run may read before its time range and after it, in ns.
+    pub(crate) fn read_margins(&self) -> (i64, i64) {
+        let margin = self.transform_margin();
+        let after = if self.select.order == Some(Order::Descending) { margin } else { 0 };
+        (margin.saturating_add(self.fill_lookback), after)
     }
 
-    /// The times of a run, and those of its forecasts.
+    /// Returns the time range that `run` may write: its own windows, followed by any forecasts.
     #[doc(hidden)]
     #[must_use]
     pub fn written_by(&self, run: &Run) -> Range<i64> {
-        let ahead = if run.times.is_empty() { 0 } else { self.ahead };
+        let ahead = if run.times.is_empty() { 0 } else { self.forecast_horizon };
         run.times.start..run.times.end.saturating_add(ahead)
     }
 
-    /// The end of the windows whose runs all look back as far as a point.
-    pub(crate) fn carried_until(&self, point: i64) -> i64 {
-        self.window(point.saturating_add(self.fill_reach)).end
+    /// Returns the end of the windows that `fill(previous, 30d)` can still fill from a point at
+    /// time `point`. Every run of those windows looks back far enough to see the point.
+    pub(crate) fn fill_carries_until(&self, point: i64) -> i64 {
+        self.window(point.saturating_add(self.fill_lookback)).end
     }
 
-    /// Whether all runs that no longer look back to a point find the window of a later one before their own windows.
+    /// Whether a newer point at time `later` takes over as the value for `fill(previous, 30d)`
+    /// before the point at time `point` leaves the look-back. If so, no result changes when the
+    /// older point leaves it.
     pub(crate) fn is_superseded(&self, point: i64, later: i64) -> bool {
-        self.window(later).end.saturating_add(self.widening())
-            <= point.saturating_add(self.fill_reach)
+        self.window(later).end.saturating_add(self.transform_margin())
+            <= point.saturating_add(self.fill_lookback)
     }
 
-    /// The end of the first of these windows that one run with a look-back can compute, if a series may have `most` results.
-    pub(crate) fn joined_until(&self, windows: Range<i64>, most: i64, until: i64) -> i64 {
-        let Some(Joining { warm_up, finest, .. }) = self.joining else { return windows.start };
-        let longest = finest.saturating_mul(most.min(MAX_JOINED_RUN.1));
-        let end = self.window(windows.start.saturating_add(longest).min(windows.end)).start;
+    /// For a query with `fill(previous, 30d)`, finds how many of the leading `windows` a single
+    /// joined run can compute, and returns the end of the last one.
+    ///
+    /// The run produces at most `max_results` results per series, and replaces only runs that are
+    /// due by `until`. Returns `windows.start` if runs cannot be joined.
+    pub(crate) fn joined_run_end(&self, windows: Range<i64>, max_results: i64, until: i64) -> i64 {
+        let Some(Joining { warm_up, finest, .. }) = self.join_rules else { return windows.start };
+        let max_length = finest.saturating_mul(max_results.min(MAX_JOINED_RUN_WINDOWS));
+        let end = self.window(windows.start.saturating_add(max_length).min(windows.end)).start;
         if warm_up == 0 {
             return end;
         }
-        // A window that lies too early in each of its runs gets no moving average. Half a window allows for changes of the clock.
-        let early = warm_up.saturating_mul(self.longest()).saturating_add(self.window / 2);
-        let mut covered = windows.start;
+        // `moving_average()` gives no result for the first windows of a run. Stop at the first
+        // window that every scheduled run would leave empty for that reason, because a joined run
+        // would fill it. The extra half window allows for daylight saving changes.
+        let warm_up_length =
+            warm_up.saturating_mul(self.max_window_length()).saturating_add(self.window_length / 2);
+        let mut covered_until = windows.start;
         for Run { times, .. } in self.runs_into(windows.start..end, until) {
-            if self.window(times.start.saturating_add(early)).start > covered {
+            if self.window(times.start.saturating_add(warm_up_length)).start > covered_until {
                 break;
             }
-            covered = times.end;
+            covered_until = times.end;
         }
-        covered.min(end)
+        covered_until.min(end)
     }
 
-    /// One run for all of these windows that the runs up to `until` have reached.
-    pub(crate) fn joined(&self, windows: Range<i64>, until: i64) -> Option<Run> {
+    /// Returns a single run that computes `windows`, except for windows that no run due by `until`
+    /// covers yet. Returns `None` if no window remains.
+    pub(crate) fn joined_run(&self, windows: Range<i64>, until: i64) -> Option<Run> {
         let times = windows.start..windows.end.min(self.times(self.last_due(until)).end);
         (!times.is_empty()).then_some(Run { due: until, times })
     }
 
-    /// How far a run may reach beyond any of its windows. It covers its span, rounded up to whole windows.
-    pub(crate) fn neighbour_reach(&self) -> i64 {
-        // A run within a month also finishes the month before, unless the runs fall on the starts of months.
-        let more = i64::from(self.months.is_some() && self.has_every);
-        ((self.span - 1) / self.window + more).saturating_mul(self.longest())
+    /// Returns how far a run's time range may extend beyond any one of its windows, in ns. A run
+    /// covers `FOR`, rounded up to whole windows.
+    pub(crate) fn max_neighbour_distance(&self) -> i64 {
+        // With `EVERY`, runs need not fall on the first of a month, so a run may also have to
+        // finish the previous month.
+        let extra_window = i64::from(self.months.is_some() && self.has_every);
+        ((self.resample_for - 1) / self.window_length + extra_window)
+            .saturating_mul(self.max_window_length())
     }
 
-    /// The whole windows of the first step through these times.
+    /// Returns the time range of the first backfill step within `times`, widened to whole windows.
     #[must_use]
     pub fn step_from(&self, times: Range<i64>) -> Range<i64> {
         let start = self.window(times.start).start;
         start..self.window(start.saturating_add(self.step()).min(times.end).saturating_sub(1)).end
     }
 
-    /// How long after a window's start its first result is written.
+    /// Returns how long after the start of a window its first result is written.
     #[must_use]
     pub fn first_result_after(&self) -> Duration {
-        let every = if self.has_every { self.every } else { i64::MAX };
-        Duration::from_nanos(every.min(self.longest()).unsigned_abs())
+        let every = if self.has_every { self.resample_every } else { i64::MAX };
+        Duration::from_nanos(every.min(self.max_window_length()).unsigned_abs())
     }
 
-    /// The times that one step of a backfill covers.
+    /// Returns the length of time that one step of a backfill covers, in ns.
     #[must_use]
     pub fn step(&self) -> i64 {
-        if self.is_separable {
-            self.window.saturating_mul(MAX_JOINED_RUN.1).min(MAX_JOINED_RUN.0).max(self.window)
+        if self.has_independent_windows {
+            self.window_length
+                .saturating_mul(MAX_JOINED_RUN_WINDOWS)
+                .min(MAX_JOINED_RUN_NS)
+                .max(self.window_length)
         } else {
-            self.span
+            self.resample_for
         }
     }
 
-    /// The run that takes the place of the one at `due`, and of as many later ones up to `until` as it can.
+    /// Returns a run that replaces the scheduled run at `due`, and as many of the following runs up
+    /// to `until` as can be joined with it.
     #[must_use]
     pub fn run(&self, due: i64, until: i64) -> Run {
-        // Of runs with the same times, only the last one leaves a trace.
-        let changes = self
-            .shifts()
-            .map(|(shift, _)| self.window(due.saturating_add(shift)).end.saturating_sub(shift));
-        let mut last = changes[0].min(changes[1]).saturating_sub(1);
-        if self.is_separable {
-            last = last.max(due.saturating_add(self.step() - self.window));
+        // Consecutive runs with the same time range overwrite each other, so only the last one
+        // matters. Find the due time at which either edge of the range next moves.
+        let [start_moves_at, end_moves_at] =
+            self.range_edges().map(|RangeEdge { shift, .. }| {
+                self.window(due.saturating_add(shift)).end.saturating_sub(shift)
+            });
+        let mut last = start_moves_at.min(end_moves_at).saturating_sub(1);
+        if self.has_independent_windows {
+            last = last.max(due.saturating_add(self.step() - self.window_length));
         }
         let last = self.last_due(last.min(until)).max(due);
         Run { due: last, times: self.times(due).start..self.times(last).end }
     }
 
-    /// The runs up to `until` that write into these windows, in their order. Their results outside must be left out.
+    /// Returns the runs that are due by `until` and write into `windows`, oldest first. The caller
+    /// must discard any results that these runs produce outside `windows`.
     pub fn runs_into(&self, windows: Range<i64>, until: i64) -> impl Iterator<Item = Run> {
-        let mut due = self.last_due(windows.start.saturating_sub(self.ahead));
+        let mut due = self.last_due(windows.start.saturating_sub(self.forecast_horizon));
         let mut from = windows.start;
         let end = windows.end.min(self.times(self.last_due(until)).end);
         std::iter::from_fn(move || {
-            if self.is_separable {
+            if self.has_independent_windows {
                 let times = from..self
                     .window(from.saturating_add(self.step()))
                     .start
@@ -432,65 +532,83 @@ impl Schedule {
         })
     }
 
-    /// The windows whose results can depend on the points at these times.
+    /// Returns the time range of the windows whose results can depend on points in `times`.
     #[must_use]
     pub fn affected(&self, times: Range<i64>) -> Range<i64> {
-        let around = if self.is_separable { 0 } else { self.neighbour_reach() };
-        let reach = self.reach.saturating_add(self.fill_reach).saturating_add(self.ahead);
-        let last = times.end.saturating_sub(1).saturating_add(around).saturating_add(reach);
-        self.window(times.start.saturating_sub(around)).start..self.window(last).end
+        let neighbour_distance =
+            if self.has_independent_windows { 0 } else { self.max_neighbour_distance() };
+        let total_lookback = self
+            .transform_lookback
+            .saturating_add(self.fill_lookback)
+            .saturating_add(self.forecast_horizon);
+        let last = times
+            .end
+            .saturating_sub(1)
+            .saturating_add(neighbour_distance)
+            .saturating_add(total_lookback);
+        self.window(times.start.saturating_sub(neighbour_distance)).start..self.window(last).end
     }
 
-    /// The statement of a run. Its times take the place of any condition on time.
+    /// Returns the statement for a run over `times`. That range replaces any time condition in the
+    /// query's own `WHERE` clause.
     #[must_use]
     pub fn statement(&self, times: &Range<i64>) -> Statement {
-        Statement::Select(Box::new(self.select_in(times)))
+        Statement::Select(Box::new(self.select_for_range(times)))
     }
 
-    /// The statement for those windows of a run that can do without the points before `floor`, with a look-back that ends there.
-    /// `floor` is the start of a window. Returns `None` if there are no such windows, or if the run reads nothing before it.
-    pub(crate) fn statement_from(&self, times: &Range<i64>, floor: i64) -> Option<Statement> {
-        if self.cut == Some(Cut::BeforeRun) {
-            let looked = self.widening()..=self.margins().0;
-            return looked
+    /// Returns the statement for a run over `times` that must not read points before `floor`, which
+    /// is the start of a window.
+    ///
+    /// The statement's look-back ends at `floor`, and windows that need earlier points are left
+    /// out. Returns `None` if no window remains, or if the run would not read before `floor`
+    /// anyway.
+    pub(crate) fn statement_with_floor(&self, times: &Range<i64>, floor: i64) -> Option<Statement> {
+        if self.lookback_cut == Some(Cut::BeforeRun) {
+            let lookback_range = self.transform_margin()..=self.read_margins().0;
+            return lookback_range
                 .contains(&times.start.saturating_sub(floor))
                 .then(|| self.statement(times));
         }
-        let first = self.window(floor.saturating_add(self.reach).saturating_sub(1)).end;
-        let times = times.start.max(first)..times.end;
-        // The windows that a transformation reads before the range are a part of the look-back.
+        let first_computable =
+            self.window(floor.saturating_add(self.transform_lookback).saturating_sub(1)).end;
+        let times = times.start.max(first_computable)..times.end;
+        // The look-back is counted from the start of the range, so it includes the earlier windows
+        // that a transformation reads.
         let lookback = times.start.saturating_sub(floor);
-        if times.is_empty() || lookback > self.fill_reach {
+        if times.is_empty() || lookback > self.fill_lookback {
             return None;
         }
         let fill_lookback = (lookback > 0).then(|| Duration::from_nanos(lookback.unsigned_abs()));
-        Some(Statement::Select(Box::new(Select { fill_lookback, ..self.select_in(&times) })))
+        Some(Statement::Select(Box::new(Select { fill_lookback, ..self.select_for_range(&times) })))
     }
 
-    /// The floor, if [`Self::statement_from`] leaves it to the engine to end the look-back there.
+    /// Returns `floor` if the query engine must stop the look-back at that time itself, because
+    /// [`Self::statement_with_floor`] does not shorten the look-back of this query.
     pub(crate) fn floor_for_engine(&self, floor: i64) -> Option<i64> {
-        (self.cut == Some(Cut::BeforeRun)).then_some(floor)
+        (self.lookback_cut == Some(Cut::BeforeRun)).then_some(floor)
     }
 
-    /// A statement that reads all points that any run within these times reads.
+    /// Returns a statement that reads every point that any run within `times` could read.
     pub(crate) fn widest_statement(&self, times: &Range<i64>) -> Result<Statement, Error> {
-        let mut widest = self.select_in(times);
-        let mut open = vec![&mut widest];
-        while let Some(select) = open.pop() {
+        let mut widest = self.select_for_range(times);
+        let mut unvisited = vec![&mut widest];
+        while let Some(select) = unvisited.pop() {
             select.series = Page::default();
             for input in &mut select.from {
                 if let Input::Subquery(inner) = input {
-                    // A condition on time may follow `now()`, which differs from run to run.
+                    // Drop the subquery's time conditions, because they may use `now()`, which
+                    // differs from run to run.
                     let parts = plan::without_times(inner)?;
                     inner.condition = (!parts.is_empty()).then_some(Expr::And(parts));
-                    open.push(inner);
+                    unvisited.push(inner);
                 }
             }
         }
         Ok(Statement::Select(Box::new(widest)))
     }
 
-    fn select_in(&self, times: &Range<i64>) -> Select {
+    /// Returns the query's `SELECT` with its `WHERE` clause restricted to `times`.
+    fn select_for_range(&self, times: &Range<i64>) -> Select {
         let time = || Expr::Name { name: "time".to_owned(), cast: None };
         let bounds = [(Operator::AtLeast, times.start), (Operator::Less, times.end)];
         let bounds = bounds.map(|(op, at)| Expr::binary(op, time(), Expr::Integer(at)));

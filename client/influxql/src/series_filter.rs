@@ -1,12 +1,16 @@
-//! Reads the series that pass a test which is too large for a request to the nodes.
+//! Reads the series that pass a tag filter which is too large for a request to the nodes.
 //!
-//! Keys are far cheaper than rows, so a read first lists the keys and tests them here. If most series pass, it reads all
-//! of them and drops the others. Otherwise it reads the chosen ones in batches, each with a condition made of their own
-//! tags. If the test has a list of values, and the measurement has many more series than that, the index is asked for
-//! that list in parts. If the list is the whole test, a scan sends its parts with its reads instead, and lists no keys.
-//! Every request is an ordinary one, which nodes of all versions answer.
+//! Keys are far cheaper to read than rows, so a read first lists the series keys and tests them
+//! here. If most series pass, it reads all series and drops the rejected ones. Otherwise it reads
+//! the accepted series in batches, each with a condition built from their own tags.
 //!
-//! Invariant: the answers are those of the source, in its order, without the series that fail the test.
+//! If the filter includes a list of tag values, and the measurement has many more series than the
+//! list has values, the index is queried for that list in parts. If the list is the whole filter, a
+//! scan sends the parts with its reads instead, and lists no keys. All these requests are ordinary
+//! ones, which nodes of every version understand.
+//!
+//! Invariant: the answers are those of the underlying source, in the same order, without the series
+//! that fail the filter.
 
 mod merge;
 

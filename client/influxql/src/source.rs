@@ -1,7 +1,8 @@
-//! The data as statements see it: the cluster map, and the reads and writes of the client library.
+//! The interface through which statements access data: the cluster map, and the reads and writes of
+//! the client library.
 //!
-//! Invariant: a source answers as [`Client`] does. Series ascend by key, the pieces of a series follow each other, and a
-//! stream that ends without an error is complete.
+//! Invariant: a source answers as [`Client`] does. Series ascend by key, the pieces of a series are
+//! consecutive, and a stream that ends without an error is complete.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,12 +1,15 @@
-//! The text of a query, and the tree that it is read into.
+//! Parses the text of a query into a syntax tree, and prints trees as text.
 //!
-//! Invariant: nothing here depends on a cluster or a clock, so a text always gives the same tree or the same error.
+//! Invariant: nothing here depends on a cluster or a clock, so a text always gives the same tree or
+//! the same error.
 //!
-//! `lexer` splits the text into the tokens of `token`, with the values of `bound`. `parser` builds the statements of
-//! `ast` and `admin` from them, with `forms` for their first words and `pattern` for regular expressions. `print` turns statements
-//! into text again, and `shorten` shortens the messages that quote them.
+//! `lexer` splits the text into the tokens of `token`, and substitutes the parameter values of
+//! `bound`. `parser` builds the statements of `ast` and `admin` from the tokens. It uses `forms`
+//! for the first words of a statement and `pattern` for regular expressions. `print` turns
+//! statements back into text, and `shorten` shortens the error messages that quote them.
 //!
-//! Parsing pays a `meter` as it goes. `chains` then turns long chains of tests into sets, and `size` measures the result.
+//! The parser charges its work and memory to a `meter`. `chains` then turns long chains of tests
+//! into set lookups, and `size` measures the memory of the result.
 
 pub mod admin;
 pub mod ast;

@@ -1,7 +1,8 @@
-//! Counts the rows that a `SELECT INTO` has written, for the error with which it may end.
+//! Counts the rows that a `SELECT INTO` has written, so that an error can report how far the
+//! statement got.
 //!
-//! Invariant: a batch counts as uncertain before it is sent. So the counts hold wherever the statement is dropped, as by its
-//! time limit or by `KILL QUERY`.
+//! Invariant: a batch is counted as uncertain before it is sent. The counts are therefore correct
+//! wherever the statement is cancelled, for example by its time limit or by `KILL QUERY`.
 
 use std::{
     fmt,

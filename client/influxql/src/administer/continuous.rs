@@ -149,7 +149,7 @@ impl Engine {
         }
         let mut answer = self.run(&trial, &Context { now, ..Context::default() });
         while answer.try_next().await?.is_some() {}
-        if let Some(why) = schedule.why_no_results() {
+        if let Some(why) = schedule.no_results_reason() {
             return Err(Error::statement(format!("the query would never write, because {why}")));
         }
 

@@ -1,6 +1,8 @@
-//! The lists of continuous queries, subscriptions, users, running queries and shards, in the shapes that InfluxDB has.
+//! Lists continuous queries, subscriptions, users, running queries and shards, with the same
+//! columns as InfluxDB.
 //!
-//! Invariant: only the list of continuous queries is for callers who are no admins, and it leaves out what they may not see.
+//! Invariant: a caller who is not an admin may list only the continuous queries, and only those of
+//! the databases that the caller may see.
 
 use std::{sync::Arc, time::Duration};
 

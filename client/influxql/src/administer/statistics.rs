@@ -1,6 +1,7 @@
-//! `SHOW STATS` and `SHOW DIAGNOSTICS`.
+//! Answers `SHOW STATS` and `SHOW DIAGNOSTICS`.
 //!
-//! Invariant: a figure has InfluxDB's name only if it means the same, and none is made up.
+//! Invariant: a statistic has InfluxDB's name only if it has the same meaning. No value is invented
+//! to match InfluxDB.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

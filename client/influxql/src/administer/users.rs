@@ -1,7 +1,7 @@
 //! Creates, changes and drops users.
 //!
-//! Invariant: unless the engine's callers need no credentials, the password that closes a cluster leaves an admin who can
-//! log in.
+//! Invariant: setting the first password turns on authentication, so it is refused unless an admin
+//! can log in afterwards. The check is skipped if the engine's callers need no credentials.
 
 use std::time::Duration;
 

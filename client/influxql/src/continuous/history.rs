@@ -1,7 +1,9 @@
-//! Notes what the source and the target of a query lose, while the map still shows it.
+//! Records the time ranges that a query's source and target have lost, while the cluster map still
+//! shows those losses.
 //!
-//! Invariant: what was once incomplete stays so. Points expire by the trusted time. Times in the future, which a wrong clock
-//! has added, are taken back only as the query reaches them, because it may be the present clock that is wrong.
+//! Invariants: a range that was once incomplete stays incomplete. Expiry is computed from the
+//! trusted time. A wrong clock may have recorded ranges in the future. They are removed only as the
+//! query reaches them, because the clock that is wrong may be the current one.
 
 use std::ops::Range;
 

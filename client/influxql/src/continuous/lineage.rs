@@ -1,6 +1,8 @@
-//! Finds the source of a result from the text of its query: the measurements, series and fields that it is computed from.
+//! Data lineage: derives from the text of a query which measurements, series and fields a result is
+//! computed from.
 //!
-//! Invariant: every answer may be a false yes, but is never a false no.
+//! Invariant: the analysis is conservative. It may report a dependency that does not exist, but
+//! never misses one.
 
 use quorate_protocol::{
     deletion::{MEASUREMENT_KEY, Predicate},

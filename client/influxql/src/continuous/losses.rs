@@ -1,7 +1,9 @@
-//! Applies the deletions and the history of a query to its results: which have an incomplete source, and which were deleted.
+//! Uses the recorded deletions and a query's history to find which results have an incomplete
+//! source, and which results were deleted.
 //!
-//! Invariants: a deletion concerns only the windows that had ended when it was made. Points that expire within the look-back of
-//! `fill(previous, 30d)` concern only the results that were written before.
+//! Invariants: a deletion affects only the windows that had ended when it was made. When points
+//! expire within the look-back of `fill(previous, 30d)`, only the results that were written before
+//! the expiry are affected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -131,7 +133,7 @@ impl<'a> Losses<'a> {
     ) -> Option<Self> {
         let RunScope { purpose, ignores_drops, times, begun, present } = run;
         let of_place = |place: &Place| Some((find(map, place)?.1.id, &**recorded.get(&place.0)?));
-        let read = query.schedule.read_by(times.clone(), true);
+        let read = query.schedule.source_range(times.clone(), true);
         let mut of_source = Vec::new();
         let first_end = query.schedule.window(times.start).end;
         for origin in &query.lineage.origins {
@@ -153,7 +155,8 @@ impl<'a> Losses<'a> {
             }
         }
         let of_target = of_place(&query.target);
-        let expiry = query.schedule.looks_back().then(|| Expiry::of(query, map, present)).flatten();
+        let expiry =
+            query.schedule.has_fill_lookback().then(|| Expiry::of(query, map, present)).flatten();
         Some(Self {
             query,
             history,
@@ -177,7 +180,7 @@ impl<'a> Losses<'a> {
     /// run still gives with its look-back cut there does not depend on that loss.
     pub(super) fn floors(&self) -> Vec<i64> {
         let schedule = &self.query.schedule;
-        let lost = self.history.incomplete.within(schedule.read_by(self.times.clone(), true));
+        let lost = self.history.incomplete.within(schedule.source_range(self.times.clone(), true));
         // Further points may expire while the run is under way.
         let lost = lost.flat_map(|range| [range.end, range.end.saturating_add(GRACE)]);
         let lost = lost.filter(|_| !self.purpose.is_scheduled());
@@ -191,7 +194,7 @@ impl<'a> Losses<'a> {
 
     /// Whether the source of any window before this time may be incomplete.
     pub(super) fn concern_source(&self, before: i64) -> bool {
-        let read = self.query.schedule.read_by(self.times.start..before, false);
+        let read = self.query.schedule.source_range(self.times.start..before, false);
         self.times.start < before
             && (!self.of_source.is_empty() || self.history.incomplete.overlaps(&read))
     }
@@ -227,10 +230,12 @@ impl SeriesLosses<'_> {
     /// Whether the source of a field's result in this window may have lost points. `stored` is the version of the result.
     pub(super) fn is_incomplete(&self, window: &Range<i64>, field: &[u8], stored: Version) -> bool {
         let Losses { query, history, purpose, present, floor, expiry, .. } = self.all;
-        let own = query.schedule.read_by(window.clone(), false);
-        let whole = query.schedule.read_by(window.clone(), true);
+        let own = query.schedule.source_range(window.clone(), false);
+        let whole = query.schedule.source_range(window.clone(), true);
         let all = match floor {
-            Some(floor) if query.schedule.cut() == Some(Cut::Anywhere) => *floor..window.end,
+            Some(floor) if query.schedule.lookback_cut() == Some(Cut::Anywhere) => {
+                *floor..window.end
+            }
             Some(floor) => *floor..whole.end,
             None => whole.clone(),
         };

@@ -1,8 +1,11 @@
-//! Computes windows outside a gateway. This is mostly the only exception to the rule: a user has the results of some windows
-//! replaced by what their source gives now. An import computes the windows of the switch in the same way, but keeps to the rule,
-//! except that it takes imported results over, and brings deleted results back.
+//! Computes the windows of a continuous query outside a gateway.
 //!
-//! Invariant: the same steps count the results and replace them. Replacing twice changes nothing more.
+//! Its main use is the only exception to the write rule in `rule`: a user asks to replace the
+//! results of some windows with results from the current source data. An import uses the same code
+//! for the windows around the switch from InfluxDB. It follows the write rule, except that it
+//! adopts imported results as the query's own, and recomputes deleted results.
+//!
+//! Invariants: counting the results and replacing them use the same steps. Replacing is idempotent.
 
 use std::{ops::Range, sync::Arc};
 

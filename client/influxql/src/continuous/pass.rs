@@ -1,10 +1,17 @@
-//! Executes the runs of continuous queries at quorum, and writes what the rule allows.
+//! Executes the runs of continuous queries at quorum, and writes the results that the write rule in
+//! `rule` allows.
 //!
-//! Invariants: a run writes only within its own times, whatever it is executed for.
-//! The version of a result follows the cluster's versions and bears the mark of its query. It is ahead of them
-//! only as far as a value that it replaces, or a deletion, makes necessary. A run takes each version while its gateway has the
-//! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor. A query with an
-//! owner checks the owner's rights before it reads, and again by the map that its reads have confirmed before it writes.
+//! Invariants:
+//!
+//! - A run writes only within its own time range, whatever its purpose.
+//! - The version of a result follows the cluster's versions, and carries a mark that identifies its
+//!   query. It is ahead of the cluster's versions only as far as is needed to win over a replaced
+//!   value or a deletion.
+//! - A run takes each version while its gateway holds the turn (the lease on continuous queries),
+//!   and after the reads that the version depends on. A gateway that was paused therefore cannot
+//!   overwrite the results of its successor.
+//! - A query with an owner checks the owner's rights before it reads. It checks them again before
+//!   it writes, against the cluster map that its reads have confirmed.
 
 mod cache;
 mod gathered;
@@ -318,7 +325,8 @@ impl Executor {
         Ok(Found {
             values: probe.into_values(),
             tests_fields: lineage.tests_fields(&client.map()),
-            has_losses: floors == FLOORS || floors > 0 && schedule.cut() == Some(Cut::BeforeRun),
+            has_losses: floors == FLOORS
+                || floors > 0 && schedule.lookback_cut() == Some(Cut::BeforeRun),
         })
     }
 
@@ -382,7 +390,7 @@ impl Executor {
         let pass = Arc::new(pass);
         for (run, floor, statement) in self.statements(runs, &floors) {
             let source = Running::begin(&pass, run, floor).await?;
-            self.execute(Arc::new(source), &statement, schedule.now_of(run)).await?;
+            self.execute(Arc::new(source), &statement, schedule.now_for_run(run)).await?;
         }
         Box::pin(gathered::run(&pass, parts, !floors.is_empty())).await?;
         Ok(pass.outcome.locked().clone())
@@ -398,7 +406,7 @@ impl Executor {
         let schedule = &self.query.schedule;
         Box::new(runs.iter().rev().flat_map(move |run| {
             let cut = move |floor: &i64| {
-                Some((run, Some(*floor), schedule.statement_from(&run.times, *floor)?))
+                Some((run, Some(*floor), schedule.statement_with_floor(&run.times, *floor)?))
             };
             floors.iter().filter_map(cut).chain([(run, None, schedule.statement(&run.times))])
         }))
@@ -408,7 +416,7 @@ impl Executor {
     /// losses since the value that it repeats.
     async fn floors(&self, purpose: Purpose, windows: &Range<i64>) -> Result<Vec<i64>, Error> {
         let Self { query, computer, .. } = self;
-        if query.schedule.cut().is_none()
+        if query.schedule.lookback_cut().is_none()
             || purpose == Purpose::Overwrite
             || !self.is_repeatable()
             || query.lineage.may_collide()

@@ -1,21 +1,25 @@
-//! Conflict resolution for continuous queries: decides whether one computed value is written, given
-//! what the target already has in its place.
+//! Conflict resolution for continuous queries: decides whether a computed value is written, given
+//! the value that the target already stores for the same series, field and time.
 //!
-//! A *punctual* run is a scheduled run that executes for the first time, when it falls due.
+//! A *punctual* run is a scheduled run that executes on time and for the first time.
 //!
-//! Invariants: only a punctual run and [`Purpose::Overwrite`] replace a value that the query has
-//! not written. Only the latter replaces a finished result whose source has lost points, or a
-//! result that was written between a backup and its restore.
+//! Invariants:
+//!
+//! - Only a punctual run or [`Purpose::Overwrite`] replaces a value that the query did not write.
+//! - Only `Overwrite` replaces the result of a finished window whose source has lost points, or a
+//!   result that was written between a backup and its restore.
 
 use quorate_protocol::{
     definition::Tally,
     point::{Value, ValueRef},
 };
 
-/// Floats that differ by less than this share of their size are the same result, added up in another order.
-const ROUNDING: f64 = 256.0 * f64::EPSILON;
+/// The relative difference up to which two floats count as the same result. Summing the same points
+/// in another order can change the last bits.
+const FLOAT_TOLERANCE: f64 = 256.0 * f64::EPSILON;
 
-/// Why a differing result is left alone, in the order of [`left_alone`] and of the protocol's `SkipReason`.
+/// The messages that explain why a computed result was not written. Their order matches
+/// [`left_alone`] and the protocol's `SkipReason`.
 pub const REASONS: [&str; 4] = [
     "its source has lost points, by a deletion, its retention or a restore",
     "results of its time were deleted",
@@ -23,27 +27,35 @@ pub const REASONS: [&str; 4] = [
     "its window has results, and the query cannot be computed twice",
 ];
 
-/// How many results were left alone for each of the [`REASONS`].
+/// Returns the number of results that were not written, for each of the [`REASONS`].
 #[must_use]
 pub const fn left_alone(tally: &Tally) -> [u64; 4] {
     [tally.incomplete, tally.deleted, tally.foreign, tally.unrepeatable]
 }
 
-/// Why windows are computed.
+/// The reason why a continuous query computes some windows. It determines which stored values the
+/// results may replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// A run that has fallen due in this turn, and cannot have been executed before. It overwrites as in InfluxDB: the windows
-    /// from this time on, which were open at the run before, and older ones while their source is complete.
+    /// A scheduled run that executes on time and for the first time. It overwrites stored values as
+    /// InfluxDB does.
+    ///
+    /// The field is the start of the window that was still open at the previous run. Windows from
+    /// that time on are overwritten even if their source has lost points. Older windows are
+    /// overwritten only if their source is complete.
     Punctual(i64),
-    /// A run that is made up for, and has not been executed before.
+    /// A scheduled run that was missed and now executes late, for the first time.
     Missed,
-    /// A run that may have been executed before, in whole or in part.
+    /// A scheduled run that may already have been executed, fully or partly, before an
+    /// interruption.
     Resumed,
-    /// The windows may have got late points, or a backfill asks for them.
+    /// The windows are recomputed because late points may have arrived, or because a backfill
+    /// covers them.
     Again,
-    /// A run of the windows has failed.
+    /// The windows are recomputed because an earlier run of them failed.
     Retry,
-    /// A user has confirmed that the results are to be what the source gives now.
+    /// A user has confirmed that the stored results should be replaced with results from the
+    /// current source data.
     Overwrite,
 }
 
@@ -53,82 +65,113 @@ impl Purpose {
     }
 }
 
-/// What is known about one computed value.
+/// The facts that decide whether one computed value is written.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct ResultFacts {
+    /// The timestamp of the computed value, in ns since the Unix epoch.
     pub(super) time: i64,
-    /// What the target has in its place.
-    pub(super) stored: Option<Stored>,
-    /// Whether its source may have lost points.
-    pub(super) is_incomplete: bool,
-    /// Whether a result in its place may have been deleted.
-    pub(super) is_deleted: bool,
-    /// If the query cannot be computed twice and the window has results, whether this very run may have written one.
-    pub(super) window: Option<bool>,
+    /// The value that the target already stores for the same series, field and time, if any.
+    pub(super) stored: Option<StoredValue>,
+    /// Whether some source points of the computed value may have been deleted, expired or lost.
+    pub(super) is_source_incomplete: bool,
+    /// Whether a deletion in the target may have removed an earlier result for the same series,
+    /// field and time.
+    pub(super) may_be_deleted: bool,
+    /// `Some` if the window already has results and the query is unrepeatable, which means that
+    /// computing it again could give different rows. The flag is true if an earlier attempt of this
+    /// same run may have written those results.
+    pub(super) window_written_by_this_run: Option<bool>,
 }
 
+/// Describes the value that the target already stores where a computed value would be written.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Stored {
-    pub(super) is_same: bool,
-    /// Whether this very query has written it.
-    pub(super) is_own: bool,
-    /// Whether it was written between a backup of the source and its restore.
+pub(super) struct StoredValue {
+    /// Whether the stored value equals the computed one, apart from float rounding.
+    pub(super) equals_computed: bool,
+    /// Whether this continuous query wrote the stored value.
+    pub(super) is_from_this_query: bool,
+    /// Whether the stored value was written after a backup of the source and before that backup was
+    /// restored. It may then include points that the source no longer has.
     pub(super) is_rolled_back: bool,
-    /// Whether a later run than this one may have written it.
-    pub(super) is_later: bool,
+    /// Whether a later run than the current one may have written the stored value.
+    pub(super) may_be_from_later_run: bool,
 }
 
+/// What to do with one computed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
+    /// Write the value, because the target has none for this series, field and time.
     Add,
+    /// Write the value over the stored one.
     Replace,
-    /// The target has what it should have.
+    /// Write nothing, because the stored value is equal or comes from a later run.
     Keep,
-    Incomplete,
-    Deleted,
-    /// The value is somebody else's.
-    Foreign,
-    Unrepeatable,
+    /// Keep the stored value, because the source may have lost points that went into it.
+    SkipIncomplete,
+    /// Write nothing, because that could bring back a result that was deleted.
+    SkipDeleted,
+    /// Keep the stored value, because this query did not write it.
+    SkipForeign,
+    /// Write nothing, because the window already has results and recomputing the query could give
+    /// different rows.
+    SkipUnrepeatable,
 }
 
-pub(super) fn judge(purpose: Purpose, facts: Facts) -> Verdict {
-    let Facts { time, stored, is_incomplete, is_deleted, window } = facts;
-    let is_as_influxdb =
-        matches!(purpose, Purpose::Punctual(open) if time >= open || !is_incomplete);
-    let is_taken =
-        window.is_some_and(|has_run| has_run || is_incomplete || !purpose.is_scheduled());
+/// Decides whether a computed value is written, and if not, why.
+pub(super) fn decide_write(purpose: Purpose, facts: ResultFacts) -> Verdict {
+    let ResultFacts {
+        time,
+        stored,
+        is_source_incomplete,
+        may_be_deleted,
+        window_written_by_this_run,
+    } = facts;
+    let overwrites_like_influxdb = matches!(
+        purpose,
+        Purpose::Punctual(open_from) if time >= open_from || !is_source_incomplete
+    );
+    let must_keep_window = window_written_by_this_run
+        .is_some_and(|is_written| is_written || is_source_incomplete || !purpose.is_scheduled());
     match stored {
-        None if is_as_influxdb => Verdict::Add,
-        Some(stored) if is_as_influxdb && !stored.is_rolled_back => Verdict::Replace,
-        Some(stored) if stored.is_same || stored.is_own && stored.is_later => Verdict::Keep,
-        _ if is_taken => Verdict::Unrepeatable,
-        None if is_deleted && purpose != Purpose::Overwrite => Verdict::Deleted,
+        None if overwrites_like_influxdb => Verdict::Add,
+        Some(stored) if overwrites_like_influxdb && !stored.is_rolled_back => Verdict::Replace,
+        Some(stored)
+            if stored.equals_computed
+                || stored.is_from_this_query && stored.may_be_from_later_run =>
+        {
+            Verdict::Keep
+        }
+        _ if must_keep_window => Verdict::SkipUnrepeatable,
+        None if may_be_deleted && purpose != Purpose::Overwrite => Verdict::SkipDeleted,
         None => Verdict::Add,
         Some(_) if purpose == Purpose::Overwrite => Verdict::Replace,
-        Some(stored) if is_incomplete || stored.is_rolled_back => Verdict::Incomplete,
-        Some(stored) if stored.is_own => Verdict::Replace,
-        Some(_) => Verdict::Foreign,
+        Some(stored) if is_source_incomplete || stored.is_rolled_back => Verdict::SkipIncomplete,
+        Some(stored) if stored.is_from_this_query => Verdict::Replace,
+        Some(_) => Verdict::SkipForeign,
     }
 }
 
 impl Verdict {
-    pub(super) const fn count(self, tally: &mut Tally) {
-        *match self {
+    /// Increments the counter for this verdict in `tally`. `Keep` is not counted.
+    pub(super) const fn add_to_tally(self, tally: &mut Tally) {
+        let counter = match self {
             Self::Add => &mut tally.added,
             Self::Replace => &mut tally.replaced,
             Self::Keep => return,
-            Self::Incomplete => &mut tally.incomplete,
-            Self::Deleted => &mut tally.deleted,
-            Self::Foreign => &mut tally.foreign,
-            Self::Unrepeatable => &mut tally.unrepeatable,
-        } += 1;
+            Self::SkipIncomplete => &mut tally.incomplete,
+            Self::SkipDeleted => &mut tally.deleted,
+            Self::SkipForeign => &mut tally.foreign,
+            Self::SkipUnrepeatable => &mut tally.unrepeatable,
+        };
+        *counter += 1;
     }
 }
 
-pub(super) fn is_same(computed: &Value, stored: ValueRef<'_>) -> bool {
+/// Whether a computed value equals a stored one. Floats may differ by rounding.
+pub(super) fn is_same_value(computed: &Value, stored: ValueRef<'_>) -> bool {
     match (computed.as_ref(), stored) {
-        (ValueRef::Float(one), ValueRef::Float(other)) => {
-            (one - other).abs() <= ROUNDING * one.abs().max(other.abs())
+        (ValueRef::Float(computed), ValueRef::Float(stored)) => {
+            (computed - stored).abs() <= FLOAT_TOLERANCE * computed.abs().max(stored.abs())
         }
         (computed, stored) => computed == stored,
     }

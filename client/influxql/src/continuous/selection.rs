@@ -1,7 +1,7 @@
-//! The results that an overwriting backfill is limited to.
+//! The filter that limits an overwriting backfill to some of its results.
 //!
-//! Invariant: a selection tests the series of a result, and never a point that the query reads. So a selected result is the
-//! same as without the selection.
+//! Invariant: the filter tests the series of a result, never the points that the query reads. A
+//! selected result therefore has the same value as it would have without the filter.
 
 use quorate_protocol::{
     message::TagMatch,

@@ -1,6 +1,8 @@
-//! Compares computed results with what the target has, and selects those that the rule allows to be written.
+//! Compares computed results with the values stored in the target, and selects the results that the
+//! write rule in `rule` allows to be written.
 //!
-//! Invariant: memory grows with the batch of results, and not with what the target holds.
+//! Invariant: memory use grows with the batch of results, not with the amount of data in the
+//! target.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +24,7 @@ use quorate_protocol::{
 use super::{
     Place, Purpose, Query,
     losses::Losses,
-    rule::{Facts, Stored, Verdict, is_same, judge},
+    rule::{ResultFacts, StoredValue, Verdict, decide_write, is_same_value},
 };
 use crate::{error::Error, source};
 
@@ -38,7 +40,7 @@ pub(super) type Cells = BTreeMap<(i64, Bytes), Cell>;
 
 pub(super) struct Cell {
     value: Value,
-    stored: Option<(Version, Stored)>,
+    stored: Option<(Version, StoredValue)>,
 }
 
 impl Cell {
@@ -192,7 +194,7 @@ impl Comparison<'_> {
                     {
                         cell.stored = Some((
                             version,
-                            self.stored(time, version, is_same(&cell.value, value)),
+                            self.stored(time, version, is_same_value(&cell.value, value)),
                         ));
                     }
                 }
@@ -214,12 +216,12 @@ impl Comparison<'_> {
             && !self.is_own(version)
     }
 
-    fn stored(&self, time: i64, version: Version, is_same: bool) -> Stored {
-        Stored {
-            is_same,
-            is_own: self.is_own(version) || self.adopts(version),
+    fn stored(&self, time: i64, version: Version, equals_computed: bool) -> StoredValue {
+        StoredValue {
+            equals_computed,
+            is_from_this_query: self.is_own(version) || self.adopts(version),
             is_rolled_back: self.history.is_rolled_back(version),
-            is_later: time >= self.pending && self.may_have_written(version),
+            may_be_from_later_run: time >= self.pending && self.may_have_written(version),
         }
     }
 
@@ -246,16 +248,22 @@ impl Comparison<'_> {
                 let window = schedule.window(*time);
                 let stored = cell.stored.map(|(version, _)| version);
                 // A forecast counts as finished when its window has ended.
-                let forecast = stored.filter(|_| schedule.forecasts() && *time < self.open);
+                let forecast = stored.filter(|_| schedule.has_forecasts() && *time < self.open);
                 let earlier = windows.get(&window.start).copied().or(forecast);
-                let facts = Facts {
+                let facts = ResultFacts {
                     time: *time,
                     stored: cell.stored.map(|(_, value)| value),
-                    is_incomplete: losses.is_incomplete(&window, field, stored.unwrap_or_default()),
-                    is_deleted: self.import.is_none() && losses.is_deleted(&window, *time, field),
-                    window: earlier.map(|version| self.may_have_written(version)),
+                    is_source_incomplete: losses.is_incomplete(
+                        &window,
+                        field,
+                        stored.unwrap_or_default(),
+                    ),
+                    may_be_deleted: self.import.is_none()
+                        && losses.is_deleted(&window, *time, field),
+                    window_written_by_this_run: earlier
+                        .map(|version| self.may_have_written(version)),
                 };
-                (*time, field, cell, judge(self.purpose, facts))
+                (*time, field, cell, decide_write(self.purpose, facts))
             })
             .collect();
         for row in decided.chunk_by(|one, other| one.0 == other.0) {
@@ -273,7 +281,7 @@ impl Comparison<'_> {
                     continue;
                 }
                 let writes = matches!(verdict, Verdict::Add | Verdict::Replace);
-                verdict.count(if writes { &mut written } else { &mut selected.left_out });
+                verdict.add_to_tally(if writes { &mut written } else { &mut selected.left_out });
                 if writes {
                     if self.import.is_none() || self.adopts(stored) {
                         selected.replaced = selected.replaced.max(stored);

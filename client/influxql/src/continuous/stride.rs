@@ -1,12 +1,14 @@
-//! Divides a backfill into steps, so that its cost follows the points of the source, and not the length of its times.
+//! Divides a backfill into steps, so that its cost depends on the number of source points and not
+//! on the length of its time range.
 //!
-//! A *probe* lists the times of the points ahead, and gives up if they are more than a few. Runs that would read none of
-//! them are left out, and the others are joined where that changes no result. Each probe that finds little looks further than the
-//! one before. Where the points are dense, the steps are those of [`Schedule::step_from`].
-//! Short steps over few points are gathered into one, whose runs share their reads and writes.
+//! A *probe* lists the timestamps of the points ahead, and gives up if there are more than a few.
+//! Runs that would read none of these points are skipped, and the others are joined where that
+//! changes no result. After a probe that finds few points, the next one looks further ahead. Where
+//! the points are dense, the steps are those of [`Schedule::step_from`]. Short steps over few
+//! points are *gathered* into one step, whose runs share their reads and writes.
 //!
-//! Invariants: the steps leave the same results as all runs would. A step is longer than that of the schedule only if it reads
-//! at most [`FEW_POINTS`]. The module is pure.
+//! Invariants: the steps write the same final results as all scheduled runs would. A step is longer
+//! than the schedule's usual step only if it reads at most [`FEW_POINTS`]. The module does no I/O.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -101,7 +103,7 @@ struct Known {
 impl Known {
     fn new(schedule: &Schedule, end: i64, found: &Found) -> Self {
         let Found { values, tests_fields, has_losses } = found;
-        let joining = schedule.joining();
+        let joining = schedule.join_rules();
         let lasts = |&&(column, time): &&(u64, i64)| {
             joining.is_some_and(|joining| {
                 let later =
@@ -128,15 +130,17 @@ impl Known {
         windows: Range<i64>,
         until: i64,
     ) -> i64 {
-        let leaving = self.lasting.range(start.saturating_sub(schedule.margins().0)..).next();
+        let leaving = self.lasting.range(start.saturating_sub(schedule.read_margins().0)..).next();
         let mut end =
-            leaving.map_or(i64::MAX, |point| schedule.carried_until(*point)).min(self.end);
+            leaving.map_or(i64::MAX, |point| schedule.fill_carries_until(*point)).min(self.end);
         if !self.crosses_points {
-            let next = self.points.range(start.saturating_sub(schedule.widening())..).next();
-            end = end.min(next.unwrap_or(&self.end).saturating_sub(schedule.neighbour_reach()));
+            let next =
+                self.points.range(start.saturating_sub(schedule.transform_margin())..).next();
+            end = end
+                .min(next.unwrap_or(&self.end).saturating_sub(schedule.max_neighbour_distance()));
         }
         let most = (FEW_POINTS / self.columns.max(1)) as i64;
-        schedule.joined_until(windows.start..windows.end.min(end), most, until)
+        schedule.joined_run_end(windows.start..windows.end.min(end), most, until)
     }
 }
 
@@ -170,21 +174,21 @@ impl Stride {
             let whole = end.saturating_sub(start);
             self.length = self.length.min(whole).max(schedule.step().saturating_mul(GROWTH));
             // The runs into the last windows reach beyond them.
-            let more = if schedule.is_separable() { 0 } else { schedule.step() };
+            let more = if schedule.has_independent_windows() { 0 } else { schedule.step() };
             let last = start.saturating_add(self.length).min(end).saturating_add(more) - 1;
             return Next::Probe(first.times.start..schedule.window(last).end);
         };
-        let (before, after) = schedule.margins();
+        let (before, after) = schedule.read_margins();
         let oldest = first.times.start.saturating_sub(before);
         let seen = known.end;
         let point = known.points.range(oldest..).next().copied();
-        if schedule.is_separable() {
+        if schedule.has_independent_windows() {
             let ends = point.zip(known.points.last());
             let windows =
                 ends.map(|(one, other)| schedule.window(one).start..schedule.window(*other).end);
             return step(
                 seen,
-                Vec::from_iter(windows.and_then(|windows| schedule.joined(windows, until))),
+                Vec::from_iter(windows.and_then(|windows| schedule.joined_run(windows, until))),
             );
         }
         // Beyond the probe there may be a point at once.
@@ -198,7 +202,7 @@ impl Stride {
         let last = known.joined_until(schedule, first.times.start, start..end, until);
         self.known = point.map(|_| known);
         if last > usual.end {
-            return step(last, Vec::from_iter(schedule.joined(first.times.start..last, until)));
+            return step(last, Vec::from_iter(schedule.joined_run(first.times.start..last, until)));
         }
         Next::Step(Step::of(schedule, usual, until))
     }
@@ -297,7 +301,7 @@ mod tests {
                 Next::Step(step) => {
                     assert!(step.windows.start == done && step.windows.end > done, "{step:?}");
                     let is_padded = step.runs.first().is_some_and(|run| run.times.start > done);
-                    assert!(schedule.is_separable() || !is_padded, "{step:?}");
+                    assert!(schedule.has_independent_windows() || !is_padded, "{step:?}");
                     steps.push(step);
                 }
                 Next::Probe(asked) => {
@@ -315,7 +319,7 @@ mod tests {
     }
 
     fn read(schedule: &Schedule, times: &Range<i64>, points: &[i64]) -> Vec<i64> {
-        let read = times.start - schedule.margins().0..times.end;
+        let read = times.start - schedule.read_margins().0..times.end;
         points.iter().copied().filter(|time| read.contains(time)).collect()
     }
 
@@ -326,7 +330,7 @@ mod tests {
             for run in runs {
                 let starts = schedule.written_by(run).step_by(HOUR as usize);
                 for start in starts.filter(|start| windows.contains(start)) {
-                    let own = if schedule.is_separable() {
+                    let own = if schedule.has_independent_windows() {
                         start..start + HOUR
                     } else {
                         run.times.clone()

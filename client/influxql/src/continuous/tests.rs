@@ -6,7 +6,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    rule::{Facts, Stored, Verdict, is_same, judge},
+    rule::{ResultFacts, StoredValue, Verdict, decide_write, is_same_value},
     *,
 };
 
@@ -87,9 +87,9 @@ fn a_field_goes_only_into_the_results_that_are_computed_from_it() {
 
 #[test]
 fn the_last_bits_of_a_float_are_no_difference() {
-    assert!(is_same(&Value::Float(0.1 + 0.2 + 0.3), ValueRef::Float(0.3 + 0.2 + 0.1)));
-    assert!(!is_same(&Value::Float(1e12), ValueRef::Float(1e12 + 1.0)));
-    assert!(!is_same(&Value::Float(1.0), ValueRef::Integer(1)));
+    assert!(is_same_value(&Value::Float(0.1 + 0.2 + 0.3), ValueRef::Float(0.3 + 0.2 + 0.1)));
+    assert!(!is_same_value(&Value::Float(1e12), ValueRef::Float(1e12 + 1.0)));
+    assert!(!is_same_value(&Value::Float(1.0), ValueRef::Integer(1)));
 }
 
 proptest! {
@@ -104,19 +104,19 @@ proptest! {
     fn no_purpose_but_overwriting_spoils_a_result(
         purpose in prop::sample::select(vec![Purpose::Punctual(1), Purpose::Missed, Purpose::Resumed, Purpose::Again, Purpose::Retry]),
         (time, stored) in (0..2_i64, any::<Option<[bool; 4]>>()),
-        (is_incomplete, is_deleted, window) in any::<(bool, bool, Option<bool>)>(),
+        (is_source_incomplete, may_be_deleted, window) in any::<(bool, bool, Option<bool>)>(),
     ) {
-        let stored = stored.map(|[is_same, is_own, is_rolled_back, is_later]| Stored { is_same, is_own, is_rolled_back, is_later });
-        let is_as_influxdb = purpose == Purpose::Punctual(1) && (time == 1 || !is_incomplete);
-        match judge(purpose, Facts { time, stored, is_incomplete, is_deleted, window }) {
-            Verdict::Add => prop_assert!(stored.is_none() && (is_as_influxdb || !is_deleted)),
+        let stored = stored.map(|[equals_computed, is_from_this_query, is_rolled_back, may_be_from_later_run]| StoredValue { equals_computed, is_from_this_query, is_rolled_back, may_be_from_later_run });
+        let overwrites_like_influxdb = purpose == Purpose::Punctual(1) && (time == 1 || !is_source_incomplete);
+        match decide_write(purpose, ResultFacts { time, stored, is_source_incomplete, may_be_deleted, window_written_by_this_run: window }) {
+            Verdict::Add => prop_assert!(stored.is_none() && (overwrites_like_influxdb || !may_be_deleted)),
             Verdict::Replace => {
                 let replaced = stored.unwrap();
                 prop_assert!(!replaced.is_rolled_back);
-                prop_assert!(is_as_influxdb || replaced.is_own && !replaced.is_same && !is_incomplete);
+                prop_assert!(overwrites_like_influxdb || replaced.is_from_this_query && !replaced.equals_computed && !is_source_incomplete);
             }
-            _ if is_as_influxdb => prop_assert!(stored.unwrap().is_rolled_back),
-            _ => prop_assert!(stored.is_some() || is_deleted || window.is_some()),
+            _ if overwrites_like_influxdb => prop_assert!(stored.unwrap().is_rolled_back),
+            _ => prop_assert!(stored.is_some() || may_be_deleted || window.is_some()),
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Finds the measurements of a statement that deletes, and deletes from many of them with one record.
+//! Finds the measurements that a deleting statement applies to, and deletes from many of them with
+//! one deletion record.
 //!
-//! Invariants: a record never applies to a measurement that `FROM` does not match, even if that measurement is created
-//! meanwhile. A statement with a condition is one record, so it takes effect in all its measurements or in none.
+//! Invariants: a record never applies to a measurement that `FROM` does not match, even if that
+//! measurement is created in the meantime. A statement with a condition becomes one record, so it
+//! takes effect in all its measurements or in none.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
-//! Starts an `EXPLAIN`.
+//! Starts an `EXPLAIN` statement.
 //!
-//! Invariant: it sees the databases that its `SELECT` would see and runs within the same limits, but without `INTO`.
+//! Invariant: `EXPLAIN` sees the same databases as its `SELECT` would, and runs within the same
+//! limits. It ignores `INTO`.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
-//! Takes in rows in any order, and gives them out by group: sorted by time, or reduced. What nodes have reduced already
-//! stays in flat columns of cells.
+//! Accepts rows in any order, and returns them by group, either sorted by time or aggregated.
+//! Partial aggregates from the nodes stay in flat columns of cells.
 //!
-//! Invariants: a reduced row is not kept, so the memory of an aggregate grows with its windows and not with its input.
-//! A buffer's new size is counted before the buffer grows, and the memory for sorting before the sort begins.
+//! Invariants: a row is not kept once it is aggregated, so the memory of an aggregate grows with
+//! its windows and not with its input. A buffer's new size is charged to the budget before the
+//! buffer grows, and the memory for sorting before the sort begins.
 
 use std::{collections::BTreeMap, mem::take, ops::Range, sync::Arc};
 

@@ -1,7 +1,7 @@
-//! Adds the rows of empty windows to one call's results for one group.
+//! Adds rows for empty windows to the results of one function call in one group.
 //!
-//! Invariant: a long gap is filled a piece at a time, so it takes no memory. Only a gap that `fill(linear)` draws a line
-//! through is filled at once.
+//! Invariant: a long gap is filled one piece at a time, so its length does not add to memory use.
+//! Only a gap that `fill(linear)` interpolates is filled all at once.
 
 use quorate_protocol::select::Grid;
 

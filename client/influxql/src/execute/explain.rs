@@ -1,6 +1,8 @@
-//! `EXPLAIN`: the reads of a `SELECT`, and with `ANALYZE` what running it takes.
+//! Runs `EXPLAIN`, which describes the reads of a `SELECT`. `EXPLAIN ANALYZE` also runs the
+//! statement and reports its cost.
 //!
-//! Invariants: nothing is written, because `INTO` is never run. Without `ANALYZE`, only series are listed.
+//! Invariants: nothing is written, because `INTO` is never run. Without `ANALYZE`, series are
+//! listed but no points are read.
 
 mod reads;
 mod tally;

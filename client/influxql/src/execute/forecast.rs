@@ -1,7 +1,8 @@
-//! Runs `holt_winters` for one group: collects its windows, fits a model, and gives the rows.
+//! Runs `holt_winters` for one group: collects its windows, fits a model, and returns the forecast
+//! rows.
 //!
-//! Invariant: each call does a small part of the fit or gives a limited number of rows, so the query can pause or be
-//! dropped between calls.
+//! Invariant: each call does a small part of the fit or returns a limited number of rows, so the
+//! query can yield or be cancelled between calls.
 
 use quorate_protocol::select::Grid;
 

@@ -1,6 +1,6 @@
-//! The groups of a statement, by the compact keys that the nodes use too.
+//! Identifies the groups of a statement by the same compact keys that the nodes use.
 //!
-//! Invariant: the keys of groups order as their lists of values do.
+//! Invariant: group keys sort in the same order as the lists of tag values that they encode.
 
 use std::borrow::Cow;
 

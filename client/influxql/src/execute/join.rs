@@ -1,7 +1,8 @@
-//! Lines up the pipelines of one group by time, and fills the nulls that this leaves.
+//! Joins the pipelines of one group on time (a full outer merge join), and fills the resulting
+//! nulls.
 //!
-//! Invariant: a row is joined only when every pipeline has reached its time or has ended. Joined frames are small, however
-//! much the pipelines hold.
+//! Invariants: a row is joined only when every pipeline has reached its time or has ended. Joined
+//! frames are small, however many rows the pipelines hold.
 
 use quorate_protocol::{point::Value, schema::FieldType};
 

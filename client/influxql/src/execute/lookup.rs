@@ -1,7 +1,8 @@
-//! Asks the shards the questions that planning has about names.
+//! Asks the shards for the measurements, fields and tag keys that the planner needs to expand
+//! patterns and wildcards.
 //!
-//! Invariant: an answer has every name of the points that were acknowledged before the statement began, as far as a read
-//! at its level has those.
+//! Invariant: an answer includes the names of all points that were acknowledged before the
+//! statement began, as far as a read at the statement's consistency level sees those points.
 
 use std::collections::BTreeSet;
 

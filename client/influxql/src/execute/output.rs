@@ -1,6 +1,7 @@
-//! Hands out the finished frames of one group in pieces, so that the steps after it are short and take little memory.
+//! Returns the finished frames of one group in small pieces, so that later steps are short and use
+//! little memory.
 //!
-//! Invariant: a piece does not keep the texts of other pieces alive.
+//! Invariant: a piece does not keep the string buffers of other pieces alive.
 
 use std::ops::Range;
 

@@ -1,6 +1,6 @@
-//! What flows between the nodes of a running query.
+//! Pieces are the batches of rows that flow between the operators of a running query.
 //!
-//! Invariant: pieces come in the order of the answer, by group and then by time.
+//! Invariant: pieces arrive in the order of the answer, by group and then by time.
 
 use std::sync::{
     Arc,

@@ -1,12 +1,16 @@
-//! Divides a read that is too large for memory into portions: several groups, or some windows of one group.
+//! Divides a read that is too large for memory into portions. A portion is several groups, or some
+//! windows of one group.
 //!
-//! The sizes of groups are not known beforehand. A portion that is a little too large completes its first groups or times. One that
-//! overflows is given up and tried again smaller, and after a portion with room to spare the next one is larger. The reads that
-//! are given up are thus a bounded share of all.
+//! The sizes of the groups are not known in advance, so the portion size adapts. A portion that is
+//! slightly too large completes its first groups or windows. A portion that overflows is abandoned
+//! and retried with a smaller size. After a portion that leaves memory unused, the next one is
+//! larger. Abandoned reads are therefore a bounded share of all reads.
 //!
-//! Invariants: the completed portions cover every group and time once, in the order of the answer. No window is divided.
-//! The groups of a portion have the same values up to some dimension, and are all that have certain values in that one. So
-//! a short condition selects exactly these groups, and all portions together cost the nodes what one read would.
+//! Invariants: the completed portions cover every group and time exactly once, in the order of the
+//! answer. No window is split. The groups of a portion share their values for the leading
+//! `GROUP BY` tags, and the portion includes every such group with certain values for the next tag.
+//! A short condition therefore selects exactly these groups, and all portions together cost the
+//! nodes as much as a single read.
 
 use std::{collections::BTreeSet, ops::Range};
 

@@ -1,7 +1,8 @@
-//! Puts the rows of subqueries, or of several sources with one name, into the groups of the statement that reads them.
+//! Regroups the rows of subqueries, or of several sources with the same name, into the groups of
+//! the statement that reads them.
 //!
-//! Invariant: the feeds deliver the new groups one after another, so only one group is collected at a time. If the
-//! feeds have the same groups already, their rows are merged as they come.
+//! Invariant: the inputs deliver the new groups one after another, so only one group is collected
+//! at a time. If the inputs already have the same groups, their rows are merged as they arrive.
 
 use std::sync::Arc;
 

@@ -1,11 +1,14 @@
-//! Reads one measurement, and turns the cluster's order, by series key, into that of the answer, by group and time.
+//! Reads one measurement. The cluster returns rows by series key, and the scan reorders them by
+//! group and time, as the answer needs.
 //!
-//! A scan first tries to read everything at once, which is all that a dashboard's query ever does. If that takes more
-//! than a fair share of memory, the scan drops the end of its answer or stops, and lists from the index the groups that it has not
-//! finished. It passes on the groups before those, and reads the others in portions.
+//! A scan first tries to read everything at once, which is enough for a typical dashboard query. If
+//! that takes more than a fair share of memory, the scan drops the end of its answer or stops, and
+//! lists the unfinished groups from the index. It passes on the finished groups, and reads the
+//! others in portions.
 //!
-//! Invariants: no row of a group is passed on before all series of the group have been read up to its time. No row is of a
-//! series with a tag key that the statement's wildcards have missed.
+//! Invariants: no row of a group is passed on before all series of the group have been read up to
+//! that row's time. No row comes from a series with a tag key that was missed when the statement's
+//! wildcards were expanded.
 
 use std::{collections::BTreeSet, sync::Arc};
 

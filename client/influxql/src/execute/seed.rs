@@ -1,8 +1,11 @@
-//! Puts a seed before the rows of each group, from which `fill(previous, 30d)` fills the first windows.
+//! Puts a *seed* before the rows of each group. The seed is the result of the group's last window
+//! with points before the time range, and `fill(previous, 30d)` fills the first windows from it.
 //!
-//! A lookup gives the time of each group's last point before the range. `windows` then reduces the windows of those points.
+//! A lookup finds the time of each group's last point before the range. `windows` then aggregates
+//! the windows that contain those points.
 //!
-//! Invariants: a group that has a seed appears, even if it has no rows in the range. Only one batch of seeds is held at a time.
+//! Invariants: a group that has a seed appears in the answer, even if it has no rows in the range.
+//! Only one batch of seeds is held at a time.
 
 mod windows;
 

@@ -1,6 +1,8 @@
-//! Turns stored rows, or the rows of a subquery, into the columns that a branch works on.
+//! Converts stored rows, or the rows of a subquery, into the columns that a branch of the plan
+//! works on.
 //!
-//! Invariant: a stored row exists for a statement only if it has one of the selected fields, not just a tested one.
+//! Invariant: a statement sees a stored row only if the row has one of the selected fields. A field
+//! that appears only in `WHERE` is not enough.
 
 use bytes::Bytes;
 use quorate_protocol::{

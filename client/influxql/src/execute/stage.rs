@@ -1,6 +1,8 @@
-//! Runs one `SELECT`: feeds its pipelines from its branches group by group, and turns the joined rows into its columns.
+//! Runs one `SELECT`: feeds the rows of its branches into its pipelines group by group, and
+//! computes the result columns from the joined rows.
 //!
-//! Invariant: the branch that is furthest behind is read next, so the pipelines hold little while they wait for each other.
+//! Invariant: the branch that is furthest behind is read next, so the pipelines buffer few rows
+//! while they wait for each other.
 
 use std::sync::Arc;
 

@@ -1,13 +1,16 @@
-//! Reads many shards a few at a time, and each of them once.
+//! Reads many shards a few at a time, and each shard only once.
 //!
-//! A read of the client library orders the series of all its shards by key, so it keeps all of them open, and their pages
-//! shrink as they get more. A scan needs no such order. It divides its times into *stretches* of whole shard groups, and reads
-//! one after the other. A stretch has as many shards as the memory of a read suits, judged by the answer of the stretch before.
-//! A scan that keeps only the first or last rows of one group begins at that end, and stops when it has them.
+//! The client library merges the series of all shards of a read by key. It therefore keeps all
+//! those shards open, and the more shards there are, the smaller their pages get. A scan does not
+//! need that order. It divides its time range into *stretches* (time slices of whole shard groups),
+//! and reads them one after another. The number of shards in a stretch is chosen to fit the read's
+//! memory, based on the size of the previous stretch's answer. A scan that keeps only the first or
+//! last rows of one group starts at that end, and stops when it has those rows.
 //!
-//! Invariants: the stretches together are the times of the read, whatever the map says. One is left out only if the nearer
-//! ones have all the rows that the scan keeps. Only the last stretch of a scan passes on the keys of its items, so these never descend,
-//! and all series before a key have been delivered whole.
+//! Invariants: together the stretches cover exactly the read's time range, whatever the cluster map
+//! says. A stretch is skipped only if the stretches already read have all the rows that the scan
+//! keeps. Only the last stretch of a scan passes on the series keys of its items, so these keys
+//! never descend, and all series before a key have been delivered completely.
 
 use std::{ops::Range, sync::Arc};
 

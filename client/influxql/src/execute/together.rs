@@ -1,11 +1,14 @@
-//! Lets the scans of many small measurements share their reads.
+//! Adaptive read-ahead that lets the scans of many small measurements share their reads.
 //!
-//! A statement is answered one measurement after the other, and most of them ask the same question. When a question comes
-//! a second time, it is also read for the next measurements, by the keys of their series, which the `directory` has. Their
-//! answers wait here. The more often a question has come, the further it is read ahead, so little is read in vain.
+//! A statement is answered one measurement after another, and most measurements need the same read,
+//! called a *question* here. When a question comes up a second time, it is also read for the
+//! following measurements, by the series keys that `directory` lists. Their answers are buffered
+//! here. The more often a question has come up, the further it is read ahead, so little of the
+//! reading is wasted.
 //!
-//! Invariant: this is only a shortcut. A measurement gets a waiting answer only if that is whole and is for exactly its
-//! question. Whatever goes wrong, it is read alone, and then meets its own failure.
+//! Invariant: read-ahead never changes a result. A measurement gets a buffered answer only if that
+//! answer is complete and is for exactly the same question. If a shared read fails, the measurement
+//! is read alone, and reports any error of that read.
 
 mod directory;
 

@@ -1,6 +1,7 @@
-//! The parts of an answer that the encoder has been given and has not written yet.
+//! Buffers the parts of an answer that the encoder has received but not yet written.
 //!
-//! Invariant: the backlog knows all memory that it keeps alive, so its texts share no buffer with the nodes' answers.
+//! Invariant: the backlog accounts for all memory that it keeps alive, so its strings share no
+//! buffer with the nodes' responses.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,7 @@
-//! Answers as comma-separated values.
+//! Writes answers as comma-separated values.
 //!
-//! Invariant: a statement that fails has a table too, with the one column `error`, so that no failure looks like an
-//! empty or a complete answer.
+//! Invariant: a failed statement also produces a table, with the single column `error`, so that a
+//! failure never looks like an empty or a complete answer.
 
 use std::{mem::replace, sync::Arc};
 

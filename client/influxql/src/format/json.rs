@@ -1,8 +1,9 @@
-//! Answers as JSON, in one object or in one object for each chunk.
+//! Writes answers as JSON, either as one object or as one object per chunk.
 //!
-//! Invariants: there is a result for each statement, and never none, because Grafana reads the first one unasked. Empty
-//! parts are left out. A series or a result is marked `partial` if it is not complete within its object. A mark stands
-//! behind the rows, so it can be written once the next row or the end is known.
+//! Invariants: every statement has a result, and the list of results is never empty, because
+//! Grafana reads the first one without checking. Empty parts are left out. A series or a result is
+//! marked `partial` if it is not complete within its object. That marker follows the rows, so it
+//! can be written once the next row or the end is known.
 
 use std::num::NonZeroUsize;
 

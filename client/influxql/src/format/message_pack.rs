@@ -1,7 +1,8 @@
-//! Answers as MessagePack, byte for byte as InfluxDB writes them.
+//! Writes answers as MessagePack, byte for byte as InfluxDB does.
 //!
-//! Invariants: every list begins with its length, so a writer needs the complete answer, or holds one chunk of it. The result of a
-//! failure has only its error. Results of writing are ignored here, because writing into a `Vec` cannot fail.
+//! Invariants: every list begins with its length, so a writer must buffer either the complete
+//! answer or one chunk of it. The result of a failed statement contains only its error. This file
+//! ignores the `Result`s of write calls, because writing into a `Vec` cannot fail.
 
 use std::{collections::VecDeque, mem::replace, num::NonZeroUsize};
 

@@ -1,6 +1,7 @@
-//! Indents JSON while it streams.
+//! Indents a stream of JSON without buffering it.
 //!
-//! Invariant: the input is JSON without white space inside its objects, and may be cut anywhere.
+//! Invariant: the input is JSON without white space inside its objects, and may be split at any
+//! byte.
 
 use std::iter::repeat_n;
 

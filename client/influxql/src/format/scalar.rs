@@ -1,7 +1,7 @@
-//! Spells numbers and times as InfluxDB does.
+//! Formats numbers and times as InfluxDB does.
 //!
-//! Invariant: reading the text gives the same value again. Results of writing are ignored here, because writing into a
-//! `Vec` cannot fail.
+//! Invariant: parsing the text gives back the same value. This file ignores the `Result`s of write
+//! calls, because writing into a `Vec` cannot fail.
 
 use std::io::Write;
 

@@ -1,7 +1,9 @@
-//! The memory of one query, and the pool that grants it.
+//! Tracks the memory that one query uses, and the grant (reservation) from a memory pool that
+//! covers it.
 //!
-//! Invariants: an account has a grant from one pool, and never holds more than that. A running query keeps its highest
-//! grant, so what it needed for one portion is there for the next. Every other account gives back at once what it frees.
+//! Invariants: an account has a grant from exactly one pool, and never uses more than that grant. A
+//! running query keeps its highest grant, so the memory that it needed for one portion is still
+//! available for the next. Any other account returns memory to the pool as soon as it frees it.
 
 use std::sync::Arc;
 

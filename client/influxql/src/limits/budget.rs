@@ -1,7 +1,8 @@
-//! Counts what one running query uses.
+//! Accounts for the resources that one running query uses.
 //!
-//! Invariant: the memory of a query is the sum of its [`Held`] values, and the memory of all queries is the sum of all
-//! of them. Dropping a query therefore gives everything back, wherever it stood.
+//! Invariant: the memory of a query is the sum of its [`Held`] guards, and the memory of all
+//! queries is the sum of all guards. Dropping a query at any point therefore releases all its
+//! memory.
 
 use std::{
     sync::{

@@ -1,11 +1,13 @@
-//! Starts queries, shares memory among them, and ends them when their time is over or their reader has gone.
+//! Admission control for queries: starts them, shares memory among them, and ends them when they
+//! time out or their reader has gone.
 //!
-//! A query starts with a little memory from a pool in which no query stays long. A cheap query needs no more, so it never
-//! waits for an expensive one. A query that lacks memory before it has had any effect is dropped, and starts again when the
-//! memory is free.
+//! A query starts with a small grant from a memory pool in which no query stays long. A cheap query
+//! needs no more, so it never waits for an expensive one. A query that runs out of memory before it
+//! has returned or written anything is dropped, and restarts when enough memory is free.
 //!
-//! Invariant: a query computes in the task of its reader, so its items cross no thread. A watchdog drops it at its time
-//! limit. A reader that stops reading therefore keeps only counted memory, and only until then.
+//! Invariant: a query computes in the task of its reader, so its results never cross threads. A
+//! watchdog drops the query at its time limit. A reader that stops reading therefore holds only
+//! accounted memory, and only until that limit.
 
 use std::{
     future::pending,

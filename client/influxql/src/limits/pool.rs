@@ -1,7 +1,8 @@
-//! The memory of all queries, divided so that no kind of work can take what another kind needs.
+//! Divides the memory for queries into separate pools (bulkheads), so that one kind of work cannot
+//! starve another.
 //!
-//! Invariants: a pool grants more than its size only for memory that exists already. A query in a pool's queue holds nothing of any pool, so the queue
-//! cannot deadlock.
+//! Invariants: a pool exceeds its size only to account for memory that is already allocated. A
+//! query that waits in a pool's queue holds no memory from any pool, so the queue cannot deadlock.
 
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,8 @@
-//! Counts the buffers of a query's reads as memory of the query.
+//! Charges the buffers of a query's reads to the memory of that query.
 //!
-//! Invariant: a read begins only once its buffers are counted, and they stay counted until it ends or is dropped. A read
-//! gets large buffers, which save round trips, only while much memory is free.
+//! Invariant: a read begins only once its buffers are charged, and they stay charged until it ends
+//! or is dropped. A read gets large buffers, which save round trips, only while plenty of memory is
+//! free.
 
 use std::sync::Arc;
 

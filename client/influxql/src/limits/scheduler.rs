@@ -1,14 +1,16 @@
-//! Decides which queries compute, so that they leave a thread to writes, and long ones let cheap ones pass.
+//! Cooperative scheduling of queries. Semaphores decide which queries may use the CPU, so that one
+//! thread stays free for writes and cheap queries overtake expensive ones.
 //!
 //! | Work that | needs one of | and keeps it |
 //! |---|---|---|
-//! | is older than [`YOUNG`] | the `max_running` places | for [`LEASE`], also while it waits for nodes |
+//! | is older than [`YOUNG`] | the `max_running` slots | for [`LEASE`], even while it waits for nodes |
 //! | has computed for more than [`CHEAP`] | as many permits as there are threads for queries | for one step |
 //! | computes | the runtime's threads but one, or its only one | for one step |
 //!
-//! Invariants: a step ends whenever the work waits. Work that waits here is not in the runtime's queue, so a write waits for
-//! at most one step of one query, and a cheap query for at most one step of the expensive ones. A query asks for a place only
-//! when its reader asks for an item, and the place comes back by itself.
+//! Invariants: a *step* is one poll, so it ends whenever the work waits. Work that waits here is
+//! not in the runtime's queue. A write therefore waits for at most one step of one query, and a
+//! cheap query for at most one step of the expensive ones. A query asks for a slot only when its
+//! reader asks for an item, and the slot is released automatically.
 
 use std::{
     future::poll_fn,

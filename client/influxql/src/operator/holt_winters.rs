@@ -1,10 +1,12 @@
-//! The method of Holt and Winters: exponential smoothing of a level, a damped trend and a season.
+//! Holt-Winters forecasting: exponential smoothing of a level, a damped trend and a season.
 //!
-//! The model is that of Hyndman and Athanasopoulos, "Forecasting: Principles and Practice". A regression over the first
-//! seasons gives its first state. A compass search then finds the weights with the least squared error of the forecasts
-//! for one window ahead, once for a season that is added and once for one that multiplies.
+//! The model is that of Hyndman and Athanasopoulos, "Forecasting: Principles and Practice". A
+//! regression over the first seasons gives the initial state. A compass search then finds the
+//! weights that minimise the squared error of the forecasts for one window ahead. It runs once for
+//! additive and once for multiplicative seasonality.
 //!
-//! Invariant: a fit takes a bounded number of passes over its values, and its caller asks for each of them.
+//! Invariant: a fit takes a bounded number of passes over its values, and the caller requests each
+//! pass separately.
 
 /// The most passes of one search, and the least. Between these, it gets the passes that visit [`VISITS`] windows.
 const PASSES: (usize, usize) = (200, 10);

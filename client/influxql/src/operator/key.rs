@@ -1,7 +1,7 @@
-//! Values in a form that can be sorted and hashed without regard to their type.
+//! Order-preserving keys: values in a form that can be sorted and hashed regardless of their type.
 //!
-//! Invariant: among the values of one type, keys order as [`quorate_protocol::aggregate::value_cmp`] orders the
-//! values, and a key gives back exactly the value that it was made of.
+//! Invariant: among values of one type, keys sort as [`quorate_protocol::aggregate::value_cmp`]
+//! sorts the values. A key converts back to exactly the value that it was made from.
 
 use std::ops::Range;
 

@@ -1,7 +1,8 @@
-//! Conditions on `name::field` where no source has such a field. Grafana's editor writes them.
+//! Rewrites conditions on `name::field` when no source has such a field. Grafana's query editor
+//! writes such conditions.
 //!
-//! Invariant: as in InfluxDB, such a name compares as the empty text, like a missing tag. It never stands for a tag that a
-//! series has, and no comparison holds for that series.
+//! Invariant: as in InfluxDB, the name compares as the empty string, like a missing tag. It never
+//! refers to a tag of the same name: for a series that has such a tag, every comparison is false.
 
 use std::sync::Arc;
 

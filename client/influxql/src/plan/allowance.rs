@@ -1,9 +1,10 @@
-//! Bounds the work of planning, and counts its memory.
+//! Limits the work of planning, and accounts for its memory.
 //!
-//! Wildcards, regular expressions and subqueries multiply, so a short statement can stand for a huge plan.
+//! Wildcards, regular expressions and subqueries multiply each other, so a short statement can
+//! expand into a huge plan.
 //!
-//! Invariant: planning pays for each part before it makes it, and so ends after a bounded time and within the memory of
-//! its query.
+//! Invariant: the planner charges each part of the plan before building it. Planning therefore ends
+//! in bounded time and within the memory limit of its query.
 
 use std::cell::{Cell, RefCell};
 

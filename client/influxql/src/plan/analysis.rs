@@ -1,6 +1,7 @@
-//! Calls of `holt_winters` and of the functions for technical analysis.
+//! Plans calls of `holt_winters` and of the technical analysis functions.
 //!
-//! Invariant: the windows of a forecast are those of its statement, continued beyond the statement's range.
+//! Invariant: a forecast uses the windows of its statement, continued beyond the statement's time
+//! range.
 
 use std::{ops::Range, sync::Arc};
 

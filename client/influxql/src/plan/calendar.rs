@@ -1,7 +1,8 @@
 //! Windows of calendar months and years.
 //!
-//! Invariant: a window begins when the local clock first shows its start. If a change of the clock skips that time, the
-//! window begins with the change. Grids of a fixed length have the same rule.
+//! Invariant: a window begins when the local clock first shows its start time. If a daylight saving
+//! change skips that time, the window begins at the change. Windows of a fixed length follow the
+//! same rule.
 
 use std::ops::Range;
 

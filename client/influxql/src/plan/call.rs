@@ -1,6 +1,7 @@
-//! Calls of aggregates, selectors and transformations, with their arguments and types checked.
+//! Checks the arguments and types in calls of aggregates, selectors and transformations.
 //!
-//! Invariant: however calls are nested, they read one field, reduce it at most once, and then only transform it.
+//! Invariant: however calls are nested, they read one field, aggregate it at most once, and after
+//! that only transform it.
 
 use quorate_protocol::schema::FieldType;
 

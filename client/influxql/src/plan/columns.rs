@@ -1,6 +1,7 @@
-//! The columns of an answer: wildcards written out, and a name for each.
+//! Determines the columns of an answer: expands wildcards, and gives each column a name.
 //!
-//! Invariant: names and their order are those of InfluxDB, because dashboards and outer queries refer to them.
+//! Invariant: the names and their order are the same as in InfluxDB, because dashboards and outer
+//! queries refer to them.
 
 use std::collections::HashMap;
 

@@ -1,7 +1,8 @@
-//! Turns the parts of a `WHERE` into conditions that nodes evaluate.
+//! Predicate pushdown: turns the parts of a `WHERE` clause into conditions that the nodes evaluate.
 //!
-//! Invariant: a pushed condition holds for exactly the rows for which its expression holds. A part that has no such
-//! condition, such as a comparison of two fields, or that does not fit into a request, is left to the engine.
+//! Invariant: a pushed condition holds for exactly the rows for which its expression holds. The
+//! engine evaluates any part that the nodes cannot, such as a comparison of two fields, and any
+//! part that does not fit into a request.
 
 use std::{
     fmt,

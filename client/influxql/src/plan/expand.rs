@@ -1,9 +1,10 @@
-//! Finds the measurements, fields and tag keys that the patterns and wildcards of one `SELECT` stand for.
+//! Expands the patterns and wildcards of one `SELECT` into measurements, fields and tag keys.
 //!
-//! The map has every name of a policy, however long ago it was written. Where it has many candidates, the shards of the
-//! statement's range decide, so that the names of other times cost nothing. A few candidates are not worth that request.
+//! The cluster map has every name of a policy, however long ago it was written. If it has many
+//! candidates, the planner asks the shards in the statement's time range, so that names from other
+//! times cost nothing. For a few candidates, that request is not worth making.
 //!
-//! Invariant: a name is left out only if the statement would read no value of it.
+//! Invariant: a name is left out only if the statement would read no value for it.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 

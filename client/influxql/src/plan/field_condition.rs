@@ -1,7 +1,8 @@
-//! Reads the condition of `--where`, by which commands select the points that they change.
+//! Parses the condition of `--where`, with which commands select the points that they change.
 //!
-//! Invariant: the condition holds for the same points as behind the `WHERE` of a `SELECT`, and each of its comparisons tests a
-//! field. So no slip makes it hold for all points.
+//! Invariant: the condition holds for the same points as it would in the `WHERE` clause of a
+//! `SELECT`, and each of its comparisons tests a field. A mistyped name therefore cannot make it
+//! hold for all points.
 
 use quorate_protocol::{schema::FieldType, select::Condition};
 

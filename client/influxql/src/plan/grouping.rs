@@ -1,6 +1,7 @@
-//! `GROUP BY`: the windows of time, and the tags.
+//! Plans `GROUP BY`: the time windows and the tags.
 //!
-//! Invariant: the number of windows is checked from the range and the schema alone, before anything is read.
+//! Invariant: the limit on the number of windows is checked from the time range and the schema
+//! alone, before anything is read.
 
 use std::{collections::BTreeSet, ops::Range};
 

@@ -1,4 +1,4 @@
-//! Connects a branch to its sources, and chooses what the nodes compute.
+//! Connects a branch of the plan to its sources, and chooses the work to push down to the nodes.
 //!
 //! | The branch needs | The nodes send |
 //! |---|---|
@@ -7,9 +7,11 @@
 //! | rows under a `LIMIT` | the oldest or newest rows of each series |
 //! | anything else | the rows that meet the pushed conditions |
 //!
-//! In the first two cases, `tables` mostly lets the nodes reduce whole groups instead of single series.
+//! In the first two cases, `tables` usually lets the nodes aggregate whole groups instead of single
+//! series.
 //!
-//! Invariant: nodes reduce only if they can also apply all of `WHERE`, and only fields that are read in their own type.
+//! Invariant: the nodes aggregate only if they can also apply the whole `WHERE` clause, and only
+//! fields that are read in their stored type.
 
 use std::{
     collections::{BTreeSet, HashMap},

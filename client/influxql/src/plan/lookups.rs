@@ -1,8 +1,9 @@
-//! What planning must learn from the shards to write out patterns and wildcards.
+//! Collects the lookups that the planner needs from the shards to expand patterns and wildcards.
 //!
-//! Planning notes each question, and goes on as if the answer were empty. The caller answers the open ones and plans again.
+//! The planner records each lookup, and continues as if the answer were empty. The caller performs
+//! the pending lookups and plans again.
 //!
-//! Invariant: an answer never changes, so all plans of one statement agree on its names.
+//! Invariant: an answer never changes, so all plans of one statement see the same names.
 
 use std::collections::BTreeSet;
 

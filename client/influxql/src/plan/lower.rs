@@ -1,6 +1,8 @@
-//! Turns expressions of the syntax into those of the operators.
+//! Lowers expressions from the syntax tree to the expressions that operators evaluate, with
+//! constant folding.
 //!
-//! Invariant: arithmetic and comparisons of constants become one literal, computed by the same code that runs on rows.
+//! Invariant: arithmetic and comparisons of constants become one literal, computed by the same code
+//! that runs on rows.
 
 use std::collections::HashMap;
 

@@ -1,9 +1,11 @@
-//! Tells a derivative where in time the values of a subquery with calendar windows lie.
+//! Gives a derivative the exact times of the values that it reads from a subquery with calendar
+//! windows.
 //!
-//! Such a row bears the start of its window. So the subquery gets a further column, with the times of the points that its
-//! `first` or `last` has selected.
+//! A row of such a subquery has the start of its window as its time. The subquery therefore gets an
+//! extra column with the times of the points that its `first` or `last` selected.
 //!
-//! Invariant: that column is added after all wildcards were written out, and changes no row of the subquery.
+//! Invariant: that column is added after all wildcards are expanded, and changes no row of the
+//! subquery.
 
 use quorate_protocol::schema::FieldType;
 

@@ -1,7 +1,8 @@
-//! What each column of an answer computes.
+//! Plans the expression that each column of an answer computes.
 //!
-//! Invariant: the expressions read a frame whose columns are the results of the calls, followed by the variables. A
-//! statement has both only if its single call is a selector.
+//! Invariant: the expressions read a frame whose columns are the results of the function calls,
+//! followed by the plain fields and tags (the *variables*). A statement has both kinds only if its
+//! single call is a selector.
 
 use std::{collections::HashMap, sync::Arc};
 

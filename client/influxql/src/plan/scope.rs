@@ -1,7 +1,8 @@
-//! The sources behind `FROM`, and what the names of a statement mean in them.
+//! Name resolution: finds the sources that `FROM` refers to, and what each name of a statement
+//! means in them.
 //!
-//! Invariant: a name is a field if any source has such a field, and may otherwise be a tag. The schema knows all fields,
-//! so only a wildcard needs the cluster to be asked for tag keys.
+//! Invariant: a name is a field if any source has such a field, and may otherwise be a tag. The
+//! schema lists all fields, so the cluster is asked for tag keys only to expand a wildcard.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

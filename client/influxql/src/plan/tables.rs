@@ -1,6 +1,8 @@
-//! Decides whether the nodes can reduce the series of a scan by group, and what their tables must hold.
+//! Decides whether the nodes can aggregate the series of a scan by group, and what the tables that
+//! they return must hold.
 //!
-//! Invariant: a table has neither series keys nor strings nor whole rows, so a scan that needs one of those gets none.
+//! Invariant: a table has no series keys, strings or whole rows, so a scan that needs any of these
+//! does not use tables.
 
 use bytes::Bytes;
 use quorate_protocol::{

@@ -1,6 +1,7 @@
-//! Tests series keys in the engine, for the conditions on tags that do not fit into a request.
+//! Tests series keys in the engine, for tag conditions that are too large for a request to the
+//! nodes.
 //!
-//! Invariant: a test holds for the same series as the condition that nodes would get.
+//! Invariant: a test accepts the same series as the nodes would accept with that condition.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 

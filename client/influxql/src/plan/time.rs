@@ -1,6 +1,7 @@
-//! Times in a statement: literals, `now()`, and the range that a `WHERE` allows.
+//! Evaluates the times in a statement: literals, `now()`, and the time range that a `WHERE` clause
+//! allows.
 //!
-//! Invariant: a range is half open, and `i64::MIN` and `i64::MAX` stand for its missing ends.
+//! Invariant: a range is half-open, and `i64::MIN` and `i64::MAX` stand for unbounded ends.
 
 use std::ops::Range;
 

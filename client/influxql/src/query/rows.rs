@@ -1,6 +1,7 @@
-//! Turns the chunks of an answer into single values of an application's type.
+//! Converts the chunks of an answer into one value of the application's type per row.
 //!
-//! Invariants: a row that does not fit the type costs no other row. Any other error ends the stream and its query.
+//! Invariants: a row that does not fit the type gives an error for that row only. Any other error
+//! ends the stream and its query.
 
 use std::{
     fmt,

@@ -1,7 +1,8 @@
-//! Runs the answer of a query within its span and its deadline.
+//! Polls the answer of a query within its tracing span, and enforces its deadline.
 //!
-//! Invariants: a query that is late is dropped before its error is returned, and one that has ended is never late. The span never has the text of the query,
-//! because that may hold a password.
+//! Invariants: a query that misses its deadline is dropped before the error is returned. A query
+//! that has already ended never times out. The span never contains the text of the query, because
+//! that may hold a password.
 
 use std::task::{Poll, ready};
 

@@ -1,6 +1,8 @@
-//! Finds, from the text of a statement with `fill(previous, 30d)`, when its runs may be joined, and how its look-back may be cut.
+//! Analyses a statement with `fill(previous, 30d)`, to find when several of its runs may be joined
+//! into one, and how its look-back may be shortened.
 //!
-//! Invariant: in doubt, neither is allowed. The tests in `continuous/stride/engine_tests.rs` hold both against the engine.
+//! Invariant: the analysis is conservative, so in doubt it allows neither. The tests in
+//! `continuous/stride/engine_tests.rs` check both against the engine.
 
 use super::reach::{follows_now, is_local};
 use crate::{

@@ -1,6 +1,8 @@
-//! Finds, from the text of a statement, which times beside its own window a result may depend on.
+//! Analyses a statement to find its *reach*: how far outside its own window the data for a result
+//! may lie. Also finds how many windows a run needs to give any result.
 //!
-//! Invariant: a reach may be too long, but never too short. A need may be too small, but never too large.
+//! Invariant: the analysis is conservative. It may overestimate a reach, but never underestimates
+//! one. It may underestimate the windows needed, but never overestimates them.
 
 use crate::{
     ast::{Expr, Fill, Input, Order, Select},

@@ -92,7 +92,7 @@ fn runs_cover_whole_months() {
 fn a_late_point_affects_the_windows_that_look_back_to_it() {
     let schedule = schedule("", "GROUP BY time(1h) fill(previous, 3h)").unwrap();
     assert_eq!(schedule.affected(HOUR..HOUR + 1), HOUR..5 * HOUR);
-    assert_eq!(schedule.read_by(4 * HOUR..5 * HOUR, true), HOUR..5 * HOUR);
+    assert_eq!(schedule.source_range(4 * HOUR..5 * HOUR, true), HOUR..5 * HOUR);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_run_must_have_the_windows_that_its_functions_need() {
         let schedule = Schedule::of(&ContinuousQuery::parse(&text).unwrap()).unwrap();
         let span =
             |why: String| why.split_once("FOR ").unwrap().1.split(' ').next().unwrap().to_owned();
-        [schedule.why_no_results(), schedule.why_no_column()]
+        [schedule.no_results_reason(), schedule.empty_column_reason()]
             .map(|advice| advice.map(span).unwrap_or_default())
     };
     let average = "(SELECT moving_average(mean(v), 5) AS v FROM m";
@@ -150,10 +150,14 @@ fn the_times_of_a_run_replace_those_of_the_condition() {
 fn traces(schedule: &Schedule, runs: impl Iterator<Item = Run>) -> BTreeMap<i64, Range<i64>> {
     let mut traces = BTreeMap::new();
     for Run { times, .. } in runs {
-        for start in times.clone().step_by(schedule.window as usize) {
+        for start in times.clone().step_by(schedule.window_length as usize) {
             traces.insert(
                 start,
-                if schedule.is_separable { schedule.window(start) } else { times.clone() },
+                if schedule.has_independent_windows {
+                    schedule.window(start)
+                } else {
+                    times.clone()
+                },
             );
         }
     }
@@ -203,6 +207,6 @@ fn a_number_fills_an_operand_that_lacks_its_windows() {
             "CREATE CONTINUOUS QUERY c ON d BEGIN SELECT {column} INTO n FROM m GROUP BY time(1h) fill({fill}) END"
         );
         let schedule = Schedule::of(&ContinuousQuery::parse(&text).unwrap()).unwrap();
-        assert_eq!(schedule.why_no_results().is_some(), is_refused, "{text}");
+        assert_eq!(schedule.no_results_reason().is_some(), is_refused, "{text}");
     }
 }

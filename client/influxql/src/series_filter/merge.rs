@@ -1,7 +1,8 @@
-//! Lists the series that the parts of a long list select, as one ascending sequence.
+//! Lists the series that match the parts of a long list of tag values, and combines them into one
+//! ascending sequence with a k-way merge.
 //!
-//! Invariants: only one read is open at a time. Each part keeps at most its share of the memory and one further key, and asks for
-//! more when those keys are used up.
+//! Invariants: only one read is open at a time. Each part buffers at most its share of the memory
+//! plus one key, and requests more keys when its buffer is empty.
 
 use std::{cmp::Reverse, collections::BinaryHeap, sync::Arc};
 

@@ -1,7 +1,7 @@
 //! Answers `SHOW ... CARDINALITY`.
 //!
-//! Invariant: every count is exact, also where InfluxDB estimates. Without `GROUP BY`, the index returns each name
-//! once, so names are counted as they pass and none is kept.
+//! Invariant: every count is exact, even where InfluxDB estimates. Without `GROUP BY`, the index
+//! returns each name once, so names are counted as they stream past and none is kept.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

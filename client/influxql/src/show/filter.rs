@@ -1,9 +1,11 @@
-//! Divides the `WHERE` of a `SHOW` between the nodes and the engine.
+//! Splits the `WHERE` clause of a `SHOW` statement into the part that the nodes evaluate and the
+//! part that the engine does.
 //!
-//! Invariant: conditions mean what they mean in InfluxDB 1.8. The index knows no fields, so every name is a tag, except
-//! `time`, `_name` (the measurement), and in lists of tags `_tagKey` and `value`. Dashboards rely on InfluxDB's ignoring
-//! a test for equality with a number or a boolean, so such a test is true here too. In lists of tags, so is any test of a
-//! name that is marked as a field.
+//! Invariant: conditions have the same meaning as in InfluxDB 1.8. The index knows no fields, so
+//! every name is a tag, except `time`, `_name` (the measurement), and in lists of tags `_tagKey`
+//! and `value`. InfluxDB ignores a test for equality with a number or a boolean, and dashboards
+//! rely on that, so such a test is true here too. In lists of tags, any test of a name that is
+//! marked as a field is also true.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 

@@ -1,7 +1,8 @@
-//! The measurements and policies that a `SHOW` looks at, and the reading of their index.
+//! Determines the measurements and policies that a `SHOW` statement covers, and reads their index.
 //!
-//! Invariant: the policies are those that InfluxDB 1.8 looks at. A list, and the estimate for a whole database, cover
-//! all policies, whichever the statement names. Other counts cover one policy, as a `SELECT` does.
+//! Invariant: the policies are the same as in InfluxDB 1.8. A list, and the estimate for a whole
+//! database, cover all policies, whichever one the statement names. Other counts cover one policy,
+//! as a `SELECT` does.
 
 use std::{
     cmp::Reverse,

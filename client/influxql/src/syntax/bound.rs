@@ -1,6 +1,8 @@
-//! The values of a query's parameters: `$name` in its text, `params` beside it.
+//! The values that are bound to a query's parameters. The text refers to them as `$name`, and a
+//! request passes them in `params`.
 //!
-//! Invariant: a value becomes one token, whatever it contains, so it cannot change what a query does.
+//! Invariant: a value becomes exactly one token, whatever it contains, so it cannot inject syntax
+//! into the query.
 
 use std::{
     collections::HashMap,

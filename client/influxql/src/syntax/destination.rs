@@ -1,7 +1,8 @@
-//! Reads the URL of a subscription's destination, and prints it without its secrets.
+//! Parses the URL of a subscription's destination, and prints it with its secrets redacted.
 //!
-//! Invariants: the statement that creates a subscription and the gateway that sends to it read a URL alike. A port that is
-//! written is never replaced by a default. No error repeats a part of the URL.
+//! Invariants: the statement that creates a subscription and the gateway that sends to it parse a
+//! URL in the same way. An explicit port is never replaced by a default. No error message quotes
+//! any part of the URL.
 
 use std::net::Ipv6Addr;
 

@@ -1,6 +1,7 @@
-//! Durations as InfluxQL writes them: integers with units, joined.
+//! Parses and prints InfluxQL durations, which are one or more integers with units, such as
+//! `1h30m`.
 //!
-//! Invariant: what is printed here is read as the same duration.
+//! Invariant: a printed duration parses to the same duration.
 
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
-//! The statements of InfluxDB by their first words, with the grammar that follows.
+//! The table of InfluxDB's statements: the keywords with which each one begins, and the grammar
+//! that follows them.
 //!
-//! Invariants: the order is that in which InfluxDB lists the words it expects, and no form begins like another.
+//! Invariants: the table has the order in which InfluxDB's error messages list the expected words.
+//! The keywords of one form are never a prefix of another form's.
 
 use std::fmt;
 

@@ -1,10 +1,11 @@
 //! Splits the text of a query into tokens.
 //!
-//! Invariants: every text can be split, in time that grows with its length, and the last token is [`Kind::End`]. What is
-//! no token is [`Kind::Bad`], which no grammar expects, so the parser alone makes errors. Positions are those that InfluxDB
-//! would tell.
+//! Invariants: every text can be split, in linear time, and the last token is [`Kind::End`].
+//! Invalid input becomes [`Kind::Bad`], which no grammar rule accepts, so only the parser reports
+//! errors. Positions are the same as InfluxDB would report.
 //!
-//! A slash begins a regex, or divides. The token before it decides: only after a value is there something to divide.
+//! A slash either begins a regex or is the division operator. The previous token decides: a slash
+//! divides only after a value.
 
 use std::borrow::Cow;
 

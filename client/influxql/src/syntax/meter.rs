@@ -1,6 +1,7 @@
-//! Counts the memory and the work of parsing.
+//! Accounts for the memory and the work of parsing, and enforces their limits.
 //!
-//! Invariant: the parser pays before it allocates. Once a payment has been refused, all later ones are refused too.
+//! Invariant: the parser charges the meter before it allocates. Once a charge has been refused, all
+//! later ones are refused too.
 
 use crate::{error::Error, limits::Held};
 

@@ -1,7 +1,8 @@
-//! Reads statements, by recursive descent.
+//! A recursive descent parser for statements.
 //!
-//! Invariants: a query is read whole or refused, with the message that InfluxDB has. After the word PASSWORD no message
-//! quotes the query, because a password with a wrong quote in it can go on anywhere.
+//! Invariants: a query is either parsed completely or rejected, with the same message as in
+//! InfluxDB. After the word PASSWORD, no message quotes the query, because a password with a stray
+//! quote in it may extend to any later position.
 
 mod admin;
 mod calendar;

@@ -1,8 +1,10 @@
 //! Regular expressions, which queries write in the syntax of Go.
 //!
-//! A `list` of texts becomes a set. `go` translates any other expression, and it becomes an `automaton`.
+//! `list` turns an expression that only lists literal texts into a set. `go_syntax` translates any
+//! other expression, and `automaton` compiles it.
 //!
-//! Invariant: all expressions of a query pay from one account, because a few bytes of text can compile to megabytes.
+//! Invariant: all expressions of a query share one memory budget, because a few bytes of text can
+//! compile to megabytes.
 
 mod automaton;
 mod go_syntax;

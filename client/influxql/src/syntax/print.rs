@@ -1,7 +1,8 @@
 //! Prints statements and expressions.
 //!
-//! Invariant: what is printed parses to the same tree. The exception is a bound value that no literal can spell, such
-//! as a text with a carriage return. Names have quotes, and expressions have parentheses, only where they need them.
+//! Invariant: the printed text parses to the same tree. The exception is a bound value that no
+//! literal can express, such as a string with a carriage return. Names are quoted, and expressions
+//! parenthesised, only where necessary.
 
 use std::fmt::{self, Display, Formatter};
 

@@ -1,6 +1,6 @@
-//! Shortens messages that quote a query.
+//! Shortens error messages that quote a query.
 //!
-//! Invariant: a message takes about a kilobyte at most, also while it is written.
+//! Invariant: a message takes at most about a kilobyte, even while it is being formatted.
 
 use std::fmt::{self, Write};
 

@@ -1,6 +1,6 @@
-//! The memory that statements take.
+//! Estimates the memory that parsed statements use.
 //!
-//! Invariant: a size includes what an allocator adds to each block.
+//! Invariant: a size includes the allocator's overhead for each allocation.
 
 use super::admin::{Admin, Command};
 use super::ast::{

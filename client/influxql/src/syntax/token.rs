@@ -1,7 +1,7 @@
 //! The tokens of InfluxQL.
 //!
-//! Invariants: a message names a token as InfluxDB does, because clients and people compare those. What may be a password
-//! is named by its kind alone.
+//! Invariants: an error message names a token as InfluxDB does, because clients and people compare
+//! those messages. A token that may be a password is named only by its kind.
 
 use std::{borrow::Cow, fmt};
 

@@ -1,7 +1,9 @@
-//! A source that reads the few points of many runs once, and answers each run from them.
+//! A read-through cache for sparse data: reads the few points of many runs once, and serves each
+//! run from memory.
 //!
-//! Invariant: this is only a shortcut. A read is answered from the rows of the same selection over longer times, through the
-//! evaluator that the nodes use. Any read that reaches beyond those times, or finds no room, goes to the source as it is.
+//! Invariant: the cache never changes a result. A read is served from the cached rows of the same
+//! selection over a longer time range, by the evaluator that the nodes use. A read outside that
+//! range, or one whose rows do not fit into the cache, goes to the underlying source unchanged.
 
 use std::{
     collections::HashMap,
@@ -64,7 +66,7 @@ impl Cache {
         budget: &Budget,
     ) -> Self {
         let runs = steps.iter().flat_map(|step| &step.runs);
-        let (before, after) = schedule.margins();
+        let (before, after) = schedule.read_margins();
         let start = runs.clone().map(|run| run.times.start.saturating_sub(before)).min();
         let end = runs.map(|run| run.times.end.saturating_add(after)).max();
         let room = MOST_BYTES.min(budget.most_bytes() / SHARE);

@@ -1,6 +1,8 @@
-//! Executes the parts of a gathered step: each run has its own statement, but they share their reads and their writes.
+//! Executes a gathered step, which is a batch of short backfill steps. Each run has its own
+//! statement, but the runs share their reads and their writes.
 //!
-//! Invariant: towards deletions and other writers, the step is one run. It takes its map and its version before its first read.
+//! Invariant: to deletions and other writers, the whole step looks like one run. It takes its
+//! cluster map and its version before its first read.
 
 use std::{
     collections::BTreeMap,
@@ -73,7 +75,7 @@ pub(super) async fn run(pass: &Arc<Pass>, parts: &[Step], has_floors: bool) -> R
             source.running.run = run.clone();
             source.running.floor = floor;
             executor
-                .execute(Arc::new(source.clone()), &statement, query.schedule.now_of(run))
+                .execute(Arc::new(source.clone()), &statement, query.schedule.now_for_run(run))
                 .await?;
             // A statement that finds all its points in the cache never waits.
             tokio::task::yield_now().await;

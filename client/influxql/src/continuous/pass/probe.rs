@@ -1,6 +1,8 @@
-//! A source that notes the times of the points which a statement would read, and gives the statement none of them.
+//! A source that records the timestamps of the points that a statement would read, and returns no
+//! points to the statement.
 //!
-//! Invariant: the nodes send at most a few more rows than [`FEW_POINTS`], however many the times of the statement hold.
+//! Invariant: the nodes send at most a few more rows than [`FEW_POINTS`], however many points the
+//! statement's time range holds.
 
 use std::{
     collections::BTreeSet,

@@ -1,6 +1,8 @@
-//! The source of one run: it reads from the cluster, and passes each batch of results through the rule.
+//! The source that one run executes against. It reads from the cluster, and checks each batch of
+//! results against the write rule in `rule`.
 //!
-//! Invariant: a batch is judged by a map that has every loss which the reads of its run have seen.
+//! Invariant: a batch is checked with a cluster map that includes every data loss that the run's
+//! reads have seen.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -124,7 +126,7 @@ impl Running {
         // Versions advance no faster than the clock.
         let lowest = Version(present.0.saturating_sub(now.abs_diff(self.run.due)));
         // The runs of one turn go in order, so a forecast of this turn is never that of a later run.
-        let own = executor.first_version.get().filter(|_| query.schedule.forecasts());
+        let own = executor.first_version.get().filter(|_| query.schedule.has_forecasts());
         let executed = lowest..own.copied().unwrap_or(Version(u64::MAX));
         let comparison = Comparison {
             client: self.client(),

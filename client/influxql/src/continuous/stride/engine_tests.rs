@@ -240,17 +240,21 @@ impl Source for Floored {
 #[ignore = "slow"]
 async fn a_cut_look_back_gives_each_result_unchanged_or_not_at_all() {
     for (columns, from, may_cut, _) in FORMS {
-        assert_eq!(query("", columns, from, "1d").schedule.cut().is_some(), may_cut, "{from}");
+        assert_eq!(
+            query("", columns, from, "1d").schedule.lookback_cut().is_some(),
+            may_cut,
+            "{from}"
+        );
     }
     let mut kept = 0;
     let mut lost = 0;
     for (seed, Query { schedule, .. }) in
-        cases().filter(|(_, query)| query.schedule.cut().is_some())
+        cases().filter(|(_, query)| query.schedule.lookback_cut().is_some())
     {
         let memory = random(seed).await;
         for Run { times, .. } in schedule.runs_into(0..END, END).step_by(4) {
             let floor = times.start - (times.start / HOUR % 7 - 1) * HOUR;
-            let Some(statement) = schedule.statement_from(&times, floor) else { continue };
+            let Some(statement) = schedule.statement_with_floor(&times, floor) else { continue };
             let source = Floored(memory.clone(), schedule.floor_for_engine(floor));
             let cut = results(Arc::new(source), statement.clone()).await;
             let whole = results(Arc::new(memory.clone()), schedule.statement(&times)).await;

@@ -1,10 +1,13 @@
-//! Lets a read that does not fit into memory finish the beginning of its answer, by dropping the end.
+//! Lets a read that does not fit into memory finish the beginning of its answer, by dropping the
+//! end.
 //!
-//! The last groups go first, and then the last times of the only group that remains. A read that is a little too large thus
-//! repeats only a little. One that is much too large stops early instead.
+//! The last groups are dropped first, and then the last windows of the only remaining group. A read
+//! that is slightly too large therefore repeats only a little work. A read that is far too large
+//! stops early instead.
 //!
-//! Invariants: every group before the first dropped one has had all its input so far. No other group is kept, except that
-//! the first dropped one keeps its first times if it is alone. No window is divided.
+//! Invariants: every group before the first dropped one has received all its input so far. No other
+//! group is kept, except that the first dropped group keeps its first windows if it is the only
+//! group. No window is split.
 
 use std::{mem::replace, ops::Range};
 

@@ -1,6 +1,8 @@
-//! Says in words what the nodes compute for each read of a plan, and what keeps them from computing more.
+//! Describes which work each read of a plan pushes down to the nodes, and what prevents pushing
+//! down more.
 //!
-//! Invariant: the words come from the tree that would run, so they cannot differ from what the planner has chosen.
+//! Invariant: the description is derived from the tree that would run, so it cannot differ from the
+//! planner's choices.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,6 +1,7 @@
-//! Counts what a statement asks of its source, and what it gets.
+//! Counts the requests that a statement sends to its source, and the data that it receives.
 //!
-//! Invariant: the source answers exactly as the one that it wraps, so the statement runs as it would without the count.
+//! Invariant: the counting source answers exactly like the source that it wraps, so counting does
+//! not change how the statement runs.
 
 use std::sync::{
     Arc,

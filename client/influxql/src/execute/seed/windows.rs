@@ -1,10 +1,12 @@
-//! Reduces the window of each group's last point, with few requests.
+//! Aggregates the window that contains each group's last point, using few requests.
 //!
-//! A request for several windows reads its groups from the oldest window to the newest. That costs little for series that
-//! seldom write, and much for those that wrote often before they ended. So the requests begin with the newest window alone,
-//! and cover more time only while they read little.
+//! A request for several windows reads its groups from the oldest window to the newest. That is
+//! cheap for sparse series, but expensive for series that were dense before they ended. The first
+//! request therefore covers only the newest window, and later requests cover more time only as long
+//! as they read few points.
 //!
-//! Invariant: a group has no point after its wanted window, so that window gives its last row in any read that covers it.
+//! Invariant: a group has no point after its wanted window, so any read that covers this window
+//! returns it as the group's last row.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

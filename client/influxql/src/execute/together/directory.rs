@@ -1,9 +1,11 @@
 //! Lists the series keys of a statement's small measurements, many measurements at a time.
 //!
-//! A list passes over the measurements that the statement does not name, and over those with many series, by beginning
-//! again after them. It is given up if that happens more often than it finds something.
+//! The listing skips measurements that the statement does not name, and measurements with many
+//! series, by restarting after them. It is abandoned if it restarts too often for the number of
+//! measurements that it finds.
 //!
-//! Invariant: a measurement has keys here only if they are all that a list of it alone would have given.
+//! Invariant: the directory holds the keys of a measurement only if they are complete, that is, the
+//! same as a separate listing of that measurement would return.
 
 use std::{collections::BTreeMap, ops::Range};
 

@@ -1,10 +1,13 @@
-//! Merges what nodes have reduced for one group: the columns of tables, partial aggregates, and picked rows.
+//! Merges the results that the nodes have computed for one group: the columns of tables, partial
+//! aggregates, and selected rows. This is the final phase of a two-phase aggregation.
 //!
-//! All calls of the group share one flat vector, in which each call has a run of cells that ascends by window. New cells are
-//! appended, and are merged with the others whenever the vector has doubled. Tables mostly arrive in order, and need no merge.
+//! All function calls of the group share one flat vector, in which each call has a run of cells
+//! sorted by window. New cells are appended, and are merged with the others whenever the vector has
+//! doubled. Tables mostly arrive in order, and then need no merge.
 //!
-//! Invariants: the result is that of an [`Aggregator`](super::Aggregator) for the rows behind the cells, apart from the rounding
-//! of floats. The cells of a window are merged in the order in which they arrived.
+//! Invariants: the result equals that of an [`Aggregator`](super::Aggregator) over the original
+//! rows, apart from the rounding of floats. The cells of a window are merged in the order in which
+//! they arrived.
 
 use std::ops::Range;
 

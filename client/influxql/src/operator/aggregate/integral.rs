@@ -1,7 +1,8 @@
-//! `integral`: the area under the straight lines between points.
+//! `integral`: the area under the straight lines between points (the trapezoidal rule).
 //!
-//! Invariant: points arrive by ascending time. A line is cut at the end of the window in which it begins, and the
-//! rest counts for the window of the next point, so windows without points have no row and no area is lost.
+//! Invariant: points arrive in ascending order of time. A line is cut at the end of the window in
+//! which it begins, and the rest counts for the window of the next point. Windows without points
+//! therefore have no row, and no area is lost.
 
 use std::ops::Range;
 

@@ -1,6 +1,7 @@
 //! `median` and `percentile`, which keep every value of a window.
 //!
-//! Invariant: the result is exact, and is found in linear time, without sorting the window.
+//! Invariant: the result is exact. It is found in linear time by selection (`select_nth_unstable`),
+//! without sorting the window.
 
 use super::{Output, Run, State};
 use crate::{

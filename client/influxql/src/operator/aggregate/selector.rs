@@ -1,7 +1,10 @@
-//! The selectors that keep only the best rows: `min`, `max`, `first`, `last`, `top`, `bottom` and `sample`.
+//! The selectors that keep only the best rows (top-k selection): `min`, `max`, `first`, `last`,
+//! `top`, `bottom` and `sample`. `sample` gives each row a random score, which is reservoir
+//! sampling with random keys.
 //!
-//! Invariant: each row has a [`Score`], and the highest scores win. Of rows with the same score, the one that
-//! arrived first wins. The columns beside a row are only copied once the row is among the best.
+//! Invariants: each row has a [`Score`], and the highest scores win. Among rows with the same
+//! score, the first to arrive wins. The other columns of a row are copied only once the row is
+//! among the best.
 
 use std::{
     cmp::Reverse,

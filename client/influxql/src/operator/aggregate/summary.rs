@@ -1,7 +1,9 @@
-//! The aggregates that keep a few numbers for each window: `count`, `sum`, `mean`, `spread` and `stddev`.
+//! The aggregates that keep a few numbers for each window: `count`, `sum`, `mean`, `spread` and
+//! `stddev`. `stddev` uses Welford's online algorithm.
 //!
-//! Invariant: sums of integers are exact until they are given out, and sums of floats carry their rounding error
-//! along, as those of nodes do. So a result hardly ever shows whether it was computed from rows or from partials.
+//! Invariant: sums of integers are exact until they are returned, and sums of floats use
+//! compensated summation, as on the nodes. A result is therefore almost always the same whether it
+//! is computed from rows or from partial aggregates.
 
 use quorate_protocol::{aggregate::Sum, batch::Values, point::Value, schema::FieldType};
 

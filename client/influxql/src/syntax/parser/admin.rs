@@ -1,6 +1,8 @@
-//! Reads the statements about continuous queries, users and subscriptions, and the lists for operators.
+//! Parses the statements about continuous queries, users and subscriptions, and the lists for
+//! operators.
 //!
-//! Invariant: the grammar is InfluxDB's. What a continuous query means is checked when it is created.
+//! Invariant: the grammar is InfluxDB's. The meaning of a continuous query is checked later, when
+//! it is created.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! Reads the `GROUP BY` of a `SELECT`, whose windows may be calendar months.
+//! Parses the `GROUP BY` of a `SELECT`, whose windows may be calendar months.
 //!
-//! Invariant: only a text that InfluxDB refuses gives a [`Calendar`], so no other statement changes its meaning.
+//! Invariant: only a text that InfluxDB rejects gives a [`Calendar`], so this extension changes the
+//! meaning of no valid InfluxDB statement.
 
 use super::{Parsed, Parser};
 use crate::syntax::{

@@ -1,7 +1,8 @@
-//! Reads the statements that delete points.
+//! Parses the statements that delete points.
 //!
-//! Invariants: a statement has `FROM` or `WHERE`, so that no slip deletes everything. It names no database and no
-//! policy, because it applies to all policies of the request's database, as in InfluxDB.
+//! Invariants: a statement must have `FROM` or `WHERE`, so that it cannot delete everything by
+//! accident. It names no database and no policy, because it applies to all policies of the
+//! request's database, as in InfluxDB.
 
 use super::{Parsed, Parser};
 use crate::syntax::{

@@ -1,7 +1,7 @@
-//! Reads expressions, by precedence climbing.
+//! Parses expressions by precedence climbing.
 //!
 //! Invariants: no tree higher than [`MAX_HEIGHT`] is returned, and the parser's own recursion is
-//! bounded too. A chain of `AND` or `OR` is read in a loop and becomes one node.
+//! bounded too. A chain of `AND` or `OR` is parsed in a loop and becomes one node.
 
 use super::{ParseError, Parsed, Parser};
 use crate::syntax::{

@@ -1,6 +1,6 @@
-//! Reads the statements that change databases and retention policies.
+//! Parses the statements that change databases and retention policies.
 //!
-//! Invariant: a setting that a statement does not give is `None`.
+//! Invariant: a setting that a statement does not mention is `None`.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! Reads `SELECT`, and the clauses that `SHOW` shares with it.
+//! Parses `SELECT`, and the clauses that `SHOW` shares with it.
 //!
-//! Invariants: subqueries lie at most [`MAX_SUBQUERIES`] deep and have no `INTO`, so a statement writes only to the
-//! target of its outermost `SELECT`. An empty name of a database or policy is the same as none.
+//! Invariants: subqueries are nested at most [`MAX_SUBQUERIES`] deep and have no `INTO`, so a
+//! statement writes only to the target of its outermost `SELECT`. An empty database or policy name
+//! is the same as none.
 
 use std::time::Duration;
 

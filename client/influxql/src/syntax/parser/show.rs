@@ -1,7 +1,7 @@
-//! Reads the `SHOW` statements that list or count what a database contains.
+//! Parses the `SHOW` statements that list or count the contents of a database.
 //!
-//! Invariant: each statement takes the clauses that it takes in InfluxDB, in the same order. A list has no times, so
-//! `ORDER BY time` is read and changes nothing, as in InfluxDB.
+//! Invariant: each statement takes the same clauses as in InfluxDB, in the same order. A list has
+//! no times, so `ORDER BY time` is accepted and ignored, as in InfluxDB.
 
 use super::{Parsed, Parser};
 use crate::syntax::{

@@ -1,9 +1,10 @@
 //! Compiles a regular expression within a known amount of memory.
 //!
-//! The `regex` crate does not tell the size of an expression, and keeps a cache for each thread that has used it. This
-//! file therefore uses the engines below that crate: a lazy DFA, and an NFA simulation where that one gives up.
+//! The `regex` crate does not report the size of a compiled expression, and keeps a cache for each
+//! thread that has used it. This file therefore uses the engines underneath that crate directly: a
+//! lazy DFA, with an NFA simulation as the fallback when the DFA gives up.
 //!
-//! Invariant: an automaton has one cache, and never takes more than [`Automaton::bytes`].
+//! Invariant: an automaton has one cache, and never uses more than [`Automaton::bytes`].
 
 use std::{error::Error, sync::Mutex};
 

@@ -1,6 +1,8 @@
-//! Finds the text with which every match of an anchored expression begins, so that sorted names need not all be tested.
+//! Extracts the literal prefix with which every match of an anchored expression begins, so that a
+//! binary search can narrow down a sorted list of names.
 //!
-//! Invariant: the prefix may be shorter than it could be, and is empty for any syntax that this file does not follow.
+//! Invariant: the prefix may be shorter than possible, and is empty for any syntax that this file
+//! does not understand.
 
 use std::sync::Arc;
 
