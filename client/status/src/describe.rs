@@ -1,4 +1,6 @@
-//! The status as JSON. Scripts depend on it: keys are added, never changed.
+//! Renders the status as JSON.
+//!
+//! Invariant: scripts depend on this format, so keys may be added but never changed.
 
 use quorate_client::admin::{Dialler, Direction};
 use quorate_protocol::{

@@ -1,7 +1,8 @@
-//! Says in words who cannot reach whom.
+//! Describes connectivity failures: which nodes cannot be reached, and from where.
 //!
-//! Invariant: a sentence names the node that is not reached, with its address. If nothing has answered, the sentence also
-//! names the UDP port to open. All who fail for the same reason share one sentence.
+//! Invariants: each sentence names the unreachable node and its address. If nothing answered at
+//! all, it also names the UDP port to open. All callers that fail for the same reason share one
+//! sentence.
 
 use std::{collections::BTreeMap, time::Duration};
 

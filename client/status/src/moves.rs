@@ -1,6 +1,8 @@
-//! The moves of shards in a status: which drains and copies are unfinished, and whether a rebalance would help.
+//! Reports on shard moves: which drains and copies are unfinished, and whether a rebalance would
+//! help.
 //!
-//! Invariant: a rebalance is suggested only if some shard could go from the fullest node to the emptiest and narrow the gap.
+//! Invariant: a rebalance is suggested only if moving some shard from the fullest node to the
+//! emptiest would narrow the gap between them.
 
 use quorate_protocol::{
     id::NodeId,

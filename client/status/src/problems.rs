@@ -1,7 +1,8 @@
-//! Finds everything in a status that needs attention, and says it in a few sentences.
+//! Finds everything in a status that needs attention, and summarises it in a few sentences.
 //!
-//! Invariants: errors come before warnings. The number of sentences grows with the number of nodes, never with the number
-//! of databases or shards. Every reason for which `--wait healthy` would still wait is among the problems.
+//! Invariants: errors come before warnings. The number of sentences grows with the number of nodes,
+//! never with the number of databases or shards. Every reason for which `--wait healthy` would
+//! still wait is among the problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 

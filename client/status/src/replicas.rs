@@ -1,8 +1,8 @@
-//! The state of every replica of every shard, and whether it lacks something.
+//! The state of every replica of every shard, including whether it may be missing data.
 //!
-//! Invariants: nothing is guessed. A node that does not answer counts as down, and the hints that it may keep do
-//! not count. A replica is behind if a hint for it may be pending. It is sound only if its node has compared it with
-//! every other owner that is up.
+//! Invariants: nothing is guessed. A node that does not answer counts as down, and any hints that
+//! it may hold are not counted. A replica is *behind* if a hint for it may be pending. It is
+//! *sound* only if its node has compared it with every other owner that is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
-//! Asks for the status of all nodes and their replicas once.
+//! Takes one snapshot of the status of all nodes and their replicas.
 //!
-//! Invariant: the nodes and the replicas of a snapshot come from the same answers.
+//! Invariant: the node states and the replica states of a snapshot come from the same responses.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! Sums up a snapshot by policy, by notice and by queue.
+//! Summarises a snapshot by policy, by notice and by queue.
 //!
-//! Invariant: scripts read these sentences in the output of `quorate status`, so they stay as they were released.
+//! Invariant: scripts parse these sentences in the output of `quorate status`, so their released
+//! wording must not change.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
-//! The present state of the cluster: one node answers, and asks all others at the same time.
+//! Surveys the current state of the cluster by scatter-gather: the client asks one node, which asks
+//! all others concurrently.
 //!
-//! Invariant: a node counts as alive only if it has answered just now.
+//! Invariant: a node counts as alive only if it has answered this survey.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,8 @@
-//! What takes the space in a database, as `quorate usage --json` and the web page show it.
+//! Reports which data uses the disk space of a database, as `quorate usage --json` and the web page
+//! show it.
 //!
-//! Invariants: keys of the JSON are added, never changed. A suggested command is a dry run, and has users' names only as
-//! quoted words.
+//! Invariants: JSON keys may be added but never changed. A suggested command is always a dry run,
+//! and any name that a user chose appears in it only as a quoted word.
 
 use quorate_client::admin::{DatabaseUsage, Figure, MeasurementUsage};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
-//! Numbers and lists as they stand in sentences.
+//! Formats numbers and lists for use in sentences.
 //!
-//! Invariant: the text does not depend on the locale, because scripts read it.
+//! Invariant: the text does not depend on the locale, because scripts parse it.
 
 use std::borrow::Borrow;
 
