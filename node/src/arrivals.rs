@@ -1,9 +1,12 @@
-//! The logs of all shards of a node, its cursors into the logs of other nodes, and the file that keeps both.
+//! The *ledger* of anti-entropy: for each shard, a log of the writes that have arrived on this
+//! node, and this node's cursors into the logs of the other owners. One file stores both.
 //!
-//! Invariants: the logs cover everything in the shards. What the file misses is replayed from the journal. If that is not
-//! possible, or the file is gone or damaged, every shard that may have changed gets an entry for all of its times. A cursor
-//! is saved only when the shard has folded everything that it had when the cursor was proved, and is dropped at the start if
-//! the shard has gone back since. Losing the file never loses data: it only makes the next comparisons longer.
+//! Invariants: the logs cover everything in the shards. Entries that the file lacks are replayed
+//! from the journal. If that is not possible, or the file is gone or damaged, every shard that may
+//! have changed gets an entry for all of its times. A cursor is saved only once the shard has
+//! folded all data that it had when the cursor was advanced. At a start, the cursor is dropped if
+//! the shard has lost folded data since then. Losing the file never loses data: it only makes the
+//! next comparisons longer.
 
 mod log;
 

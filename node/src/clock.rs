@@ -1,13 +1,14 @@
 //! The time of the cluster: the median of its members' clocks.
 //!
-//! One wrong clock, this node's or the leader's, thus refuses and deletes nothing. [`median`] computes it when some
-//! clocks are unknown, and [`ask`] reads the other clocks. [`trusted`] protects old data against a wrong median,
-//! and [`floor`] the order of writes.
+//! So a single wrong clock, even the leader's, cannot cause writes to be refused or data to be
+//! deleted. [`median`] computes the median when some clocks are unknown, and [`ask`] reads the
+//! other clocks. [`trusted`] protects old data against a wrong median, and [`floor`] protects the
+//! order of writes.
 //!
-//! Invariants: setting this node's clock does not move the others', because their last
-//! readings continue by a clock that nobody can set. Without a median nothing expires. The clock of a member
-//! that is down continues from its last reading. A member with minor version 0 cannot tell its clock, and does
-//! not count.
+//! Invariants: setting this node's wall clock does not shift its estimate of the other clocks,
+//! because their last readings are extrapolated with the monotonic clock. Without a median nothing
+//! expires. The clock of a member that is down is extrapolated from its last reading. A member with
+//! minor version 0 cannot report its clock, and does not count.
 
 mod ask;
 mod floor;

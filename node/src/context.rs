@@ -1,7 +1,9 @@
-//! This node's place in its cluster: its ids and settings, the map, the cluster's time, and its peers.
+//! The state that all modules of a node share: its ids and settings, the map, the cluster's time,
+//! and its peers.
 //!
-//! Invariant: the context holds none of the stores for points, hints or marks. A module that needs such a store gets its
-//! own handle to it when the node starts, so the module's struct shows which data it can touch.
+//! Invariant: the context holds none of the stores for points, hints or marks. A module that needs
+//! such a store gets its own handle to it when the node starts, so the module's struct shows which
+//! data it can touch.
 
 pub(crate) mod audit;
 pub(crate) mod author;

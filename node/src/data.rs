@@ -1,9 +1,11 @@
-//! The data directory: which node it belongs to, and a lock for one process.
+//! The data directory: records which node it belongs to, and locks it for one process.
 //!
-//! The node writes `identity.json` before it first contacts another node, and never changes its name or instance
-//! afterwards. It holds `LOCK` while it runs. `version` has the highest accepted version from the last time that
-//! the journal released records. Invariant: once a node has become a member with a directory, only this node can
-//! open it. Before that, any node may use it. All of these files have a checksum ([`checksummed_json`]).
+//! The node writes `identity.json` before it first contacts another node, and never changes its
+//! name or instance afterwards. It holds `LOCK` while it runs. The file `version` holds the highest
+//! accepted version as of the last time that the journal released records.
+//!
+//! Invariant: once a node has become a member with a directory, only this node can open it. Before
+//! that, any node may use it. All of these files have a checksum ([`checksummed_json`]).
 
 mod background;
 pub(crate) mod checksummed_json;

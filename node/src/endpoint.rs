@@ -1,7 +1,8 @@
 //! The UDP endpoint of the node, for listening and dialling.
 //!
-//! Invariant: TLS 1.3 with certificates of the cluster's CA on both sides, without early data. If the port is
-//! not available, the error names the address and what to do.
+//! Invariant: every connection uses mutual TLS 1.3 with certificates of the cluster's CA on both
+//! sides, without early data. If the port is not available, the error names the address and what to
+//! do.
 
 mod ids;
 mod port;

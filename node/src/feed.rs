@@ -1,9 +1,11 @@
-//! Feeds: the newest batches of shards that have followers, or whose writes are forwarded.
+//! Change feeds: keeps the newest batches of each shard that clients follow, or whose writes are
+//! forwarded.
 //!
-//! Invariants: for a shard without followers, a write costs one look into a map. With followers, the cost does
-//! not depend on their number and speed, except for waking them. The batches that are kept are bounded in bytes,
-//! for each shard and in total. Followers hear only of synced batches. They also hear of rows that came without
-//! a batch, even if they come back later. The journal's sink adds batches, and [`answer`] sends them.
+//! Invariants: for a shard without followers, a write costs one lookup in a map. With followers,
+//! the cost does not depend on their number and speed, except for waking them. The batches that are
+//! kept are bounded in bytes, for each shard and in total. Followers receive only synced batches.
+//! They are also told when rows have entered the shard without a batch, as in a repair, even if
+//! they reconnect only later. The journal's sink adds batches, and [`answer`] sends them.
 
 mod answer;
 mod ring;

@@ -1,7 +1,7 @@
 //! Tests that the top-level modules of this crate depend on each other in one direction only.
 //!
-//! Invariant: a module imports only modules that stand after it in [`ORDER`]. Tests may import any module. Comments do not
-//! count.
+//! Invariant: a module imports only modules that are listed after it in [`ORDER`]. Tests may import
+//! any module. Comments do not count.
 
 #[path = "../../tests/layers.rs"]
 mod check;

@@ -1,12 +1,17 @@
-//! Takes a removed node out of service: it gives its hints, marks and rows to other nodes, and then stays down.
+//! Takes a removed node out of service: it gives its hints, marks and rows to other nodes, and then
+//! stays down.
 //!
-//! A node whose directory was restored from an old copy continues under a new id instead ([`crate::members::new_id`]).
+//! A node whose directory was restored from an old copy continues under a new id instead
+//! ([`crate::members::new_id`]).
 //!
-//! The node may not hear of its removal through Raft, because the leader drops it and its connections as soon as the
-//! others have agreed. So a node that sees no leader asks its peers for a newer map, which they give to any node.
-//! Invariants: a node leaves only if a map says so. It keeps voting until it knows of a committed configuration without
-//! it, because without its vote the others might never agree on one. It records that it has left only when it has no
-//! pending hints, and no revocations that a recovered cluster lacks.
+//! The node may not hear of its removal through Raft, because the leader drops it and its
+//! connections as soon as the others have agreed. So a node that sees no leader asks its peers for
+//! a newer map, which they give to any node.
+//!
+//! Invariants: a node leaves only if a map says so. It keeps voting until it knows of a committed
+//! configuration without it, because without its vote the others might never commit that
+//! configuration. It records that it has left only when it has no pending hints, and no revocations
+//! that a recovered cluster lacks.
 
 use std::{
     sync::{

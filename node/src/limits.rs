@@ -1,8 +1,8 @@
 //! Limits the resources that peers use on a node.
 //!
-//! Invariants: a peer's use counts against its address until its certificate is known, and against its certificate from
-//! then on. Clients never delay nodes of the cluster. Each [`crate::server::Server`] has its own `Limits`, which its
-//! sessions ask.
+//! Invariants: a peer's use counts against its address until its certificate is known, and against
+//! its certificate from then on. Clients never delay the cluster's own nodes. Each
+//! [`crate::server::Server`] has its own `Limits`, which its sessions consult.
 
 mod address;
 mod config;

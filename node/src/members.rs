@@ -1,13 +1,20 @@
-//! Membership: which nodes belong to the cluster, where they are, and which cluster this node belongs to.
+//! Membership: which nodes belong to the cluster, where they are, and which cluster this node
+//! belongs to.
 //!
-//! - `contact` and `addresses` keep members in touch, and `joiners` tracks the nodes that are joining.
-//! - `directions` deals with links that work in one direction, and `probes` finds out who reaches whom.
-//! - `duplicates` detects two processes of one node, and `second_cluster` a cluster that was founded twice.
-//! - `stale_directory` detects a data directory that was restored from an old copy, and `new_id` gets that node a new id.
-//! - `catch_up` brings lost metadata back, and `cluster_file` outlives the data directory.
-//! - After a lost majority, `recovery` chooses the node that continues, and `succession` makes the others follow it.
-//!   `rewrite_lost_shards` rewrites the data that only the lost nodes knew, and `lost_revocations` brings their
-//!   revocations. `refused_recovery` refuses a recovery from an old copy.
+//! - `contact` and `addresses` exchange the members' state and addresses, and `joiners` tracks the
+//!   nodes that are joining.
+//! - `directions` deals with links that work in one direction, and `probes` finds out which nodes
+//!   can reach each other.
+//! - `duplicates` detects two processes of one node, and `second_cluster` detects a cluster that
+//!   was founded twice.
+//! - `stale_directory` detects a data directory that was restored from an old copy, and `new_id`
+//!   gets that node a new id.
+//! - `catch_up` restores lost metadata, and `cluster_file` records the membership outside the data
+//!   directory.
+//! - After a lost majority, `recovery` chooses the node that continues, and `succession` makes the
+//!   others follow it. `rewrite_lost_shards` rewrites the data that only the lost nodes knew, and
+//!   `lost_revocations` carries their revocations over. `refused_recovery` refuses a recovery from
+//!   an old copy.
 
 pub(crate) mod addresses;
 pub(crate) mod catch_up;

@@ -1,7 +1,8 @@
 //! Builds notices: conditions of this node that an operator should see.
 //!
-//! Invariant: each module builds the notices about its own subject from memory, and each notice says what to do. A kind
-//! that asks nothing of an operator belongs in [`Notice::is_information`]. Any other notice ends when its cause has.
+//! Invariant: each module builds the notices about its own subject from memory, and each notice
+//! says what to do. A kind that asks nothing of an operator belongs in [`Notice::is_information`].
+//! Any other notice ends when its cause ends.
 
 use quorate_protocol::message::Notice;
 

@@ -1,8 +1,11 @@
-//! Decides which shards move where: lost copies first, then drains, then surplus copies, then balance.
+//! Decides which shards move where: lost copies first, then drains, then surplus copies, then
+//! balance.
 //!
-//! Invariants: a plan is a pure function of the map and of what the members have reported. No plan is stored. The leader
-//! plans again whenever a move ends, and begins only the first few moves ([`admit`]), so a new leader needs no handover.
-//! Dry runs and reports show the same plan ([`report`]), and what holds it up ([`obstacles`]).
+//! Invariants: a plan is a pure function of the map and of what the members have reported. No plan
+//! is stored, as in a reconciliation loop that compares the desired state with the actual one. The
+//! leader plans again whenever a move ends, and begins only the first few moves ([`admit`]), so a
+//! new leader needs no handover. Dry runs and reports show the same plan ([`report`]), and what
+//! blocks it ([`obstacles`]).
 
 pub(crate) mod admit;
 mod balance;

@@ -1,11 +1,13 @@
-//! Proposes changes of the metadata: through Raft on the leader, and through the leader on every other node.
+//! Proposes changes of the metadata: through Raft on the leader, and through the leader on every
+//! other node.
 //!
-//! The submodules have the rules that depend on the present, and so cannot be part of the state machine: how long a new group
-//! is, whether a group can end, and when the limits of names rise.
+//! The submodules have the rules that depend on the cluster's live state, and so cannot be part of
+//! the state machine: how long a new group is, whether a group can end, and when the limits of
+//! names rise.
 //!
-//! Invariants: a forwarded request is never forwarded again. While the lead is being handed over, a proposal waits for
-//! the successor. The caller has checked that the change is allowed. The leader ends no group early while a member is
-//! silent, unless the group can end without it.
+//! Invariants: a forwarded request is never forwarded again. While leadership is being handed over,
+//! a proposal waits for the successor. The caller has checked that the change is allowed. The
+//! leader ends no group early while a member is silent, unless the group can end without it.
 
 pub(crate) mod group_end;
 pub(crate) mod group_length;

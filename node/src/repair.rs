@@ -1,24 +1,30 @@
 //! Repair: makes this node's copy of a shard include everything that the other owners have.
 //!
-//! Rows carry versions, and only a deletion removes them. Every owner hides deleted values from digests and pulls, and
-//! leaves them out of what it ingests. So the union of two copies is always right, and a repair need not know which copy is
-//! ahead, or how far each is purged.
+//! Rows carry versions, and only a deletion removes them. Every owner hides deleted values from
+//! digests and pulls, and leaves them out of what it ingests. So the union of two copies is always
+//! right, and a repair need not know which copy is ahead, or how far each has purged deleted
+//! values.
 //!
-//! Invariants: the node that may lack rows pulls them. A repair keeps no
-//! state on the other node, so an interrupted repair starts again and fetches what is still missing. At most
-//! [`AT_ONCE`] repairs run at once, each with one run of rows in memory, on threads of low priority.
+//! Invariants: the node that may lack rows pulls them. A repair keeps no state on the other node,
+//! so an interrupted repair starts again and fetches what is still missing. At most [`AT_ONCE`]
+//! repairs run at once, each with one run of rows in memory, on threads of low priority.
 //!
-//! - [`narrow`] finds where two copies differ, [`reconcile`] asks for the digests, and [`fetch`] pulls the rows.
-//! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
+//! - [`narrow`] finds where two copies differ, [`reconcile`] asks for the digests, and [`fetch`]
+//!   pulls the rows.
+//! - [`damage`] turns losses into marks, [`marks`] processes the marks, and [`mod@include`] serves
+//!   [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
 //! - [`oversized`] ends the marks for blocks that only looked damaged.
-//! - [`rebuild`] refills shards, beginning with [`bulk`], and [`accepted_loss`] records those that it cannot.
+//! - [`rebuild`] refills shards, beginning with [`bulk`], and [`accepted_loss`] records the shards
+//!   that cannot be refilled.
 //! - [`hint_limit`] keeps repairs from overtaking hints that have a rate limit.
 //! - [`priority`] decides which repairs have a guaranteed share of the node.
 //! - [`before_leaving`] copies the rows of a node before it leaves.
-//! - [`moves`] fills a new owner before it counts, and [`image`] copies finished shards as files.
-//! - [`surplus`] deletes copies that have moved, after [`push_missing`] has sent the owners whatever only they have.
-//! - [`verify_remaining`] reads the copies that stay, before any copy goes.
+//! - [`moves`] fills a new owner before it counts towards quorums, and [`image`] copies finished
+//!   shards as files.
+//! - [`surplus`] deletes copies that have moved, after [`push_missing`] has sent the owners the
+//!   rows that only those copies have.
+//! - [`verify_remaining`] reads the copies that stay, before any copy is deleted.
 //! - [`ingest`] takes in those rows, and the rows of a restore.
 
 mod accepted_loss;

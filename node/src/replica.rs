@@ -1,12 +1,14 @@
 //! This node's copies of shards: the checks that data must pass to enter them, and their digests.
 //!
-//! Invariant: live writes, delivered hints and repaired rows all enter through [`Replicas`]. So each of them is checked
-//! against the map and its deletions, counted for truncations, and reflected in the highest version.
+//! Invariant: live writes, delivered hints and repaired rows all enter through [`Replicas`]. So
+//! each of them is checked against the map and its deletions, counted for truncations, and
+//! reflected in the highest version.
 //!
-//! [`check`] validates content. [`store`] appends batches, [`repair_rows`] ingests the rows of a repair, and [`image`]
-//! installs a whole file. [`latest_times`] and [`fence`] order writes against changes of the map. [`hint_admission`] limits
-//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`versions`]
-//! remembers the versions that later writes must exceed.
+//! [`check`] validates content. [`store`] appends batches, [`repair_rows`] ingests the rows of a
+//! repair, and [`image`] installs a whole file. [`latest_times`] and [`fence`] order writes against
+//! changes of the map. [`hint_admission`] limits delivered hints, [`pace`] throttles file transfers
+//! while clients write, [`digest`] reads for comparisons, and [`versions`] remembers the versions
+//! that later writes must exceed.
 
 pub(crate) mod check;
 pub(crate) mod digest;

@@ -1,6 +1,8 @@
-//! The routing table: the map indexed by shard, with everything that a node needs to accept or refuse a batch.
+//! The routing table: the map indexed by shard, with everything that a node needs to accept or
+//! refuse a batch.
 //!
-//! Invariant: each new map produces a new snapshot from the differences, so a request sees one index throughout.
+//! Invariant: snapshots are immutable. Each new map produces a new snapshot from the differences,
+//! so a request sees a single version of the map throughout.
 
 pub(crate) mod quorums;
 

@@ -1,9 +1,11 @@
-//! The connection of one peer: greeting, streams, requests, end.
+//! Serves the connection of one peer: the handshake, the streams with their requests, and the
+//! shutdown.
 //!
-//! Invariants: nothing is served before `Hello` was checked. Every stream is handled in the same way, whether it
-//! is a lane or has a single request. Requests and their unanswered bytes are limited for each connection and
-//! each certificate ([`crate::limits`]). A peer that breaks the protocol is closed with a reason, and only that
-//! peer. [`crate::server`] runs one task for each session and two for each stream.
+//! Invariants: nothing is served before `Hello` was checked. Every stream is handled in the same
+//! way, whether it is a lane or has a single request. Requests and their unanswered bytes are
+//! limited for each connection and each certificate ([`crate::limits`]). A peer that breaks the
+//! protocol is closed with a reason, and no other peer is affected. [`crate::server`] runs one task
+//! for each session and two for each stream.
 
 mod access;
 mod handshake;

@@ -1,7 +1,9 @@
-//! Passes records from the journal to the shard store: what is durable becomes visible.
+//! Passes records from the journal to the shard store, which makes the journalled writes visible to
+//! reads.
 //!
-//! Invariant: the store sees records in the order of their sequences, at the start and while running, each
-//! before its writer gets the answer. Followers see them after that, once they are synced.
+//! Invariant: the store sees records in the order of their sequences, at the start and while
+//! running, each before its writer gets the answer. Followers see them after that, once they are
+//! synced.
 
 use std::sync::Arc;
 

@@ -2,14 +2,15 @@
 //!
 //! A start has these steps:
 //! 1. It locks the data directory, checks its owner, and moves damaged files away.
-//! 2. It binds the port, waits while another process serves as this node, and joins or founds a cluster if the node is no member yet.
+//! 2. It binds the port, waits while another process serves as this node, and joins or founds a
+//!    cluster if the node is no member yet.
 //! 3. It opens the shards, replays the journal into them, and opens the hint queues.
 //! 4. It starts the metadata, where a founder creates the cluster, and begins to answer requests.
 //!
-//! Invariants: the node answers nothing before the whole journal is visible. No node joins a cluster before its founder
-//! is node 1 in the map. After an interrupted start, the same command line continues from there. A cancelled start
-//! leaves nothing running. A stop goes the other way and flushes nothing, because acknowledged writes are durable
-//! already.
+//! Invariants: the node answers nothing before the whole journal is visible. No node joins a
+//! cluster before its founder is node 1 in the map. After an interrupted start, the same command
+//! line continues from there. A cancelled start leaves nothing running. A stop reverses these steps
+//! and flushes nothing, because acknowledged writes are durable already.
 
 mod bootstrap;
 mod certificates;

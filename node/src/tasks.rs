@@ -1,7 +1,8 @@
-//! The regular work of a node. This file follows the map and the clocks, releases journal segments, and cleans up. Each
-//! submodule has the tasks of one further subject.
+//! The periodic background work of a node. This file follows the map and the clocks, releases
+//! journal segments, and cleans up. Each submodule has the tasks of one further subject.
 //!
-//! Invariant: the tasks share their ticks, but no task can delay another. [`crate::start`] spawns them.
+//! Invariant: the tasks share their timer ticks, but no task can delay another. [`crate::start`]
+//! spawns them.
 
 mod cardinality;
 mod checkpoint;

@@ -14,13 +14,16 @@
 //!
 //! `client/examples/unit_test.rs` has a whole test.
 //!
-//! The nodes are those of production, with smaller files. They run on threads of their own: a test may use any
-//! runtime and block it, and a cluster in a `static` serves all tests of a process. Only a runtime with a paused clock
-//! does not suit them, because they live in real time.
+//! The nodes are those of production, with smaller files. They run on threads of their own: a test
+//! may use any runtime and block it, and a cluster in a `static` serves all tests of a process.
+//! Only a runtime with a paused clock does not suit them, because they live in real time.
 //!
-//! Invariants: node 2 is called `n2` and has the id 2, and keeps its data and its address while it is down; what a
-//! cluster has opened or written goes with it, also if the test panics, and after a killed process with the next
-//! start of any cluster. Used by tests of applications; no node needs it, so it is behind the feature `testing`.
+//! Invariants: node 2 is called `n2` and has the id 2, and keeps its data and its address while it
+//! is down. Everything that a cluster has opened or written is removed when it is dropped, even if
+//! the test panics. After a killed process, the next start of any cluster removes it.
+//!
+//! This module is for the tests of applications. No node needs it, so it is behind the feature
+//! `testing`.
 
 mod directory;
 mod member;

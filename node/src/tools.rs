@@ -1,7 +1,7 @@
-//! What the command `quorate` uses of a node besides running it: the data directory of a stopped node, and the form
-//! of reports. A benchmark uses the planner.
+//! The parts of a node that the command `quorate` uses without running one: access to the data
+//! directory of a stopped node, and the formats of reports. A benchmark uses the planner.
 //!
-//! Not for applications: it can change with any version.
+//! This module is not for applications, and can change with any version.
 
 pub mod copies;
 mod files;

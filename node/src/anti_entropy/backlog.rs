@@ -1,7 +1,10 @@
-//! What this node still has to compare with one co-owner.
+//! Tracks the comparisons that this node still has to make with one co-owner, which is another
+//! owner of the same shards.
 //!
-//! Invariants: a cursor passes an arrival only if its sum has matched or its values were compared. An arrival that does not
-//! match is left alone while its batches may still be on their way, unless it is from before a start. This file does no I/O.
+//! Invariants: the cursor moves past an entry of the co-owner's log of arrivals only once the
+//! entry's sum of hashes has matched, or its values were compared. An entry that does not match is
+//! not compared while its batches may still be in flight, unless it predates a restart. This file
+//! does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,9 +1,11 @@
-//! Tells readers and operators how far the replicas of this node are proved.
+//! Reports to readers and operators how far this node's replicas have been compared with the other
+//! owners.
 //!
-//! Invariants: a replica counts for a read at quorum only if, since the node started, the times of the read were compared
-//! with every co-owner that is up, and no damage is known in them. A read never waits for an owner that is down, has
-//! withdrawn or cannot read. Nor does it wait for a rate limit: it is refused at once, or it lifts the limit. A
-//! comparison that a read waits for runs at normal priority.
+//! Invariants: a replica counts for a read at quorum only if, since the node started, the times of
+//! the read were compared with every co-owner that is up, and no damage is known in them. A read
+//! never waits for an owner that is down, has withdrawn or cannot read. A read never waits for
+//! rate-limited hints either: it is refused at once, or it lifts the limit. A comparison that a
+//! read waits for runs at normal priority.
 
 use std::{
     collections::{BTreeSet, btree_map::Entry},

@@ -1,9 +1,11 @@
-//! The task that asks co-owners for their arrivals, and runs the comparisons that follow.
+//! The anti-entropy task: asks the other owners of each shard which writes have arrived there, and
+//! runs the comparisons that this calls for.
 //!
-//! Invariants: each co-owner is asked as soon as it is connected, and then every `compare_s`, however long comparisons take.
-//! A shard is compared with one co-owner at a time, so that missing rows are pulled once, but no comparison waits for one
-//! with a sick co-owner. Replicas that are being refilled are left to [`crate::repair::rebuild`], except that a node which has
-//! started fetches the writes that they have acknowledged.
+//! Invariants: each co-owner is asked as soon as it is connected, and then every `compare_s`,
+//! however long comparisons take. A shard is compared with one co-owner at a time, so that missing
+//! rows are pulled once, but a comparison with a sick co-owner never holds up one with another
+//! co-owner. Replicas that are being refilled are left to [`crate::repair::rebuild`], except that a
+//! node which has just started fetches the writes that those replicas have acknowledged.
 
 use std::{
     cell::LazyCell,

@@ -1,8 +1,10 @@
-//! The log of what has entered one shard: precise for the last minutes, and coarser with age.
+//! The log of the writes that have entered one shard. It is precise for the last minutes, and
+//! merges entries as they age.
 //!
-//! Invariants: everything that was noted is covered by an entry whose last position is at least its own, and whose times
-//! include its rows. So a cursor may get too much, never too little. The log has a bounded number of recent entries, and a
-//! number of older ones that grows with the logarithm of its age.
+//! Invariants: every recorded write is covered by an entry whose last position is at or after the
+//! write's, and whose time range includes its rows. So reading from a cursor may return too much,
+//! but never too little. The log has a bounded number of recent entries, and a number of older ones
+//! that grows with the logarithm of its age.
 
 use std::{collections::VecDeque, ops::Range};
 

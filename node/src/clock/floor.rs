@@ -1,9 +1,11 @@
-//! The floor of versions: the time by which versions go on after the clocks were set back.
+//! The *floor* of versions: a high-water mark that keeps versions increasing after the wall clocks
+//! were set back.
 //!
-//! Invariants: the floor never falls while the node runs, and it advances at half the pace of the steady clock, so the median
-//! overtakes it. Apart from an admin, only a majority can raise it: to a time that their median has shown, or to a version
-//! that each of them has reached. So members may take the highest floor from each other. `tests/writes/floor_model.rs`
-//! checks the rules.
+//! Invariants: the floor never falls while the node runs, and it advances at half the speed of the
+//! monotonic clock, so the median of the clocks eventually overtakes it. Apart from an admin, only
+//! a majority can raise it: to a time that their median has shown, or to a version that each of
+//! them has reached. So members may take the highest floor from each other.
+//! `tests/writes/floor_model.rs` checks the rules.
 
 use std::{
     collections::BTreeMap,

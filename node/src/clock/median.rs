@@ -1,9 +1,12 @@
 //! The median of the members' clocks, as far as the known clocks determine it.
 //!
-//! Pure. Invariants: while more than half of all clocks are right, the median lies between right clocks. A clock
-//! that moves forward never moves it back. [`Median::earliest`] and [`Median::latest`] hold whatever the unknown
-//! clocks say. With an even number of members, the two middle clocks are the earliest and the latest. So nothing
-//! is deleted or refused by a clock that half of the members contradict.
+//! The module is pure.
+//!
+//! Invariants: while more than half of all clocks are correct, the median lies between two correct
+//! clocks. A clock that moves forward never moves the median back. [`Median::earliest`] and
+//! [`Median::latest`] hold whatever the unknown clocks say. With an even number of members, the two
+//! middle clocks are the earliest and the latest. So nothing is deleted or refused by a clock that
+//! half of the members contradict.
 
 /// The other members' clocks at one moment.
 #[derive(Clone, Debug, Default)]

@@ -1,7 +1,9 @@
-//! This node's trusted time: where it begins, what the other members add to it, and its file.
+//! Maintains this node's trusted time, by which data expires: initialises it, takes the other
+//! members' trusted times into account, and saves it in a file.
 //!
-//! Invariants: a node skips a wait only for an operator, or for a time that most of the other members trust. A lost or
-//! outdated file makes the node wait longer. [`super::trust`] has the rule itself.
+//! Invariants: after a jump of the clocks, the node skips the waiting period only if an operator
+//! confirms the new time, or most other members already trust it. A lost or outdated file makes the
+//! node wait longer. [`super::trust`] has the rule itself.
 
 use std::sync::{Arc, Mutex};
 

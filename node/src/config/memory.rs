@@ -1,8 +1,8 @@
-//! Divides the memory of a node among its parts.
+//! Divides a node's memory budget among its components.
 //!
-//! Invariants: from 48 MiB on, the parts of a derived configuration add up to at most the bytes that it was derived from.
-//! Bytes that several holders share count once: a request is also the record in the queue of the hints, and a fresh part is
-//! also the record in the queue of the journal.
+//! Invariants: for a budget of at least 48 MiB, the derived limits add up to at most that budget. A
+//! buffer that several components share counts once: a request's buffer is also the record in the
+//! hint queue, and an unfolded batch is also the record in the journal's queue.
 
 use quorate_memory::Part;
 use quorate_protocol::frame::MAX_FRAME;

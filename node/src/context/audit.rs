@@ -1,8 +1,9 @@
-//! Writes the log line that says who has changed what.
+//! The audit log: writes one log line for each change, which says who asked for it.
 //!
-//! Invariants: the node that is asked first writes the line, because only it knows the client. A request that may have
-//! changed something gets one line, also if its client hangs up before the answer. A request that has certainly changed
-//! nothing gets none. The action is escaped and bounded, so no name can forge a line. [`describe`] puts it into words.
+//! Invariants: the node that first receives the request writes the line, because only it knows the
+//! client. A request that may have changed something gets one line, also if its client hangs up
+//! before the answer. A request that has certainly changed nothing gets none. The action is escaped
+//! and bounded, so no name can forge a line. [`describe`] builds the text of the action.
 
 pub(crate) mod describe;
 

@@ -1,7 +1,9 @@
-//! Tells the leader for whose certificates a request is forwarded.
+//! Passes the certificates of a request's original sender on to the leader when the request is
+//! forwarded.
 //!
-//! Invariant: a request for a revoked certificate reaches no log. A leader of this version gets the serial numbers, and
-//! checks them itself. An earlier one cannot, so this node first learns all that the leader knows, and checks them here.
+//! Invariant: a request made with a revoked certificate never enters the Raft log. A leader of this
+//! version gets the serial numbers, and checks them itself. A leader of an earlier version cannot,
+//! so this node first catches up with the leader's metadata, and checks them locally.
 
 use std::sync::Arc;
 

@@ -1,11 +1,12 @@
 //! Decides in which format this node may write the files of shards.
 //!
-//! Invariant: the node begins to use a format only while every member is known to read it, so that an unfinished upgrade
-//! can be taken back.
+//! Invariant: the node begins to use a format only while every member is known to read it, so that
+//! an unfinished upgrade can be rolled back.
 //!
-//! The decision is not in the metadata's log, and can change in both directions. A node of an earlier version may still
-//! join, and a member without a shard of the new format may still go back. Both are safe, because files of the new format
-//! stay on the nodes that have them: an earlier peer is sent their rows, and an earlier program refuses their directory.
+//! The decision is not in the metadata's log, and can change in both directions. A node of an
+//! earlier version may still join, and a member without a shard of the new format may still be
+//! downgraded. Both are safe, because files of the new format stay on the nodes that have them: an
+//! earlier peer is sent their rows, and an earlier program refuses their directory.
 
 use quorate_protocol::{
     code::Code,

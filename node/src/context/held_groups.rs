@@ -1,4 +1,5 @@
-//! The notice about groups that a point in the future keeps from ending. The tasks that end groups supply its texts.
+//! Builds the notice about shard groups that cannot be ended early because they hold a point in the
+//! future. The tasks that end groups supply its texts.
 
 use std::{collections::BTreeMap, sync::Mutex};
 

@@ -1,8 +1,10 @@
-//! Tells which members are connected but sick, so that work between the others does not wait for them.
+//! Detects gray failures: members that are connected but slow or hung. Work between the other
+//! members then does not wait for them.
 //!
-//! Invariants: peers are probed only while something asks about them, and no caller waits for a probe. A peer counts as well
-//! until recent probes show otherwise. It is slow only beside a peer that is quick, so this node's own overload or narrow
-//! link makes no peer look sick.
+//! Invariants: peers are probed only while some caller asks about their health, and no caller waits
+//! for a probe. A peer counts as healthy until recent probes show otherwise. It counts as slow only
+//! in comparison with a peer that is fast, so this node's own overload or narrow link makes no peer
+//! look sick.
 
 use std::{
     collections::BTreeMap,

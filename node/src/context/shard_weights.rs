@@ -1,4 +1,5 @@
-//! The sizes of shards that the leader has collected, by which it decides how long a new group is.
+//! Holds the shard sizes that the leader has collected. The leader uses them to choose the time
+//! span of a new shard group.
 
 use std::{collections::BTreeMap, sync::Mutex};
 

@@ -1,7 +1,9 @@
-//! Judges versions by the later of the median of the clocks and the floor.
+//! Checks that the version of a write is credible, which means not too far ahead of the cluster's
+//! time. That time is the later of the median of the clocks and the floor.
 //!
-//! Invariants: a version that was admitted under a known median stays credible, whatever the clocks do later. Before the node
-//! refuses a version, it can ask the other members for their floor, which costs nothing while versions are credible.
+//! Invariants: a version that was admitted under a known median stays credible, whatever the clocks
+//! do later. Before the node refuses a version, it can ask the other members for their floor. While
+//! all versions are credible, it asks nothing.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! Moves the work on the small files of a running node off the threads that serve the network.
+//! Runs the blocking I/O on a running node's small files away from the threads that serve the
+//! network.
 //!
-//! Invariants: once a node serves, its tasks touch these files only within [`DataDir::run`]. Work that has begun ends even if
-//! its task is cancelled, and a stop waits for it. Health checks get the free space from memory.
+//! Invariants: once a node serves, its tasks touch these files only within [`DataDir::run`]. Work
+//! that has begun ends even if its task is cancelled, and a stop waits for it. Health checks get
+//! the free space from memory.
 
 use std::sync::{Arc, Mutex};
 

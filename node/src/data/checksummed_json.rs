@@ -1,7 +1,8 @@
 //! Small JSON files with a checksum.
 //!
-//! The first field, `checksum`, is the CRC-32 of all text behind that field. Invariant: a file that begins with the
-//! field is read only if the checksum holds. Released versions wrote no checksum, and ignore the field.
+//! The first field, `checksum`, is the CRC-32 of all text after that field. Invariant: a file that
+//! begins with the field is read only if the checksum holds. Released versions wrote no checksum,
+//! and ignore the field.
 
 use serde::{
     Serialize,

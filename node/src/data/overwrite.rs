@@ -1,7 +1,9 @@
-//! Updates the small files that change all day. Replacing a file makes ext4 write about fifteen pages, and that wears a card.
+//! Updates frequently changing small files in place. Replacing a file makes ext4 write about
+//! fifteen pages, which wears out flash storage such as SD cards.
 //!
-//! Invariant: a crash leaves the old content or the new one. A file is overwritten in place only if it keeps its length and lies
-//! within one sector, which a disk writes whole. The commits of LMDB rest on that too.
+//! Invariant: a crash leaves the old content or the new one. A file is overwritten in place only if
+//! it keeps its length and lies within one sector, which a disk writes atomically. LMDB's commits
+//! rely on the same property.
 
 use std::{collections::BTreeSet, io, sync::Mutex};
 

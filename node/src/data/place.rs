@@ -1,9 +1,12 @@
-//! Records where a data directory has served, so that a copy of it knows that it is one.
+//! Records the location at which a data directory was in use, so that a copy of the directory can
+//! be recognised as a copy.
 //!
-//! `place.json` has the place, and `twin.json` exists while a copy must not take over. `LOCK` names the last process.
+//! `place.json` holds that location, and `twin.json` exists while a copy must not take over. `LOCK`
+//! names the last process.
 //!
-//! Invariants: the node records its place only after it has looked for another process of itself and found none. A directory that
-//! is away from that place is a copy or was moved, which by itself holds nothing back. Only an operator removes `twin.json`.
+//! Invariants: the node records the location only after it has checked that no other process runs
+//! as the same node. A directory at another location was copied or moved, which alone does not stop
+//! the node from starting. Only an operator removes `twin.json`.
 
 use std::{
     fs, io,

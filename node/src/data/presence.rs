@@ -1,7 +1,9 @@
-//! Notices that the data directory of a running node was renamed, replaced or emptied, and that it has come back.
+//! Detects that the data directory of a running node was renamed, replaced or emptied, and also
+//! that it has come back.
 //!
-//! Invariant: once the directory was seen to be gone, this process changes no file by name any more. So it leaves nothing in the
-//! directory's place, and a start on the returned directory finds what a crash would have left.
+//! Invariant: once the directory was seen to be gone, this process no longer changes any file
+//! through its path. So it leaves nothing in the directory's place, and a start on the returned
+//! directory finds what a crash would have left.
 
 use std::{
     fs, io,

@@ -1,4 +1,4 @@
-//! The stored decision that a node continues in another cluster, or under another id.
+//! Stores the decision that this node continues in another cluster, or under another id.
 //!
 //! Invariant: a running node only records the decision. Its next start carries it out.
 

@@ -1,10 +1,11 @@
-//! The ids by which a node finds the connection of a packet.
+//! Generates the QUIC connection ids, by which the node finds the connection that a packet belongs
+//! to.
 //!
-//! Invariant: a node recognises the ids that were made with its key, also by an earlier process.
+//! Invariant: a node recognises the ids that were made with its key, even by an earlier process.
 //!
-//! quinn does not check whether the id in a Retry packet is in use. If it is, the new peer's packets go to the other connection,
-//! and its handshake hangs. With the three random bytes of quinn's own ids, a node with 4,096 connections would do that to about one
-//! retry in a thousand.
+//! quinn does not check whether the id in a Retry packet is in use. If it is, the new peer's
+//! packets go to the other connection, and its handshake hangs. With the three random bytes of
+//! quinn's own ids, a node with 4,096 connections would do that to about one retry in a thousand.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Releases the UDP port when a node stops, so that the next process can have it at once.
 //!
-//! A QUIC endpoint keeps its socket until all connections have been silent for a while: seconds, if a peer does
-//! not answer. This does not matter to a node that stops, so the endpoint gets another socket, which leads
-//! nowhere.
+//! A QUIC endpoint keeps its socket until all connections have been silent for a while: seconds, if
+//! a peer does not answer. This does not matter to a node that stops, so the endpoint is rebound to
+//! a dummy socket, which frees the port.
 
 use std::{
     io::{self, IoSliceMut},

@@ -1,9 +1,10 @@
-//! Tells peers at once that this node has restarted: it answers packets of unknown connections with a reset that
-//! they recognise.
+//! QUIC stateless resets: the node answers packets of unknown connections with a reset, so that
+//! peers learn at once that it has restarted.
 //!
-//! Invariant: a reset is made from a key that no peer knows and that outlives the process. So it ends only
-//! connections of the previous process. The key is in the data directory, and only its owner can read it.
-//! Without it, peers wait until the connection counts as mute.
+//! Invariant: a reset is made from a key that no peer knows and that outlives the process. So it
+//! ends only connections of the previous process. The key is in the data directory, and only its
+//! owner can read it. Without the key, peers would wait until the connection times out as
+//! unresponsive.
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 

@@ -1,9 +1,10 @@
-//! Sends a follower what its shards store.
+//! Streams the newly stored batches of some shards to a follower.
 //!
-//! Invariants: for each shard the answer first says where it begins, then has every batch in order. The next answer
-//! counts the batches that the follower was too slow for. Rows that came without a batch are a gap before the next
-//! batch. The bytes on their way through one stream are bounded, however many followers share it, because they stay in
-//! memory even after the ring has dropped them.
+//! Invariants: for each shard, the stream first states its starting position, and then has every
+//! batch in order. If the follower was too slow and missed batches, the next answer counts them.
+//! Rows that entered without a batch are reported as a gap before the next batch. The bytes in
+//! flight on one stream are bounded, however many followers share it, because they stay in memory
+//! even after the ring has dropped them.
 
 use std::{
     collections::HashSet,

@@ -1,8 +1,8 @@
-//! The newest batches of one shard, for any number of readers.
+//! A ring buffer of the newest batches of one shard, for any number of readers. The module is pure.
 //!
-//! Invariants: entries ascend by sequence. Every record of the shard after `begins` is here, or was here and
-//! made room for newer ones. A reader is only a position, so it costs nothing, and the ring counts exactly what
-//! it missed. Pure.
+//! Invariants: entries ascend by sequence. Every record of the shard after `begins` is in the ring,
+//! or was evicted from it by newer records. A reader is only a position, so it costs nothing, and
+//! the ring counts exactly how many records the reader has missed.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,9 @@
-//! Sets hints of busy shards aside, so that hints of other shards can pass.
+//! Avoids head-of-line blocking: sets the hints of busy shards aside, so that the hints of other
+//! shards can pass.
 //!
-//! Invariant: a hint that is set aside here is also set aside in its queue, unless it has ended. After a
-//! refusal, a few hints of the shard are tried later, and all of them only when one of these was accepted. Pure,
-//! except that the caller provides the time.
+//! Invariant: a hint that is set aside here is also set aside in its queue, unless it has left the
+//! queue. After a refusal, a few hints of the shard are tried later, and all of them only when one
+//! of these was accepted. The module is pure: the caller provides the time.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,7 +1,8 @@
-//! Gives hints to other holders before this node leaves.
+//! Hands this node's queued hints over to other nodes before it leaves the cluster.
 //!
-//! Invariant: a hint ends here only when another node has answered that it has synced it, or that its shard is gone.
-//! Hints that no node accepts stay. The deliveries continue meanwhile, and the first recorded end of a hint counts.
+//! Invariant: a hint is removed here only once another node has confirmed that it has synced the
+//! hint, or that the hint's shard is gone. Hints that no node accepts stay. The deliveries continue
+//! meanwhile, and the outcome that is recorded first for a hint counts.
 
 use std::{sync::Arc, time::Duration};
 

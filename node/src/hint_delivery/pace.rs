@@ -1,9 +1,12 @@
-//! Controls the rate of a delivery: at most the limit, and lower while the target is busy.
+//! Congestion control for the delivery of hints: keeps the rate within the configured limit, and
+//! lowers it while the target is busy. Both increase and decrease are multiplicative.
 //!
-//! After "busy", the delivery sends a tenth less than the target has just accepted, and grows by half in each quiet half
-//! second. Halving the rate at each refusal would leave most of the target's bandwidth unused. Invariant: within any
-//! second, at most the limit plus a tenth of it passes, even if the limit changes. A busy target still gets at least
-//! the lowest rate.
+//! After a "busy" answer, the rate drops to 90 % of the rate at which the target has just accepted
+//! hints. It then grows by 50 % for each half second without such an answer. Halving the rate at
+//! each refusal would leave most of the target's bandwidth unused.
+//!
+//! Invariant: within any second, at most the limit plus a tenth of it passes, even if the limit
+//! changes. A busy target still gets at least the lowest rate.
 
 use std::time::Duration;
 

@@ -1,8 +1,10 @@
-//! Decides by the map which nodes a hint goes to now.
+//! Checks hints against the current map, and redirects or drops those whose target no longer needs
+//! them.
 //!
-//! Invariant: this node uses only a map that is at least as new as the batch, so a node that is behind never gives up a
-//! hint. If the target no longer owns the shard, the hint ends here only when every present owner has it durably. If
-//! this node is one of them and can never accept the batch, quarantine is enough.
+//! Invariant: this node uses only a map that is at least as new as the batch, so a node that is
+//! behind never gives up a hint. If the target no longer owns the shard, the hint is removed here
+//! only when every present owner has it durably. If this node is one of them and can never accept
+//! the batch, it is enough to quarantine the hint.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
 //! Sends one message of hints, and handles the answer for each record.
 //!
-//! Invariant: a record ends only by its answer, and its end is recorded before the delivery continues. A record that is
-//! refused for good goes to quarantine and delays nothing.
+//! Invariant: a record leaves the queue only once the target has answered for it, and that is
+//! recorded before the delivery continues. A record that is refused permanently goes to quarantine
+//! and delays nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,9 @@
-//! Saves the hints whose group has ended before their points, as it can while their holder is silent.
+//! Rescues hints whose points lie after the end of their shard group. That happens if the group was
+//! ended early while the node that held the hints was unreachable.
 //!
-//! Invariant: such a hint ends only once its rows are stored at quorum with their version, in the groups that have their
-//! times now. Otherwise it goes to quarantine, like any hint that is refused for good.
+//! Invariant: such a hint is removed only once its rows are stored at quorum with their version, in
+//! the groups that now cover their times. Otherwise it goes to quarantine, like any hint that is
+//! refused permanently.
 
 use quorate_protocol::{batch::EncodedBatch, code::Code, id::Sequence, map::ClusterMap};
 

@@ -1,8 +1,8 @@
 //! Limits the connections and handshakes of one address before its certificate is known.
 //!
-//! Invariants: peers that have proved their address count separately from packets that only claim it, so forged packets
-//! take nothing from the owner of the address. The memory for addresses is bounded. [`super::Limits`] asks here for
-//! every handshake.
+//! Invariants: peers that have passed QUIC's address validation count separately from packets that
+//! only claim the address, so spoofed packets cannot use up the quota of its real owner. The memory
+//! for addresses is bounded. [`super::Limits`] calls this module for every handshake.
 
 use std::{
     collections::HashMap,

@@ -1,7 +1,7 @@
-//! Limits the log lines about peers.
+//! Rate-limits the log lines about peers.
 //!
-//! Invariant: however many peers are refused or closed, at most about `log_lines` lines appear within [`SPAN`].
-//! The next line says how many were left out.
+//! Invariant: however many peers are refused or closed, at most about `log_lines` lines appear
+//! within [`SPAN`]. The next line says how many were left out.
 
 use std::{fmt, sync::Mutex, time::Duration};
 

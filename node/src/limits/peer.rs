@@ -1,8 +1,10 @@
-//! The limits that the connections of one certificate share, within those that all connections share.
+//! Two levels of quotas: one for all connections of the same certificate, within one for all
+//! connections of the node.
 //!
-//! Invariants: room is reserved before memory is used, and for a whole frame at once, so that a frame which has begun
-//! to arrive can always end. A certificate that uses up its share does not affect the others. Sessions take room, and
-//! give it back when a [`Held`] is dropped.
+//! Invariants: memory is reserved before it is used, and for a whole frame at once, so that a frame
+//! which has begun to arrive can always be received completely. A certificate that uses up its
+//! share does not affect the others. A session's reservation is released when its [`Held`] is
+//! dropped.
 
 use std::{
     collections::HashMap,

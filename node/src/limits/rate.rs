@@ -1,6 +1,7 @@
-//! A rate per second, with a burst of the same size; whatever exceeds it waits.
+//! A token bucket that holds one second's worth of tokens. A caller that finds it empty waits.
 //!
-//! Invariant: callers pass in the order of asking. Sessions use it for streams and requests.
+//! Invariant: callers pass in the order in which they arrive. Sessions use it for streams and
+//! requests.
 
 use std::{sync::Mutex, time::Duration};
 

@@ -1,8 +1,9 @@
-//! Chooses the size of a connection's QUIC windows, so that the sum of all windows is bounded.
+//! Chooses the size of a connection's QUIC flow-control windows, so that the sum of all windows is
+//! bounded.
 //!
-//! Invariant: the windows of all clients together take at most the pool, plus one [`LEAST`] for each connection.
-//! QUIC itself keeps data that arrives out of order or that nobody reads, and only these windows limit it. Used
-//! once a peer's certificate is known.
+//! Invariant: the windows of all clients together take at most the pool, plus one [`LEAST`] for
+//! each connection. QUIC itself buffers data that arrives out of order or that nobody reads, and
+//! only these windows limit it. The size is chosen once the peer's certificate is known.
 
 use std::sync::{
     Arc,

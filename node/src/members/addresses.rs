@@ -1,9 +1,9 @@
-//! Keeps the addresses in the map true, and finds members that have moved.
+//! Keeps the addresses in the map up to date, and finds members that have moved.
 //!
-//! Invariants: while this node runs, it keeps its own address in the map, whichever node leads. A peer is also dialled
-//! at the address that it announces and at the one that its packets come from now, and only its certificate identifies it. A
-//! member that is not at its address in the map causes a notice. [`super::contact`] adds the addresses that other
-//! members know.
+//! Invariants: while this node runs, it keeps its own address in the map, whichever node leads. A
+//! peer is also dialled at the address that it announces and at the one that its packets come from
+//! now, and only its certificate identifies it. A member that is not at its address in the map
+//! causes a notice. [`super::contact`] adds the addresses that other members know.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

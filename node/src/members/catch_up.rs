@@ -1,9 +1,12 @@
 //! Brings the metadata log of a node that has just started up to the leader's.
 //!
-//! A leader sends only entries that it believes a follower to lack, so a node whose log was lost or put back asks for an
-//! empty command, which shows the leader the gap. Invariant: a node that has lost its metadata neither votes nor leads
-//! until it has the log of a leader, and so many other voters follow that leader that every majority which the node was
-//! part of includes one of them. Then it has again every entry and every promise that the cluster counted on.
+//! A leader sends only entries that it believes a follower to lack, so a node whose log was lost or
+//! restored from a copy asks for an empty command, which shows the leader the gap.
+//!
+//! Invariant: a node that has lost its metadata neither votes nor leads until it has the log of a
+//! leader, and so many other voters follow that leader that every majority which the node was part
+//! of includes one of them. By then it again has every log entry and every vote that the cluster
+//! relied on.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

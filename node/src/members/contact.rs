@@ -1,9 +1,10 @@
-//! Exchanges `Contact` messages: members report the extents of their data directories, and the addresses of other
-//! members.
+//! Exchanges `Contact` messages: each member reports the *extent* of its data directory, which is
+//! how far its journal and metadata reach, and the addresses of other members.
 //!
-//! Invariants: the node contacts a member at once over each new connection. After that it sends only a changed extent,
-//! and asks for addresses only while a member is missing, so an idle cluster sends nothing. Reported addresses are only
-//! dialled ([`PeerHandle::add_addr`]), and do not enter the map. The answers go to [`super::stale_directory`].
+//! Invariants: the node contacts a member at once over each new connection. After that it sends
+//! only a changed extent, and asks for addresses only while a member is missing, so an idle cluster
+//! sends nothing. Reported addresses are only dialled ([`PeerHandle::add_addr`]), and do not enter
+//! the map. The answers go to [`super::stale_directory`].
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

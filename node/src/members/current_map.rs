@@ -1,7 +1,8 @@
 //! Brings this node's map up to date, by asking the other members how far their logs reach.
 //!
-//! Invariants: only answers that were given after the request began count. A data directory that is known to be an old
-//! copy vouches for nothing, because it has forgotten entries. [`crate::meta`] judges the answers.
+//! Invariants: only answers that were given after the request began count. A data directory that is
+//! known to be an old copy does not count as a witness, because it has forgotten entries.
+//! [`crate::meta`] evaluates the answers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

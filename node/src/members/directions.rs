@@ -1,8 +1,9 @@
-//! Keeps a member that dials but cannot be dialled from leading, and passes a leader's messages on.
+//! Handles asymmetric network partitions: keeps a member that can dial others but cannot be dialled
+//! from becoming leader, and relays a leader's messages to members that it cannot reach.
 //!
-//! Invariant: a node refuses a member's appends and vote requests only if it has a majority without that member, to which
-//! it is connected in both directions. So a refusal never costs the cluster its only possible leader.
-//! [`crate::meta::links`] has the reasons for both rules.
+//! Invariant: a node refuses a member's appends and vote requests only if it has a majority without
+//! that member, to which it is connected in both directions. So a refusal never costs the cluster
+//! its only possible leader. [`crate::meta::links`] has the reasons for both rules.
 
 use std::time::Duration;
 

@@ -1,13 +1,15 @@
-//! Keeps a node to one process, even if a copy of its data directory is started beside it.
+//! Ensures that only one process runs as a given node, even if a copy of its data directory is
+//! started beside it.
 //!
-//! Each process draws a random id at its start, which peers see. Peers decide between two processes ([`admit`], before
-//! `Welcome`). The younger process obeys them: [`waiting`] before it serves, and [`watch`] afterwards. [`probe`] lets it ask
-//! the older one directly.
+//! Each process draws a random id at its start, which peers see. Peers decide between two processes
+//! ([`admit`], before `Welcome`). The younger process accepts their decision: in [`waiting`] before
+//! it serves, and in [`watch`] afterwards. [`probe`] lets it ask the older one directly.
 //!
-//! Invariants: of two processes that answer, the older continues. The younger learns the older's address, waits, and
-//! asks again. If its directory is away from its recorded place, it stays back until an operator lets it take over. A process that
-//! has ended blocks no other successor: at the same address the successor is admitted at once, and elsewhere after the timeout
-//! of one ping.
+//! Invariants: of two processes that answer, the older continues. The younger learns the older's
+//! address, waits, and asks again. If its directory is not at its recorded location, it keeps
+//! waiting until an operator lets it take over. A process that has ended never blocks its
+//! successor: at the same address the successor is admitted at once, and elsewhere after the
+//! timeout of one ping.
 
 pub(crate) mod probe;
 pub(crate) mod waiting;

@@ -1,12 +1,14 @@
 //! Brings the revocations that only lost nodes knew into the recovered cluster.
 //!
-//! After its succession ([`super::succession`]), a node reads the metadata that it has put aside. It revokes the
-//! certificates that are revoked there, and proposes the access of the lost cluster as a limit. The state machine decides what
-//! that takes away. The node tries the same on a copy of its map, to learn what is left for an operator to decide.
+//! After its succession ([`super::succession`]), a node reads the metadata that it has put aside.
+//! It revokes the certificates that are revoked there, and proposes the access rights of the lost
+//! cluster as an upper limit. The state machine decides which rights that removes. The node tries
+//! the same on a copy of its map, to learn what is left for an operator to decide.
 //!
-//! Invariants: a notice lasts until the cluster has committed all of it. A doubt is written into a file before the old
-//! metadata counts as settled, and is a notice until an operator deletes that file. A node that was removed meanwhile gets no
-//! map, and brings its revocations as a client would.
+//! Invariants: a notice stays until the cluster has committed all these revocations. Each case that
+//! needs an operator's decision, called a *doubt*, is written to a file before the old metadata
+//! counts as settled. It stays a notice until an operator deletes that file. A node that was
+//! removed meanwhile gets no map, and submits its revocations as a client would.
 
 use std::{
     fs,

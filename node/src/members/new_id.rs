@@ -1,18 +1,21 @@
-//! Gets a new id for a node whose data directory was restored from an old copy. The node keeps all of its rows.
+//! Gets a new id for a node whose data directory was restored from an old copy. The node keeps all
+//! of its rows.
 //!
-//! Under the old id the node could vote twice, and be credited with copies that it has forgotten. So a new id replaces
-//! the old one, as after a lost disk (`meta/state/replace.rs`). The new id lacks every shard until the other owners
-//! have agreed with it, and they then get the rows that only this directory has. Journal, hints and marks stay, because
-//! rows have versions.
+//! Under the old id the node could vote twice, and be credited with copies that it has forgotten.
+//! So a new id replaces the old one, as after a lost disk (`meta/state/replace.rs`). The new id
+//! lacks every shard until the other owners have been reconciled with it, and they then get the
+//! rows that only this directory has. Journal, hints and marks stay, because rows have versions.
 //!
 //! Invariants:
-//! - The node saves its next instance number before it asks, so that it gets the same id if it is killed and asks
-//!   again.
-//! - The old id follows the log until its vote no longer counts ([`crate::leaving`]), because the others might never
-//!   agree without it. Then its metadata and its vote are deleted ([`super::succession`]).
-//! - The node waits for silent members that may have been restored too ([`super::stale_directory`]).
-//! - If the copy is from before the node's last id, the new id replaces that id ([`take_back`]). If that id answers, it
-//!   runs on another machine, and this node leaves.
+//! - The node saves its next instance number before it asks, so that it gets the same id if it is
+//!   killed and asks again.
+//! - The old id follows the log until its vote no longer counts ([`crate::leaving`]), because the
+//!   others might never agree without it. Then its metadata and its vote are deleted
+//!   ([`super::succession`]).
+//! - The node waits for silent members that may have been restored too
+//!   ([`super::stale_directory`]).
+//! - If the copy is from before the node's last id, the new id replaces that id ([`take_back`]). If
+//!   that id answers, it runs on another machine, and this node leaves.
 
 use std::{sync::Arc, time::Duration};
 

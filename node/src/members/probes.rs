@@ -1,8 +1,12 @@
-//! Tries whether this node, its gateway, and any other client on its host reach a node.
+//! Tests whether another node is reachable from this node, from its gateway, and from any other
+//! client on its host.
 //!
-//! A node dials from the port that it listens on, so a firewall may take its packets for answers while it drops those of
-//! clients. Invariants: the connections of the node therefore prove nothing about clients. The gateway's part of an answer
-//! comes from the gateway's own connections, and a host that is about to join is dialled from a new port.
+//! A node dials from the port that it listens on, so a firewall may take its packets for replies
+//! and let them pass, while it drops those of clients.
+//!
+//! Invariants: the connections of the node therefore prove nothing about clients. The gateway's
+//! part of an answer comes from the gateway's own connections, and a host that is about to join is
+//! dialled from a new port.
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,9 +1,12 @@
-//! Refuses a recovery that was made from the directory of a node which the cluster has replaced or removed.
+//! Refuses a recovery that was made from the directory of a node which the cluster has replaced or
+//! removed.
 //!
-//! Such a directory is an old copy: a cluster that followed it would lose everything since. The id of a recovered
-//! cluster names its founder in its last bits (`ClusterId::founder_tail`). Invariants: a node follows no successor whose
-//! founder its map has as a former member. A node of such a successor goes back to the cluster that refuses it, unless the
-//! successor has created a database, policy, shard or field, which would be lost.
+//! Such a directory is an old copy: a cluster that followed it would lose everything since. The id
+//! of a recovered cluster names its founder in its last bits (`ClusterId::founder_tail`).
+//!
+//! Invariants: a node follows no successor whose founder its map lists as a former member. A node
+//! of such a successor goes back to the cluster that refuses it, unless the successor has created a
+//! database, policy, shard or field, which would be lost.
 
 use std::{
     net::SocketAddr,

@@ -1,9 +1,11 @@
 //! Detects that this node has founded a second cluster beside an older one that it belongs to.
 //!
-//! That happens if its data was lost and it reached no member of the older cluster. Invariants: the only evidence is a
-//! member of another cluster that dials this very node, because such a member knows it from before. From then on the
-//! node refuses writes until it stops, and a notice says how to move its data. A successor or predecessor of this
-//! cluster does not count ([`quorate_protocol::succession`]).
+//! That happens if its data was lost and it reached no member of the older cluster.
+//!
+//! Invariants: the only evidence is a member of another cluster that dials this very node, because
+//! such a member knows it from before. From then on the node refuses writes until it stops, and a
+//! notice says how to move its data. A successor or predecessor of this cluster does not count
+//! ([`quorate_protocol::succession`]).
 
 use std::{net::SocketAddr, sync::Mutex};
 

@@ -1,19 +1,23 @@
-//! Detects that this node's data directory is an old copy, from what other members remember of it.
+//! Detects that this node's data directory was rolled back to an old copy, by comparing it with
+//! what the other members remember of it.
 //!
-//! A restored directory has forgotten writes and votes that the node acknowledged, and cannot see that itself. So each
-//! member reports its extent (the end of its journal and its metadata index) to the others, through [`super::contact`].
-//! [`judge`] is pure.
+//! A restored directory has forgotten writes and votes that the node acknowledged, and cannot see
+//! that itself. So each member reports its extent (the end of its journal and its metadata index)
+//! to the others, through [`super::contact`]. [`judge`] is pure.
 //!
 //! Invariants:
-//! - A member stores the extents of others in its own directory, so backups of a whole cluster agree with each other.
-//! - A directory is old only if some member remembers a larger extent, and the node and the members that agree with it
-//!   are no majority. Otherwise the whole cluster was restored.
+//! - A member stores the extents of others in its own directory, so backups of a whole cluster
+//!   agree with each other.
+//! - A directory is old only if some member remembers a larger extent, and the node and the members
+//!   that agree with it are no majority. Otherwise the whole cluster was restored.
 //! - An old directory stays old, however far it grows again.
-//! - A node with an old directory does not campaign, votes only for the only other voter, and refuses reads that
-//!   another owner can answer. It takes writes until it continues under a new id ([`super::new_id`]).
-//! - After a start, the node delays reads until enough members have answered, or for two seconds at most.
-//! - If the node got a new id after the copy was made, it learns that from the members, and until then from
-//!   [`super::cluster_file`].
+//! - A node with an old directory does not stand for election, votes only if there is just one
+//!   other voter, and then for that voter, and refuses reads that another owner can answer. It
+//!   takes writes until it continues under a new id ([`super::new_id`]).
+//! - After a start, the node delays reads until enough members have answered, or for two seconds at
+//!   most.
+//! - If the node got a new id after the copy was made, it learns that from the members, and until
+//!   then from [`super::cluster_file`].
 
 use std::{
     collections::BTreeMap,

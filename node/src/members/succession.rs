@@ -1,9 +1,11 @@
 //! Decides that this node moves to a successor of its cluster, or to a new id in the same cluster.
 //!
-//! A cluster that was recovered from a lost majority has another id ([`quorate_protocol::succession`]). A node of the
-//! old cluster learns of it from the first member that it meets. [`super::new_id`] decides on new ids. Invariant: the
-//! node first saves the decision, and answers no requests from then on. Its next start carries the decision out
-//! (`start/succession.rs`).
+//! A cluster that was recovered from a lost majority has another id
+//! ([`quorate_protocol::succession`]). A node of the old cluster learns of it from the first member
+//! that it meets. [`super::new_id`] decides on new ids.
+//!
+//! Invariant: the node first saves the decision, and answers no requests from then on. Its next
+//! start carries the decision out (`start/succession.rs`).
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

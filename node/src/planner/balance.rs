@@ -1,8 +1,9 @@
-//! Plans a rebalance: first over the zones, then by bytes, and last away from disks that are nearly full.
+//! Plans a rebalance: it first spreads copies over the zones, then evens out the bytes per node,
+//! and finally moves shards off nearly full disks.
 //!
-//! Invariants: no move puts more copies of a shard into one zone. A move for bytes goes from a fuller node to an emptier
-//! one and narrows the gap between them, so a rebalance ends if the sizes stay as they are. The work is linear in the shards
-//! for each pair of nodes.
+//! Invariants: no move puts more copies of a shard into one zone. A move for bytes goes from a
+//! fuller node to an emptier one and narrows the gap between them, so a rebalance ends if the sizes
+//! stay as they are. The work is linear in the shards for each pair of nodes.
 
 use std::cmp::Reverse;
 

@@ -1,7 +1,8 @@
 //! Plans the moves that give each shard its number of copies, on nodes that are not being drained.
 //!
-//! Invariants: a drain never lowers the number of a shard's copies below what its group wants, and never chooses a worse
-//! zone for lack of room. A missing copy goes to any node with room, because a copy in the wrong zone is better than none.
+//! Invariants: a drain never lowers the number of a shard's copies below the number that its group
+//! requires, and never chooses a worse zone for lack of free space. A missing copy goes to any node
+//! with free space, because a copy in the wrong zone is better than none.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 

@@ -1,7 +1,9 @@
-//! The planner's model of the cluster: who will own which shard, and how full that makes each node.
+//! The planner's model of the cluster: which node will own which shard, and how full that makes
+//! each node.
 //!
-//! Invariants: the model includes the moves that have begun, as if they were complete. Nodes and shards are named by their
-//! positions in the model. A node's room never grows by a move, because the space is freed only after the copy is made.
+//! Invariants: the model includes the moves that have begun, as if they were complete. Nodes and
+//! shards are named by their positions in the model. A planned move never adds to a node's free
+//! space, because the space is freed only after the copy is made.
 
 use std::collections::{BTreeMap, HashMap};
 

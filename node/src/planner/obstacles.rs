@@ -1,8 +1,10 @@
-//! Says what keeps the wishes from being fulfilled, and finds the wishes that can never be.
+//! Explains what blocks the operators' wishes, such as a drain, and finds the wishes that can never
+//! be fulfilled.
 //!
-//! Invariants: whatever only an operator can end has a line here, and each line names a command that ends it or leads to
-//! the next line. `tests/moves/dead_ends.rs` runs these commands. A wish is refused only for what time does not mend: a node that
-//! is down only makes the moves wait.
+//! Invariants: every obstacle that only an operator can remove has a message here, and each message
+//! names a command that removes the obstacle or leads to the next message.
+//! `tests/moves/dead_ends.rs` runs these commands. A wish is refused only for an obstacle that will
+//! not go away by itself: a node that is down only makes the moves wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 

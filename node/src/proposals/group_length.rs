@@ -1,9 +1,11 @@
 //! Decides on the leader how many weeks a new group of a growing policy covers.
 //!
-//! The leader proposes the grown groups just before the command that asks for groups, which then makes the ordinary ones.
+//! The leader proposes these longer groups just before the command that asks for new groups. That
+//! command then creates the remaining groups with the ordinary length.
 //!
-//! Invariants: the decision uses the sizes that were reported before. It waits for them, briefly, only if the lead or the members
-//! that are up have changed since. A neighbour of unknown size counts as large. A failure here fails no write.
+//! Invariants: the decision uses the sizes that were reported before. It waits for them, briefly,
+//! only if the leader or the members that are up have changed since. A neighbour of unknown size
+//! counts as large. A failure here fails no write.
 
 use std::time::Duration;
 

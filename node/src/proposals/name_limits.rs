@@ -1,7 +1,7 @@
-//! Raises the limits of fields and measurements when a command first meets one.
+//! Raises the limits of fields and measurements when a command first runs into one of them.
 //!
-//! Invariant: a command is refused for a lower limit only while a member cannot apply the higher one. A cluster that
-//! has few names has no command for them in its log.
+//! Invariant: a command is refused for a lower limit only while a member cannot apply the higher
+//! one. A cluster that has few names has no command for them in its log.
 
 use bytes::Bytes;
 use quorate_protocol::{

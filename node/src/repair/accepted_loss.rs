@@ -1,4 +1,5 @@
-//! Tells continuous queries that a shard has lost points for good, before it answers reads again.
+//! Records for continuous queries that a shard has permanently lost points, before the shard
+//! answers reads again.
 //!
 //! Invariant: the record deletes nothing. `protocol/src/deletion/lost_shard.rs` has its encoding.
 

@@ -1,9 +1,12 @@
-//! Before a running node leaves, the other owners of its shards pull the rows that only this node has.
+//! Before a running node leaves, the other owners of its shards pull the rows that only this node
+//! has.
 //!
-//! Invariants: each shard is spread once at least one other owner has everything, because the others get it from there.
-//! Before that, the other owners read their copies, and a damaged one is repaired while the leaving node can still help.
-//! The work runs as a task of the node that was asked, so a large node may take many requests. A result answers one request,
-//! and only while it is recent. A node that is down is not waited for: removing it gives up what only it had.
+//! Invariants: a shard is done once at least one other owner has all its rows, because the
+//! remaining owners get them from there. Before that, the other owners read their copies, and a
+//! damaged one is repaired while the leaving node can still help. The work runs as a task of the
+//! node that was asked, so for a large node it may outlast many requests. A result answers one
+//! request, and only while it is recent. A node that is down is not waited for: removing it gives
+//! up the rows that only it had.
 
 use std::{
     collections::BTreeMap,

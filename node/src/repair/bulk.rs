@@ -1,10 +1,12 @@
-//! The first pass of a refill: it fetches most of the missing rows, and finds the times at which the owners still
-//! differ.
+//! The first pass of a refill: it fetches most of the missing rows, and finds the times at which
+//! the owners still differ.
 //!
-//! With three owners, comparing all pairs in both directions reads eight copies. This pass reads each copy once.
-//! Invariants: it begins after the fences of all participants. Copies lose only deleted values, so owners that have had the same
-//! digest since then each have everything that any of them had at its fence. The result covers every other time at
-//! which one of them had a row.
+//! With three owners, comparing all pairs in both directions reads eight copies. This pass reads
+//! each copy once.
+//!
+//! Invariants: the pass begins after all participants were fenced. Copies lose only deleted values,
+//! so owners that have had the same digest since then each have everything that any of them had at
+//! its fence. The result covers every other time at which one of them had a row.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 

@@ -1,8 +1,10 @@
 //! Compresses the frames of a pull (`docs/spec/node-ops.md`, section 5.16).
 //!
-//! If each series has few rows, as in a lost batch, keys and block headers are most of the bytes, and they repeat.
-//! Invariants: only a compressed payload begins with an empty key. It is shorter than the original, and the original
-//! fits a frame.
+//! If each series has few rows, as in a lost batch, keys and block headers are most of the bytes,
+//! and they repeat.
+//!
+//! Invariants: only a compressed payload begins with an empty key. It is shorter than the original,
+//! and the original fits a frame.
 
 use bytes::Bytes;
 use quorate_protocol::frame::MAX_FRAME;

@@ -1,8 +1,10 @@
-//! Turns the losses that the stores report into durable repair marks, and tells readers and operators about them.
+//! Turns the losses that the stores report into durable repair marks, and tells readers and
+//! operators about them.
 //!
-//! Invariant: a loss stays in [`crate::losses::Losses`] until each shard that it may concern has a durable mark. If it is unknown what
-//! was lost, the mark covers everything that it may have been. Repair then compares more than necessary, and misses nothing.
-//! A loss is reported also while its mark cannot be written.
+//! Invariant: a loss stays in [`crate::losses::Losses`] until each shard that it may concern has a
+//! durable mark. If it is unknown which data was lost, the mark covers all data that may be
+//! affected. Repair then compares more than necessary, and misses nothing. A loss is reported also
+//! while its mark cannot be written.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,9 +1,10 @@
 //! Fetches the rows of another owner, page by page.
 //!
-//! Invariants: a page is read to its end before any of it is ingested. So the other owner never waits for this node's
-//! disk, which would block the connection for all its users. Rows become live and durable run by run, and they stay if
-//! the connection breaks. Rows that are ahead of this node's clock delay no others. The next page arrives while one is
-//! ingested, so the memory is two encoded pages and one run.
+//! Invariants: a page is read to its end before any of it is ingested. So the other owner never
+//! waits for this node's disk, which would block the connection for all its users. Rows become
+//! visible and durable run by run, and they stay if the connection breaks. Rows that are ahead of
+//! this node's clock delay no others. The next page arrives while the current one is ingested, so
+//! the memory is two encoded pages and one run.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 

@@ -1,8 +1,11 @@
 //! Applies the rate limit of hints to the repairs that would pull the same rows.
 //!
-//! Holders say in every round of [`crate::anti_entropy`] what they keep for this node. Invariants: while limited hints arrive,
-//! the repairs of their shards wait, so that the rows travel once. While none arrive, these repairs together run at one
-//! holder's limit, so that a dead or sick holder neither stops them nor lifts the limit. Only a read that cannot do without this
+//! In every round of [`crate::anti_entropy`], the other nodes report which hints they hold for this
+//! node.
+//!
+//! Invariants: while rate-limited hints arrive, the repairs of their shards wait, so that the rows
+//! travel once. While none arrive, these repairs together run at one holder's limit, so that a dead
+//! or sick holder neither stops them nor lifts the limit. Only a read that cannot do without this
 //! replica lifts it, for one shard and for as long as the read asks.
 
 use std::{

@@ -1,7 +1,9 @@
-//! Fills an empty copy of a finished shard with the file of another owner, which is much faster than pulling its rows.
+//! Fills an empty copy of a finished shard with the file of another owner, which is much faster
+//! than pulling its rows.
 //!
-//! Invariants: this is only a head start for [`super::bulk`]. If there is no file, or its transfer fails, the shard is
-//! unchanged and its rows are pulled. A transfer holds only a few pieces in memory, so it takes no permit of the repairs.
+//! Invariants: this is only a head start for [`super::bulk`]. If there is no file, or its transfer
+//! fails, the shard is unchanged and its rows are pulled. A transfer holds only a few pieces in
+//! memory, so it does not count against the limit on concurrent repairs.
 
 use std::sync::Arc;
 

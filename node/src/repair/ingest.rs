@@ -1,6 +1,8 @@
-//! Takes in rows that a restore or a former owner sends, as a repair takes in those that it pulls.
+//! Stores the rows that a restore or a former owner pushes to this node, in the same way as the
+//! rows that a repair pulls.
 //!
-//! Invariant: the rows wait for a permit among the repairs, so all of them together hold a bounded number of decoded runs.
+//! Invariant: these requests share the permits of the repairs, so all of them together hold a
+//! bounded number of decoded runs.
 
 use bytes::Bytes;
 use quorate_protocol::{code::Code, id::ShardId, message::Failure};

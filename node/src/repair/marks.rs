@@ -1,15 +1,19 @@
-//! Works repair marks off: the marked owner pulls what it lacks, and then the mark ends.
+//! Processes repair marks, which record that an owner may lack rows in a time range. The marked
+//! owner pulls the missing rows, and then the mark ends.
 //!
 //! Invariants:
-//! - A mark ends only if all owners have the same digest of its times, and nothing was added to it meanwhile. It also
-//!   ends if its shard is gone, or its owner no longer owns the shard.
-//! - The digests leave out later writes, so that the marks of a shard under constant writes end too.
-//! - Rows that are ahead of the marked owner's clock are in no digest, so that owner reports whether there are any.
-//! - An owner with damaged blocks has no digest, and an only owner has nobody to agree with. Their marks stay,
-//!   unless an operator accepts the loss.
-//! - A failed attempt is repeated only after an owner has come or gone, or after a backoff, because a digest reads the
-//!   whole shard.
-//! - The marks of each owner are worked off separately, so that a sick owner delays no repair of another.
+//! - A mark ends only if all owners have the same digest of its times, and nothing was added to it
+//!   meanwhile. It also ends if its shard is gone, or its owner no longer owns the shard.
+//! - The digests leave out later writes, so that the marks of a shard under constant writes end
+//!   too.
+//! - Rows that are ahead of the marked owner's clock are in no digest, so that owner reports
+//!   whether there are any.
+//! - An owner with damaged blocks has no digest, and a sole owner has no other copy to compare
+//!   with. Their marks stay, unless an operator accepts the loss.
+//! - A failed attempt is repeated only after an owner has come or gone, or after a backoff, because
+//!   a digest reads the whole shard.
+//! - The marks of each owner are processed separately, so that a sick owner delays no repair of
+//!   another.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

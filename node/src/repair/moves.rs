@@ -1,8 +1,10 @@
-//! The first two steps of a move, on its new owner: it fills up, and then asks to count. [`super::rebuild`] does the rest.
+//! The first two steps of a move, on its new owner: the node copies the shard's rows, and then asks
+//! to count towards its quorums. [`super::rebuild`] does the rest.
 //!
-//! Invariants: the node pulls the rows of one shard at a time, so moves take the memory of one repair. The map and the stored
-//! rows are all the state of a move: after a restart the node compares its copy and fetches what is missing. The node asks
-//! to count only after so many owners have answered a fence that no majority of an earlier epoch is left.
+//! Invariants: the node pulls the rows of one shard at a time, so moves take the memory of one
+//! repair. The map and the stored rows are all the state of a move: after a restart the node
+//! compares its copy and fetches what is missing. The node asks to count only after so many owners
+//! have answered a fence that no majority of an earlier epoch is left.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

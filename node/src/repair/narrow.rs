@@ -1,10 +1,14 @@
-//! Narrows down the times and series in which two copies of a shard differ.
+//! The search of range-based set reconciliation: recursively narrows down the times and series in
+//! which two copies of a shard differ.
 //!
-//! A comparison divides a region into [`FAN_OUT`] ranges of time and as many slices of series, and compares the
-//! digests of both copies cell by cell. A cell that differs is fetched if that costs no more than a finer comparison,
-//! and is divided again otherwise. So the work follows the difference: a lost batch narrows the times, and a lost
-//! series the slices. Invariants: every cell that differs and has values on the other side is fetched or divided. A
-//! divided region is smaller than its parent, so narrowing ends. This file is pure; [`super::reconcile`] does the I/O.
+//! A comparison divides a region into [`FAN_OUT`] ranges of time and as many slices of series, and
+//! compares the digests of both copies cell by cell. A cell that differs is fetched if that costs
+//! no more than a finer comparison, and is divided again otherwise. So the work follows the
+//! difference: a lost batch narrows the times, and a lost series narrows the slices.
+//!
+//! Invariants: every cell that differs and has values on the other side is fetched or divided. A
+//! divided region is smaller than its parent, so narrowing ends. This file is pure;
+//! [`super::reconcile`] does the I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

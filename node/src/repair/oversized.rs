@@ -1,9 +1,12 @@
-//! Ends the repair marks that release 0.1.5 has made for its own oversized blocks, and reports those that it has removed.
+//! Ends the repair marks that release 0.1.5 has made for its own oversized blocks, and reports
+//! those that it has removed.
 //!
-//! A mark does not say what has caused it. Several owners end it by comparing their copies, which an only owner cannot do.
+//! A mark does not say what has caused it. If a shard has several owners, comparing their copies
+//! ends the mark. A sole owner cannot do that.
 //!
-//! Invariant: an only owner ends its mark only if the store has verified the shard and found such blocks in it, nothing else of the
-//! shard or of the journal is in quarantine, and no loss was added to the mark since the start.
+//! Invariant: a sole owner ends its mark only if the store has verified the shard and found such
+//! blocks in it, nothing else of the shard or of the journal is in quarantine, and no loss was
+//! added to the mark since the start.
 
 use std::{sync::Arc, time::Duration};
 

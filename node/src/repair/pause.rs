@@ -1,4 +1,4 @@
-//! The pause after a failed attempt that may have read a whole shard.
+//! Exponential backoff after a failed attempt that may have read a whole shard.
 //!
 //! Invariant: each pause is twice as long as the one before, up to [`MAX_PAUSE`].
 

@@ -1,7 +1,9 @@
-//! Decides which repairs make up for a lost copy, and so have the guaranteed share of [`crate::shard::healing`].
+//! Decides which repairs replace a lost copy, and so get the guaranteed share of the node's
+//! resources from [`crate::shard::healing`].
 //!
-//! Invariant: the map and the node that asks decide, so the owners that supply the rows need not be told. Comparisons
-//! between sound owners, backups, drains and rebalances have no share, because it would come out of that of healing.
+//! Invariant: the decision depends only on the map and on the requesting node, so the owners that
+//! supply the rows need not be told. Comparisons between sound owners, backups, drains and
+//! rebalances have no share, because it would reduce the share of healing.
 
 use quorate_protocol::{
     id::{NodeId, ShardId},

@@ -1,6 +1,8 @@
-//! Makes this node's copy of some times include that of one other owner, when the two are probably equal.
+//! Pulls the rows that this node lacks in a time range from one other owner. It is optimised for
+//! the case that both copies are already equal.
 //!
-//! Invariant: equal copies cost one digest on each side, and a finished shard answers that from its stored digest.
+//! Invariant: equal copies cost one digest on each side, and a finished shard answers that from its
+//! stored digest.
 
 use std::sync::Arc;
 

@@ -1,8 +1,11 @@
-//! Sends an owner the rows that it lacks of a copy which this node is about to give up.
+//! Before this node deletes its copy of a shard, it pushes the rows that an owner lacks to that
+//! owner.
 //!
-//! This is the only repair in which the node that has the rows acts, because owners neither ask nor dial a node that is no
-//! owner or no member. Invariants: after a success, the owner has every value of this copy, or one that has replaced it.
-//! The owner applies its own deletions to the rows, so an old copy revives nothing.
+//! This is the only repair in which the node that has the rows acts, because owners neither ask nor
+//! dial a node that is not an owner or not a member.
+//!
+//! Invariants: after a success, the owner has every value of this copy, or one that has replaced
+//! it. The owner applies its own deletions to the rows, so an old copy revives nothing.
 
 use std::{sync::Arc, time::Duration};
 

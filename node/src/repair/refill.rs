@@ -1,7 +1,8 @@
 //! Tracks the progress of refills, for notices.
 //!
-//! Invariant: the notice follows the map, so it ends when the map says that the shards are whole, whichever node did
-//! the work. It advises giving up data only by the present map and connections, never by an earlier attempt.
+//! Invariant: the notice follows the map, so it ends when the map says that the shards are whole,
+//! whichever node did the work. It advises giving up data only by the present map and connections,
+//! never because of an earlier attempt.
 
 use std::{sync::Mutex, time::Duration};
 

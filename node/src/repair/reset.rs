@@ -1,10 +1,11 @@
 //! Resets shards whose files are damaged, so that they are refilled from their other owners.
 //!
-//! Invariants: the node moves damaged files away only once every other owner has confirmed that it owns the shard, and
-//! one of them can read it. An only owner keeps its files, and the shard stays stopped. A shard that was reset refuses
-//! reads until its loss is accepted, or a repair mark for all of it has ended ([`super::marks`]). Damaged blocks
-//! are removed under the same conditions, and their shard then counts as reset. The former owner of a move counts as
-//! another owner until it is released. A shard whose directory was removed has nothing to keep, and is reset at once.
+//! Invariants: the node moves damaged files away only once every other owner has confirmed that it
+//! owns the shard, and one of them can read it. A sole owner keeps its files, and the shard stays
+//! stopped. A shard that was reset refuses reads until its loss is accepted, or a repair mark for
+//! all of it has ended ([`super::marks`]). Damaged blocks are removed under the same conditions,
+//! and their shard then counts as reset. The former owner of a move counts as another owner until
+//! it is released. A shard whose directory was removed has nothing to keep, and is reset at once.
 
 use std::{sync::Arc, time::Duration};
 

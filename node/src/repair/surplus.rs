@@ -1,9 +1,12 @@
-//! Deletes this node's copies of live shards that it no longer holds, after a move or a cancelled one.
+//! Deletes this node's copies of live shards that it no longer owns, after a move or a cancelled
+//! one.
 //!
-//! Invariants: a copy is deleted only after every owner has read its own ([`super::verify_remaining`]), and has been shown
-//! to have all values of this one ([`super::push_missing`]). If the only owner is damaged, this node becomes an owner again. The
-//! map that calls it surplus is at least as new as the start of this process: a node that replays its log sees maps from
-//! before it got its shards. A node that is no member, or whose data directory is an old copy, deletes nothing.
+//! Invariants: a copy is deleted only after every owner has verified its own copy
+//! ([`super::verify_remaining`]), and has been shown to have all values of this one
+//! ([`super::push_missing`]). If the sole owner is damaged, this node becomes an owner again. The
+//! map that shows the copy to be surplus is at least as new as the start of this process: a node
+//! that replays its log sees maps from before it got its shards. A node that is no member, or whose
+//! data directory is an old copy, deletes nothing.
 
 use std::{
     collections::BTreeMap,

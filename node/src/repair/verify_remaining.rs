@@ -1,12 +1,13 @@
-//! Reads the copies of a shard that stay, before another copy goes.
+//! Verifies the remaining copies of a shard by reading them, before another copy is deleted.
 //!
-//! Digests cannot do that, because a finished shard answers with the digest that it stored when it was written. So each
-//! owner is asked to verify its copy, which owners of every release can do. An owner that finds damage begins its own repair
-//! ([`super::reset`]), and the caller tries again.
+//! Digests cannot do that, because a finished shard answers with the digest that it stored when it
+//! was written. So each owner is asked to verify its copy, which owners of every release can do. An
+//! owner that finds damage begins its own repair ([`super::reset`]), and the caller tries again.
 //!
-//! Invariants: the copies are read before a shard loses an owner, because an only owner cannot be repaired like the others.
-//! They are read again before a move ends and before a copy is deleted, because much time may lie in between. A caller
-//! compares or fences after the reading: a copy that has just removed its damaged blocks is intact, but lacks their rows.
+//! Invariants: the copies are read before a shard loses an owner, because a sole owner has no other
+//! copy to be repaired from. They are read again before a move ends and before a copy is deleted,
+//! because much time may lie in between. A caller compares or fences after the reading: a copy that
+//! has just removed its damaged blocks is intact, but lacks their rows.
 
 use std::{
     collections::BTreeMap,

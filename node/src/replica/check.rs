@@ -1,9 +1,11 @@
-//! Checks a part against all rules before it is stored.
+//! Validates a part, which is the rows of a batch for one shard, before it is stored. The result is
+//! a type that proves the validation.
 //!
-//! Invariant: a [`CheckedPart`] follows the rules of its format, and agrees with a map that is at least as new as the
-//! batch. So it can be folded here, and wherever a hint of it goes. Only this type reaches the journal and the hint
-//! queues from peers. [`CheckedRows`] agree with the map in the same way. Neither has a value that a deletion of
-//! that map covers: such values are taken out here, and the others go on.
+//! Invariant: a [`CheckedPart`] follows the rules of its format, and agrees with a map that is at
+//! least as new as the batch. So this node can fold it, and so can any node that receives it as a
+//! hint. Only this type reaches the journal and the hint queues from peers. [`CheckedRows`] agree
+//! with the map in the same way. Neither has a value that a deletion of that map covers: such
+//! values are taken out here, and the other values are kept.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 //! Translates errors of the shard store into failures for peers.
 //!
-//! Invariant: damaged data is `Io`, so that the reader turns to another owner. A lack of read transactions is `Busy`.
+//! Invariant: damaged data is reported as `Io`, so that the reader turns to another owner. A lack
+//! of read transactions is reported as `Busy`.
 
 use quorate_protocol::{code::Code, message::Failure};
 

@@ -1,9 +1,11 @@
-//! Waits until the live writes that an older map has admitted have ended.
+//! A *fence* is a barrier for writes: it waits until all live writes that were admitted under an
+//! older map have ended.
 //!
-//! Invariants: a write counts from before it looks at any map until it is stored and visible, or refused. So
-//! after a new map is installed, and all writes that counted by then have ended, no write that only the older
-//! map allowed can follow. A fence never waits for writes that begin after it. Hints do not count: more copies
-//! of acknowledged data do no harm. Used when shards are made whole.
+//! Invariants: a write is registered from before it reads any map until it is stored and visible,
+//! or refused. So after a new map is installed, and all writes that were registered by then have
+//! ended, no write that only the older map allowed can follow. A fence never waits for writes that
+//! begin after it. Hints are not registered, because more copies of acknowledged data do no harm.
+//! Fences are used when the replicas of a shard are brought back in sync.
 
 use std::sync::Mutex;
 

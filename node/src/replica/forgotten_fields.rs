@@ -1,8 +1,10 @@
-//! Admits values whose fields are about to be forgotten, or were forgotten after their sender had looked the ids up.
+//! Admits values of fields that garbage collection has marked for removal, or has removed since the
+//! sender looked up their ids.
 //!
-//! Invariants: a value of a marked field is accepted only after the mark is gone. A value with a forgotten id is stored under
-//! the present id of its name, unless a deletion covers it. Every caller counts in a fence from before it reads its map, so
-//! a later round waits until the value is stored or refused.
+//! Invariants: a value of a marked field is accepted only after the mark is gone. A value with a
+//! forgotten id is stored under the present id of its name, unless a deletion covers it. Every
+//! caller registers with a fence before it reads its map, so a later round of garbage collection
+//! waits until the value is stored or refused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,10 +1,11 @@
-//! Limits the hints that other nodes deliver at once.
+//! Admission control for the hints that other nodes deliver to this node.
 //!
-//! Invariants: hints that have arrived and are not answered yet take at most `hint_receive_bytes`, from all holders
-//! together. So any number of nodes may deliver to a node that comes back. At most `hint_store_bytes` of them are in
-//! the journal's queue, so the sync of a live write waits for no more than that. While clients write, the node also
-//! pauses after each message. Together these keep the 99th percentile of live writes low during a delivery. A message that
-//! is larger than a limit takes all of it.
+//! Invariants: hints that have arrived and are not answered yet take at most `hint_receive_bytes`,
+//! from all holders together. So any number of nodes may deliver to a node that comes back. At most
+//! `hint_store_bytes` of them are in the journal's queue, so the sync of a live write waits for no
+//! more than that. While clients write, the node also pauses after each message. Together these
+//! keep the 99th percentile of live writes low during a delivery. A message that is larger than a
+//! limit takes that whole limit.
 
 use std::{
     collections::BTreeMap,

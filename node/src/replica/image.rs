@@ -1,7 +1,8 @@
 //! Accepts the file of a whole shard, from a restore or from another owner.
 //!
-//! Invariants: the file's rows pass the same checks against the map as those of [`super::repair_rows`]. Receiving a file
-//! leaves room on the disk for live writes. A caller that gives up leaves nothing half done.
+//! Invariants: the file's rows pass the same checks against the map as those of
+//! [`super::repair_rows`]. Receiving a file leaves free space on the disk for live writes. A caller
+//! that gives up leaves nothing half done.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,11 +1,14 @@
-//! Remembers the latest time that the node may have accepted for each shard, and that no store may show yet.
+//! Remembers, for each shard, the latest timestamp of the writes that the node may have accepted
+//! but that are not yet visible in a store. A truncation must not end the group before that time.
 //!
-//! Invariant: a batch or hint is noted here before the newest map is checked for the last time. A node that
-//! answers for a shard first installs the map and then reads this. Both use one lock, so either the answer sees
-//! the note, or the later check sees the map. So no write slips in behind an answer by an old map, even if its
-//! caller is gone. A batch that is noted and then refused makes the answer later than necessary, which is never
-//! wrong. A note is forgotten only once its write has ended, and before an answer reads the stores.
-//! Written by [`super::store`], read by [`crate::tasks::truncate`].
+//! Invariant: a batch or hint is noted here before the newest map is checked for the last time. A
+//! node that answers a truncation first installs the map and then reads this. Both use one lock, so
+//! either the answer sees the note, or the later check sees the map. So no write that an old map
+//! admitted can be stored unnoticed after the answer, even if its caller is gone. A batch that is
+//! noted and then refused makes the answer later than necessary, which is never wrong. A note is
+//! forgotten only once its write has ended, and before an answer reads the stores.
+//!
+//! [`super::store`] writes the notes, and [`crate::tasks::truncate`] reads them.
 
 use std::hash::{BuildHasherDefault, DefaultHasher};
 

@@ -1,8 +1,9 @@
-//! Spreads the pieces of files over time while clients write. A write may have to wait while a piece is encrypted, and its
-//! sync waits for that of a piece.
+//! Throttles the transfer of shard files while clients write. Otherwise a write could wait while a
+//! piece of a file is encrypted, and the write's sync would wait for the piece's sync.
 //!
-//! Invariants: while clients write to this node, all files that leave or enter it move at most `transfer_bytes_per_s`
-//! together, one [`CHUNK_BYTES`] at a time. Otherwise no piece waits or is cut.
+//! Invariants: while clients write to this node, all files that leave or enter it move at most
+//! `transfer_bytes_per_s` together, one [`CHUNK_BYTES`] at a time. While no client writes, no piece
+//! is delayed or split.
 
 use std::{
     sync::{Arc, Mutex},

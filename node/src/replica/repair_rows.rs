@@ -1,10 +1,10 @@
 //! Accepts rows that another owner of a shard has and this node lacks.
 //!
-//! Invariants: the rows could also have come as a write: this node owns the shard by the newest map, and times,
-//! series and fields belong to the shard ([`super::check`]). No row gets behind the end of a group that is being
-//! truncated ([`super::latest_times`]). Followers of the shard hear that there is something besides the batches. A
-//! caller that gives up leaves nothing half done. Refused rows were not stored. If the result is unknown, the
-//! caller repeats the request.
+//! Invariants: the rows could also have come as a write: this node owns the shard by the newest
+//! map, and times, series and fields belong to the shard ([`super::check`]). No row is stored after
+//! the end of a group that is being truncated ([`super::latest_times`]). Followers of the shard are
+//! told that rows have entered it without a batch. A caller that gives up leaves nothing half done.
+//! Refused rows were not stored. If the result is unknown, the caller repeats the request.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! The limit on series: `max_series_per_database`, applied to each shard group.
 //!
-//! Invariants: below the limit, a write costs one sum over the shards of its group on this node, and nothing is
-//! decoded. At the limit, a part that would add a series is refused as a whole; everything else continues. The
-//! limit never applies to delivered hints, because another owner has the same points, and replicas must not
-//! differ.
+//! Invariants: below the limit, a write costs one sum over the shards of its group on this node,
+//! and nothing is decoded. At the limit, a part that would add a series is refused as a whole, and
+//! all other parts are accepted. The limit never applies to delivered hints, because another owner
+//! has the same points, and replicas must not differ.
 
 use quorate_protocol::{batch::EncodedBatch, code::Code, id::ShardId, message::RefusedRows};
 

@@ -1,9 +1,12 @@
-//! Keeps the highest version of this node, and saves it with the floor.
+//! Tracks the highest version that this node has accepted, and saves it together with the floor of
+//! versions.
 //!
-//! A stored version is *disputed* if neither the clocks nor the floor allow it. Only a minority can have accepted it.
+//! A stored version is *disputed* if neither the clocks nor the floor allow it. Only a minority can
+//! have accepted it.
 //!
-//! Invariants: a disputed version is not reported, because it would hide all others, and no restart makes it count towards the
-//! floor. Once the clocks are set back, every version that has followed them counts as ahead.
+//! Invariants: a disputed version is not reported, because it would mask all valid versions, and no
+//! restart makes it count towards the floor. Once the clocks are set back, every version that has
+//! followed them counts as ahead.
 
 use std::{
     sync::{

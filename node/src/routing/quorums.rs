@@ -1,4 +1,5 @@
-//! Decides whether some nodes can speak for a shard without its other owners. This is pure.
+//! Decides whether some nodes form a quorum of a shard without its other owners. The module is
+//! pure.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,11 @@
 //! Checks and proposes the changes of metadata that clients and joining nodes ask for.
 //!
-//! Any node accepts a change, and [`crate::context`] brings it to the leader. Invariants: the first node that gets a
-//! request checks who may ask for it, and a forwarded request is trusted. A `Proposed` contains the map updates that
-//! bring the requester's map up to date.
+//! Any node accepts a change, and [`crate::proposals`] forwards it to the leader and applies the
+//! leader's rules.
+//!
+//! Invariants: the first node that gets a request checks who may ask for it, and a forwarded
+//! request is trusted. A `Proposed` contains the map updates that bring the requester's map up to
+//! date.
 
 use std::{sync::Arc, time::Duration};
 

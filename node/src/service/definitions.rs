@@ -1,8 +1,10 @@
-//! Tells gateways about users, continuous queries and subscriptions, checks passwords, and reports what does not run.
+//! Lists users, continuous queries and subscriptions for gateways, checks passwords, and reports
+//! the queries and subscriptions that are not running.
 //!
-//! Invariants: no client gets the hash of a password here. A client without the role admin learns only of the users who
-//! share a right with it, and can try only their passwords. Of the rest, it gets what belongs to databases that it may read,
-//! and no subscription, because a destination may contain a password.
+//! Invariants: no client gets the hash of a password here. A client without the role admin learns
+//! only of the users who share a right with it, and can try only their passwords. Of the other
+//! definitions, it gets those that belong to databases that it may read, and no subscription,
+//! because a destination may contain a password.
 
 use std::{num::NonZeroU32, sync::Arc};
 

@@ -1,10 +1,11 @@
-//! Answers `Delete`: chooses the version, records the deletion, and waits until enough owners know it. Also lists the
-//! records.
+//! Answers `Delete`: chooses the version, records the deletion, and waits until enough owners know
+//! it. A deletion is a range tombstone in the map. This module also lists the recorded deletions.
 //!
-//! Invariants: the version is at least that of every write that a quorum acknowledged before the request came. The answer
-//! comes only when every quorum of every affected shard includes an owner that knows the deletion. That owner refuses
-//! covered rows ([`crate::replica::check`]) and readers with an older map ([`super::query`]). `tests/deletions/model.rs`
-//! checks these rules exhaustively.
+//! Invariants: the version is at least that of every write that a quorum acknowledged before the
+//! request came. The answer comes only when every quorum of every affected shard includes an owner
+//! that knows the deletion. That owner refuses covered rows ([`crate::replica::check`]) and readers
+//! with an older map ([`super::query`]). `tests/deletions/model.rs` checks these rules
+//! exhaustively.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Answers `Follow` by connecting a session to the feeds.
 //!
-//! Invariants: the number of followers is limited, and they take no places of requests. The answer ends with a failure
-//! that tells the follower what to do.
+//! Invariants: the number of followers is limited, and they do not count against the limit on open
+//! requests. The answer ends with a failure that tells the follower what to do.
 
 use bytes::Bytes;
 use quorate_protocol::{

@@ -1,9 +1,10 @@
 //! Applies a client's grants to its requests, and to the map that it sees.
 //!
-//! Invariants: grants do not limit nodes and admins. A client with an entry gets no further than that entry in
-//! any op whose row names a grant ([`crate::session::access`]); without one, the entry of `*` counts. A request
-//! is judged by a map that is at least as new as the one it was made with. A shard that this node does not know
-//! yet belongs to nobody. The service calls this module before it does anything.
+//! Invariants: grants do not limit nodes and admins. A client with an entry in the grants is
+//! limited to that entry in every op whose row names a grant ([`crate::session::access`]). For a
+//! client without an entry, the entry of `*` applies. A request is checked against a map that is at
+//! least as new as the one it was made with. A shard that this node does not know yet is covered by
+//! no grant. The service calls this module before it does anything.
 
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{

@@ -1,8 +1,8 @@
-//! Whether a node can do its work, for `/health`, load balancers and alarms.
+//! Reports whether the node can do its work, for `/health`, load balancers and alarms.
 //!
-//! Invariant: the answer comes from memory at once, without asking another node. A node without a leader still
-//! takes writes into existing groups and fields. It counts as unhealthy all the same, because it cannot know how
-//! long its map stays valid.
+//! Invariant: the answer comes from memory at once, without asking another node. A node without a
+//! leader still takes writes into existing groups and fields. It counts as unhealthy all the same,
+//! because it cannot know how long its map stays valid.
 
 mod certificate;
 mod copies;

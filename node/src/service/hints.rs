@@ -1,8 +1,8 @@
-//! Answers operators about hint queues and repair marks, and carries out their commands.
+//! Answers operators' requests about hint queues and repair marks, and carries out their commands.
 //!
-//! Invariants: a list takes the memory of one page and one frame, and the window of the stream slows it down if
-//! the asker is slow. Nothing here takes part in the delivery of hints. The command line also uses [`info_of`],
-//! for the hints of a stopped node.
+//! Invariants: a listing holds only one page and one frame in memory, and the stream's flow control
+//! slows it down for a slow reader. Nothing here takes part in the delivery of hints. The command
+//! line also uses [`info_of`], for the hints of a stopped node.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::{

@@ -1,8 +1,9 @@
-//! Answers the ops of backups and restores: images of shards, rows with their versions, and the export of the metadata.
+//! Answers the ops of backups and restores: images of shards, rows with their versions, and the
+//! export of the metadata.
 //!
-//! Invariants: a node has at most [`MAX_UPLOADS`] unfinished uploads, one for each shard, and deletes those that get no
-//! more pieces. While clients write, pieces keep to [`crate::replica::pace`]. A peer is offered no image of a format
-//! that it does not know.
+//! Invariants: a node has at most [`MAX_UPLOADS`] unfinished uploads, one for each shard, and
+//! deletes those that get no more pieces. While clients write, pieces are throttled by
+//! [`crate::replica::pace`]. A peer is offered no image of a format that it does not know.
 
 use std::{
     collections::BTreeMap,

@@ -1,10 +1,10 @@
-//! Answers reads of a shard: scans, selections, lists, aggregates, digests, verifications. This file has what they
-//! share; each has a file beside it.
+//! Answers reads of a shard: scans, selections, lists, aggregates, digests, verifications. This
+//! file has the checks that they share, and each kind of read has its own submodule.
 //!
-//! Invariants: an answer that ends without a failure is complete. Every answer comes from an owner, by a map
-//! that is at least as new as the asker's. If stored data is damaged, the answer is `Io`, so that the asker
-//! turns to another owner. The same applies while this owner does not have everything. If all read transactions
-//! are in use, the answer is `Busy`.
+//! Invariants: an answer that ends without a failure is complete. Every answer comes from an owner,
+//! by a map that is at least as new as the reader's. If stored data is damaged, the answer is `Io`,
+//! so that the reader turns to another owner. The same applies while this owner may lack rows. If
+//! all read transactions are in use, the answer is `Busy`.
 
 mod aggregate;
 mod compare;

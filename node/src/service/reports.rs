@@ -1,7 +1,8 @@
-//! Keeps the losses that gateways have reported for their listeners and their writes over HTTP, and shows them as notices.
+//! Keeps the losses that gateways have reported for their listeners and their writes over HTTP, and
+//! shows them as notices.
 //!
-//! Invariant: the number, the length and the age of the reports are bounded. Strangers choose parts of their texts, so no
-//! control character stays in them.
+//! Invariant: the number, the length and the age of the reports are bounded. Untrusted senders
+//! control parts of the texts, so control characters are replaced.
 
 use std::{sync::Mutex, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The state of this node, for `quorate status` and for programs.
+//! Reports the state of this node, for `quorate status` and for programs.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,11 @@
-//! The state of all members, for a client that reaches only this node. The node asks all others at the same
-//! time.
+//! Collects the state of all members, for a client that reaches only this node. The node asks all
+//! others at the same time.
 //!
-//! Invariants: a member that does not answer is an entry with the reason, never a failure of the whole. The
-//! answer comes within the request's deadline. A forwarded request is not forwarded again. Nothing is dialled
-//! here: the pool's worker for a peer that is down is asked to try now. The texts of notices name databases, series
-//! and senders, so only a peer that may read all databases gets them.
+//! Invariants: a member that does not answer is an entry with the reason, never a failure of the
+//! whole. The answer comes within the request's deadline. A forwarded request is not forwarded
+//! again. Nothing is dialled here: the pool's worker for a peer that is down is asked to try now.
+//! The texts of notices name databases, series and senders, so only a peer that may read all
+//! databases gets them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

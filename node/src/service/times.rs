@@ -1,6 +1,8 @@
-//! Tells this node's times, takes an operator's confirmation, and reports a jump of the clocks that waits.
+//! Reports this node's clock and trusted time, accepts an operator's confirmation of a new time,
+//! and reports a jump of the clocks that is not trusted yet.
 //!
-//! Invariant: a confirmation holds only for a median that the node has just read, and that the operator has allowed.
+//! Invariant: a confirmation holds only for a median that the node has just read, and that the
+//! operator has allowed.
 
 use std::time::Duration;
 

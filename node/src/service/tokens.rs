@@ -1,9 +1,11 @@
-//! Tells gateways which tokens exist, and keeps them closed when tokens are revoked.
+//! Lists the access tokens for gateways, and ensures that revoking the last token does not open the
+//! gateways to everyone.
 //!
-//! Invariants: nodes and admins get every token in full. Any other client gets only the tokens that allow something
-//! which it may do itself, and only that part of them. So a gateway can check its senders, and a stolen certificate
-//! reveals nothing about other databases. Only a client that may read and write all databases learns the names of tokens.
-//! The cluster does not store the secrets. No token is revoked before the [lock](LOCK) exists.
+//! Invariants: nodes and admins get every token in full. Any other client gets only the tokens that
+//! allow something which it may do itself, and only that part of them. So a gateway can check its
+//! senders, and a stolen certificate reveals nothing about other databases. Only a client that may
+//! read and write all databases learns the names of tokens. The cluster does not store the secrets.
+//! No token is revoked before the [lock](LOCK) exists.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,12 +1,13 @@
-//! Keeps the turn of the gateway that runs continuous queries and subscriptions alive in memory, so that renewals cost no
-//! write to a disk.
+//! Holds the *turn*, a lease that lets one gateway run the continuous queries and subscriptions.
+//! Renewals are kept in memory, so that they cost no disk write.
 //!
-//! The metadata says which gateway has the turn. That gateway renews it on every node, and goes on while a majority answers.
-//! Another gateway takes it when at least half of the nodes say that it has ended. Each renewal also brings a *handover*, which
-//! says how far this node's writes were forwarded. Only a clean stop writes that to a file.
+//! The metadata says which gateway has the turn. That gateway renews it on every node, and goes on
+//! while a majority answers. Another gateway takes it when at least half of the nodes say that it
+//! has ended. Each renewal also brings a *handover*, which says how far this node's writes were
+//! forwarded. Only a clean stop writes that to a file.
 //!
-//! Invariants: a node says that a turn has ended only a whole lease after the last renewal that it has answered. It may have
-//! answered one just before it started, so its start counts as a renewal.
+//! Invariants: a node says that a turn has ended only a whole lease after the last renewal that it
+//! has answered. It may have answered one just before it started, so its start counts as a renewal.
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,8 +1,9 @@
 //! Sends updates of the cluster map, once or continuously.
 //!
-//! Invariants: a watcher hears of every index in turn, or gets the whole map if it was away for too long.
-//! Nothing waits for a watcher, and nothing is queued for it except what it has not read of the last update. Any
-//! node answers; one that may be behind tries to catch up first ([`super::current`]).
+//! Invariants: a watcher receives every update of the map in order, or gets the whole map if it was
+//! away for too long. Nothing waits for a watcher, and nothing is queued for it except the unread
+//! rest of the last update. Any node answers; one that may be behind tries to catch up first
+//! ([`super::current`]).
 
 use std::time::Duration;
 

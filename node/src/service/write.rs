@@ -1,9 +1,10 @@
-//! Answers writes, deliveries of hints, and marks. This node's own copy goes to [`crate::replica::store`], and hints go
-//! to their queues.
+//! Answers writes, deliveries of hints, and marks. This node's own copy goes to
+//! [`crate::replica::store`], and hints go to their queues.
 //!
-//! Invariants: nothing is answered as stored before its sync, unless the answer says that it is only buffered. Hints
-//! are always synced, and count for truncations as copies do ([`crate::replica::latest_times`]). A live write is stored in
-//! its epoch, or before a fence of the next epoch is answered ([`crate::replica::fence`]). A row that a deletion covers is
+//! Invariants: nothing is acknowledged as stored before it is synced, unless the answer says that
+//! it is only buffered. Hints are always synced, and truncations take them into account like stored
+//! copies ([`crate::replica::latest_times`]). A live write is stored in its epoch, or before a
+//! fence of the next epoch is answered ([`crate::replica::fence`]). A row that a deletion covers is
 //! never acknowledged, and the other values of its write are stored.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

@@ -1,10 +1,11 @@
-//! Who may use which op and which metadata command. The rows for ops come from the protocol's table, and those
-//! for commands stand here.
+//! The access control tables: which roles may use which op and which metadata command. The rows for
+//! ops come from the protocol's table, and those for commands are defined here.
 //!
-//! Invariants: an op without a row is not served. Ops between nodes are never accepted from a client's
-//! certificate. The same rows stand in `SPEC.md` and `docs/spec/metadata.md`, and a test compares them. Only the roles of
-//! the certificate are checked here, for every request and before the service sees it.
-//! [`crate::service::grants`] then checks the databases that the request touches.
+//! Invariants: an op without a row is not served. Ops between nodes are never accepted from a
+//! client's certificate. The same rows appear in `SPEC.md` and `docs/spec/metadata.md`, and a test
+//! compares them. Only the roles of the certificate are checked here, for every request and before
+//! the service sees it. [`crate::service::grants`] then checks the databases that the request
+//! touches.
 
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{

@@ -1,8 +1,9 @@
 //! The first exchange of a session: certificate, `Hello`, `Welcome`.
 //!
-//! Invariants: a peer of another cluster, a peer that expects another node, and a peer that claims a node id
-//! without the certificate of that node each get a close code of their own. The stream of `Hello` continues as
-//! the peer's first lane, unless the connection is direct. [`crate::server`] limits the time.
+//! Invariants: a peer of another cluster, a peer that expects another node, and a peer that claims
+//! a node id without the certificate of that node each get a close code of their own. The stream of
+//! `Hello` continues as the peer's first lane, unless the connection is direct. [`crate::server`]
+//! limits how long the handshake may take.
 
 use std::{net::SocketAddr, sync::Arc};
 

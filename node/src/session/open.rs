@@ -1,7 +1,8 @@
-//! One open request of a session: the room that it holds, and whether it was answered.
+//! One open request of a session: the quota that it holds, and whether it was answered.
 //!
-//! Invariants: its place and its bytes are given back exactly once, before its final frame is queued. So a peer
-//! that reacts to the answer finds room. Shared with the request's [`super::ReplySink`].
+//! Invariants: the request's slot and bytes are released exactly once, before its final frame is
+//! queued. So a peer that sends its next request on seeing the answer finds the quota free. This
+//! state is shared with the request's [`super::ReplySink`].
 
 use std::sync::{
     Arc, Mutex,

@@ -1,8 +1,9 @@
-//! The place where a service puts its answer.
+//! The sink through which a service sends its answer to a request.
 //!
-//! Invariants: each request gets exactly one final frame. If the service forgets it, panics or is cancelled, a
-//! failure is sent instead. The credit of the request is returned with the final frame, not before. Answers wait
-//! in a bounded channel for the only writer of the stream.
+//! Invariants: each request gets exactly one final frame. If the service forgets it, panics or is
+//! cancelled, a failure is sent instead. The flow-control credit of the request is returned with
+//! the final frame, not before. Answers wait in a bounded channel for the only writer of the
+//! stream.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! One stream of a session: requests come in, answers go out.
 //!
-//! Invariants: the reader never waits for a service. An unknown or forbidden op costs the peer an answer, a
-//! broken frame costs it the connection. If the peer stops reading, its requests on this stream are cancelled.
-//! Each stream has one writer, which finishes the stream when the peer has finished and all answers are out.
+//! Invariants: the reader never waits for a service. An unknown or forbidden op fails only its
+//! request, and a malformed frame closes the connection. If the peer stops reading, its requests on
+//! this stream are cancelled. Each stream has one writer, which finishes the stream when the peer
+//! has finished and all answers are out.
 
 use std::{collections::BTreeMap, sync::Arc};
 

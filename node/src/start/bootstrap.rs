@@ -1,9 +1,11 @@
 //! Makes a node a member: of its old cluster if that still runs, and of a new cluster otherwise.
 //!
-//! A lost disk looks like a new machine, and the command line still says `--bootstrap`. So the node asks the members
-//! that its cluster file ([`crate::members::cluster_file`]) and the setting `members` name. It also listens for as long
-//! as members take to dial a lost node. Invariants: a node that a running cluster knows founds no other. It waits
-//! while a member of its cluster file is silent. If nothing names other members, the node does not wait.
+//! A lost disk looks like a new machine, and the command line still says `--bootstrap`. So the node
+//! asks the members that its cluster file ([`crate::members::cluster_file`]) and the setting
+//! `members` name. It also listens for as long as members take to dial a lost node.
+//!
+//! Invariants: a node that a running cluster knows founds no other cluster. It waits while a member
+//! of its cluster file is silent. If nothing names other members, the node does not wait.
 
 use std::{path::Path, sync::Arc, time::Duration};
 

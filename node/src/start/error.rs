@@ -1,4 +1,4 @@
-//! Why a node did not start, and what to type next.
+//! The errors of a start. Each says why the node did not start, and what the operator can do next.
 
 use std::{net::SocketAddr, path::PathBuf};
 

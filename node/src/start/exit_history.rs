@@ -1,9 +1,12 @@
 //! Records how earlier processes of the node have ended.
 //!
-//! LMDB reads through a memory map, so an unreadable sector kills the process without a message, at every start.
-//! Invariant: the file `running` exists while a node has the data directory open, and lists the starts that found it
-//! left behind. Two such starts within ten minutes suggest an unreadable file, so the node reads its open files through
-//! before it maps them.
+//! LMDB reads through a memory map, so an unreadable sector kills the process without a message, at
+//! every start.
+//!
+//! Invariant: the file `running` exists while a node has the data directory open, and lists the
+//! starts that found it left behind. Two such starts within ten minutes suggest an unreadable file,
+//! so the node first reads its files with ordinary reads, which can fail safely, before it maps
+//! them.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! Records at a stop which hint queues are not empty. A queue whose whole directory is gone cannot report that itself.
+//! Records at a stop which hint queues are not empty, so that the next start notices if a queue's
+//! whole directory has gone missing.
 //!
-//! Invariant: a start that finds all of these queues removes the record before it delivers a hint, so delivered hints never count
-//! as missing. A record that is damaged, or of another cluster, proves nothing.
+//! Invariant: a start that finds all of these queues removes the record before it delivers a hint,
+//! so delivered hints never count as missing. A record that is damaged, or of another cluster,
+//! proves nothing.
 
 use std::collections::BTreeMap;
 

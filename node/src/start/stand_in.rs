@@ -1,7 +1,9 @@
-//! Answers dials at the address of a node that has not started yet, so that members can try whether they reach it.
+//! Answers dials at the address of a node that has not started yet, so that members can test
+//! whether they can reach it.
 //!
-//! Invariants: a stand-in has no files and joins nothing. It never dials, because a firewall would then take the members'
-//! packets for answers. It answers as a node does that is in no cluster, so nobody takes it for a member.
+//! Invariants: a stand-in has no files and joins nothing. It never dials, because a firewall would
+//! then take the members' packets for replies and let them pass. It answers like a node that is in
+//! no cluster, so no peer takes it for a member.
 
 use std::{net::SocketAddr, sync::Arc};
 

@@ -1,7 +1,8 @@
-//! Stops a node, part by part.
+//! Stops a node, one component after another.
 //!
-//! Invariants: the stop is recorded last, so a process that ends at any earlier moment has crashed as far as the next start can
-//! tell. That loses no synced write. The log names each part that holds the stop up.
+//! Invariants: the stop is recorded last, so a process that ends at any earlier moment has crashed
+//! as far as the next start can tell. That loses no synced write. The log names each component that
+//! delays the stop.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

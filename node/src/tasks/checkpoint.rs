@@ -1,7 +1,9 @@
-//! Saves what the node knows from its journal, and then lets the journal free those records.
+//! Checkpointing: saves the state that the node derives from its journal, and then lets the journal
+//! delete those records.
 //!
-//! Invariant: the ledger and the highest version are saved before any record goes that they cover. Until then a start recovers both
-//! from the journal, so they are saved seldom, which spares the disk.
+//! Invariant: the ledger and the highest version are saved before the journal deletes any record
+//! that they cover. Until then a start recovers both from the journal, so they need to be saved
+//! only rarely, which saves disk writes.
 
 use std::sync::Arc;
 

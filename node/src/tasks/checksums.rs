@@ -1,8 +1,9 @@
-//! Verifies the shards that the node has reason to doubt, and gives checksums to shards of earlier releases.
+//! Verifies the shards that the node suspects of damage, and adds checksums to shards of earlier
+//! releases.
 //!
-//! Invariants: the node adds a checksum to an existing shard only once every member speaks minor version 3, so a
-//! rolling upgrade does not have to share the disks with this work. A shard with damage gets a repair mark and no
-//! checksum. One shard is verified at a time.
+//! Invariants: the node adds a checksum to an existing shard only once every member speaks minor
+//! version 3, so a rolling upgrade does not have to share the disks with this work. A shard with
+//! damage gets a repair mark and no checksum. One shard is verified at a time.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,8 +1,10 @@
-//! The work for long groups: the leader collects the sizes by which they grow, and ends those that no longer suit their policy
-//! or the cluster. [`super::large_groups`] ends those that become large.
+//! Manages shard groups that span several weeks. The leader collects the shard sizes that decide
+//! how long new groups are, and ends the long groups that no longer suit their policy or the
+//! cluster. [`super::large_groups`] ends those that become large.
 //!
-//! Invariants: no other node is asked for the size of a shard of which the leader has a copy. No group is ended within its first seven
-//! days, so a policy never has more groups than it would have without growth.
+//! Invariants: no other node is asked for the size of a shard of which the leader has a copy. No
+//! group is ended within its first seven days, so a policy never has more groups than it would have
+//! without growth.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,9 @@
-//! Finds the points in the future that keep a group from ending, and decides when its end is worth another attempt.
+//! Finds the points in the future that keep a group from ending, and decides when its end is worth
+//! another attempt.
 //!
-//! Invariants: nothing is proposed while an owner is known to store a point at the end of the group. The deletion in a notice
-//! covers only the series and the times that the notice names.
+//! Invariants: nothing is proposed while an owner is known to store a point at the end of the
+//! group. The deletion that a notice suggests covers only the series and the times that the notice
+//! names.
 
 use std::{collections::BTreeMap, time::Duration};
 

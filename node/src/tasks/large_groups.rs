@@ -1,13 +1,17 @@
-//! Ends a shard group early when one of its shards has grown large, so that dense passes, repairs and moves handle
-//! pieces of bounded size. Later points get a new group, which covers the rest of the old group's time range.
+//! Ends a shard group early when one of its shards has grown large, so that full compactions (dense
+//! passes), repairs and moves handle pieces of bounded size. Later points get a new group, which
+//! covers the rest of the old group's time range.
 //!
-//! A group that has grown beyond a week ends at a much lower size, but not within its first seven days.
+//! A group that has grown beyond a week ends at a much lower size, but not within its first seven
+//! days.
 //!
-//! The owners ask for the end, because they know the sizes. The leader refuses while a member that the group needs is silent.
+//! The owners ask for the end, because they know the sizes. The leader refuses while a member that
+//! the group needs is silent.
 //!
-//! Invariant: the wanted end lies so far after the shard's latest point that the senders do not reach it before the
-//! truncation is decided or given up, so their writes do not wait. In the present group it also lies that far after the
-//! present. A shard whose latest time does not advance, as with overwrites, is left alone: an end would not help it.
+//! Invariant: the wanted end lies so far after the shard's latest point that writers do not reach
+//! it before the truncation is decided or given up, so their writes do not wait. In the present
+//! group it also lies that far after the present. A shard whose latest time does not advance, as
+//! with overwrites, is left alone: an end would not help it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1,8 +1,12 @@
-//! Deletes expired shard groups, creates the next groups ahead, and forgets deleted groups later.
+//! Deletes expired shard groups, creates the next groups in advance, and forgets deleted groups
+//! later.
 //!
-//! The leader deletes. Owners create groups ahead, because only they know that clients write to a policy. The first
-//! owner of a shard with data asks first, and the others ask only if the group is still missing. Invariant: these tasks
-//! only propose. The metadata command decides which groups have expired and which are missing.
+//! The leader deletes. Owners create groups in advance, because only they know that clients write
+//! to a policy. The first owner of a shard with data asks first, and the others ask only if the
+//! group is still missing.
+//!
+//! Invariant: these tasks only propose. The metadata command decides which groups have expired and
+//! which are missing.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,9 +1,12 @@
-//! Gives the policies of a database their own fields once it has several, and finds the fields that each one stores.
+//! Gives each policy of a database its own list of fields once the database has several policies,
+//! and takes an *inventory* of the fields that each policy stores.
 //!
-//! An inventory has two steps. Each member first waits until the writes and hints from before the inventory are gone, and then
-//! searches its shards. Whatever a member accepts meanwhile is registered by [`crate::replica`].
+//! An inventory has two steps. Each member first waits until the writes and hints from before the
+//! inventory are gone, and then searches its shards. Whatever a member accepts meanwhile is
+//! registered by [`crate::replica`].
 //!
-//! Invariant: no member searches before all have settled, so no hint can bring an unlisted field into a searched shard.
+//! Invariant: no member searches before all members have finished the first step, so no hint can
+//! bring an unlisted field into a searched shard.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},

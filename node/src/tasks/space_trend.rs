@@ -1,7 +1,9 @@
-//! Predicts when the disk of the data directory will be full, from hourly samples of its free space.
+//! Predicts when the disk of the data directory will be full, by extrapolating hourly samples of
+//! its free space.
 //!
-//! Invariant: the rate is the lower of two: that of all samples, and that of the recent ones. So neither a bulk load that
-//! has ended nor the growth between two expiries of old groups looks like a trend for long. Samples live in memory only.
+//! Invariant: the rate is the lower of two: that of all samples, and that of the recent ones. So
+//! neither a bulk load that has ended nor the growth between two expiries of old groups looks like
+//! a trend for long. Samples live in memory only.
 
 use std::{collections::VecDeque, sync::Mutex, time::Duration};
 

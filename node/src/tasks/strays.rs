@@ -1,11 +1,14 @@
-//! Moves stray rows, which a shard holds after the end of its group, into the groups that have their times now.
+//! Moves stray rows, which a shard holds after the end of its group, into the groups that now cover
+//! their times.
 //!
-//! A node has such rows if the group ended while the node was silent ([`super::truncate`]), or if it started on an old copy
-//! of its directory. No repair compares them, so the node writes them again as a client would.
+//! A node has such rows if the group ended while the node was silent ([`super::truncate`]), or if
+//! it started on an old copy of its directory. No repair compares them, so the node writes them
+//! again as a client would.
 //!
-//! Invariants: rows keep their versions, so they overwrite no later write and stay covered by deletions. They leave the
-//! shard only once all of them are stored at quorum. No row enters a shard after its end once the fence has passed, so a
-//! shard is examined once for each end of its group.
+//! Invariants: rows keep their versions, so they overwrite no later write and stay covered by
+//! deletions. They leave the shard only once all of them are stored at quorum. No row enters a
+//! shard after its end once the fence has passed, so a shard is examined once for each end of its
+//! group.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1,11 +1,12 @@
-//! This node's part in the truncation of shard groups: it says what it has accepted for them.
+//! This node's part in the truncation of shard groups, which ends a group early. The node reports
+//! the latest time that it has accepted for the group.
 //!
-//! Invariant: the answer is computed after the map with the truncation is installed. It covers everything that
-//! this node stores, keeps as hints, or may just be accepting by an older map. From then on
-//! [`crate::replica::store`] refuses later points. If something cannot be determined, it counts up to the
-//! group's end. The node repeats its answer until the map has it; repeated and late answers change nothing. The
-//! leader answers for a silent node if the group can end without it, and gives up otherwise. Format and
-//! rules: `docs/spec/metadata.md`, section 12.
+//! Invariant: the answer is computed after the map with the truncation is installed. It covers
+//! everything that this node stores, keeps as hints, or may just be accepting by an older map. From
+//! then on [`crate::replica::store`] refuses later points. If the node cannot determine that time,
+//! it reports the group's end. The node repeats its answer until the map has it; repeated and late
+//! answers change nothing. The leader answers for a silent node if the group can end without it,
+//! and gives up otherwise. Section 12 of `docs/spec/metadata.md` has the format and the rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,10 @@
-//! Background verification: reads all stored data of this node once per interval, at a limited rate.
+//! Background scrubbing: reads and verifies all stored data of this node once per interval, at a
+//! limited rate.
 //!
-//! Invariants: a pass takes the shards in the order of their ids, one at a time, and saves its checkpoint after each page.
-//! So a node that restarts often still gets through. The verification itself marks the damage that it finds, and
-//! repair follows from that. The first pass begins one interval after the node first ran this task.
+//! Invariants: a pass takes the shards in the order of their ids, one at a time, and saves its
+//! checkpoint after each page. So a node that restarts often still completes a pass. The
+//! verification itself marks the damage that it finds, and repair follows from that. The first pass
+//! begins one interval after the node first ran this task.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,8 +1,8 @@
 //! The temporary directory of a cluster for tests.
 //!
-//! Invariants: the directory is removed with its owner, which holds a lock on it until then. The operating system
-//! releases the lock however a process ends. So a directory that can be locked was left behind, and the next cluster
-//! removes it.
+//! Invariants: the directory is removed when its owner is dropped, and the owner holds a lock on it
+//! until then. The operating system releases the lock however a process ends. So a directory that
+//! can be locked was left behind, and the next cluster removes it.
 
 use std::{
     env,

@@ -1,7 +1,8 @@
-//! What commands learn from a data directory about its being a copy, and how an operator lets a copy take over.
+//! Lets commands find out whether a data directory is a copy of another one, and lets an operator
+//! allow a copy to take over.
 //!
-//! Invariant: nothing here locks a directory or opens its stores for writing, so its node may be running. A file that cannot be
-//! read is no evidence.
+//! Invariant: nothing here locks a directory or opens its stores for writing, so its node may be
+//! running. A file that cannot be read is no evidence.
 
 use std::{fs, io, path::Path};
 

@@ -1,6 +1,8 @@
-//! Tells Quorate's files from others in the same directories, and deletes them.
+//! Distinguishes Quorate's files from other files in the same directories, and deletes only
+//! Quorate's.
 //!
-//! Invariant: an entry is deleted only if a rule has claimed it, or if it is a directory that has nothing else.
+//! Invariant: an entry is deleted only if a rule has claimed it, or if it is a directory that
+//! contains only claimed entries.
 
 use std::{
     fs, io,

@@ -1,7 +1,8 @@
-//! What the data directory of a stopped node holds, and which of its files are the node's.
+//! Finds out which data the directory of a stopped node holds, and which of its files belong to the
+//! node.
 //!
-//! Invariants: taking an inventory writes nothing, and no node can open the directory while the inventory lives. A file that
-//! cannot be read counts as one that has points or hints.
+//! Invariants: taking an inventory writes nothing, and no node can open the directory while the
+//! inventory lives. A file that cannot be read counts as one that has points or hints.
 
 use std::{
     fs::{self, File},

@@ -1,7 +1,8 @@
-//! Puts changes into words for the log.
+//! Describes changes of the metadata for the audit log.
 //!
-//! Invariants: no description has a secret or the hash of one. Databases, policies and nodes appear by name, so the map
-//! must be from before the change. The routine changes that writes, moves and repairs cause have no description.
+//! Invariants: no description has a secret or the hash of one. Databases, policies and nodes appear
+//! by name, so the map must be from before the change. The routine changes that writes, moves and
+//! repairs cause have no description.
 
 use std::{fmt::Display, time::Duration};
 

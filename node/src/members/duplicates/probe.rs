@@ -1,7 +1,9 @@
-//! Asks who answers at an address that stands for this node.
+//! Dials an address that belongs to this node, to find out whether another process answers there as
+//! the same node.
 //!
-//! Invariant: only positive evidence counts, which is a finished handshake with another process that serves under this node's name
-//! in its cluster. Silence, an error, another member and this process itself all mean that there is none.
+//! Invariant: only positive evidence counts, which is a finished handshake with another process
+//! that serves under this node's name in its cluster. Silence, an error, another member and this
+//! process itself all mean that no duplicate was found.
 
 use std::{net::SocketAddr, pin::pin, time::Duration};
 

@@ -1,9 +1,11 @@
-//! Holds a starting process back while another one serves as its node.
+//! Makes a starting process wait while another process serves as the same node.
 //!
-//! [`before_opening`] asks at the advertised address, and [`before_serving`] asks the members and the address in the map.
+//! [`before_opening`] asks at the advertised address, and [`before_serving`] asks the members and
+//! the address in the map.
 //!
-//! Invariants: a node that listens on its advertised address, which is also that of the map, dials nothing here. A directory that
-//! is away from its recorded place remembers the other process, and then opens no store until an operator clears that.
+//! Invariants: a node that listens on its advertised address, which is also that of the map, dials
+//! nothing here. A directory that is not at its recorded location remembers the other process, and
+//! then opens no store until an operator clears that record.
 
 use std::{path::Path, sync::Arc, time::Duration};
 

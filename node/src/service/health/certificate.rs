@@ -1,6 +1,7 @@
-//! The notice for a certificate that has expired, or expires soon.
+//! Builds the notice for a certificate that has expired, or expires soon.
 //!
-//! Invariant: the warning begins `certificates.warn_before` before the end, and names the command that renews it.
+//! Invariant: the warning begins `certificates.warn_before` before the certificate expires, and
+//! names the command that renews it.
 
 use std::time::Duration;
 

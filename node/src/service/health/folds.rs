@@ -1,6 +1,8 @@
-//! The notices for shards whose folds, compactions or purges fail, or that hold points after the end of their group.
+//! Builds the notices for shards whose folds, compactions or purges fail, or that hold points after
+//! the end of their group.
 //!
-//! Invariant: a notice begins with the first failure, while the shard still takes writes, and ends with the next success.
+//! Invariant: a notice begins with the first failure, while the shard still takes writes, and ends
+//! with the next success.
 
 use quorate_protocol::{message::Notice, text::counted};
 

@@ -1,7 +1,8 @@
-//! The notices for hint queues that are full, and for quarantined hints that may be the only copy of their points.
+//! Builds the notices for hint queues that are full, and for quarantined hints that may be the only
+//! copy of their points.
 //!
-//! Invariant: a full queue is reported only while its target still needs hints, so the notice ends by itself when the target
-//! has taken some of them, or has left.
+//! Invariant: a full queue is reported only while its target still needs hints, so the notice ends
+//! by itself when the target has taken some of them, or has left.
 
 use quorate_protocol::{id::NodeId, message::Notice, shell, text::counted};
 

@@ -1,7 +1,8 @@
 //! Reports the limits that are nearly full: those of the cluster's metadata, and this node's own.
 //!
-//! Invariants: the node measures at most once in [`PAUSE`] however often it is asked, and goes through the names only if the map
-//! or the members' versions have changed. A limit in which nobody can make room is reported only while it is filling.
+//! Invariants: the node measures at most once in [`PAUSE`] however often it is asked, and goes
+//! through the names only if the map or the members' versions have changed. A limit whose use
+//! cannot be reduced is reported only while the use is growing.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 

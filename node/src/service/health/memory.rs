@@ -1,6 +1,7 @@
-//! The memory of the node's process, which includes a gateway in that process.
+//! Reports the memory use of the node's process, which includes a gateway in that process.
 //!
-//! Invariant: a process without a limit, such as an application that embeds a node, reports nothing.
+//! Invariant: a process without a limit, such as an application that embeds a node, reports
+//! nothing.
 
 use quorate_memory::{Limit, Purpose};
 use quorate_protocol::message::{MemoryUse, Notice};

@@ -1,8 +1,8 @@
-//! The notices: everything on this node that an operator should see, for `quorate status`, `/health`, the metrics and
-//! the log.
+//! Collects the notices, which are all conditions on this node that an operator should see, for
+//! `quorate status`, `/health`, the metrics and the log.
 //!
-//! Invariants: every notice comes from memory at once, and says what to do. Each subject provides its own notices;
-//! [`Core::notices`] is the list.
+//! Invariants: every notice comes from memory at once, and says what to do. Each subject provides
+//! its own notices; [`Core::notices`] is the list.
 
 use quorate_protocol::message::Notice;
 

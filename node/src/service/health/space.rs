@@ -1,7 +1,7 @@
-//! The free space on the disk of the data directory.
+//! Reports the free space on the disk of the data directory.
 //!
-//! Invariant: the warning comes before the disk is full, while everything still works. Each store handles a full
-//! disk by itself.
+//! Invariant: the warning comes before the disk is full, while everything still works. Each store
+//! handles a full disk by itself.
 
 use quorate_protocol::{id::NodeId, map::ClusterMap, message::Notice};
 

@@ -1,4 +1,5 @@
-//! Answers comparisons: at which times, and in which series, the copy of another owner differs.
+//! Answers `Compare` with digests by time and series, from which another owner finds where its copy
+//! differs.
 //!
 //! Invariant: an answer covers everything that was asked for, or is a failure.
 

@@ -1,4 +1,4 @@
-//! Answers digests: what a replica has of a shard, by bucket of time.
+//! Answers `Digest` with a hash of this replica's values for each bucket of time.
 //!
 //! Invariant: an answer covers everything that was asked for, or is a failure.
 

@@ -1,7 +1,9 @@
-//! Answers one question about many shards: with their first pages, or with their outlines.
+//! Answers `Gather`, a batched read of many shards. It returns either the first page of each shard,
+//! or its outline: its time range and first series.
 //!
-//! Invariant: a shard passes the same checks as for a read of its own, before anything of it is looked at. If it does not
-//! pass them at once, or cannot be read, it is skipped. The reader then asks for it alone, and learns the reason.
+//! Invariant: a shard passes the same checks as for a read of its own, before any of its data is
+//! read. If it does not pass them at once, or cannot be read, it is skipped. The reader then asks
+//! for it alone, and learns the reason.
 
 use std::{ops::Range, sync::Arc};
 

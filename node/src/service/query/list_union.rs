@@ -1,7 +1,8 @@
-//! Answers one list of names for many shards.
+//! Answers `ListUnion` with one merged list of names from many shards.
 //!
-//! Invariant: each shard passes the same checks as for a list of its own, for every page and whatever the store remembers. If a
-//! shard does not pass them at once, the request fails, so that the reader can turn to other owners.
+//! Invariant: each shard passes the same checks as for a list of its own, for every page and even
+//! if the store has the result cached. If a shard does not pass them at once, the request fails, so
+//! that the reader can turn to other owners.
 
 use bytes::Bytes;
 use futures_util::FutureExt;

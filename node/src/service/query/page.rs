@@ -1,8 +1,8 @@
 //! Encodes the results of a read into the frames of one page.
 //!
-//! Invariant: a page ends between two series, never within one, so that the next page can continue after a key. The
-//! exception is an asker that wants no more rows. No frame exceeds the protocol's limit: rows are split into blocks that fit, and
-//! joined entries may continue in the next frame.
+//! Invariant: a page ends between two series, never within one, so that the next page can continue
+//! after a key. The exception is a reader that wants no more rows. No frame exceeds the protocol's
+//! limit: rows are split into blocks that fit, and joined entries may continue in the next frame.
 
 use std::mem::take;
 

@@ -1,7 +1,7 @@
 //! Answers pulls: all rows of some series, for another owner that may lack them.
 //!
-//! Invariant: a node that lacks points itself answers too, because its rows can only add to those of the asker.
-//! Damaged data ends the answer, as in a scan.
+//! Invariant: a node that lacks points itself answers too, because its rows can only add to those
+//! of the requesting node. Damaged data ends the answer, as in a scan.
 
 use bytes::Bytes;
 use quorate_protocol::{

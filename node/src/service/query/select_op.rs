@@ -1,6 +1,8 @@
-//! Answers selections: what the evaluator makes of each series of one shard.
+//! Answers `Select`, which is query pushdown: the node evaluates a part of a query on each series
+//! of one shard.
 //!
-//! Invariant: a selection passes the same checks as a scan of its times, so it counts towards a quorum like one.
+//! Invariant: a selection passes the same checks as a scan of its times, so it counts towards a
+//! quorum like one.
 
 use bytes::Bytes;
 use quorate_protocol::{

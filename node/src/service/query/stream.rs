@@ -1,8 +1,10 @@
-//! Works on a read in time slices, and sends its results as they come.
+//! Runs a read in time slices, and streams its results as they come. A read needs a *seat*, which
+//! is its admission to the node's memory for reads.
 //!
-//! Invariants: a read holds memory only while it has a seat, apart from frames that a lease covers. A read that loses its
-//! seat continues after the last entry that it has sent, so its reader notices only a delay. A frame without a payload
-//! tells the reader that the read has reached the next class of seats, or waits for it.
+//! Invariants: a read holds memory only while it has a seat, apart from frames that a lease covers.
+//! A read that loses its seat continues after the last entry that it has sent, so its reader
+//! notices only a delay. A frame without a payload tells the reader that the read has reached the
+//! next class of seats, or waits for it.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

@@ -1,7 +1,8 @@
-//! Answers what takes the space in some shards.
+//! Answers `Measure`: reports which data takes up the disk space of some shards.
 //!
-//! Invariants: a shard that cannot be read does not fail the others. The node works for at most [`Permits::AT_ONCE`] such
-//! requests, which bounds their memory and leaves processors to writes. The asker hears from the node while it waits.
+//! Invariants: a shard that cannot be read does not fail the others. The node works for at most
+//! [`Permits::AT_ONCE`] such requests, which bounds their memory and leaves CPU cores for writes.
+//! The node sends heartbeats while the requester waits.
 
 use std::{pin::pin, time::Duration};
 

@@ -1,10 +1,12 @@
 //! Finds the fields of a policy that this node has no value of.
 //!
-//! Groups expire oldest first, so it is enough to remember the latest group in which each field was seen. The memory grows
-//! with the fields plus the shards, and a shard is read again only after it has got more rows.
+//! Groups expire oldest first, so it is enough to remember the latest group in which each field was
+//! seen. The memory grows with the fields plus the shards, and a shard is read again only after it
+//! has got more rows.
 //!
-//! Invariant: a field counts as unused only if every write, hint, row and file that an older map admitted has arrived, and
-//! every shard of the policy on this node was read completely since it last got rows. In doubt, the search fails.
+//! Invariant: a field counts as unused only if every write, hint, row and file that an older map
+//! admitted has arrived, and every shard of the policy on this node was read completely since it
+//! last got rows. If that is uncertain, the search fails.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,9 +1,11 @@
-//! The leader's part in moves: it begins them, cancels them, and ends the wishes that are fulfilled.
+//! The leader's part in moves: it begins them, cancels them, and ends the wishes that are
+//! fulfilled.
 //!
-//! Invariants: the leader's [`Memory`] only bounds its patience, so a new leader continues from the map. A new owner
-//! counts at once only after so many of the present owners have answered a fence that no majority of an earlier epoch is
-//! left. Otherwise a node that has left and an owner with an old map could answer a read at quorum, and miss a write that
-//! only the other owner and the new one have.
+//! Invariants: the leader's [`Memory`] only limits how long it waits, so a new leader continues
+//! from the map. A new owner counts towards quorums immediately only after so many of the present
+//! owners have answered a fence that no majority of an earlier epoch is left. Otherwise a node that
+//! has left and an owner with an old map could answer a read at quorum, and miss a write that only
+//! the other owner and the new one have.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,10 +1,12 @@
 //! Keeps new data away from this node while its disk is nearly full.
 //!
-//! The node records in the map that it is nearly full, so that new groups avoid it. It then ends the groups that still
-//! grow on its disk, if their successors will have better owners. Existing data moves only by a rebalance.
+//! The node records in the map that it is nearly full, so that new groups avoid it. It then ends
+//! the groups that still grow on its disk, if their successors will have better owners. Existing
+//! data moves only by a rebalance.
 //!
-//! Invariants: a node with room sends nothing. A node is recorded only if that changes a placement, because a cluster cannot
-//! go back to a released version afterwards. No group is ended whose owners are already the best ones.
+//! Invariants: a node with enough free space sends nothing. A node is recorded only if that changes
+//! a placement, because a cluster cannot go back to a released version afterwards. No group is
+//! ended whose owners are already the best ones.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

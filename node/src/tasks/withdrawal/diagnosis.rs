@@ -1,7 +1,8 @@
-//! Decides from the times of the disk whether it is sick. This is pure.
+//! Decides from the latencies of the disk whether it is sick, with hysteresis. The module is pure.
 //!
-//! Invariants: symptoms describe the present, so a stall ends as soon as the disk is quick again. The disk then stays *shaky*
-//! for a calm time that doubles with each relapse, so that the lead does not flap.
+//! Invariants: symptoms describe the present, so a stall ends as soon as the disk is quick again.
+//! The disk then stays *shaky* for a calm time that doubles with each relapse, so that leadership
+//! does not flap.
 
 use std::time::Duration;
 

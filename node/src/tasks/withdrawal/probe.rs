@@ -1,7 +1,7 @@
-//! Syncs a small file, to time a disk that may get no other writes.
+//! Syncs a small file, to measure the latency of a disk that may get no other writes.
 //!
-//! Invariants: only a doubt about this node's disk or another's causes a probe, so an idle cluster writes nothing. One probe
-//! runs at a time.
+//! Invariants: a probe runs only while this node's disk or another member's is suspected, so an
+//! idle cluster writes nothing. One probe runs at a time.
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,7 +1,9 @@
-//! Hands the lead over when this node's disk, link or process holds up the metadata, and other voters would not.
+//! Transfers Raft leadership when this node's disk, network link or process slows down changes of
+//! the metadata, and another voter would be faster.
 //!
-//! Invariants: the successor has shown that it is quick with a majority that does not include this node, so equally slow
-//! nodes keep their leader. Each handover doubles the time until this node's next one. A leader that is not slow asks nobody.
+//! Invariants: the successor has shown that it is quick with a majority that does not include this
+//! node, so equally slow nodes keep their leader. Each handover doubles the time until this node's
+//! next one. A leader that is not slow asks nobody.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
