@@ -124,8 +124,9 @@ pub fn describe_moves(plan: &MovePlan, map: &ClusterMap) -> Value {
     let name = |node: Option<NodeId>| node.map(|node| map.name_of(node));
     let describe_move = |planned: &PlannedMove| {
         json!({
-            "shard": planned.shard, "from": name(planned.from), "to": name(planned.to), "reason": planned.reason.name(),
-            "step": planned.step.map(MoveStep::name), "bytes": planned.bytes, "copied_bytes": planned.copied_bytes,
+            "shard": planned.shard, "from": name(planned.from), "to": name(planned.to),
+            "reason": planned.reason.name(), "step": planned.step.map(MoveStep::name),
+            "bytes": planned.bytes, "copied_bytes": planned.copied_bytes,
             "waits_for": planned.waits_for,
         })
     };

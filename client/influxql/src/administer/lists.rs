@@ -136,7 +136,8 @@ fn subscriptions(database: &Database, known: &Definitions) -> Option<Chunk> {
         (
             "mode",
             texts(own().map(|(_, subscription)| {
-                if subscription.to_all { "ALL" } else { "ANY" }.to_owned()
+                let mode = if subscription.to_all { "ALL" } else { "ANY" };
+                mode.to_owned()
             })),
         ),
         (DESTINATIONS, texts(own().map(|(_, subscription)| urls(subscription)))),
