@@ -81,7 +81,7 @@ mod tests {
     fn ids_hardly_ever_repeat() {
         let mut ids = ConnectionIds::new(&KEY);
         let count = 50_000;
-        let distinct = HashSet::<ConnectionId>::from_iter((0..count).map(|_| ids.generate_cid()));
+        let distinct: HashSet<ConnectionId> = (0..count).map(|_| ids.generate_cid()).collect();
         assert!(count - distinct.len() < 3, "{}", distinct.len());
     }
 

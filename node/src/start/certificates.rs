@@ -72,8 +72,8 @@ fn update(cx: &Context, server: &Server, new: Option<Credentials>) -> Result<(),
     let revoked = map.definitions.iter().filter_map(|definition| {
         definition.as_certificate().filter(|certificate| certificate.is_revoked)
     });
-    let revoked =
-        Revocations::from_iter(revoked.map(|certificate| Serial::new(&certificate.serial)));
+    let revoked: Revocations =
+        revoked.map(|certificate| Serial::new(&certificate.serial)).collect();
     let current = cx.pool.dialer().credentials();
     if new.is_none() && current.revocations().union(&revoked).len() == current.revocations().len() {
         return Ok(());

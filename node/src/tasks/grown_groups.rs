@@ -114,7 +114,7 @@ fn weights(
     shards: Vec<ShardId>,
     sizes: impl Iterator<Item = (ShardId, u64, u64)>,
 ) -> Weights {
-    let mut weights = Weights::from_iter(shards.into_iter().map(|shard| (shard, 0)));
+    let mut weights: Weights = shards.into_iter().map(|shard| (shard, 0)).collect();
     for (shard, bytes, series) in sizes {
         weights.entry(shard).and_modify(|known| *known = weight(&cx.config, bytes, series));
     }
