@@ -1,10 +1,11 @@
-//! Appends that take longer than openraft waits for them.
+//! Keeps a Raft append in flight when it takes longer than openraft waits for it.
 //!
 //! openraft abandons an append after one heartbeat interval and sends it again, so a large append would never arrive
-//! over a slow link. Here the first request stays in flight, and its answer is given to the retry. Invariants: each
-//! follower has at most one append with entries in flight. Its answer counts only for the same leader and the same
-//! entries. Meanwhile the follower gets heartbeats, so that it does not campaign, and their answers tell openraft that
-//! it is alive. Used by [`super::network`].
+//! over a slow link. Here the first request stays in flight, and its answer is given to the retry.
+//!
+//! Invariants: each follower has at most one append with entries in flight. Its answer counts only for the same leader
+//! and the same entries. Meanwhile the follower gets heartbeats, so that it does not campaign, and their answers tell
+//! openraft that it is alive. Used by [`super::network`].
 
 use std::time::Duration;
 

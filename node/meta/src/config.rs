@@ -1,7 +1,7 @@
-//! The knobs of the metadata group.
+//! Settings of the Raft group that replicates the metadata.
 //!
-//! Invariant: [`MetaConfig::check`] accepts only settings under which an election can succeed.
-//! Read once, when [`Meta`](super::Meta) opens.
+//! Invariant: [`MetaConfig::check`] accepts only settings under which an election can succeed. The settings are read
+//! once, when [`Meta`](super::Meta) opens.
 
 use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};

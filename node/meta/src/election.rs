@@ -1,13 +1,15 @@
 //! Makes sure that voters campaign in time, and that elections end.
 //!
-//! The library makes a node wait two timeouts longer once a peer had a newer log than its own, until
-//! it has campaigned again; by then it may long have caught up. So a voter that has followed a leader, and has
-//! not heard of one for its lease and timeout, is made to campaign, a tick later than it would by itself.
+//! After openraft has seen a peer with a newer log, it makes the node wait two more election timeouts, until its next
+//! campaign. The node may have caught up long before that. So if a voter has followed a leader, and then hears from no
+//! leader for its lease plus its timeout, this module starts its campaign, one tick later than openraft normally would.
 //!
-//! The library's timeouts never change, so a candidate that cannot win may always campaign just before one that could,
-//! and each of its vote requests resets the timers of the voters that it reaches. So a voter that has had no leader for
-//! longer than elections take also campaigns at moments that differ by node and by round. Invariant: these moments are
-//! rare enough for an election to end between them, even over slow links.
+//! The timeouts of openraft are fixed. A candidate that cannot win may therefore always campaign just before one that
+//! could, and each of its vote requests resets the timers of the voters that it reaches. So a voter that has had no
+//! leader for longer than an election takes also campaigns at times that differ by node and by round, like Raft's
+//! randomised timeouts.
+//!
+//! Invariant: these extra campaigns are rare enough for an election to end between them, even over slow links.
 
 use std::{
     sync::{

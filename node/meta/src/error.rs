@@ -1,4 +1,4 @@
-//! Why metadata could not do what it was asked.
+//! Errors of the metadata store.
 //!
 //! Invariant: every error has a wire error code and says what to do next. The result of an applied change is not an
 //! error but a [`quorate_protocol::change::Outcome`].

@@ -1,4 +1,4 @@
-//! Recovery after the majority is lost: this node's metadata alone becomes that of a new cluster.
+//! Forced recovery after the majority is lost: it turns this node's copy of the metadata into a new cluster.
 //!
 //! Invariants: every entry in this node's log is applied, committed or not, because its last entries may have been
 //! acknowledged. Indexes and ids continue far beyond any that the lost nodes can have assigned, so that none has two

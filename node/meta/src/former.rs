@@ -1,7 +1,8 @@
-//! Reads what a node knew of access in a cluster that was recovered without it.
+//! Reads the access rights from a node's old metadata, after its cluster was recovered without that node.
 //!
-//! Invariant: every entry of the old log counts, applied or not, as it does for the survivor. A follower may have been the
-//! majority for a revocation, and have stopped before it heard of the commit.
+//! Invariant: every entry of the old log counts, applied or not, as it does on the node from which the cluster was
+//! recovered. A follower may have completed the majority for a revocation, and have stopped before it heard of the
+//! commit.
 
 use std::path::Path;
 

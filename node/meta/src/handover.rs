@@ -1,13 +1,13 @@
-//! Another voter takes the lead before the leader stops or loses its vote.
+//! Leadership transfer: another voter becomes the leader before the current one stops or loses its vote.
 //!
-//! The library cannot transfer leadership, and a voter refuses every candidate while its leader's lease lasts. So the
+//! openraft cannot transfer leadership, and a voter refuses every candidate while its leader's lease lasts. So the
 //! leader blocks new proposals, waits until a voter has its whole log, and asks that voter to stand for election
 //! ([`super::RaftTransport::stand`]). The successor first announces the vote that it is about to request, because a
 //! voter that accepts any higher vote gives up the lease.
 //!
-//! Invariants: votes are accepted and persisted by the library's own rules, which never return to a lower vote. A
-//! leader is elected as always, by a majority whose logs are no longer than its own, so a handover decides only when
-//! the election happens. A failed handover leaves the leader in place, or leads to an election that no lease delays.
+//! Invariants: votes are accepted and persisted by openraft's own rules, which never return to a lower vote. A leader
+//! is elected as always, by a majority whose logs are no longer than its own, so a handover decides only when the
+//! election happens. A failed handover leaves the leader in place, or leads to an election that no lease delays.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,11 +1,11 @@
-//! Remembers the drains of nodes that have got a new id, until the new id has that wish too.
+//! Remembers that a node was being drained when it got a new id, until the drain is requested for the new id too.
 //!
 //! A replacement drops the wishes of the old id, and the state machine cannot change that, because old logs are replayed.
 //! So every node notes the drain beside the map, in the same transaction, and the node's `inherit_drains` proposes
 //! it again.
 //!
-//! Invariants: only a node of the same name inherits a drain. A node that an operator has put in the place of another one
-//! is meant to keep its shards. Any later wish about the new id ends the inheritance, whoever has made it.
+//! Invariants: only a node of the same name inherits a drain. A node that an operator has put in the place of another
+//! one is meant to keep its shards. Any later wish about the new id ends the inheritance, no matter who made the wish.
 
 use quorate_protocol::{
     change::Change,

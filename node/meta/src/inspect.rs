@@ -1,7 +1,8 @@
-//! Finds out what a metadata directory holds, before LMDB opens it.
+//! Checks the state of a metadata directory before LMDB opens it.
 //!
-//! Invariant: a directory is [`Stored::Intact`] only if the structure of its file holds ([`Audit`]), every value
-//! matches its checksum, and every key belongs to its value. Nothing is changed. Called at every start of a node.
+//! Invariant: a directory is [`Stored::Intact`] only if the structure of its file is valid ([`Audit`]), every value
+//! matches its checksum, and every key belongs to its value. The check changes nothing, and runs at every start of a
+//! node.
 
 use std::{collections::BTreeMap, path::Path};
 

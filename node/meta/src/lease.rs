@@ -1,11 +1,13 @@
-//! A leader steps down when no majority confirms it.
+//! Makes a leader step down when no majority confirms it. Raft implementations call this "check quorum".
 //!
-//! The library lets a leader keep its term for as long as it hears of no higher one. That is safe only while every voter
-//! remembers its vote. A voter that has helped to elect another leader, and has then lost its metadata, would follow the
-//! old leader again, and the two would commit a second history. Invariant: a leader that no majority has answered for two
-//! election timeouts, and that gets no majority when it then asks, needs a new election. A node that has lost its metadata
-//! does not vote in it. The former leader campaigns only once it reaches a majority again, because each campaign raises its
-//! term, and a higher term would depose the leader that the others have elected meanwhile.
+//! openraft lets a leader keep its term for as long as it hears of no higher one. That is safe only while every voter
+//! remembers its vote. A voter that has helped to elect another leader, and has then lost its metadata, would follow
+//! the old leader again, and the two would commit a second history.
+//!
+//! Invariant: if no majority has answered a leader for two election timeouts, and a direct check finds no majority
+//! either, the leader needs a new election. A node that has lost its metadata does not vote in it. The former leader
+//! campaigns only once it reaches a majority again, because each campaign raises its term, and a higher term would
+//! depose the leader that the others have elected meanwhile.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,20 +1,22 @@
-//! Metadata: the nodes, databases, shard groups and field types the whole cluster agrees on. Programs use `quorate-node`
-//! instead of this crate, and only the settings and errors that it names are shown here.
+//! The cluster metadata, replicated with Raft: the nodes, databases, shard groups and field types that the whole
+//! cluster agrees on. Programs use `quorate-node` instead of this crate, so only the settings and errors that
+//! `quorate-node` exposes are documented here.
 //!
-//! The nodes form one Raft group of openraft, whose names appear nowhere outside this crate. This file has the handle
-//! that a node uses.
+//! The nodes form one Raft group, implemented with openraft. No type of openraft appears outside this crate. This file
+//! has the handle that a node uses.
 //!
 //! - The log holds a `command` in each entry, and `state` says what a command does to the map. `version_gate` holds back the
 //!   commands that some member does not know yet, and `map_history` sends the changes of the map to its watchers,
 //!   as far as `visibility` lets them see.
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the file before it is
-//!   opened, and `stall` waits for a full disk.
+//!   opened, and `stall` waits while the disk is full.
 //! - `network`, `append` and `serve` carry Raft's messages, and `links` finds a way around a link that does not work.
-//! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are up, and `quorum` says which
-//!   changes they allow.
-//! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
+//! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are up, and `quorum`
+//!   decides which membership changes are then safe.
+//! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` deposes one that no majority
 //!   confirms. `forced_recovery` founds a new group after the majority is lost, and `former` reads the old group's log.
-//! - `pre_vote` keeps a follower from deposing a leader that the others hear, and `resign` keeps a sick node from leading.
+//! - `pre_vote` keeps a follower from deposing a leader that the others hear, and `resign` keeps an unhealthy node from
+//!   leading.
 //! - `authors` keeps the commands of revoked certificates out of the log.
 //! - `restoring` refuses changes of a database that is being restored, `inherited_drains` remembers the drain of a node that has
 //!   got a new id, and `removal_advice` says what to do about a member that is gone.

@@ -1,12 +1,13 @@
-//! What a node knows of the links between the members, each of which may work in one direction only.
+//! Tracks the network links between the members, each of which may work in one direction only.
 //!
-//! Raft assumes that a leader which reaches a majority serves everybody. Two rules make that true for every majority whose
-//! members reach each other. A node that is part of such a majority follows no member that it cannot dial
+//! Raft assumes that a leader which reaches a majority serves everybody. Two rules make that true for every majority
+//! whose members reach each other. A node that is part of such a majority follows no member that it cannot dial
 //! (`members/directions.rs`), so the leader is reached from within that majority. And a leader has a follower pass its
-//! messages on to the members that it does not reach itself, so all of that majority get the map.
+//! messages on to the members that it does not reach itself, so every member of that majority gets the map.
 //!
-//! Invariant: a leader uses relays only while a majority answers it directly. Otherwise it could hold its lead through
-//! members that are too far away to serve anybody. Relays change which path a message takes, and nothing that Raft decides.
+//! Invariant: a leader uses relays only while a majority answers it directly. Otherwise it could keep its leadership
+//! through members that are too far away to serve anybody. Relays change which path a message takes, and nothing that
+//! Raft decides.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

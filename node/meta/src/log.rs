@@ -1,4 +1,4 @@
-//! Raft's log and vote on disk.
+//! Stores Raft's log and vote on disk.
 //!
 //! Invariants: a write is synced before Raft is told of it. Entries are read without holes or not at all. An entry that
 //! cannot be decoded stops this node instead of being skipped. openraft issues one write at a time and does nothing

@@ -1,4 +1,4 @@
-//! This node's newest map and the latest steps that led to it, for watchers.
+//! Keeps this node's newest map and the latest steps (deltas) that led to it, and serves them to watchers.
 //!
 //! Invariants: the steps are consecutive and end at the map. Each is encoded once, however many watchers there are.
 //! Their total size is bounded, and a watcher that is behind the oldest step gets the whole map, which is encoded once

@@ -1,8 +1,11 @@
 //! Sends Raft's messages to peers, over any transport for bytes.
 //!
-//! Invariant: this is the client half; one call is one request and one answer, both postcard; only an append
-//! with entries may outlive the library's time to live ([`super::append`]). A peer that cannot be reached at all gets
-//! a [`Pause`]; after any other failure the library tries again soon. The node implements [`RaftTransport`] over its connections; [`super::serve`] is the other half.
+//! This is the client half, and [`super::serve`] is the server half. The node implements [`RaftTransport`] over its
+//! connections.
+//!
+//! Invariants: each call is one request and one answer, both encoded with postcard. Only an append with entries may
+//! outlive openraft's time to live ([`super::append`]). A peer that cannot be reached at all gets a [`Pause`]. After
+//! any other failure, openraft tries again soon.
 
 use std::{collections::BTreeSet, future::Future, pin::Pin, sync::Arc, time::Duration};
 

@@ -1,6 +1,7 @@
 //! Finds the newest time in the metadata, for a node that has saved no trusted time.
 //!
-//! Invariant: the last command counts, and not the highest time, which a wrong clock may have left long ago.
+//! Invariant: the result is the time of the last command. It is not the highest time, which a wrong clock may have
+//! written long ago.
 
 use openraft::EntryPayload;
 

@@ -1,9 +1,11 @@
-//! How far this node's log reaches, and when its map is known to be current.
+//! Reports the position of this node's log, and decides whether its map is current by a quorum read of the voters'
+//! positions.
 //!
-//! Invariant: a committed entry is on the disks of a majority of the voters. So if a majority has no entry beyond
-//! what this node has applied, this node has applied every entry that was committed before they were asked. That also
-//! holds if the voters have changed, because the first change that this node lacks needed a majority of the voters that
-//! it knows. No leader takes part, so reads continue during an election. The node's `members::current_map` does the asking.
+//! Invariant: a committed entry is on the disks of a majority of the voters. So if a majority has no entry beyond what
+//! this node has applied, this node has applied every entry that was committed before they were asked. That also holds
+//! if the voters have changed, because the first change that this node lacks needed a majority of the voters that it
+//! knows. No leader takes part, so reads continue during an election. The node's `members::current_map` sends the
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,12 @@
-//! A follower asks the other voters before it campaigns against a leader that has fallen silent.
+//! Raft's pre-vote: a follower asks the other voters before it campaigns against a leader that has fallen silent.
 //!
-//! Each campaign raises the term, and so deposes the leader. A follower that was suspended, or whose own link is bad, would
-//! cost the cluster an election each time. The library has no pre-vote, so its timer is off while the node follows a leader.
+//! Each campaign raises the term, and so deposes the leader. A follower that was suspended, or whose own link is bad,
+//! would cost the cluster an election each time. openraft has no pre-vote, so its election timer is off while the node
+//! follows a leader.
 //!
-//! Invariants: this only delays a campaign, and by at most [`ROUNDS`] rounds, because a leader that this node cannot use
-//! may have to be deposed although the others hear it. The rounds are counted, so a suspension uses none of them up.
+//! Invariants: this only delays a campaign, and by at most [`ROUNDS`] rounds, because a leader that this node cannot
+//! use may have to be deposed although the others hear it. The limit counts rounds instead of time, so a suspended
+//! process uses none of it up.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
-//! Raft's messages over this node's own connections to its peers.
+//! Carries Raft's messages over this node's own connections to its peers.
 //!
-//! Control lanes carry appends and votes ahead of all data; snapshots and large appends get streams of their
-//! own. An append or a snapshot for a node that has no connection, or that refuses this one, goes through a follower
+//! Control lanes carry appends and votes ahead of all data. Snapshots and large appends get streams of their own. An
+//! append or a snapshot for a node that has no connection, or that refuses this one, goes through a follower
 //! ([`super::links`]).
 
 use std::{sync::Arc, time::Duration};

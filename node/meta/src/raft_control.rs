@@ -1,4 +1,4 @@
-//! Leader duties that the library lacks: finding out which members are up, refusing changes that would leave too few
+//! Leader duties that openraft lacks: finding out which members are up, refusing changes that would leave too few
 //! voters, and handing over leadership.
 //!
 //! Invariant: the leader decides all of this before it proposes anything. The state machine does not know which members

@@ -1,4 +1,4 @@
-//! Says how a cluster gets rid of a member that is gone for good, and when a member must not go.
+//! Builds the advice on how to remove a member that is permanently gone, and says when a member must not be removed.
 //!
 //! Invariant: the advice is a pure function of the map, and names only steps that work without the member. It follows the
 //! rules of `state/leave.rs`, so it names `remove` alone only if that command would be accepted.

@@ -1,7 +1,8 @@
-//! The stored records of the metadata that requests and notices need at once.
+//! Keeps copies in memory of the metadata records that requests and notices must read without waiting for the disk.
 //!
-//! A read of LMDB waits for the disk if its page is not in memory, or while the file is opened again after a failed sync.
-//! Invariant: the copies here are renewed before a commit is reported, so they cover all that the node has acknowledged.
+//! A read of LMDB waits for the disk if its page is not in memory, or while the file is opened again after a failed
+//! sync. Invariant: the copies here are refreshed before a commit is reported, so they include everything that the node
+//! has acknowledged.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,4 @@
-//! Lets a node that is sick or slow give up the lead. The node's `tasks/withdrawal.rs` decides when.
+//! Lets a node that is unhealthy or slow give up leadership. The node's `tasks/withdrawal.rs` decides when.
 //!
 //! Invariants: a node that has resigned sends no heartbeats, appends no proposal and does not campaign. None of that needs
 //! its disk. It still follows and votes as far as its disk lets it, so resigning takes nothing from a majority.

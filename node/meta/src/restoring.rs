@@ -1,4 +1,4 @@
-//! Keeps everything but its restore away from a database that is being restored.
+//! Refuses all changes to a database that is being restored, except those of the restore itself.
 //!
 //! Invariant: a restored database equals its snapshot when it gets its name. The leader refuses changes before it proposes
 //! them, because the state machine must go on accepting those that are in old logs. Owners refuse reads and writes.

@@ -1,4 +1,4 @@
-//! Raft's messages from peers: the server half of [`super::network`].
+//! Handles Raft's messages from peers. This is the server half of [`super::network`].
 //!
 //! Invariant: an unreadable payload, including a damaged snapshot, is refused before Raft sees it. The state machine
 //! would otherwise treat it as damage to its own disk and stop.

@@ -1,10 +1,12 @@
-//! What a node does while its metadata cannot be written: the disk is full, or fails for a while.
+//! Pauses the node's Raft while its metadata cannot be written, because the disk is full or fails for a while.
 //!
 //! openraft stops for good at the first storage error, and does nothing else while its log is being written. So a write
-//! that may succeed later waits here. Invariants: a waiting node is as silent as one that is down. It sends no
-//! heartbeats, does not campaign and accepts no messages, so the others elect another leader and no messages queue up
-//! here. Afterwards it waits for a leader as long as any follower does before it campaigns. The wait ends when the disk
-//! has room or the node stops. [`super::store`] does the waiting, and [`hold`] keeps Raft quiet.
+//! that may succeed later waits here.
+//!
+//! Invariants: a waiting node is as silent as one that is down. It sends no heartbeats, does not campaign and accepts
+//! no messages, so the others elect another leader and no messages queue up here. Afterwards it waits for a leader as
+//! long as any follower does before it campaigns. The wait ends when the disk has free space or the node stops.
+//! [`super::store`] does the waiting, and [`hold`] keeps Raft quiet.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,8 +1,8 @@
-//! How a node's part of the group begins and ends: bootstrap, start, shutdown.
+//! Bootstraps a cluster, and starts and stops this node's member of the Raft group.
 //!
-//! Invariants: a directory belongs to one node id, written down before Raft writes anything; a
-//! cluster is initialised once, with one voter, and everybody else is added by the leader; a node that
-//! starts leads only after an election, unless it is the only voter; after a shutdown the directory can be opened again.
+//! Invariants: a directory belongs to one node id, which is stored before Raft writes anything. A cluster is
+//! initialised once, with one voter, and the leader adds all other nodes. A node that starts leads only after an
+//! election, unless it is the only voter. After a shutdown, the directory can be opened again.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! The metadata's LMDB environment: what is kept where, and on which thread.
+//! The metadata's LMDB environment: its tables, and the threads that access them.
 //!
 //! Invariants: every commit is fully synced before it is reported. Every record carries a crc32, and a mismatch is an
 //! error. The file reserves space for when the disk is full. One environment holds the Raft log, the state of Raft and

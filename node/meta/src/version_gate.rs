@@ -1,9 +1,9 @@
-//! Which changes may be proposed yet: those that every member can apply.
+//! The version gate for rolling upgrades: it allows only the changes that every member can apply.
 //!
 //! Invariants: a change of a later minor version is proposed only after every member has announced that version,
 //! because a node must stop at a command that it does not know. A member's announcement is kept across restarts and
-//! while the member is down. Once such a command is in the log, no node of an earlier version may join. Used by
-//! [`Meta::propose`](super::Meta::propose), by the handler of joins, and for the format of shards.
+//! while the member is down. Once such a command is in the log, no node of an earlier version may join.
+//! [`Meta::propose`](super::Meta::propose), the handler of joins and the choice of the shard format use the gate.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Records deletions, drops fields, and forgets the records that nothing needs any more.
+//! Records deletions, drops fields, and forgets the records that are no longer needed.
 //!
 //! Invariants: a request is recorded once. Ids grow within a database, so its newest record is kept for as long as the
 //! database is. Any other record is forgotten only if a later one includes it, or if its groups are gone. The records of

@@ -1,10 +1,9 @@
-//! Field types, agreed once.
+//! Registers fields, so that the whole cluster agrees on the type of each.
 //!
-//! Invariant: the first registered type of a field stays until it is dropped. Asking for another is no error
-//! here: the asker compares with the map at the command's index and refuses its own points. Fields
-//! over a limit are left out and the rest is registered, so that one runaway measurement does not
-//! cost the other points of a batch; the outcome then is `Partly`, and what the map lacks at this
-//! index is what was left out.
+//! Invariant: the first registered type of a field stays until it is dropped. Requesting another type is no error here:
+//! the proposer compares its types with the map at the command's index, and refuses its own points. Fields over a limit
+//! are left out and the rest are registered, so that one runaway measurement does not fail the other points of a batch.
+//! The outcome is then `Partly`, and the fields that were left out are those that the map lacks at this index.
 
 use bytes::Bytes;
 use quorate_protocol::{

@@ -1,6 +1,7 @@
-//! How full each limit of the metadata is, and how an operator makes room.
+//! Reports the limits of the metadata that are nearly reached, and how an operator frees capacity.
 //!
-//! Invariant: every limit of the state machine that fills over time has a row here, which counts as its refusal does.
+//! Invariant: every limit of the state machine that fills over time is checked here, and its usage is counted in the
+//! same way as in the command that enforces it.
 
 use quorate_protocol::{
     deletion::Deletion,

@@ -1,8 +1,8 @@
-//! Grants come and go.
+//! Grants and revokes the access rights of clients.
 //!
-//! Invariants: an entry stays when its last grant is taken away, and allows nothing then; only
-//! `ForgetGrants` removes it. A grant names a database that there is; it goes with the database, and one
-//! that is made later under the same name starts without any.
+//! Invariants: a client's entry stays when its last grant is revoked, and then allows nothing. Only `ForgetGrants`
+//! removes it. A grant names an existing database, and is removed with it. A database that is created later under the
+//! same name starts without grants.
 
 use std::sync::Arc;
 

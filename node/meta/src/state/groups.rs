@@ -1,9 +1,9 @@
-//! Shard groups, decided where they are applied.
+//! Creates, expires and deletes shard groups. Their bounds and owners are decided when the command is applied.
 //!
-//! Invariant: the live groups of a policy never overlap, whatever the order of creators and however
-//! the policy's group duration changes in between: a time inside a live group gets that group, any
-//! other gets a new one clipped to the gap it falls into. Bounds change afterwards only by what is in
-//! [`super::truncate`], which moves an end nearer. Groups that are deleted leave tombstones, for people.
+//! Invariant: the live groups of a policy never overlap, in whatever order they are requested and however the policy's
+//! group duration changes in between. A time inside a live group gets that group. Any other time gets a new group,
+//! clipped to the gap that it falls into. Afterwards only [`super::truncate`] changes the bounds, by moving the end
+//! earlier. A deleted group leaves a tombstone as a record for operators.
 
 use std::sync::Arc;
 

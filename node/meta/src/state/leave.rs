@@ -1,10 +1,11 @@
-//! A member leaves, and what it owned goes on with its other owners.
+//! Removes a member from the cluster. Its shards continue with their other owners.
 //!
-//! Invariants: owners and membership change in one command, so no map ever has an owner that is no
-//! member, and no shard is ever left without an owner. Whoever leaves is counted until the owners that stay have
-//! agreed ([`super::whole`]), and none may leave whom a shard cannot spare meanwhile. Logs from before that
-//! was counted go on meaning what they did: no epoch moved, since of `n` owners a quorum without the one that leaves
-//! is still met by every quorum of the `n - 1` that stay.
+//! Invariants: owners and membership change in one command, so no map ever has an owner that is no member, and no shard
+//! is ever left without an owner. Each shard counts the owners that have left until the remaining owners have agreed
+//! ([`super::whole`]). Meanwhile a member cannot leave if the shard still needs it.
+//!
+//! Commands from before this count existed keep their old meaning: they begin no new epoch. Among `n` owners, a quorum
+//! without the leaving member still intersects every quorum of the remaining `n - 1`.
 
 use std::sync::Arc;
 

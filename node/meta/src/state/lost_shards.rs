@@ -1,8 +1,9 @@
-//! A member has lost the files of shards, and goes on with empty ones.
+//! Records that a member has lost the files of some shards, and continues with empty ones.
 //!
-//! Invariant: for these shards it is what a node with an empty disk is ([`super::replace`]): in a new epoch, so that no
-//! copy counts that is gone, and lacking until others have agreed with it ([`super::whole`]). An only owner stays as it
-//! is, since nobody could give it anything back.
+//! Invariant: for these shards, the member is treated like a node with an empty disk ([`super::replace`]). Each shard
+//! begins a new epoch, so that the lost copy no longer counts. The member is marked as lacking until other owners have
+//! agreed with it ([`super::whole`]). A shard with a single owner is left unchanged, because no other node could
+//! restore its data.
 
 use std::collections::BTreeSet;
 

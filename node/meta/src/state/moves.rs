@@ -1,9 +1,9 @@
-//! Moves of shards: how they begin, advance and end, and what becomes of them when members or shards go.
+//! Begins, advances and ends moves of shards between nodes, and updates them when members or shards are removed.
 //!
-//! Invariants: each command adds or removes at most one owner of a shard, in a new epoch. An owner is added only while none
-//! is lacking, and removed only if the shard can spare it. A removed owner stays in its move until the owners have pulled
-//! from it, or it is no member. A request that is outdated is skipped, so commands may be repeated. The search in
-//! `tests/moves/model.rs` shows that these rules are needed.
+//! Invariants: each command adds or removes at most one owner of a shard, in a new epoch. An owner is added only while
+//! no owner is lacking data, and removed only if the shard can spare it. A removed owner stays in its move until the
+//! owners have pulled from it, or it is no longer a member. A request that is outdated is skipped, so commands may be
+//! repeated. The model check in `tests/moves/model.rs` shows that these rules are needed.
 
 use std::{collections::BTreeMap, sync::Arc};
 

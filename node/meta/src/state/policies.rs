@@ -1,8 +1,8 @@
-//! Retention policies of a database.
+//! Creates, alters and drops the retention policies of a database.
 //!
-//! Invariant: a change of a policy never touches a group that exists: bounds, shards and owners stay,
-//! and only groups made afterwards follow the policy as it is then. So points that are on their way
-//! while a policy changes are filed where they belong. A database always has its default policy.
+//! Invariant: changing a policy never touches an existing group, whose bounds, shards and owners stay. Only groups that
+//! are created afterwards follow the new settings. So points that are in flight during the change still reach the right
+//! shard. A database always has its default policy.
 
 use std::sync::Arc;
 

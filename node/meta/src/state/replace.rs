@@ -1,9 +1,9 @@
-//! A node takes the place of one whose disk is lost.
+//! Replaces a node whose disk is lost with a new node.
 //!
-//! Invariants: the new node has a new id, so that nobody takes a copy on the lost disk for one that it has; it owns what
-//! the old one did, and the old one is no member any more, in one command; every epoch concerned grows, and the
-//! new node lacks every shard until others have agreed with it ([`super::whole`]). Never refused for want of
-//! copies: the disk is lost in any case.
+//! Invariants: the new node has a new id, so that a copy on the lost disk is never attributed to it. One command gives
+//! it the old node's shards and ends the old node's membership. Each of these shards begins a new epoch, and the new
+//! node is marked as lacking until other owners have agreed with it ([`super::whole`]). A replacement is never refused
+//! because too few copies remain, since the disk is lost in any case.
 
 use quorate_protocol::{
     change::Outcome,

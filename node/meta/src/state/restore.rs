@@ -1,4 +1,4 @@
-//! Builds a database from a backup under its working name, and gives it its name at the end.
+//! Builds a database from a backup under a temporary name, and gives it its final name at the end.
 //!
 //! Invariants: no step changes a database that is not being restored, and a step that is repeated changes nothing. The
 //! name of the database is reserved from the first step on. Its policies keep points for ever until the last step.

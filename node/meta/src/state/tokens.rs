@@ -1,7 +1,7 @@
-//! Tokens come and go.
+//! Creates and revokes access tokens, and extends their rights.
 //!
-//! Invariants: a name stands for one secret, and a secret for one name. A token comes to allow more only by a
-//! grant. It names databases that exist: one that is dropped goes out of all tokens, and the tokens stay.
+//! Invariants: each name has one secret, and each secret one name. Only a grant extends the rights of a token. A token
+//! names only existing databases: dropping a database removes it from all tokens, and the tokens stay.
 
 use std::sync::Arc;
 

@@ -1,12 +1,15 @@
-//! Groups that get an end nearer than the one they were made with, by consent of all members.
+//! Truncates shard groups: moves the end of a group earlier, in two phases, with the consent of all members.
 //!
-//! Invariant: an end never moves before a point that some member has accepted. From [`begin`] on, members
-//! that have the map refuse points at or behind the wanted end; each then says what it had accepted
-//! before, in what it stores and in hints it keeps. Only when every member has answered is the end
-//! known, and whoever answered takes nothing behind its answer until the map says how it ended. One
-//! that leaves without an answer may have hints on their way to others, so the truncation is given up.
-//! Answers carry the index of the command that they answer: a late one must not count for a later
-//! truncation, before which more was accepted.
+//! Invariant: the end never moves before a point that some member has accepted.
+//!
+//! After [`begin`], members that have the new map refuse points at or after the requested end. Each member then reports
+//! the latest time that it had already accepted, in its shards and in its hints. The new end is known only when every
+//! member has answered. A member that has answered accepts nothing later than its answer until the map shows the
+//! outcome. A member that leaves without answering may have hints in flight to other nodes, so the truncation is then
+//! abandoned.
+//!
+//! Each answer carries the index of the command that it answers. A late answer must not count for a later truncation,
+//! because more points may have been accepted in between.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Stores which gateway runs the continuous queries and subscriptions, and what it records about them.
+//! Stores the *turn*, a lease that says which gateway runs the continuous queries and subscriptions, and stores their
+//! progress.
 //!
 //! Invariants: a gateway gets the turn only when the stored one has ended, and only the gateway that has it records anything.
 //! Every record belongs to a definition.

@@ -1,7 +1,7 @@
-//! Users come and go, and get passwords and rights.
+//! Creates and drops users, and sets their passwords and rights.
 //!
-//! Invariant: from the first password on, the cluster has the lock of tokens. Gateways of every release therefore ask
-//! for credentials, also after the last user is dropped.
+//! Invariant: once any password is set, the cluster has the lock token, which makes authentication mandatory. Gateways
+//! of every release therefore ask for credentials, also after the last user is dropped.
 
 use std::sync::Arc;
 

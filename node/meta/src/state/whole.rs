@@ -1,9 +1,9 @@
-//! Shards become whole again once enough of their owners have agreed.
+//! Marks shards as whole again once enough of their owners have agreed on their data.
 //!
-//! Invariants: an owner that lacks something, or shards that somebody has left, are forgotten only after so many
-//! trusted owners have agreed that one of them must have each write that was acknowledged at quorum; what
-//! was agreed on before an epoch began proves nothing in it; shards that are gone have no entry. The rules are those
-//! that `tests/moves/model.rs` finds by leaving each of them out.
+//! Invariants: a shard's record of lacking or departed owners is cleared only after enough trusted owners have agreed
+//! that at least one of them must have each write that was acknowledged at quorum. An agreement from an earlier epoch
+//! proves nothing in the current one. Deleted shards have no record. The model check in `tests/moves/model.rs` shows
+//! that each rule is needed, by leaving it out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

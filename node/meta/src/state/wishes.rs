@@ -1,4 +1,4 @@
-//! Records wishes, and the number of copies that each group wants.
+//! Records the operator's wishes, such as drains and rebalancing, and the number of copies that each group should have.
 //!
 //! Invariants: before the first wish nothing is recorded, and no command of an earlier version records anything, so
 //! released members reach the same state from the same log. From then on a group keeps its number of copies until an

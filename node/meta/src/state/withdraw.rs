@@ -1,11 +1,12 @@
 //! Takes away the access that the lost nodes of a recovered cluster had revoked.
 //!
-//! A log that went further than the survivor's knows better about everything that the survivor had. So each holder keeps
-//! what both allow, and what was set since ([`super::set_since_recovery`]).
+//! The survivor is the node from which the cluster was recovered. A lost node's log may be longer than the survivor's,
+//! and is then more up to date about every client, token and user that the survivor had. So each of these keeps the
+//! rights that both logs allow, and those that were set since the recovery ([`super::set_since_recovery`]).
 //!
-//! Invariants: nobody gains a right. The only thing that is added is a password, in the place of one that it had replaced.
-//! Nothing that was set after the recovery changes. A log that went no further than the survivor's changes nothing, and
-//! neither does a repetition.
+//! Invariants: nobody gains a right. The only thing that is added is a password that the lost log had set in place of
+//! an older one. Nothing that was set after the recovery changes. A log that went no further than the survivor's
+//! changes nothing, and neither does a repetition.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,8 +1,8 @@
 //! Restores the grants and tokens of a backup.
 //!
-//! Invariants: tokens and entries are created only in a new cluster, which cannot have revoked any of them. Those that
-//! exist gain rights only in the restored databases. Tokens and entries that allow nothing are created too, because
-//! gateways without any token, and clients without an entry, are not limited at all.
+//! Invariants: tokens and clients' entries of grants are created only in a new cluster, which cannot have revoked any
+//! of them. Those that exist gain rights only in the restored databases. Tokens and entries that allow nothing are
+//! created too, because gateways without any token, and clients without an entry, are not limited at all.
 
 use std::{collections::BTreeSet, sync::Arc};
 
