@@ -1,11 +1,11 @@
-//! Times everything that waits for the disk, so that a node knows when its disk is sick.
+//! A disk watchdog: it times every call that waits for the disk, so that a node notices a slow or hung disk.
 //!
-//! The stores register each call while it runs, and [`DiskWatch::run`] looks at the running calls. `files` does that for all
-//! files but LMDB's, `threads` tells a thread that sleeps from one that computes, and `simulation` spoils the disk of a
-//! simulated node. `precondition` lets the node stop all changes of its directory.
+//! The stores register each call while it runs, and [`DiskWatch::run`] polls the running calls. `files` registers the
+//! calls on all files but LMDB's, `threads` distinguishes a blocked thread from one that computes, and `simulation`
+//! injects faults into the disk of a simulated node. `precondition` lets the node stop all changes of its directory.
 //!
-//! Invariants: no lock of the watch is held during a disk call. A call ages only by the looks of the watch, so a suspended
-//! process or a jump of the clock ages nothing. The watch sleeps while no call runs.
+//! Invariants: no lock of the watch is held during a disk call. The age of a call grows only when the watch polls it,
+//! so a suspended process or a jump of the clock does not look like a stall. The watch sleeps while no call runs.
 
 mod files;
 mod precondition;

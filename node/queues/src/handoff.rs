@@ -1,14 +1,15 @@
 //! Hinted handoff: writes that this node keeps for nodes that are down.
 //!
-//! Invariant: [`Handoff::append`] answers only when the hint is written, checksummed and synced. Every accepted
-//! hint ends exactly once (see [`Terminal`]), and the accounts balance across crashes. Sessions append hints.
-//! The delivery takes them with [`Handoff::peek`] and reports results with [`Handoff::complete`]. A timer calls
+//! Invariant: [`Handoff::append`] answers only when the hint is written, checksummed and synced. Every accepted hint
+//! ends exactly once (see [`Terminal`]), and the accounts balance across crashes. Sessions append hints. The delivery
+//! task takes them with [`Handoff::peek`] and reports results with [`Handoff::complete`]. A timer calls
 //! [`Handoff::expire`].
 //!
-//! Reading order: `queue.rs` is what readers share, `reading.rs` and `pick.rs` hand
-//! hints out, `log.rs` appends. `record_outcome.rs` records ends in `accounts.rs` and `undelivered.rs`, which
-//! `ledger.rs` stores. `open.rs` opens everything at the start. For operators: `inspect.rs`, `tally.rs`,
-//! `census.rs`, `verify.rs`, `retry.rs`, `discard.rs`, and `stopped.rs` for a stopped node. `space.rs` has the limits.
+//! Where to start reading: `queue.rs` has the state that readers share, `reading.rs` and `pick.rs` hand hints out, and
+//! `log.rs` appends them. `record_outcome.rs` records how hints end, in `accounts.rs` and `undelivered.rs`, which
+//! `ledger.rs` stores. `open.rs` opens everything at the start, and `space.rs` has the limits. The operator's commands
+//! are in `inspect.rs`, `tally.rs`, `census.rs`, `verify.rs`, `retry.rs` and `discard.rs`, and in `stopped.rs` for a
+//! stopped node.
 
 mod accounts;
 mod census;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `journal` | makes each write durable before it is acknowledged |
 //! | `handoff` | keeps hints for other nodes |
-//! | `marks` | keeps notes of what has to be repaired |
+//! | `marks` | records the time ranges that have to be repaired |
 //! | `lmdb` | opens, grows and audits the files of shards and metadata |
 //! | `disk_watch` | times the calls to the disk |
 //! | `ticks` | lets tasks that poll wake together |

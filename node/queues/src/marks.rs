@@ -1,4 +1,5 @@
-//! Durable repair marks: which owner may lack points of which shard, in which range of time.
+//! Durable repair marks, which are dirty ranges: each says which owner may lack points of which shard, in which range
+//! of time.
 //!
 //! Invariants: [`Marks::add`] answers only when the mark is synced. Each (shard, owner, reason) has one range that
 //! covers all its additions, so memory and file are bounded by the number of shards and owners. A mark ends only if

@@ -1,4 +1,5 @@
-//! The moments at which a node's tasks poll. Waking a process costs more than most polls do, so the tasks wake together.
+//! Timer coalescing for the tasks of a node that poll. Waking a process costs more than most polls do, so the tasks
+//! wake together.
 //!
 //! Invariants: all ticks lie at multiples of their period from one origin. No wait is longer than its period, and missed ticks are skipped.
 

@@ -1,4 +1,4 @@
-//! Puts the calls of a [`Disk`] under the watch.
+//! Wraps a [`Disk`] so that the disk watchdog times its calls.
 //!
 //! Invariant: a call whose time grows with the size of a file counts as bulk work, so that it is not taken for a stall.
 

@@ -1,7 +1,8 @@
 //! Asks the kernel what another thread of this process is doing.
 //!
-//! A read of a mapped file makes no call that could be timed, so only the scheduler can tell its waiting from its work.
-//! Invariants: only files of `/proc` are read, which wait for no disk. Without them, no thread counts as blocked.
+//! A read of a mapped file makes no call that could be timed, so only the scheduler can tell whether the thread is
+//! waiting or working. Invariants: only files of `/proc` are read, which wait for no disk. Without them, no thread
+//! counts as blocked.
 
 use std::{fs, path::Path, sync::Arc};
 

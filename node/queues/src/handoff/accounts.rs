@@ -1,7 +1,7 @@
 //! The accounts of one queue: how every hint that it ever accepted has ended, or that it is pending.
 //!
-//! Invariant: accepted = delivered + pending + quarantined + expired + discarded, and a sequence ends once.
-//! Pure: the ledger stores what is decided here, and only the committer writes.
+//! Invariant: accepted = delivered + pending + quarantined + expired + discarded, and a sequence ends once. This module
+//! does no I/O: the ledger stores the accounts, and only the committer changes them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,8 +1,8 @@
 //! Drops pending hints for an operator.
 //!
-//! Invariant: a hint that is reported as dropped has durably ended. The only copy of a write at level `any` is
-//! dropped only with its own flag. A hint on its way to its target is dropped too: it may still arrive, which
-//! does no harm, and counts once.
+//! Invariant: a hint that is reported as dropped has durably ended. The only copy of a write at level `any` is dropped
+//! only if the operator passes a separate flag. A hint on its way to its target is dropped too: it may still arrive,
+//! which does no harm, and counts once.
 
 use quorate_protocol::{
     boxed,

@@ -1,8 +1,8 @@
 //! Lists the hints of a queue for operators.
 //!
-//! Invariant: nothing is handed out, moved or written, so a delivery does not notice. A listed hint was synced and pending
-//! when it was read. Memory is bounded by one page. A listing ends with the last hint that was accepted when it began.
-//! [`Handoff::look`] begins one, and so does [`super::Stopped`] for a stopped node.
+//! Invariant: nothing is handed out, moved or written, so a delivery does not notice. A listed hint was synced and
+//! pending when it was read. Memory is bounded by one page. A listing ends with the last hint that was accepted when it
+//! began. [`Handoff::look`] begins a listing, and so does [`super::Stopped`] for a stopped node.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,8 +1,9 @@
-//! Stores the accounts of a queue in two preallocated slots, in turn.
+//! Stores the accounts of a queue in two preallocated files, the *slots*, which it uses alternately. Each has a
+//! snapshot, followed by a log of later changes.
 //!
 //! Invariant: the slot with the higher number that begins with an intact snapshot is valid. The other slot is
 //! overwritten only when that one is full. Both exist from the start, so a full disk does not keep a queue from
-//! draining. Owned by the committer.
+//! draining. The committer owns the ledger.
 
 use std::io;
 use std::path::{Path, PathBuf};

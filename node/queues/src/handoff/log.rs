@@ -1,4 +1,5 @@
-//! The committer of all hint queues: it appends, rotates, and syncs once for each queue and group.
+//! The group commit of all hint queues: it appends hints, rotates segments, and syncs each queue once for each group of
+//! appends.
 //!
 //! Invariant: a hint is answered only after its record is synced, and only then do readers see it. A queue whose
 //! file has failed continues in a new file, so that no later hint depends on pages that the kernel may have

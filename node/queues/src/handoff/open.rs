@@ -1,9 +1,8 @@
-//! Opens the queues: it reads headers, accounts and the end of live segments, and nothing else.
+//! Opens the queues: it reads headers, accounts and the tails of live segments, and nothing else.
 //!
-//! Invariant: opening succeeds as far as possible. A damaged file goes to the quarantine of its queue. A queue
-//! whose directory cannot be used, and a file that is not ours, are reported and left alone. Removals that an
-//! earlier process did not finish are finished. An unfinished write is no damage, and its intact hints are appended
-//! again.
+//! Invariant: opening succeeds as far as possible. A damaged file goes to the quarantine of its queue. A queue whose
+//! directory cannot be used, and a file that belongs to no queue, are reported and left alone. Removals that an earlier
+//! process did not finish are finished. An unfinished write is no damage, and its intact hints are appended again.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! How a hint ends, and why.
+//! The ways in which a hint can end, and their reasons.
 //!
 //! Invariant: each (target, sequence) ends exactly once, in exactly one of these ways. Account files store the
 //! codes, which are never reused.

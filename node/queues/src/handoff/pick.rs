@@ -1,4 +1,5 @@
-//! Hands out the hints of certain shards from anywhere in a queue, for hints that end without their target.
+//! Hands out the hints of certain shards from anywhere in a queue, so that they can end without being delivered to
+//! their target.
 //!
 //! Invariant: such a hint is in flight like any other, and the cursor passes it later. Of all other hints only
 //! the headers are read, so memory does not grow with the queue. One segment is read at a time, so that a delivery

@@ -1,4 +1,5 @@
-//! Quarantined hints with their reason, in files that operators can inspect and retry.
+//! The dead-letter queue for hints: it keeps quarantined hints with their reason, in files that operators can inspect
+//! and retry.
 //!
 //! Invariant: a hint is synced here before the accounts say that it is quarantined. A crash in between leaves it
 //! in both places, and its sequence shows this. Files only grow and are numbered. `retry.rs` takes hints out of

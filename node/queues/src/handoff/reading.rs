@@ -1,7 +1,7 @@
-//! Reads records from a queue in order, past damage.
+//! Reads records from a queue in order, and skips damaged ranges.
 //!
-//! Invariant: a record is registered as in flight in the same step that moves the cursor over it. What cannot be
-//! read is noted as lost, and does not stop the reading. Runs on a blocking thread (inline in simulations); each
+//! Invariant: a record is registered as in flight in the same step that moves the cursor over it. Unreadable records
+//! are noted as lost, and do not stop the reading. Reading runs on a blocking thread, or inline in simulations. Each
 //! queue has one reader at a time.
 
 use quorate_protocol::id::{Sequence, ShardId};

@@ -1,7 +1,7 @@
 //! Records how hints end, and removes segment files.
 //!
-//! Invariant: a segment file is removed only when all of its sequences have ended and the accounts with these
-//! ends are synced. Runs in the committer, after the appends of its group.
+//! Invariant: a segment file is removed only when all of its sequences have ended and the accounts with these ends are
+//! synced. This code runs in the committer, after the appends of its group.
 
 use std::io;
 use std::ops::Range;

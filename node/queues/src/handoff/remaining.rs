@@ -1,4 +1,4 @@
-//! Says how much a queue still has to deliver, and of which shards, without reading the disk.
+//! Estimates how much a queue still has to deliver, and of which shards, without reading the disk.
 //!
 //! Invariant: the answer may name too many bytes or shards, but never too few.
 

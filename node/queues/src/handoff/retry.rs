@@ -1,9 +1,9 @@
-//! Takes hints out of quarantine: back into their queue, or away for good.
+//! Takes hints out of quarantine, either to queue them again or to drop them.
 //!
-//! Invariant: a hint leaves its quarantine file only when its new record is synced, or when an operator drops
-//! it. The accounts keep the old sequence as quarantined and accept the new one like any other, so they always
-//! balance. A crash in between leaves the hint in both places; the next retry finds it at the end of the queue
-//! and does not append it again. The second half runs in the committer, one file at a time between its groups.
+//! Invariant: a hint leaves its quarantine file only when its new record is synced, or when an operator drops it. The
+//! accounts keep the old sequence as quarantined and accept the new one like any other, so they always balance. A crash
+//! in between leaves the hint in both places. The next retry then finds it at the end of the queue and does not append
+//! it again. The writing part of a retry runs in the committer, one file at a time between its groups.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,7 +1,7 @@
 //! The limits on the disk space of hint queues.
 //!
-//! Invariant: a queue counts as full from the refusal of its next segment until that segment would fit. Everything here
-//! comes from memory.
+//! Invariant: a queue counts as full from the refusal of its next segment until that segment would fit. Nothing here
+//! reads the disk.
 
 use quorate_protocol::id::NodeId;
 

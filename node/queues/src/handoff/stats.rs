@@ -1,4 +1,4 @@
-//! The figures of a queue, for `quorate hints ls`, `status` and the metrics.
+//! The statistics of a hint queue, for `quorate hints ls`, `status` and the metrics.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

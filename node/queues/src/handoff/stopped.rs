@@ -1,7 +1,7 @@
-//! The hint queues in the directory of a stopped node.
+//! Reads the hint queues in the directory of a stopped node.
 //!
-//! Invariant: nothing is written, not even repairs that opening the queues would make. The caller holds the lock
-//! of the data directory. Used by the command line.
+//! Invariant: nothing is written, not even repairs that opening the queues would make. The caller holds the lock of the
+//! data directory. The command line uses this module.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,8 @@
 //! Verifies all records and checksums of the hint queues, with their accounts, quarantine and repair marks.
 //!
-//! Invariant: nothing changes, and no delivery is delayed. What a running node writes or removes meanwhile is
-//! not a problem. A reader needs only one intact copy of everything; this looks at all bytes that have a
-//! meaning. Called by sessions and, through [`super::Stopped`], by the command line.
+//! Invariant: nothing changes, and no delivery is delayed. Data that a running node writes or removes meanwhile is not
+//! reported as a problem. A reader needs only one intact copy of everything, but verification checks every byte that
+//! has a meaning. Sessions call it, and so does the command line through [`super::Stopped`].
 
 use std::io;
 use std::ops::Range;

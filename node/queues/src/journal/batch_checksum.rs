@@ -1,7 +1,7 @@
-//! Checksums of batches, computed by the threads that write them.
+//! Computes the checksum of a batch on the thread that appends it, so that the single committer need not.
 //!
 //! Invariant: the checksum of a record continues from the seed of its segment. If it was computed for an earlier
-//! segment, it is computed again. [`super::Journal`] computes, [`super::log`] knows the current seed.
+//! segment, it is computed again. [`super::Journal`] computes the checksums, and [`super::log`] sets the current seed.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -1,7 +1,9 @@
-//! The file that says which records the journal must have. Segments cannot show that the first or the last of them are gone.
+//! The bounds file, which records the range of sequences that the journal must have. The segments alone cannot show
+//! that the first or the last records are missing.
 //!
-//! Invariants: the file never claims too much. A sequence enters it only after its sync, so that write needs no sync of its own.
-//! A release is durable in it before a segment goes. A file that is missing, torn or of another data directory proves nothing.
+//! Invariants: the file never claims too much. A sequence is written to it only after its record is synced, so that
+//! write needs no sync of its own. A release is durable in the file before a segment is removed. A file that is
+//! missing, torn or from another data directory proves nothing.
 
 use std::io;
 use std::path::PathBuf;

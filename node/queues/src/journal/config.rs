@@ -1,4 +1,4 @@
-//! Settings of the journal, and what it needs to know about its surroundings.
+//! Settings of the journal, and the facts about its node and directory that it needs.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,6 @@
 //! Decides whether an append is answered after its sync or before.
 //!
-//! Invariant: the setting, `commit` or `interval(50ms)`, prints as it was written. Anything else is a typed
+//! Invariant: the setting, `commit` or `interval(50ms)`, prints as it was written. Parsing any other text gives a typed
 //! error.
 
 use std::fmt;

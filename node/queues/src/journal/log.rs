@@ -1,8 +1,8 @@
-//! The state of the journal behind the group commit: rotation, sync, release.
+//! The writer behind the journal's group commit: it writes and syncs records, and rotates and releases segments.
 //!
-//! Invariant: records get their sequences in the order of the file, and only when they are synced, or written if
-//! the operator chose an interval. So a power cut can take only the end of the journal. The first failed write
-//! or sync poisons the journal; a full disk does not. Called by the committer, one group at a time.
+//! Invariant: records get their sequences in the order of the file, and only when they are synced, or written if the
+//! operator chose an interval. So a power cut can lose only the end of the journal. The first failed write or sync
+//! poisons the journal; a full disk does not. The committer calls this module with one group at a time.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

@@ -1,11 +1,11 @@
-//! Opens a journal: it reads every intact record in order, copies damaged bytes to quarantine, and starts a new
-//! segment.
+//! Crash recovery of the journal: it reads every intact record in order, copies damaged bytes to quarantine, and starts
+//! a new segment.
 //!
-//! Invariant: no acknowledged record is skipped silently, and none within the [bounds](super::bounds) is missed silently.
-//! Only the last segment can have an unfinished write,
-//! whose intact records move to the new segment. Damaged bytes go to `quarantine/` and are never served. What the previous process left only in the page
-//! cache is written again and synced before anything depends on it. Files of another node or of a newer format
-//! are refused and not touched. Called once, by [`Journal::open`].
+//! Invariant: no acknowledged record is skipped silently, and none within the [bounds](super::bounds) is missed
+//! silently. Only the last segment can have an unfinished write, whose intact records move to the new segment. Damaged
+//! bytes go to `quarantine/` and are never served. Data that the previous process left only in the page cache is
+//! written again and synced before anything depends on it. Files of another node or of a newer format are refused and
+//! not touched. Recovery runs once, in [`Journal::open`].
 //!
 //! [`Journal::open`]: super::Journal::open
 

@@ -1,4 +1,5 @@
-//! Notes the sequences that a power cut has taken from a journal that syncs at intervals, although a shard had folded one.
+//! Records a gap in the journal's sequences. If the journal syncs at intervals, a power cut can lose records that a
+//! shard has already folded.
 //!
 //! Invariant: the next segment begins after the folded sequence, so the journal has a gap that looks like a lost file. The
 //! segments before the gap get a note that names its end, and later starts accept exactly that gap. The note is durable

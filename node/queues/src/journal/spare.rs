@@ -1,9 +1,9 @@
-//! Released segments that are kept for reuse.
+//! Recycles segments: released segment files are kept as *spares* for reuse.
 //!
-//! Invariant: a spare segment is called `spare-<number>` until its new header is synced. So a crash always
-//! leaves either a spare or a segment with a valid header. The old content cannot be read under the new header.
-//! Surplus spares are only renamed here: removing a large file takes as long as a hundred syncs, so the caller
-//! removes them apart from the commits.
+//! Invariant: a spare segment is called `spare-<number>` until its new header is synced. So a crash always leaves
+//! either a spare or a segment with a valid header. The old content cannot be read under the new header. Surplus spares
+//! are only renamed here: removing a large file takes as long as a hundred syncs, so the caller removes them outside
+//! the commits.
 
 use std::collections::VecDeque;
 use std::io;

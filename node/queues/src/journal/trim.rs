@@ -1,9 +1,8 @@
 //! Gives disk space back when the journal is idle and everything in it is folded.
 //!
-//! Invariant: at every step the directory has a segment whose header continues the sequence, and nothing goes
-//! that is not stored elsewhere. A failure leaves the journal as it was. One file with a header remains, which
-//! takes its space again with the next record. Called by the committer for
-//! [`Journal::trim`](super::Journal::trim).
+//! Invariant: at every step the directory has a segment whose header continues the sequence, and only records that are
+//! stored elsewhere are removed. A failure leaves the journal as it was. One file with a header remains, and its space
+//! is allocated again with the next record. The committer runs this for [`Journal::trim`](super::Journal::trim).
 
 use std::io;
 

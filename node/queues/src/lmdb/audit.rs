@@ -1,10 +1,12 @@
 //! Checks the structure of an LMDB file with `read(2)`, before LMDB trusts it.
 //!
-//! LMDB has no checksums and reads its pages through memory. A truncated file or one wrong offset ends the process,
-//! and a wrong page number or transaction id silently shows older data. Invariants: if [`Audit::run`] succeeds, every
-//! page of every table lies inside the file, is well formed, and has its keys in order; no page has two uses, counting
-//! the free list; each table has as many entries as it says; and LMDB will choose the newest commit. The audit reads
-//! the pages of the trees and no large values, and it never changes the file. The caller checks keys and values.
+//! LMDB has no checksums and reads its pages through memory. A truncated file or one wrong offset ends the process, and
+//! a wrong page number or transaction id silently shows older data.
+//!
+//! Invariants: if [`Audit::run`] succeeds, every page of every table lies inside the file, is well formed, and has its
+//! keys in order; no page has two uses, counting the free list; each table has as many entries as it says; and LMDB
+//! will choose the newest commit. The audit reads the pages of the trees and no large values, and it never changes the
+//! file. The caller checks keys and values.
 
 use std::{
     fs::File,

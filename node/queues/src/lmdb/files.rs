@@ -1,8 +1,8 @@
-//! Handles the files of an LMDB environment in the cases that LMDB does not.
+//! Creates and replaces the files of an LMDB environment, in the cases that LMDB does not handle safely.
 //!
 //! Invariants: `lock.mdb` is a new file at each opening, and has its disk space before LMDB maps it. LMDB writes that
-//! file through memory, where a full disk or a bad sector would kill the process. A `data.mdb` gets its name
-//! only when its meta pages are durable. One that an older version has left without them is replaced, because LMDB would
+//! file through memory, where a full disk or a bad sector would kill the process. A `data.mdb` gets its name only when
+//! its meta pages are durable. A file that an older version has left without meta pages is replaced, because LMDB would
 //! refuse it for ever.
 
 use std::{
