@@ -1,13 +1,14 @@
-//! The deletions that apply to a shard, and how far each shard has been purged of them.
+//! The deletions (tombstones) that apply to a shard, and how far each shard has been purged of them.
 //!
 //! The store keeps no deletions itself. It asks the node's map at the start of every read and of every new run, so it
 //! knows a deletion from the moment at which the map shows it.
 //!
-//! Invariants: no live run of a shard has a value that a deletion up to the shard's [`PurgeMark`] covers. Reads filter stored
-//! rows by the later deletions, and fresh rows by all. Folds and ingests leave covered values out, and lower the mark
-//! first if they know less than it says. A purge ([`super::compact::purge`]) raises the mark. A mark belongs to one file,
-//! and losing it is harmless, so only the summary of a closed shard saves it. A mark passes a deletion without a purge only
-//! by the times that the shard really holds, which may lie after the end of its group ([`super::strays`]).
+//! Invariants: no live run of a shard has a value that a deletion up to the shard's [`PurgeMark`] covers. Reads filter
+//! stored rows by the later deletions, and fresh rows by all. Folds and ingests leave covered values out, and first
+//! lower the mark if it includes deletions that they do not know. A purge ([`super::compact::purge`]) raises the mark.
+//! A mark belongs to one file, and losing it is harmless, so only the summary of a closed shard saves it. A mark passes
+//! a deletion without a purge only by the times that the shard really holds, which may lie after the end of its group
+//! ([`super::strays`]).
 
 use std::{
     collections::BTreeMap,

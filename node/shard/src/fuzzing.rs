@@ -1,7 +1,8 @@
 //! The decoder of blocks, for the fuzz targets in `tests/harness/fuzz`. Applications must not use this module, because it
 //! can change with any version.
 //!
-//! Invariant: a block is decoded as that of an uploaded image is, which anybody with a backup's directory can have changed.
+//! Invariant: a block is decoded in the same way as a block of an uploaded image, which is untrusted because anybody
+//! with access to a backup can change it.
 
 use quorate_protocol::id::Version;
 

@@ -1,7 +1,7 @@
-//! The share of a node that *healing* is guaranteed: [`Config::heal_percent`]. Healing is the repair that makes up for a
-//! lost copy. A task says with [`scope`] that it heals, and all other repairs take only the time that writes leave.
+//! Guarantees *healing* a share of the node's time: [`Config::heal_percent`]. Healing is the repair that replaces a
+//! lost copy. A task declares with [`scope`] that it heals. All other repairs take only the time that writes leave.
 //!
-//! A flood of writes starves a repair in three places. Its threads have a low priority, so they wait for a processor. It
+//! A flood of writes starves a repair in three places. Its threads have a low priority, so they wait for a CPU. It
 //! needs the shard's write lock, which folds then hold all the time, so one short ingest follows each long fold. And it
 //! adds runs, which the starved merges do not take away.
 //!

@@ -1,8 +1,9 @@
 //! Reads the file of a finished shard, its *image*, for a backup or for another node. [`receive`] installs such a file.
 //!
-//! Invariants: reading an image takes no lock and keeps no state, so it holds up no fold, compaction or deletion. A stamp
-//! names one state of the file instead. It changes with every commit and when the file is replaced, and it is compared
-//! after each read. So all pieces that are returned for one stamp belong to one file, which was verified.
+//! Invariants: reading an image takes no lock and keeps no state, so it delays no fold, compaction or deletion. Instead
+//! it validates optimistically, with a *stamp* that identifies one state of the file. The stamp changes with every
+//! commit and when the file is replaced, and it is compared after each read. So all pieces that are returned for one
+//! stamp belong to one file, which was verified.
 
 mod receive;
 

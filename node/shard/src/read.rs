@@ -13,7 +13,8 @@
 //! - [`evaluate`] and [`aggregate`] feed the scanner's rows to an evaluator, or a [`field_summary`] in their place.
 //!   [`window_cache`] keeps what selections have computed from blocks.
 //! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the state record.
-//!   [`first_key`] tells where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
+//!   [`first_key`] reports where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the
+//!   headers of blocks.
 
 pub(super) mod access;
 mod active_series;

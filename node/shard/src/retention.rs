@@ -1,7 +1,7 @@
 //! Deletes the directories of shards that metadata has dropped.
 //!
 //! Invariant: a shard is deleted only if the map has known it and no longer lists it. An outdated map lists too few
-//! shards, but its next id tells which shards it has not heard of yet. A map that was recovered without a majority
+//! shards, but its next id shows which shards it has not heard of yet. A map that was recovered without a majority
 //! lacks the shards that only the lost nodes knew, and these are kept too.
 
 use std::{collections::BTreeSet, ops::Range};

@@ -1,7 +1,7 @@
 //! Collects the rows of a sparse series field by field, and cuts them into blocks of bundles.
 //!
-//! Invariants: each call adds rows that are later than all before, and all rows of its times. A block has all values of each of
-//! its times. It stays within [`limit`], unless it has a single time.
+//! Invariants: each call adds rows that are later than all earlier ones, and it adds all rows that have these
+//! timestamps. A block has all values of each of its times. It stays within [`limit`], unless it has a single time.
 
 use std::ops::Range;
 

@@ -1,7 +1,7 @@
-//! Spreads the work of one job over several threads.
+//! An ordered parallel map, which spreads the work of one job over several threads.
 //!
 //! Invariant: results are taken in the order of their items, on the calling thread, so the number of threads changes
-//! nothing but the time. Helpers inherit the priority of the caller, and have ended when it returns.
+//! nothing but the time. The extra threads inherit the priority of the caller, and have ended when it returns.
 
 use std::{
     collections::BTreeMap,

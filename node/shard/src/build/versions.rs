@@ -1,4 +1,5 @@
-//! Collects the versions of a new run from the runs that it is made of, and finds their places in its pages.
+//! Collects the versions of a new run from the runs that it is made of, by a k-way merge, and finds their positions in
+//! the run's version pages.
 //!
 //! Invariants: the memory grows only by eight bytes for each page of versions. A version that cannot be read is left out,
 //! which is safe: a block whose version is missing gets a table of its own.

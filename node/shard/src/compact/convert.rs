@@ -3,7 +3,8 @@
 //! New runs have the newest format that the cluster allows. A finished shard gets no new runs, so it is converted only on request, by
 //! a dense pass.
 //!
-//! Invariant: a file with runs of format 1 goes only after its successor was read back and has shown the same values.
+//! Invariant: a file with runs of format 1 is removed only after the new file was read back and found to have the same
+//! values.
 
 use std::{
     io,

@@ -1,4 +1,4 @@
-//! Pruning rewrites one run without the rows that were written again since, however large the run is.
+//! Pruning rewrites one run without the rows that have since been overwritten, however large the run is.
 //!
 //! Merges drop such rows only when their runs have a similar size, and never from the largest runs. Pruning instead
 //! reads the newer runs and leaves them in place. It writes only the rows that remain, so it needs less spare disk than

@@ -1,14 +1,15 @@
-//! A purge frees the space and the series of deleted values, in hot and in finished shards.
+//! A purge frees the space and the series of deleted values, both in shards that are still written and in finished
+//! ones.
 //!
 //! It first looks for covered values: in the outline, then among the series keys, and then in the blocks of the series
 //! that a deletion applies to ([`find_deleted`]). If there are any, it copies the shard into a new file ([`draft`]): first the
 //! [`runs`], while folds continue, and then the [`tables`] of series, while folds wait. All deletions that are pending at
 //! that time share the copy. A shard of which nothing remains gets an [`empty`] file instead, which works on a full disk.
 //!
-//! Invariants: a purge changes no answer, because reads already hide what it removes. It raises the shard's mark only
-//! after the covered values are gone, so the purge after a crash simply begins again. A shard without covered values is not
-//! written, and a shard that was closed is closed again. Series keep their ids, so blocks without covered values are copied
-//! as they are.
+//! Invariants: a purge changes no answer, because reads already hide what it removes. It raises the shard's purge mark
+//! only after the covered values are gone, so the purge after a crash simply begins again. A shard without covered
+//! values is not written, and a shard that was closed is closed again. Series keep their ids, so blocks without covered
+//! values are copied as they are.
 
 mod empty;
 mod find_deleted;

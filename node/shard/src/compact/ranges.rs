@@ -1,4 +1,4 @@
-//! Merges runs range by range of their series, so that several threads can share one merge.
+//! Partitions a merge into ranges of series (subcompactions), so that several threads can share one merge.
 //!
 //! Invariants: the ranges cover all series, and their blocks reach the writer in order. A thread keeps its blocks in
 //! memory until then, so a range that a single series has made large goes straight to the writer instead. Each block of

@@ -1,5 +1,5 @@
-//! Tracks the shards whose merges or dense passes make a block that no reader would take. Folds and purges report that as they
-//! report any other failure.
+//! Tracks the shards whose merges or dense passes produce a block that readers would reject. Folds and purges report
+//! that as they report any other failure.
 //!
 //! Invariant: a shard is reported from such a failure until the same kind of compaction, or a dense pass, ends without an error.
 

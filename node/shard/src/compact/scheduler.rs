@@ -6,13 +6,13 @@
 //! and one merge or dense pass, at a time. After a failed job, a shard waits for the next tick, or longer if it has
 //! made an unreadable block. All threads end when the store is closed.
 //!
-//! The folds of a shard rest for a while when pruning or healing needs the time, and live writes slow down with them.
+//! The folds of a shard pause for a while when pruning or healing needs the time, and live writes slow down with them.
 //!
 //! Each tick finds the shards that need a purge. A purge takes the place of a dense pass, but goes before merges.
 //!
-//! The threads have a low priority, because acknowledgements need the processor first. Folds rank above merges, because
-//! folds free memory for writes while merges only make reads cheaper. Purges, overdue pruning and the merges of a shard
-//! that healing fills rank with folds.
+//! The threads have a low priority, because acknowledgements need the CPU first. Folds rank above merges, because folds
+//! free memory for writes while merges only make reads cheaper. Purges, overdue pruning and the merges of a shard that
+//! healing fills rank with folds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,8 @@
-//! Spaces out the folds of shards that get little data. A fold writes many pages, however little it stores, and that wears a card.
+//! Spaces out the folds of shards that get little data. A fold writes many pages, however little it stores, and this
+//! write amplification wears out flash storage such as an SD card.
 //!
-//! Invariants: only a shard whose last fold was small waits, so the end of a load is folded soon. Unfolded records keep all later
-//! ones in the journal, so a wait is long only while the whole node gets little.
+//! Invariants: only a shard whose last fold was small waits, so the end of a load is folded soon. Unfolded records keep
+//! all later ones in the journal, so a wait is long only while the whole node gets little data.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,8 +1,9 @@
-//! Mends the *oversized* blocks that release 0.1.5 has stored, and then taken for damaged.
+//! Fixes the *oversized* blocks that release 0.1.5 stored and then mistook for damaged ones.
 //!
-//! Readers take such a block, so only two things are left to do: to clear the marks of its damage, and to rewrite its run for older
-//! readers and for transfers. A compaction does both before its own work, which could remove the block and so hide the cause of the
-//! marks. It looks for such blocks if the shard had marks at the start, or a verification has seen one.
+//! Readers now accept such a block, so only two things are left to do: to clear the marks of its damage, and to rewrite
+//! its run for older readers and for transfers. A compaction does both before its own work, which could remove the
+//! block and so hide the cause of the marks. It looks for such blocks if the shard had marks at the start, or a
+//! verification has seen one.
 //!
 //! Invariants: marks are cleared only after the whole shard was verified. A copy leaves the quarantine only if a live run has the same
 //! bytes. A block that is only in quarantine is reported, and stays there.

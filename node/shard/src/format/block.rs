@@ -1,4 +1,4 @@
-//! The blocks of a run: rows of one or more series, column by column.
+//! The columnar blocks of a run: rows of one or more series, column by column.
 //!
 //! Invariants: a block is self-contained, except for what it shares with others of its run ([`Shared`]). Its checksum covers all of its
 //! bytes. The data that a [`View`] returns follows all rules of `docs/spec/shards.md`, section 17. Decoding takes memory in

@@ -1,10 +1,11 @@
 //! The checksum of a shard's tables. It covers all entries that have no checksum of their own.
 //!
-//! The checksum is a sum of hashes, one for each entry, so a transaction updates it from what it adds and removes.
-//! Invariants: every write to a table records its change here, in the same transaction. The record names the
-//! transaction that wrote it and counts only while that is the last one. So a shard that an earlier release has
-//! written to simply has no checksum, and no format has to change. Tables get a checksum only while they are empty, or
-//! after a verification has found nothing wrong ([`crate::verify`]).
+//! The checksum is an incremental multiset hash: a sum of hashes, one for each entry. So a transaction updates it from
+//! the entries that it adds and removes. Invariants: every write to a table records its change here, in the same
+//! transaction. The record names the transaction that wrote it and counts only while no later transaction has
+//! committed. So a shard that an earlier release has written to simply has no checksum, and no format has to change.
+//! Tables get a checksum only while they are empty, or after a verification has found nothing wrong
+//! ([`crate::verify`]).
 
 use bytes::Buf;
 use heed::{RoTxn, RwTxn};

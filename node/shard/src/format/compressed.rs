@@ -1,7 +1,7 @@
 //! Compresses bytes whose length the reader knows, with zstd.
 //!
-//! Invariant: decompressing takes at most [`MAX_BYTES`], and at most [`MAX_RATIO`] times the stored bytes. The writer pads
-//! what compresses better than that.
+//! Invariant: decompressing takes at most [`MAX_BYTES`], and at most [`MAX_RATIO`] times the stored bytes. The writer
+//! pads data that compresses better than that.
 
 use std::cell::RefCell;
 

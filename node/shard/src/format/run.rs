@@ -1,9 +1,9 @@
-//! Runs: sorted, immutable sets of blocks.
+//! Runs: sorted, immutable sets of blocks, like the SSTables of an LSM tree.
 //!
-//! Invariants: the key of a block is (run, its first series, time of its first row), so that runs follow each
-//! other in the table `runs`. Blocks of one series in one run share no time. A series that shares a block with
-//! others has no second block in the run. Series 0 has what the blocks of the run share. A run that is not in the
-//! state record is garbage, whatever its blocks say.
+//! Invariants: the key of a block is (run, its first series, time of its first row), so that runs follow each other in
+//! the table `runs`. Blocks of one series in one run share no time. A series that shares a block with others has no
+//! second block in the run. The entries under series id 0 hold the data that the blocks of the run share. A run that is
+//! not in the state record is garbage, whatever its blocks say.
 
 use std::ops::Bound;
 

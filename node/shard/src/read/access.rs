@@ -1,4 +1,4 @@
-//! A read's access to the file of its shard, one transaction at a time.
+//! Gives a read access to the file of its shard, one transaction at a time.
 //!
 //! Invariants: a read pins its shard only for one transaction, which takes some milliseconds. It fails if the shard is
 //! dropped or loses data meanwhile.

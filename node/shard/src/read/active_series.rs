@@ -1,8 +1,9 @@
-//! Finds the series that may have stored rows in the times of a read, from the headers and timestamps of blocks.
+//! Finds the series that may have stored rows in the time range of a read, from the headers and timestamps of blocks.
 //!
-//! That pays if most series are idle in those times, which a read does not know in advance. So it follows the rule of ski rental:
-//! it walks over the keys, and takes each step here only after idle series have cost it more than that step will. A read of a small
-//! measurement, or of series that all have rows, therefore never pays for the other series of its runs.
+//! This search pays off if most series are idle in that time range, which a read does not know in advance. So the read
+//! follows the break-even rule of the ski-rental problem: it walks over the keys, and takes each step of the search
+//! only after idle series have cost it more than that step will. A read of a small measurement, or of series that all
+//! have rows, therefore never pays for the other series of its runs.
 //!
 //! Invariant: the result has every series with a row in those times in the runs that the shard had when the search was made. If a
 //! block is damaged or missing, or its run is replaced, there is no result. The walk then goes on, and reports the damage that it meets.

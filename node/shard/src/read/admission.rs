@@ -1,8 +1,8 @@
-//! Decides which reads the node works on. A read needs a *seat*, which is the memory that it cannot do without.
+//! Admission control for reads. A read needs a *seat*, which is a reservation of the minimum memory that it needs.
 //!
-//! Nobody knows in advance what a read will cost, so seats come in three [`Class`]es, and a read moves up as it works. If
-//! the next class is full and another read waits for its seat, it drops its state and waits. It then begins again after the
-//! last series that it has sent.
+//! The cost of a read is not known in advance, so seats come in three [`Class`]es, and a read moves to a higher class
+//! as it works, as in a multilevel feedback queue. If the next class is full and another read waits for its seat, it
+//! drops its state and waits. It then begins again after the last series that it has sent.
 //!
 //! Invariants: a read never waits for a read of a higher class to end. Each class serves its reads in order of arrival. A
 //! seat stays taken until the thread that works for it has stopped. A read is refused only for what its request needs, and

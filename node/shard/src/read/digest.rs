@@ -2,9 +2,9 @@
 //! where two replicas differ.
 //!
 //! Invariants: a digest depends only on the winning values (see [`Rows`]), not on batches, runs, blocks or the order of
-//! arrival. It is the sum modulo 2^128 of a hash of each value, so the digests of parts add up. `docs/spec/shards.md`, section 17,
-//! defines the hash. Acknowledgements never wait for a digest. [`Hasher`] hashes the values, and [`stored`] avoids
-//! reading finished shards.
+//! arrival. It is the sum modulo 2^128 of a hash of each value, an incremental multiset hash, so the digests of parts
+//! add up. `docs/spec/shards.md`, section 17, defines the hash. Acknowledgements never wait for a digest. [`Hasher`]
+//! hashes the values, and [`stored`] avoids reading finished shards.
 
 pub(crate) mod stored;
 

@@ -1,7 +1,7 @@
-//! Tells where reads of many shards would begin, so that a client reads only the shards that it needs.
+//! Reports where reads of many shards would begin, so that a client reads only the shards that it needs.
 //!
 //! Invariants: no wanted series sorts before the key that is given for a shard, and the empty key is always right.
-//! Fresh data is looked at before stored data. A shard is opened only if its outline does not tell.
+//! Fresh data is checked before stored data. A shard is opened only if its outline does not have the answer.
 
 use std::{ops::Range, sync::Arc};
 

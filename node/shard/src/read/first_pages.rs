@@ -1,4 +1,5 @@
-//! Reads the first pages of several shards in one go, because handing each to a thread would cost more than reading it.
+//! Reads the first pages of several shards in one job, because handing each shard to a thread would cost more than
+//! reading it.
 //!
 //! Invariant: the work for each shard is bounded, and so are the bytes of all pages. A shard that needs more, or that fails,
 //! gets no page here, and is left to a read of its own. Once no caller waits, no further shard is read. The

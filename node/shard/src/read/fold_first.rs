@@ -1,5 +1,5 @@
-//! Lets repairs wait for a fold of fresh batches. Other reads fold only if their rows do not fit into memory, or if reads
-//! keep decoding batches that the index has no room for; see [`super::fresh_rows`].
+//! Lets repairs wait for a fold of fresh batches. Other reads fold only if their rows do not fit into memory, or if
+//! reads keep decoding batches that the index has no capacity for; see [`super::fresh_rows`].
 //!
 //! A repair reads all measurements, which the index of fresh batches does not cover, and it comes back to the same batches
 //! for each range that it compares.

@@ -4,8 +4,8 @@
 //! decodes it. A fold removes its batches. Reads of few series [search](super::fresh_search) large batches instead.
 //!
 //! Invariants: the index is a cache, so a read returns the same with and without it. Everything in it is charged to one
-//! budget of the node, for as long as the index or a read holds it. A read decodes for itself what the budget has no
-//! room for. A read takes the series in [`Round`]s, so that a page costs what its own series cost.
+//! budget of the node, for as long as the index or a read holds it. A read decodes for itself the data that does not
+//! fit into the budget. A read takes the series in [`Round`]s, so that a page costs what its own series cost.
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -1,8 +1,8 @@
 //! Visits the keys of the series that have fresh rows, for a list of names.
 //!
-//! Invariant: the pass covers the batches that were fresh when it began, even if they are folded meanwhile. It leaves out
-//! only those that it has had folded itself, so the caller must read the stored keys afterwards. It can pause after every
-//! batch, fold, and round of the index.
+//! Invariant: the pass covers the batches that were fresh when it began, even if they are folded meanwhile. It leaves
+//! out only the batches whose fold it has triggered itself, so the caller must read the stored keys afterwards. It can
+//! pause after every batch, fold, and round of the index.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Lists where the fresh rows of one series are, by time.
+//! Lists the *pieces* of one series by time. A piece is a range of the series' rows in one fresh batch.
 //!
 //! Invariant: the pieces ascend by their first time, so a read finds those of its time range by binary search. Pieces may
 //! overlap.

@@ -4,10 +4,11 @@
 //! decoded. The rows of a series are copied together only when the read reaches them. With separate rows for every
 //! series of every batch, 100,000 series would take fifteen times the memory.
 //!
-//! What the shard's index cannot hold takes at most `scan_fresh_bytes` in each read, and less if the node has no spare
-//! memory. If the wanted rows are more, the read first performs the folds that are worthwhile. If they still are more, it gets
-//! only those of the smallest keys, and comes back for the others. A single series with that many rows is always folded.
-//! A read also performs those folds if reads have decoded the batches outside the index too often.
+//! The rows that the shard's index cannot hold take at most `scan_fresh_bytes` in each read, and less if the node has
+//! no spare memory. If the wanted rows exceed that limit, the read first performs the folds that are worthwhile. If
+//! they still exceed it, the read takes only the rows of the smallest keys, and comes back for the others. A single
+//! series with that many rows is always folded. A read also performs those folds if reads have decoded the batches
+//! outside the index too often.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

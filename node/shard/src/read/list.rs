@@ -2,9 +2,9 @@
 //!
 //! Names do not come in the order of any table, so a list is made in rounds. Each round collects the next page of
 //! [`names`] from the fresh batches, and then from the [`postings`] or from the keys of the wanted series. Only the
-//! first round of tag values walks over many keys; later ones take their part of the postings, and check those keys. Until a deletion
-//! is purged, those still have the deleted series, so a round looks for the [`survivors`] instead.
-//! A [`union`] merges the rounds of many shards, and keeps them in the [`name_cache`].
+//! first round of tag values walks over many keys; later ones take their part of the postings, and check those keys.
+//! Until a deletion is purged, the keys and postings still have the deleted series, so a round looks for the
+//! [`survivors`] instead. A [`union`] merges the rounds of many shards, and keeps them in the [`name_cache`].
 //!
 //! Invariant: names ascend bytewise, and each comes once. The list has the names of all wanted series that the shard had
 //! when it began, except for those whose values are all deleted.

@@ -2,7 +2,7 @@
 //!
 //! | share | use |
 //! |---|---|
-//! | 45 % | [seats](super::admission): what a read cannot do without |
+//! | 45 % | [seats](super::admission): the minimum memory of each read |
 //! | 30 % | the [index of fresh batches](super::fresh_index) |
 //! | 25 % | spare memory, which reads lease for caches while there is some |
 //!

@@ -1,7 +1,7 @@
-//! The threads of repairs.
+//! The worker threads that run the blocking work of repairs.
 //!
 //! A low priority keeps repairs out of the way of acknowledgements. A job gets normal priority instead while a request
-//! waits for a repair, or if [`crate::healing`] owes it that.
+//! waits for a repair, or while [`crate::healing`] has had less than its share of the time.
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,7 +1,7 @@
 //! The series, times and fields that a read wants, and the order in which it wants them.
 //!
-//! Invariant: a scope judges a series by its canonical key alone, so it decides the same for a fresh batch and for
-//! a run.
+//! Invariant: a scope matches a series by its canonical key alone, so it decides the same for a fresh batch and for a
+//! run.
 
 use std::{ops::Range, sync::Arc};
 

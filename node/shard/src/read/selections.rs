@@ -1,4 +1,4 @@
-//! Remembers which series the tag index has selected, because each page of a read is a request of its own.
+//! Caches which series the tag index has selected, because each page of a read is a request of its own.
 //!
 //! Invariant: a selection is used again only while the shard has exactly the runs that it had when the selection began. All
 //! series with rows in those runs were in the index by then, so a read returns the same with and without this cache.

@@ -1,4 +1,4 @@
-//! Selects the series of a slice.
+//! Selects the series of a *slice*, which is a range of series hashes.
 //!
 //! Invariant: the selection has every series of the slice that has an id. It may also have ids that an
 //! unfinished fold reserved and that no series ever gets. The table of hashes is sorted by hash, so only the

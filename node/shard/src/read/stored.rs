@@ -5,9 +5,9 @@
 //! directly from LMDB's pages. Rows with the same time are in the same window, so each window can be merged on its own.
 //!
 //! An aggregation uses the statistics in a block's header instead of decoding it, if the block has one series, overlaps
-//! no other rows, and lies within one window of the aggregation. The first and the last row of such a block come from its
-//! header too. If such a block spans several windows, the [`WindowCache`] may have them.
-//! Versions are decoded only from the point on at which a read needs them.
+//! no other rows, and lies within one window of the aggregation. The first and the last row of such a block come from
+//! its header too. If such a block spans several windows, the [`WindowCache`] may have them. Versions are decoded only
+//! once a read needs them.
 
 mod position;
 mod window;

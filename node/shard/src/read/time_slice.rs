@@ -1,4 +1,5 @@
-//! One stretch of a read's blocking work, which ends when its time is over or its caller has gone.
+//! Cooperative scheduling for reads: a *time slice* is one stretch of a read's blocking work, which ends when its time
+//! is over or its caller has gone.
 //!
 //! Invariants: every loop of a read whose length depends on the request or the data asks its time slice whether to stop. A time slice
 //! that is over stays over. Under a paused clock a time slice lasts for as long as its caller waits.

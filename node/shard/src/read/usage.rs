@@ -1,6 +1,6 @@
 //! Finds out what takes the space in a shard, from its series keys and the headers of its blocks.
 //!
-//! A measuring passes over the [`blocks`], the stored keys and the fresh batches, and counts them in a [`tally`].
+//! The calculation passes over the [`blocks`], the stored keys and the fresh batches, and counts them in a [`tally`].
 //!
 //! Invariants: no stored value is decoded, and each transaction takes some milliseconds. A batch that is folded meanwhile
 //! counts once: the fresh batches are taken before the runs are chosen, and those that the chosen runs have are skipped.

@@ -1,9 +1,10 @@
 //! Decides which stored series a scan reads next, in the order of their keys.
 //!
 //! Invariants: every wanted series that has an id when the walk passes its key is visited once, unless [`ActiveSeries`]
-//! has shown that it has no stored row in the times of the read. The position of the walk is a key, never an id, because a
-//! rewritten shard has other ids. Selected ids are used only within one opening of the shard. A key decides nothing until a
-//! checksum or a second table has confirmed it, so a flipped bit cannot invent a series, or hide one that the read asks for by key.
+//! has shown that it has no stored row in the time range of the read. The position of the walk is a key, never an id,
+//! because a rewritten shard has other ids. Selected ids are used only within one opening of the shard. A key decides
+//! nothing until a checksum or a second table has confirmed it, so a flipped bit cannot invent a series, or hide one
+//! that the read asks for by key.
 
 use std::{borrow::Cow, ops::Bound, sync::Arc};
 

@@ -1,9 +1,12 @@
-//! Remembers the windows that aggregations have computed from blocks, so that a dashboard does not decode them at each refresh.
+//! Caches the windows that aggregations have computed from blocks, so that a dashboard does not decode them at each
+//! refresh.
 //!
-//! The cache first notes that it has missed a block. A block that is asked for again is recorded while there is room, and evicts
-//! others only once it has been missed for longer than a query goes back to it. So a query that is asked once evicts nothing, nor
-//! does a client that draws a seed for each query. Victims are drawn by lot: evicting the oldest would leave no hit at all to a
-//! dashboard that is a little too large.
+//! The policy is admission on the second miss, random eviction. The first miss of a block is only noted, unless the
+//! block is very cheap to record and the cache is mostly empty. At a later miss the block is recorded if there is free
+//! capacity. It may evict other entries only once its first miss is older than a single query's repeated visits to it.
+//! So a query that runs once evicts nothing, nor does a client that picks a new seed for each query. Eviction is random
+//! because evicting the oldest entry would leave no hits at all for a dashboard that is slightly too large for the
+//! cache.
 //!
 //! Invariant: a key has everything that a recording depends on, and blocks never change, so no entry is ever invalid. The entries of
 //! a block that has gone are merely not asked for again.

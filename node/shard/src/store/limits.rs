@@ -1,7 +1,7 @@
-//! How many shards may be open: their shares of the file descriptors, of the address space and of the memory.
+//! Limits the number of open shards, from their shares of the file descriptors, of the address space and of the memory.
 //!
-//! Invariant: shards that are only read use what the others leave. They never take the memory of a shard that is written,
-//! nor the descriptors that a gateway's default number of connections needs.
+//! Invariant: shards that are only read use the resources that written shards leave. They never take the memory of a
+//! shard that is written, nor the descriptors that a gateway's default number of connections needs.
 
 use rustix::process::{Resource, getrlimit};
 

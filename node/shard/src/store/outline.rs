@@ -1,5 +1,5 @@
-//! The outline of a shard's stored rows: their time range, and the first series key of each measurement. It lets a
-//! read rule a shard out, or put it off, without opening it.
+//! The outline of a shard's stored rows: their time range, and the first series key of each measurement. Like a zone
+//! map, it lets a read skip or postpone a shard without opening it.
 //!
 //! Invariants: an outline is made from one snapshot, and used only until the next write to the shard. Each of its keys
 //! was confirmed by a checksum or a second table. It lives in memory only, and its keys take at most [`MAX_BYTES`].

@@ -1,4 +1,6 @@
-//! The bookkeeping of the pool: which shards are open, which are in use, and which one to close next.
+//! The bookkeeping of the pool: which shards are open, which are in use, and which one to close next. Writable shards
+//! are closed in least recently used (LRU) order. A read-only shard is picked at random from the less recently used
+//! half.
 //!
 //! Invariants: nothing here does I/O. A shard is pinned while its handle has a second owner, and a handle gets one only
 //! here, under the pool's lock. Open shards, and claims that open or close one, together stay within the limit.

@@ -1,4 +1,4 @@
-//! Keeps the version tables that were read last, for all open shards together.
+//! A first-in, first-out cache of version tables, which all open shards share.
 //!
 //! Invariant: only this cache and the readers own tables. A shard refers to them weakly, so the tables of any number of
 //! open shards stay within one budget.

@@ -1,5 +1,5 @@
-//! The store's part of background verification: a check of one shard that can continue after a restart, and the file
-//! that records the progress of a pass over all shards.
+//! The store's part of background verification (scrubbing): a check of one shard that can continue after a restart, and
+//! the file that records the progress of a pass over all shards.
 //!
 //! Invariants: the saved checkpoint never passes a problem that was not reported yet. Only the data that a shard held
 //! when its check began is read, so the check ends however fast the shard grows. A shard that was closed before is

@@ -1,4 +1,4 @@
-//! Verifies a copy that is to stay, before another copy of its shard goes.
+//! Verifies a copy of a shard that will remain, before another copy of that shard is deleted.
 //!
 //! Invariants: a good report comes from reading every block, never from a stored digest. The steps of one move ask in quick
 //! succession, so a good report is used again for [`VALID_FOR`], as long as the file is unchanged and no damage is known.

@@ -1,7 +1,7 @@
 //! Cuts a batch that is too large for one fold into fragments of rows.
 //!
-//! Invariants: every row is in exactly one fragment, and every fragment has a row. Beside one fragment, this needs the times and
-//! tags of the batch, and one of its columns at a time.
+//! Invariants: every row is in exactly one fragment, and every fragment has a row. Besides one fragment, the memory
+//! holds the times and tags of the batch, and one of its columns at a time.
 
 use quorate_protocol::{
     batch::{DecodeError, EncodedSeries, LazyMeasurement, SeriesTags},

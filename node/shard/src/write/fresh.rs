@@ -1,4 +1,4 @@
-//! Keeps fresh batches in memory, as they arrived, until they are folded.
+//! The memtable of a shard: it keeps fresh batches in memory, as they arrived, until they are folded.
 //!
 //! Invariants: entries ascend by sequence. An accepted batch stays visible here until a committed state record
 //! covers its sequence. All entries of the node share one budget of bytes, and an entry's bytes are given back

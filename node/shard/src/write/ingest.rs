@@ -1,4 +1,4 @@
-//! Ingests: writes rows from another owner as a separate run, without the journal.
+//! An *ingest* is a bulk load: it writes rows from another owner as a separate run, without the journal.
 //!
 //! Invariants: when an ingest returns, all of its rows that no deletion covers are durable and visible. After an error or a crash, either all
 //! or none are. An ingest does not change `applied`, so the journal replays as before. Rows that the shard already has

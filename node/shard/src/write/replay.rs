@@ -1,7 +1,7 @@
 //! Folds during the replay of the journal, which may hold more than fits into memory if the budget was lowered.
 //!
-//! Invariant: these folds know no deletions, so they take the purge marks of their shards back; see
-//! [`crate::deletions`]. The records of a shard that cannot be folded stay in memory, as they do in a running node.
+//! Invariant: these folds know no deletions, so they reset the purge marks of their shards; see [`crate::deletions`].
+//! The records of a shard that cannot be folded stay in memory, as they do in a running node.
 
 use std::{collections::BTreeSet, sync::Arc};
 

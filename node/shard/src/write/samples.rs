@@ -1,7 +1,7 @@
 //! Collects the short measurements with one field that a fold reads, in one list for each field.
 //!
-//! A batch of Prometheus has a measurement for almost every value. As parts they would take ten times the memory, so folds would be
-//! small, and most of their work would go into sorting and joining the parts.
+//! A batch of Prometheus has a measurement for almost every value. Kept as separate measurements, they would take ten
+//! times the memory, so folds would be small, and most of their work would go into sorting and joining them.
 //!
 //! Invariant: a sample is dropped here only for a copy of itself, or for one with a higher version. Other samples with the same series
 //! and time end up in different spans, so that the usual rule decides between them.

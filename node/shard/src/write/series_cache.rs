@@ -3,7 +3,7 @@
 //! The cache stores no keys, only 96 bits of a keyed hash of each. A collision cannot be constructed without the secret
 //! key, and is unlikely by chance (1 in 10^15 with 10 million series). The hash is a sum of keyed hashes of the
 //! measurement and of each tag, so a batch needs one for each entry of its dictionaries, and no keys. All caches of a
-//! node share one memory budget, and the caches of idle shards are emptied to make room.
+//! node share one memory budget, and the caches of idle shards are emptied to free memory.
 //!
 //! Invariants: an entry is the id that the open shard has committed for a key. While [`SeriesCache::is_complete`], a
 //! key that is not cached has no id. Each open shard has its own cache, which is dropped when the shard closes. Only

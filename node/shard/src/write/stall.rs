@@ -1,5 +1,5 @@
-//! Tracks the shards whose folds fail or hang. The node reports them, and refuses writes that would wait for a fold in
-//! vain.
+//! Tracks the shards whose folds fail or hang. The node reports them, and refuses writes that would wait for a fold
+//! that cannot happen.
 //!
 //! Invariants: a shard is stalled from a failed fold until the next one succeeds, whatever the cause, and while the
 //! watchdog finds that its work hangs. A stalled shard takes writes while fresh data stays below `slow_fresh_percent`,

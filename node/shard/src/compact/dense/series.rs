@@ -1,7 +1,7 @@
 //! Numbers the series of a dense pass, and writes their tables into the draft.
 //!
-//! Invariant: every table is only appended to. The keys come in their order. The tag index and the table of hashes have other
-//! orders, so their entries are sorted in stretches that fit into memory, and merged at the end.
+//! Invariant: every table is only appended to. The keys come in their order. The tag index and the table of hashes have
+//! other orders, so their entries go through an external merge sort.
 
 use quorate_protocol::hash::series_hash;
 

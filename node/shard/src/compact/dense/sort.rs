@@ -1,6 +1,7 @@
-//! Sorts more entries than fit into memory, through a file that has no name.
+//! An external merge sort: it sorts more entries than fit into memory, through an unlinked temporary file.
 //!
-//! Invariant: every entry is written and read once, with a checksum, because the table that is made of it gets a new one.
+//! Invariant: every entry is written and read once, with a checksum, because the table that is built from the entries
+//! gets a new checksum, which would hide any damage.
 
 use std::{
     cmp::Reverse,

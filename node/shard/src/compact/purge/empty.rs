@@ -1,4 +1,4 @@
-//! Writes the draft of a shard of which nothing remains. It needs no free space, because it comes from the
+//! Writes the draft of a shard whose values are all deleted. The draft needs no free space, because it comes from the
 //! [`reserve`](crate::compact::reserve).
 //!
 //! Invariants: a run is left out only if each of its values was compared with the deletions, by series, time and version.

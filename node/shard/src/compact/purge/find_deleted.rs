@@ -1,4 +1,4 @@
-//! Finds the covered values in the blocks of a shard.
+//! Finds the values that deletions cover in the blocks of a shard.
 //!
 //! Invariants: a block is decoded only if a deletion applies to one of its series within its times. A damaged or missing
 //! block is an error, because it may hold the only values that keep a series alive.

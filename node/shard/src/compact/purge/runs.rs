@@ -1,8 +1,9 @@
-//! Copies the runs of a shard into a draft, without their covered values.
+//! Copies the runs of a shard into a draft, without the values that deletions cover.
 //!
-//! Invariants: each run becomes one run with the same density and version table, or none if nothing remains of it. A block
-//! without covered values is copied as it is, unless it is oversized. The stored digests of a dense run lose exactly the values that the run loses.
-//! The copy takes at most three quarters of the space that was free when it began, so that writes still find room.
+//! Invariants: each run becomes one run with the same density and version table, or none if nothing remains of it. A
+//! block without covered values is copied as it is, unless it is oversized. The stored digests of a dense run lose
+//! exactly the values that the run loses. The copy takes at most three quarters of the space that was free when it
+//! began, so that writes still find free space.
 
 use std::{collections::BTreeSet, io};
 

@@ -1,8 +1,8 @@
-//! Copies the tables of series into a draft, without some series.
+//! Copies the tables of series into a draft, without the series that a purge removes.
 //!
-//! Invariants: the caller holds the shard's write lock, so the tables do not change. Each table is read and appended to in
-//! its own order, which fills the draft's pages and writes each of them once. What was packed stays packed. The draft gives no
-//! id out again.
+//! Invariants: the caller holds the shard's write lock, so the tables do not change. Each table is read and appended to
+//! in its own order, which fills the draft's pages and writes each of them once. Entries in compressed pages stay in
+//! compressed pages. The draft never reuses a series id.
 
 use std::ops::Bound;
 

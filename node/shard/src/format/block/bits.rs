@@ -1,4 +1,5 @@
-//! Encodes one bit per row. Blocks use this for the presence of values, and for booleans.
+//! Encodes one bit per row, as a bitmap or with run-length encoding. Blocks use this for the presence of values, and
+//! for booleans.
 //!
 //! Invariant: the decoded bits have exactly the requested length, and take one bit of memory per row however short the
 //! encoding is.

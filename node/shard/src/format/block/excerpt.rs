@@ -1,4 +1,4 @@
-//! The rows of a block that a query needs, so that it converts and keeps no others.
+//! Selects the rows of a block that a query needs, so that the query converts and keeps no other rows.
 //!
 //! Invariant: the ranges of an [`Excerpt`] ascend, do not overlap, and lie within the block. Numbers are decoded up to
 //! the last range, because each depends on the one before.

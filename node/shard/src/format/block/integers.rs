@@ -1,4 +1,5 @@
-//! Encodes a list of integers whose length the reader already knows.
+//! Encodes a list of integers whose length the reader already knows: raw, with frame-of-reference bit packing, or
+//! compressed with `pco`.
 //!
 //! Invariant: all 64-bit integers survive a round trip. Decoding allocates only a few words per integer, and the caller
 //! limits their number.

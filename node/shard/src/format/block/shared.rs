@@ -1,7 +1,8 @@
-//! What the blocks of a run share: their versions, and lists of times or versions that several series have.
+//! Deduplicates the data that the blocks of a run have in common: their versions, and lists of times or versions that
+//! several series have.
 //!
-//! Series that are scraped together have the same times and come in the same writes. Their blocks store such a section only
-//! the first time. From the second time on, they name a list.
+//! Series that are scraped together have the same times and come in the same writes. Their blocks store such a section
+//! only the first time. From the second time on, they refer to a shared list.
 //!
 //! Invariant: every shared entry has a checksum and names its own slot, so a block never decodes with a wrong entry.
 

@@ -1,4 +1,4 @@
-//! Encodes strings, either plainly or, if many repeat, as a dictionary with indices.
+//! Encodes strings, either plainly or, if many repeat, with dictionary encoding.
 //!
 //! Invariant: all strings of a decoded column share one copy of the section's bytes. So the size of the section bounds
 //! their memory, however often a string repeats. Format 2 compresses these bytes.

@@ -1,8 +1,8 @@
 //! Encodes the times of a block's rows.
 //!
-//! Invariant: decoded times ascend within each span. Times are stored as deviations from a regular interval. A block
-//! that is not cheap stores the plain times instead if that is smaller, which happens when the interval has much jitter.
-//! Evenly spaced times of one series are always stored plain, because a reader can then compute them.
+//! Invariant: decoded times ascend within each span. Times are stored as deviations from a regular interval. At any
+//! density above `Cheap`, a block stores the plain times instead if that is smaller, which happens when the interval
+//! has much jitter. Evenly spaced times of one series are always stored plain, because a reader can then compute them.
 
 use quorate_protocol::batch::codec::{Reader, times};
 

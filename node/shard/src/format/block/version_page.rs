@@ -1,9 +1,10 @@
-//! The pages of a run that has too many versions for one table.
+//! The version pages, which replace the version table in a run that has too many versions for one table.
 //!
-//! A series has a row in few of the writes, so its block needs single versions from many pages. A page therefore gives any of its
-//! versions without being decoded, and needs no cache: it stores how far each version is from a straight line, in equally many bits.
+//! A series has a row in few of the writes, so its block needs single versions from many pages. A page therefore gives
+//! any of its versions without being decoded, and needs no cache: it stores the distance of each version from a
+//! straight line, bit-packed at a fixed width.
 //!
-//! Invariant: all pages but the last have [`VERSIONS`] versions, so a place names its page.
+//! Invariant: all pages but the last have [`VERSIONS`] versions, so the position of a version determines its page.
 
 use quorate_protocol::{
     batch::codec::{Reader, put_varint},

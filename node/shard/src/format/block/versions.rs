@@ -1,7 +1,8 @@
 //! Encodes the version table of a run, and the versions of a block's rows.
 //!
 //! Invariant: a table has each version once, in ascending order. A row stores the index of its version in the table of
-//! its run, among the pages of a run with very many, or in the block's own table. All blocks of a run share the run's table, which is read once.
+//! its run, in the version pages of a run with very many versions, or in the block's own table. All blocks of a run
+//! share the run's table, which is read once.
 
 use std::sync::Arc;
 

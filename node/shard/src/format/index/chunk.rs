@@ -1,4 +1,4 @@
-//! Chunks of ascending series ids, small enough for a page of LMDB.
+//! The chunks of a posting list: ascending series ids, in pieces that are small enough for a page of LMDB.
 //!
 //! Invariants: the key of a chunk has its first id, and the value has the others. A value takes at most
 //! [`MAX_BYTES`].

@@ -1,4 +1,4 @@
-//! Adds new series to the index.
+//! Adds new series to the posting lists of the tag index.
 //!
 //! Invariant: postings are written in the order of the table, so that each fold writes each page once, however
 //! many series are new, in transactions of bounded size. Ids only grow, so lists are only appended to.

@@ -1,4 +1,4 @@
-//! A set of series ids.
+//! A bitset of series ids.
 //!
 //! Invariant: the set takes one bit for each id up to its largest, which is 125 kB per million series, however many ids
 //! it has.

@@ -1,8 +1,9 @@
 //! The table `keys`, which has the series in the order of their keys.
 //!
-//! An entry begins with an order-preserving encoding of the series key, and ends with the id. A key that is too long for
-//! LMDB is truncated there. In format 2, a long key gets a *short entry* instead, with only as much of its beginning as tells it
-//! from the key before. Its value is the checksum of the whole key, which is in `ids`.
+//! An entry begins with an order-preserving encoding of the series key, and ends with the id. A key that is too long
+//! for LMDB is truncated there. In format 2, a long key gets a *short entry* instead, with the shortest prefix that
+//! distinguishes it from the previous key (suffix truncation). Its value is the checksum of the whole key, which is in
+//! `ids`.
 //!
 //! Invariant: a short entry sorts after the whole entry that the series before would have, and no entry lies between it and
 //! its own whole entry. So the order is the same as if all entries were whole.

@@ -1,11 +1,12 @@
-//! Remembers the unions of names that were listed, so that a dashboard's variable does not read every shard each time.
+//! Caches the unions of names that were listed, so that a dashboard's variable does not read every shard each time.
 //!
 //! A union has each name once, with a bitmap of the shards that have it. So it also answers for any subset of its shards, and a
 //! shard that changes is the only one to be read again.
 //!
-//! Invariants: a union knows a shard by the identity of its [`Outline`], which every write and every new file replaces. So no entry
-//! is ever invalid; an outdated one is merely not asked for again. A union has all names of a shard up to that shard's
-//! [`Frontier`]. A union that is shared never changes, and a lease covers it for as long as the cache or a read has it.
+//! Invariants: a union identifies the state of a shard by the identity of its [`Outline`], which every write and every
+//! new file replaces. So no entry is ever invalid; an outdated one is merely not asked for again. A union has all names
+//! of a shard up to that shard's [`Frontier`]. A union that is shared never changes, and a lease covers it for as long
+//! as the cache or a read has it.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,4 +1,5 @@
-//! Collects the smallest names after a given one, from sources that deliver them in any order and many times.
+//! A bounded top-k set: it collects the smallest names after a given one, from sources that deliver them in any order
+//! and many times.
 //!
 //! Invariant: the collection has every offered name between its two bounds, and takes little more than its size.
 

@@ -1,9 +1,9 @@
 //! Lists measurements, tag keys and tag values from the names in the tag index, without visiting each series.
 //!
-//! Invariant: a name is spelled exactly as in the series keys. Where the index does not tell the spelling, the keys of
-//! the list's series are read. The index sorts unescaped values, and the answer sorts escaped ones, so every jump in
-//! the index allows for both orders. A chunk adds a name or causes a jump only after a checksum or the key of one of its
-//! series has confirmed it, so a flipped bit cannot invent a name.
+//! Invariant: a name is spelled exactly as in the series keys. Where the index does not determine the spelling, the
+//! keys of the list's series are read. The index sorts unescaped values, and the answer sorts escaped ones, so every
+//! jump in the index allows for both orders. A chunk adds a name or causes a jump only after a checksum or the key of
+//! one of its series has confirmed it, so a flipped bit cannot invent a name.
 
 use quorate_protocol::{point::key::escape_tag, select::Listed};
 

@@ -1,8 +1,8 @@
 //! Lists the names of many shards as one list.
 //!
-//! This is a k-way merge in rounds. Each shard has a [`Frontier`], which begins as far on as the [cache](super::name_cache) has its
-//! names. The shard with the least frontier is read next, and the names up to that frontier are delivered. A round goes into the cache
-//! if it can, and otherwise waits here.
+//! This is a k-way merge in rounds. Each shard has a [`Frontier`], which starts after the names that the
+//! [cache](super::name_cache) has for that shard. The shard with the least frontier is read next, and the names up to
+//! that frontier are delivered. A round goes into the cache if it can, and otherwise waits here.
 //!
 //! Invariants: the list has exactly the names that the lists of its shards have. The cache answers for a shard only if that has no
 //! fresh batch, no pending deletion and no damage. A round is remembered only if its shard was in that state, with the same

@@ -1,4 +1,4 @@
-//! Where a reader stands in one run.
+//! The position of a reader in one run.
 //!
 //! Invariant: a position is about one series, and lives no longer than its read transaction.
 

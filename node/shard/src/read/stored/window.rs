@@ -1,4 +1,4 @@
-//! What a reader hands to the scanner.
+//! The stored rows of one series in one time window, as a reader hands them to the scanner.
 //!
 //! Invariant: the parts of a window share no time, so each can be consumed on its own.
 
