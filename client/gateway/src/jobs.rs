@@ -1,13 +1,18 @@
-//! Runs the continuous queries and the subscriptions of a cluster, on one gateway at a time. The
-//! gateways elect that one by a lease in the cluster's metadata, which is called the *turn*.
+//! Runs the continuous queries and the subscriptions of a cluster, on one gateway at a time.
 //!
-//! - `turn` takes and renews the lease, and `clock` tells the cluster's time.
-//! - `runner` keeps the tasks, and `records` knows which of their records the cluster lacks.
-//! - `query` is the task of a continuous query, `backlog` holds the windows that it still has to
-//!   compute, and `late` finds the windows that have got late points.
-//! - `forward` has the subscriptions, `queue` holds their writes, and `destination` sends them.
+//! The gateways choose that gateway by lease-based leader election. The lease is stored in the
+//! cluster's metadata, and is called the *turn*.
 //!
-//! Invariant: this module proposes no command to a cluster without queries and subscriptions.
+//! - `turn` acquires and renews the lease, and `clock` tracks the cluster's time.
+//! - `runner` starts and stops the tasks, and `records` decides when to store their progress in the
+//!   cluster.
+//! - `query` is the task of one continuous query, and `backlog` holds the windows that the query
+//!   still has to compute. `late` finds the windows that have received late points.
+//! - `forward` runs the subscriptions, `queue` buffers their writes, and `destination` sends those
+//!   writes to the subscriber.
+//!
+//! Invariant: if a cluster has no continuous queries and no subscriptions, this module proposes no
+//! metadata command.
 
 mod backlog;
 mod clock;
@@ -34,21 +39,24 @@ use tokio::{
 use self::{clock::Clock, turn::Contender};
 use crate::shared::Shared;
 
-/// The time between two renewals of the turn, and between two looks at another gateway's.
-const ROUND: Duration = Duration::from_secs(2);
-/// How long a request for the definitions, or a command, may take.
-const REQUEST: Duration = Duration::from_secs(3);
-/// The least time between two looks at the definitions.
-const PAUSE: Duration = Duration::from_millis(200);
-/// The time between two looks while there is nothing to run. They are needed because the gateway's own rights may change.
-const REFRESH: Duration = Duration::from_secs(60);
+/// How often a gateway renews its lease, or checks whether another gateway's lease has expired. It
+/// is also the timeout of the requests that repeat at this interval.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout for fetching the definitions of the jobs, or for committing a metadata command.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum time between two requests for the definitions of the jobs.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the definitions are fetched while there are no jobs to run. The polling is needed
+/// because the gateway's own rights may change, and only an admin runs jobs.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-fn signed(ns: impl TryInto<i64>) -> i64 {
+/// Converts nanoseconds to `i64`. A value that does not fit becomes `i64::MAX`.
+fn saturating_i64(ns: impl TryInto<i64>) -> i64 {
     ns.try_into().unwrap_or(i64::MAX)
 }
 
-/// An error as a record of progress can hold it.
-fn brief(error: &impl ToString) -> String {
+/// Returns the text of an error, truncated to the length that a `Progress` record can store.
+fn truncated_error(error: &impl ToString) -> String {
     let mut text = error.to_string();
     text.truncate(
         (0..=Progress::MAX_ERROR).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0),
@@ -56,8 +64,11 @@ fn brief(error: &impl ToString) -> String {
     text
 }
 
-/// Competes for the turn until the gateway stops, and then gives it up, so that another gateway goes on at once. `stop`
-/// gives the time by which the queues of subscriptions must be delivered.
+/// Takes part in the leader election until the gateway stops. It then releases the lease, so that
+/// another gateway can take over at once.
+///
+/// `stop` signals the shutdown, and carries the deadline for delivering the queued writes of
+/// subscriptions.
 pub(crate) fn run(
     shared: Arc<Shared>,
     addr: SocketAddr,
@@ -71,45 +82,53 @@ pub(crate) fn run(
         let deadline = tokio::select! {
             biased;
             deadline = stop => deadline.unwrap_or_else(|_| Instant::now()),
-            () = compete(&client, &clock, &mut contender) => return,
+            () = election_loop(&client, &clock, &mut contender) => return,
         };
         contender.hand_over(deadline).await;
     })
 }
 
-async fn compete(client: &Client, clock: &Clock, contender: &mut Contender) {
-    let mut known = Definitions::default();
+/// Polls the definitions of the jobs, and acquires, renews or releases the lease accordingly. It
+/// never returns.
+async fn election_loop(client: &Client, clock: &Clock, contender: &mut Contender) {
+    let mut definitions = Definitions::default();
     let mut map = client.watch();
-    let mut round = Instant::now();
-    // Asking before the first map would only repeat the client's own attempts to connect.
+    let mut next_round = Instant::now();
+    // Wait for the first cluster map. An earlier request would only duplicate the client's own
+    // attempts to connect.
     let _ = map.wait_for(|map| map.index.0 > 0).await;
     loop {
-        let asked = Instant::now();
-        let is_current = client.admin().update_definitions(&mut known, REQUEST).await.is_ok();
-        let has_jobs = known.is_admin
-            && (known.queries().next().is_some() || known.subscriptions().next().is_some());
-        let own_ns = signed(client.env().clock.wall_ns());
-        // Whatever was planned by a clock that has jumped is planned again in a new turn.
-        let has_jumped = is_current && has_jobs && clock.set(signed(known.now_ns), asked, own_ns);
-        if !has_jobs || has_jumped || clock.is_wrong() {
-            contender.hand_over(Instant::now() + ROUND).await;
-        } else if Instant::now() >= round {
-            round = Instant::now() + ROUND;
+        let requested_at = Instant::now();
+        let is_up_to_date =
+            client.admin().update_definitions(&mut definitions, REQUEST_TIMEOUT).await.is_ok();
+        let has_jobs = definitions.is_admin
+            && (definitions.queries().next().is_some()
+                || definitions.subscriptions().next().is_some());
+        let local_ns = saturating_i64(client.env().clock.wall_ns());
+        // A jump of the cluster's clock invalidates the schedules of the jobs. Releasing the lease
+        // stops the jobs, and the next lease holder schedules them again.
+        let clock_jumped = is_up_to_date
+            && has_jobs
+            && clock.set(saturating_i64(definitions.now_ns), requested_at, local_ns);
+        if !has_jobs || clock_jumped || clock.is_wrong() {
+            contender.hand_over(Instant::now() + POLL_INTERVAL).await;
+        } else if Instant::now() >= next_round {
+            next_round = Instant::now() + POLL_INTERVAL;
             clock.read_other_times(client).await;
-            contender.take_or_renew(&known, is_current).await;
+            contender.take_or_renew(&definitions, is_up_to_date).await;
         }
-        contender.follow(&known).await;
-        sleep(PAUSE).await;
-        let next = match (has_jobs || !is_current, round > Instant::now()) {
-            (true, true) => round,
-            (true, false) if contender.has_turn() => round,
-            (true, false) => Instant::now() + ROUND,
-            (false, _) => Instant::now() + REFRESH,
+        contender.follow(&definitions).await;
+        sleep(MIN_POLL_INTERVAL).await;
+        let wake_at = match (has_jobs || !is_up_to_date, next_round > Instant::now()) {
+            (true, true) => next_round,
+            (true, false) if contender.has_turn() => next_round,
+            (true, false) => Instant::now() + POLL_INTERVAL,
+            (false, _) => Instant::now() + IDLE_POLL_INTERVAL,
         };
-        let is_reloaded = || client.admin().map_reloads() != known.map_reloads;
+        let map_was_reloaded = || client.admin().map_reloads() != definitions.map_reloads;
         tokio::select! {
-            () = sleep_until(next) => {}
-            Ok(_) = map.wait_for(|map| map.index > known.index || is_reloaded()), if is_current => {}
+            () = sleep_until(wake_at) => {}
+            Ok(_) = map.wait_for(|map| map.index > definitions.index || map_was_reloaded()), if is_up_to_date => {}
         }
     }
 }

@@ -1,12 +1,18 @@
-//! Accepts connections and serves them until it is stopped.
+//! The HTTP server: it accepts connections, and serves them until the gateway stops.
 //!
-//! `tls` protects a connection, `connection` serves it, and `reject` answers one that is not served. `exchange` takes a
-//! request from its headers to its answer, and `route` picks its endpoint.
+//! `tls` performs the TLS handshake, `connection` serves one connection, and `reject` sends an
+//! error on a connection that cannot be served. `exchange` handles one request from its headers to
+//! its response, and `route` picks the endpoint of the request.
 //!
-//! Invariants: the number of connections is bounded, handshakes included. A further sender gets the place of an idle
-//! one, or else a 503, so no connection waits in the kernel for long. Other machines are served without TLS only if the
-//! settings allow it. A stopping gateway accepts no new requests, answers the requests in progress, delivers the queues of
-//! subscriptions, and only then hands its turn over.
+//! Invariants:
+//!
+//! - The number of connections is bounded, including those that are still in their handshake.
+//! - At the limit, a new connection replaces an idle one, or else gets a 503. So no connection
+//!   waits long in the kernel's accept queue.
+//! - The gateway serves other machines without TLS only if the settings allow that.
+//! - Shutdown is graceful. The gateway stops accepting requests, finishes the requests in progress,
+//!   and delivers the queued writes of subscriptions. Only then does it release the lease for
+//!   running jobs (see `jobs`).
 
 mod connection;
 mod exchange;
@@ -34,7 +40,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
     connection::{Connection, Place, Places},
-    reject::dismiss,
+    reject::reject_connection,
     tls::{Pair, Tls},
 };
 use crate::{
@@ -53,23 +59,26 @@ use crate::{
     },
 };
 
-/// Maximum number of connections beyond `max_connections` that are being answered with 503. Further ones are closed at
-/// once.
-const MAX_DISMISSALS: usize = 256;
-/// The value of `Retry-After` in that answer, in seconds.
+/// The maximum number of excess connections, beyond `max_connections`, that are being sent a 503 at
+/// the same time. Any further connection is closed without a response.
+const MAX_CONCURRENT_REJECTIONS: usize = 256;
+/// The `Retry-After` header of the 503 for a rejected connection, in seconds.
 const RETRY_AFTER_SECONDS: u32 = 2;
-/// The timeout of the TLS handshake before that answer.
-const DISMISSAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the listeners may take to count and report their losses, after a stop has run out of time. They wait for
-/// no write then, so they need it only on an overloaded machine.
-const LAST_COUNT: Duration = Duration::from_secs(4);
+/// The timeout of the TLS handshake on a connection that will be rejected with a 503.
+const REJECTION_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the UDP, Graphite and collectd listeners get to report their lost points after a
+/// graceful shutdown has timed out. They no longer wait for writes by then, so only an overloaded
+/// machine needs this long.
+const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A running gateway. Dropping it closes all connections at once; [`Self::stop`] lets requests finish first.
 pub struct Gateway {
     addr: SocketAddr,
     service: Service,
-    connections: TaskTracker,
-    /// The task of continuous queries and subscriptions, and where it gets its deadline. Without one it stops at once.
+    /// The tasks that a graceful shutdown waits for: connections, listeners and housekeeping.
+    tasks: TaskTracker,
+    /// The task that runs continuous queries and subscriptions, and the channel that sends it the
+    /// deadline for shutting down. If the sender is dropped, the task stops at once.
     jobs: Option<(JoinHandle<()>, oneshot::Sender<Instant>)>,
 }
 
@@ -88,7 +97,7 @@ impl Gateway {
         Self::start_at(client, &addr.into(), config).await
     }
 
-    /// Like [`Self::start`], for an address that may be a name.
+    /// Like [`Self::start`], but the address may be a host name.
     ///
     /// # Errors
     /// See [`GatewayError`].
@@ -99,23 +108,27 @@ impl Gateway {
         config: GatewayConfig,
     ) -> Result<Self, GatewayError> {
         let addrs = address.resolve()?;
-        let pair = protection(&addrs, &config)?;
-        let tls = pair.as_ref().map(Tls::new).transpose()?.map(Arc::new);
+        let key_pair = load_certificate(&addrs, &config)?;
+        let tls = key_pair.as_ref().map(Tls::new).transpose()?.map(Arc::new);
         let (listeners, addr) = bind_all(&addrs, |addr| listen(addr, config.max_connections))?;
-        let [lines, prometheus] = Allowance::pair(2 * config.known_series_bytes as usize);
-        let others = Listener::all(&config)?.into_iter().map(|other| other.bind(&config));
-        let others = others.collect::<Result<Vec<_>, _>>()?;
+        let [lines_allowance, prometheus_allowance] =
+            Allowance::pair(2 * config.known_series_bytes as usize);
+        let other_listeners =
+            Listener::all(&config)?.into_iter().map(|listener| listener.bind(&config));
+        let other_listeners = other_listeners.collect::<Result<Vec<_>, _>>()?;
         let senders = Arc::<Senders>::default();
         let counters = Arc::<Counters>::default();
-        let counted = (Arc::clone(&senders), Arc::clone(&counters));
+        let engine_senders = Arc::clone(&senders);
+        let engine_counters = Arc::clone(&counters);
         let engine = Engine::new(client.clone(), config.query.clone()).open(config.open);
         let shared = Arc::new(Shared {
             access: Access::start(&client, &config).await,
-            engine: engine.with_statistics(move || vec![counted.1.statistic(&counted.0)]),
+            engine: engine
+                .with_statistics(move || vec![engine_counters.statistic(&engine_senders)]),
             refusals: Refusals::new(client.clone()),
             store: Store::new(client, config.clone()),
-            spare_batches: SpareBatches::new(lines),
-            known_series: KnownSeries::new(prometheus, config.known_series_copies),
+            spare_batches: SpareBatches::new(lines_allowance),
+            known_series: KnownSeries::new(prometheus_allowance, config.known_series_copies),
             connections: Connections::new(&config),
             memory_budget: MemoryBudget::new(config.buffer_bytes),
             senders,
@@ -126,36 +139,42 @@ impl Gateway {
             host_trouble: OnceLock::new(),
             config,
         });
-        let end = CancellationToken::new();
-        let service = Service { shared, tls, stop: end.child_token(), end };
-        let (finish, deadline) = oneshot::channel();
-        let jobs = jobs::run(Arc::clone(&service.shared), addr, deadline).boxed();
-        let jobs = Some((tokio::spawn(jobs), finish));
-        let gateway =
-            Self { addr, service: service.clone(), connections: TaskTracker::new(), jobs };
-        if let (Some(tls), Some(pair)) = (service.tls.clone(), pair) {
-            let every = service.shared.config.tls_poll();
-            let stop = service.stop.clone();
-            let following =
-                stop.run_until_cancelled_owned(async move { tls.follow(pair, every).await });
-            gateway.connections.spawn(following.map(drop).boxed());
+        let close_all = CancellationToken::new();
+        let service = Service { shared, tls, stop_accepting: close_all.child_token(), close_all };
+        let (stop_jobs, jobs_deadline) = oneshot::channel();
+        let jobs = jobs::run(Arc::clone(&service.shared), addr, jobs_deadline).boxed();
+        let jobs = Some((tokio::spawn(jobs), stop_jobs));
+        let gateway = Self { addr, service: service.clone(), tasks: TaskTracker::new(), jobs };
+        if let (Some(tls), Some(key_pair)) = (service.tls.clone(), key_pair) {
+            let poll_interval = service.shared.config.tls_poll();
+            let stop = service.stop_accepting.clone();
+            let reloading =
+                stop.run_until_cancelled_owned(
+                    async move { tls.follow(key_pair, poll_interval).await },
+                );
+            gateway.tasks.spawn(reloading.map(drop).boxed());
         }
         let shared = Arc::clone(&service.shared);
-        let stop = service.stop.clone();
+        let stop = service.stop_accepting.clone();
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
-        gateway.connections.spawn(freeing.map(drop).boxed());
+        gateway.tasks.spawn(freeing.map(drop).boxed());
         let shared = Arc::clone(&service.shared);
-        let stop = service.stop.clone();
+        let stop = service.stop_accepting.clone();
         let reporting = stop
             .run_until_cancelled_owned(async move { shared.refusals.log.keep_reporting().await });
-        gateway.connections.spawn(reporting.map(drop).boxed());
-        for other in others {
-            other.spawn(&service.shared, &gateway.connections, &service.stop, &service.end);
+        gateway.tasks.spawn(reporting.map(drop).boxed());
+        for listener in other_listeners {
+            listener.spawn(
+                &service.shared,
+                &gateway.tasks,
+                &service.stop_accepting,
+                &service.close_all,
+            );
         }
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
-        // `stop` waits for this too, so that the port is free afterwards.
-        let accepting = accept_all(listeners, service, gateway.connections.clone());
-        gateway.connections.spawn(accepting.boxed());
+        // `Gateway::stop` also waits for the accept loop, so the port is free when it returns.
+        let accepting = accept_loop(listeners, service, gateway.tasks.clone());
+        gateway.tasks.spawn(accepting.boxed());
         Ok(gateway)
     }
 
@@ -167,70 +186,76 @@ impl Gateway {
         Self::check_at(&addr.into(), config)
     }
 
-    /// Like [`Self::check`], for an address that may be a name.
+    /// Like [`Self::check`], but the address may be a host name.
     ///
     /// # Errors
     /// See [`GatewayError`].
     pub fn check_at(address: &ListenAddress, config: &GatewayConfig) -> Result<(), GatewayError> {
         Listener::all(config)?;
-        protection(&address.resolve()?, config).map(drop)
+        load_certificate(&address.resolve()?, config).map(drop)
     }
 
-    /// The address on which the gateway listens, or the first of several.
+    /// The address on which the gateway listens. If it listens on several addresses, this is the
+    /// first.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Lets `/health` fail while `trouble` names a cause; for the node that hosts this gateway. Only the first call counts.
+    /// Registers a health check of the node that hosts this gateway. `/health` fails while
+    /// `trouble` returns a reason. Calls after the first are ignored.
     #[doc(hidden)]
     pub fn report_host(&self, trouble: impl Fn() -> Option<&'static str> + Send + Sync + 'static) {
         let _ = self.service.shared.host_trouble.set(Box::new(trouble));
     }
 
-    /// Serves `/metrics` from now on, to tokens that are admin or may read all databases. `page` makes the text for
-    /// Prometheus, because the recorder of metrics belongs to the program. Only the first call counts.
+    /// Enables `/metrics` for tokens that have the admin role or may read all databases. The
+    /// calling program owns the metrics recorder, so it supplies `page`, which renders the metrics
+    /// in Prometheus's text format. Calls after the first are ignored.
     pub fn serve_metrics(&self, page: impl Fn() -> String + Send + Sync + 'static) {
         let _ = self.service.shared.metrics.set(Box::new(page));
     }
 
-    /// Checks at once for renewed certificates, of the client and for HTTPS, without waiting for the next periodic
-    /// check.
+    /// Checks now whether the client's certificate or the HTTPS certificate has been renewed,
+    /// without waiting for the next periodic check.
     pub fn look_at_certificates(&self) {
         self.service.shared.store.client().admin().reload_certificates();
         if let Some(tls) = &self.service.tls {
-            tls.look();
+            tls.check_now();
         }
     }
 
-    /// Stops accepting requests, and returns when the requests in progress are answered and the queues of subscriptions
-    /// are delivered, or soon after `stop_timeout_ms`. The client stays open.
+    /// Shuts the gateway down gracefully. It stops accepting requests, and returns when the
+    /// requests in progress are answered and the queued writes of subscriptions are delivered. If
+    /// that takes too long, it returns soon after `stop_timeout_ms`. The client stays open.
     #[boxed]
     pub async fn stop(mut self) {
-        self.service.stop.cancel();
-        self.connections.close();
+        self.service.stop_accepting.cancel();
+        self.tasks.close();
         let limit = self.service.shared.config.stop_timeout();
-        let begun = Instant::now();
-        if timeout(limit, self.connections.wait()).await.is_err() {
-            let left = self.connections.len();
+        let started_at = Instant::now();
+        if timeout(limit, self.tasks.wait()).await.is_err() {
+            let left = self.tasks.len();
             tracing::warn!(
                 left,
                 "connections are closed whose requests had not ended within stop_timeout_ms"
             );
-            self.service.end.cancel();
-            let _ = timeout(LAST_COUNT, self.connections.wait()).await;
+            self.service.close_all.cancel();
+            let _ = timeout(LOSS_REPORT_TIMEOUT, self.tasks.wait()).await;
         }
         self.service.shared.refusals.log.report(Duration::ZERO).await;
-        if let Some((jobs, finish)) = self.jobs.take() {
-            // The last writes get some time even if a request has taken all of it.
-            let left = limit.saturating_sub(begun.elapsed()).max(limit / 5);
-            let _ = finish.send(Instant::now() + left);
+        if let Some((jobs, stop_jobs)) = self.jobs.take() {
+            // Subscriptions get at least a fifth of the timeout to deliver their last writes, even
+            // if a slow request has used up the whole timeout.
+            let remaining = limit.saturating_sub(started_at.elapsed()).max(limit / 5);
+            let _ = stop_jobs.send(Instant::now() + remaining);
             let _ = jobs.await;
         }
     }
 
-    /// Stops as [`Self::stop`] does, and then closes the client, which waits for the outstanding copies of answered
-    /// writes. Returns whether all of those copies arrived.
+    /// Stops as [`Self::stop`] does, and then closes the client. Closing waits for acknowledged
+    /// writes that are still on their way to their remaining replicas. Returns whether all of those
+    /// writes arrived.
     #[boxed]
     pub async fn close(self) -> bool {
         let client = self.service.shared.store.client().clone();
@@ -241,7 +266,7 @@ impl Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        self.service.end.cancel();
+        self.service.close_all.cancel();
     }
 }
 
@@ -251,26 +276,32 @@ impl std::fmt::Debug for Gateway {
     }
 }
 
-/// The certificate for an address; none if the address may be served without TLS and no certificate is set.
-fn protection(addrs: &[SocketAddr], config: &GatewayConfig) -> Result<Option<Pair>, GatewayError> {
+/// Loads the configured TLS certificate and key. Returns `None` if no certificate is set and plain
+/// HTTP is allowed, because `plain` is set or all of `addrs` are loopback addresses.
+fn load_certificate(
+    addrs: &[SocketAddr],
+    config: &GatewayConfig,
+) -> Result<Option<Pair>, GatewayError> {
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
-            Err(GatewayError::Contradiction("plain = true and tls_cert exclude each other"))
+            Err(GatewayError::Contradiction("plain = true and tls_cert exclude each listener"))
         }
         (Some(cert), key) => Ok(Some(Pair::open(cert, key.as_deref())?)),
         (None, Some(_)) => Err(GatewayError::Contradiction("tls_key needs tls_cert beside it")),
         (None, None) if config.plain => Ok(None),
         (None, None) => {
-            let reached = addrs.iter().find(|addr| !addr.ip().to_canonical().is_loopback());
-            reached.map_or(Ok(None), |addr| Err(GatewayError::Unprotected(*addr)))
+            let exposed = addrs.iter().find(|addr| !addr.ip().to_canonical().is_loopback());
+            exposed.map_or(Ok(None), |addr| Err(GatewayError::Unprotected(*addr)))
         }
     }
 }
 
-async fn accept_all(mut listeners: Vec<TcpListener>, service: Service, connections: TaskTracker) {
-    let slots = service.shared.config.max_connections.max(1) as usize;
-    let mut places = Places::new(slots, service.stop.clone());
-    let dismissals = Arc::new(Semaphore::new(MAX_DISMISSALS.min(slots.max(128) / 4)));
+/// Accepts connections until the gateway stops, and spawns a task that serves or rejects each.
+async fn accept_loop(mut listeners: Vec<TcpListener>, service: Service, tasks: TaskTracker) {
+    let max_connections = service.shared.config.max_connections.max(1) as usize;
+    let mut places = Places::new(max_connections, service.stop_accepting.clone());
+    let rejection_permits =
+        Arc::new(Semaphore::new(MAX_CONCURRENT_REJECTIONS.min(max_connections.max(128) / 4)));
     let accepting = async {
         loop {
             let Some((stream, peer)) = accept(&mut listeners).await else { continue };
@@ -282,72 +313,81 @@ async fn accept_all(mut listeners: Vec<TcpListener>, service: Service, connectio
             let slot = match slot.and_then(|place| Ok((memory.open(memory_budget)?, place))) {
                 Ok(slot) => slot,
                 Err(refusal) => {
-                    if let Ok(permit) = Arc::clone(&dismissals).try_acquire_owned() {
-                        connections.spawn(async move {
-                            let dismissing = service.dismiss(stream, peer, &refusal);
-                            service.stop.run_until_cancelled(dismissing).await;
+                    if let Ok(permit) = Arc::clone(&rejection_permits).try_acquire_owned() {
+                        tasks.spawn(async move {
+                            let rejecting = service.reject(stream, peer, &refusal);
+                            service.stop_accepting.run_until_cancelled(rejecting).await;
                             drop(permit);
                         });
                     }
                     continue;
                 }
             };
-            connections.spawn(async move {
-                let open = metrics::gauge!("quorate_gateway_connections");
-                open.increment(1.0);
-                service.end.run_until_cancelled(service.serve(stream, peer, &slot.1)).await;
-                open.decrement(1.0);
+            tasks.spawn(async move {
+                let open_connections = metrics::gauge!("quorate_gateway_connections");
+                open_connections.increment(1.0);
+                service.close_all.run_until_cancelled(service.serve(stream, peer, &slot.1)).await;
+                open_connections.decrement(1.0);
                 drop(slot);
             });
         }
     };
-    service.stop.run_until_cancelled(accepting).await;
+    service.stop_accepting.run_until_cancelled(accepting).await;
 }
 
 /// The state that the tasks of all connections share.
 #[derive(Clone)]
 struct Service {
     shared: Arc<Shared>,
-    /// None for HTTP.
+    /// The TLS acceptor, or `None` if the gateway serves plain HTTP.
     tls: Option<Arc<Tls>>,
     /// Cancelled when the gateway stops accepting requests.
-    stop: CancellationToken,
-    /// Cancelled when all connections must close. That also cancels its child `stop`.
-    end: CancellationToken,
+    stop_accepting: CancellationToken,
+    /// Cancelled when all connections must close at once. This also cancels `stop_accepting`, which
+    /// is its child token.
+    close_all: CancellationToken,
 }
 
 impl Service {
-    async fn serve(&self, stream: TcpStream, peer: SocketAddr, Place { pace, stop, .. }: &Place) {
+    /// Serves one connection, after a TLS handshake if the gateway uses TLS. `place` is the slot
+    /// that the connection holds under `max_connections`.
+    async fn serve(&self, stream: TcpStream, peer: SocketAddr, place: &Place) {
+        let Place { pace, stop, .. } = place;
         let connection = Connection { shared: &self.shared, peer, pace, stop };
-        // The boxes keep a task from taking the memory of all its states.
+        // The large futures are boxed, so that the connection's task holds memory only for its
+        // current phase.
         let Some(tls) = &self.tls else { return Box::pin(connection.serve(stream)).await };
-        // A connection is idle until its first byte.
+        // Until its first byte arrives, the connection counts as idle, and may be closed to admit a
+        // new one.
         let limit = self.shared.config.head_timeout();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let first_byte = Box::pin(async { timeout(limit, stream.peek(&mut [0])).await });
         if stop.run_until_cancelled(first_byte).await.is_none() {
             return;
         }
-        let Ok(share) = self.shared.connections.handshake(&self.shared.memory_budget) else {
+        let Ok(handshake_memory) = self.shared.connections.handshake(&self.shared.memory_budget)
+        else {
             return;
         };
-        let accepting = Box::pin(tls.accept(stream, peer, limit.saturating_sub(begun.elapsed())));
-        let accepting = pace.shake_hands(accepting);
-        // No request can arrive before the handshake is over, so a stop may interrupt the handshake.
-        let Some(Some(stream)) = stop.run_until_cancelled(accepting).await else { return };
-        drop(share);
+        let handshake =
+            Box::pin(tls.accept(stream, peer, limit.saturating_sub(started_at.elapsed())));
+        let handshake = pace.shake_hands(handshake);
+        // No request can arrive before the handshake is over, so a shutdown may safely interrupt
+        // the handshake.
+        let Some(Some(stream)) = stop.run_until_cancelled(handshake).await else { return };
+        drop(handshake_memory);
         Box::pin(connection.serve(Box::new(stream))).await;
     }
 
-    /// Answers 503 on a connection for which there is no slot. Errors are ignored, because the sender retries after
-    /// them too.
-    async fn dismiss(&self, stream: TcpStream, peer: SocketAddr, refusal: &Refusal) {
+    /// Sends a 503 on a connection that exceeds the limit on connections or memory. I/O errors are
+    /// ignored, because the client also retries after a broken connection.
+    async fn reject(&self, stream: TcpStream, peer: SocketAddr, refusal: &Refusal) {
         let Some(tls) = &self.tls else {
-            let _ = dismiss(stream, refusal, RETRY_AFTER_SECONDS).await;
+            let _ = reject_connection(stream, refusal, RETRY_AFTER_SECONDS).await;
             return;
         };
-        if let Some(stream) = tls.accept(stream, peer, DISMISSAL_HANDSHAKE_TIMEOUT).await {
-            let _ = dismiss(stream, refusal, RETRY_AFTER_SECONDS).await;
+        if let Some(stream) = tls.accept(stream, peer, REJECTION_HANDSHAKE_TIMEOUT).await {
+            let _ = reject_connection(stream, refusal, RETRY_AFTER_SECONDS).await;
         }
     }
 }
@@ -365,7 +405,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A gateway whose cluster never answers.
+    /// Starts a gateway whose cluster never responds. The returned socket stands in for that
+    /// cluster.
     #[boxed]
     pub(crate) async fn start(config: GatewayConfig) -> (Gateway, std::net::UdpSocket) {
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -378,7 +419,7 @@ pub(crate) mod tests {
         (gateway, silent)
     }
 
-    /// Sends a request, and reads the head of its answer.
+    /// Sends `GET /ping`, and returns the status line and headers of the response.
     async fn ping(sender: &mut TcpStream) -> String {
         sender.write_all(b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut head = Vec::new();
@@ -427,9 +468,9 @@ pub(crate) mod tests {
         let mut sender = TcpStream::connect(addr).await.unwrap();
         let head = "POST /write?db=a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 6\r\n\r\n";
         sender.write_all(head.as_bytes()).await.unwrap();
-        let mut go_on = [0; 25];
-        sender.read_exact(&mut go_on).await.unwrap();
-        assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
+        let mut interim_response = [0; 25];
+        sender.read_exact(&mut interim_response).await.unwrap();
+        assert_eq!(&interim_response, b"HTTP/1.1 100 Continue\r\n\r\n");
 
         let stopped = tokio::spawn(gateway.stop());
         while TcpStream::connect(addr).await.is_ok() {
@@ -438,7 +479,7 @@ pub(crate) mod tests {
         sender.write_all(b"m f=1\n").await.unwrap();
         let mut answer = String::new();
         sender.read_to_string(&mut answer).await.unwrap();
-        // The cluster does not answer, but the gateway does.
+        // The cluster never responds, so the gateway answers the pending write with a 503.
         assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
         stopped.await.unwrap();
     }

@@ -22,7 +22,7 @@ use quorate_protocol::{
 };
 use tokio::sync::{Notify, watch};
 
-use super::{brief, query::Done, signed};
+use super::{query::Done, saturating_i64, truncated_error};
 
 /// The most measurements whose failed windows are kept apart.
 const NAMED: usize = 16;
@@ -93,9 +93,9 @@ impl Job {
     ) -> (Arc<Self>, Done) {
         let TurnTimes { previous_end, began, now } = times;
         // The clock of the program that has created the query may have been ahead.
-        let created = signed(definition.at_ns).min(now);
+        let created = saturating_i64(definition.at_ns).min(now);
         let is_ahead = definition.due
-            > query.schedule.next_due(created.saturating_add(signed(MAX_CLOCK_SKEW_NS)));
+            > query.schedule.next_due(created.saturating_add(saturating_i64(MAX_CLOCK_SKEW_NS)));
         // If the cluster's clock was ahead too, it was corrected up to a minute before this gateway got the turn.
         let first = if created < now { created } else { now.saturating_sub(TAKEOVER) };
         let corrected = is_ahead.then(|| query.schedule.times(first).start);
@@ -188,7 +188,8 @@ impl Job {
     ) -> bool {
         let mut backlog = self.backlog.locked();
         let was_failing = backlog.error().is_some();
-        backlog.passing = outcome.as_ref().err().filter(|error| error.may_pass()).map(brief);
+        backlog.passing =
+            outcome.as_ref().err().filter(|error| error.may_pass()).map(truncated_error);
         let is_final = backlog.passing.is_none();
         if is_final && let Some((failed, _)) = only.and_then(|name| backlog.failed.get_mut(name)) {
             failed.remove(windows);
@@ -284,8 +285,8 @@ impl Drop for Job {
 impl Backlog {
     fn error(&self) -> Option<String> {
         let lasting = self.failed.values().next().map(|(_, error)| match self.failed.len() {
-            1 => brief(error),
-            _ => brief(&format_args!("several measurements fail, among them {error}")),
+            1 => truncated_error(error),
+            _ => truncated_error(&format_args!("several measurements fail, among them {error}")),
         });
         self.passing.clone().or(lasting)
     }

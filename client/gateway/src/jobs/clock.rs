@@ -11,7 +11,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::hlc::MAX_CLOCK_SKEW_NS;
 use tokio::time::{Instant, timeout};
 
-use super::{ROUND, signed};
+use super::{POLL_INTERVAL, saturating_i64};
 
 #[derive(Default)]
 pub(super) struct Clock {
@@ -33,7 +33,7 @@ impl Clock {
     /// clock has jumped.
     pub(super) fn set(&self, answered_ns: i64, asked: Instant, own_ns: i64) -> bool {
         let expected = self.now();
-        let latest = answered_ns.saturating_add(signed(asked.elapsed().as_nanos()));
+        let latest = answered_ns.saturating_add(saturating_i64(asked.elapsed().as_nanos()));
         let cluster_ns = own_ns.clamp(answered_ns, latest);
         let error = own_ns.abs_diff(cluster_ns);
         let is_wrong = error > MAX_CLOCK_SKEW_NS;
@@ -51,17 +51,17 @@ impl Clock {
 
     /// Brings the trusted time and the client's floor of versions up to date.
     pub(super) async fn read_other_times(&self, client: &Client) {
-        let _ = timeout(ROUND, client.read_version_floor()).await;
-        let trusted = client.admin().trusted_time(ROUND).await;
-        *self.trusted.locked() = trusted.map(|time| (signed(time), Instant::now()));
+        let _ = timeout(POLL_INTERVAL, client.read_version_floor()).await;
+        let trusted = client.admin().trusted_time(POLL_INTERVAL).await;
+        *self.trusted.locked() = trusted.map(|time| (saturating_i64(time), Instant::now()));
     }
 
     /// Both times. Nothing is old until a node has told the trusted one.
     pub(super) fn times(&self) -> Times {
         let now = self.now();
         let read = *self.trusted.locked();
-        let trusted =
-            read.map_or(0, |(time, at)| time.saturating_add(signed(at.elapsed().as_nanos())));
+        let trusted = read
+            .map_or(0, |(time, at)| time.saturating_add(saturating_i64(at.elapsed().as_nanos())));
         Times { now, trusted: trusted.min(now) }
     }
 
@@ -72,7 +72,7 @@ impl Clock {
     /// The time in ns since the Unix epoch, or 0 before the first answer.
     pub(super) fn now(&self) -> i64 {
         self.median.locked().map_or(0, |reading| {
-            reading.cluster_ns.saturating_add(signed(reading.at.elapsed().as_nanos()))
+            reading.cluster_ns.saturating_add(saturating_i64(reading.at.elapsed().as_nanos()))
         })
     }
 }

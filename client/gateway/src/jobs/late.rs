@@ -24,7 +24,7 @@ use quorate_protocol::{
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{REQUEST, ROUND, backlog::Job, clock::Clock, signed};
+use super::{POLL_INTERVAL, REQUEST_TIMEOUT, backlog::Job, clock::Clock, saturating_i64};
 
 /// Finds late points for as long as it exists.
 pub(super) struct LatePoints {
@@ -48,7 +48,7 @@ impl LatePoints {
         horizon: Duration,
         cursors: Vec<Cursor>,
     ) -> Self {
-        let horizon = signed(horizon.as_nanos());
+        let horizon = saturating_i64(horizon.as_nanos());
         let cursors = Mutex::new(cursors);
         let reader = Reader { client, clock, horizon, cursors, jobs: Mutex::default() };
         Self { reader: Arc::new(reader), task: None }
@@ -81,7 +81,7 @@ impl Reader {
         loop {
             let cursors = self.cursors.locked().clone();
             let asked = self.clock.now();
-            let mut answers = self.client.admin().arrived_times(&cursors, REQUEST);
+            let mut answers = self.client.admin().arrived_times(&cursors, REQUEST_TIMEOUT);
             while let Some((node, list, times)) = answers.next().await {
                 let read = cursors
                     .iter()
@@ -90,7 +90,7 @@ impl Reader {
                 self.mark(list, &times, read.min(asked));
                 self.advance(node, list.position, asked);
             }
-            sleep(ROUND).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

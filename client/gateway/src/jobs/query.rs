@@ -94,7 +94,7 @@ async fn within<T>(slot: impl Sized, work: impl Future<Output = T>) -> T {
 /// Until when runs may have been executed before the clock was set back. The floor of versions still shows that after an
 /// earlier turn has taken the progress back.
 pub(super) fn may_have_run_until(client: &Client, now: i64) -> Option<i64> {
-    let floor = super::signed(client.version_at(now.unsigned_abs()).0);
+    let floor = super::saturating_i64(client.version_at(now.unsigned_abs()).0);
     (floor > now.saturating_add(AHEAD)).then(|| floor.min(now.saturating_add(RESUMED)))
 }
 

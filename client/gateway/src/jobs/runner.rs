@@ -22,12 +22,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     backlog::{Job, TurnTimes},
-    brief,
     clock::Clock,
     forward::{Forwarding, Handovers, Inherited},
     late::LatePoints,
     query::{self, Slots},
     records::Changes,
+    truncated_error,
     turn::Lease,
 };
 use crate::shared::Shared;
@@ -154,8 +154,10 @@ impl Runner {
                 Ok(query) => query,
                 Err(error) => {
                     let recorded = runs.of(id).cloned().unwrap_or_default();
-                    self.unreadable
-                        .insert(id, Progress { id, error: Some(brief(&error)), ..recorded });
+                    self.unreadable.insert(
+                        id,
+                        Progress { id, error: Some(truncated_error(&error)), ..recorded },
+                    );
                     continue;
                 }
             };

@@ -24,12 +24,12 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    PAUSE, REQUEST, ROUND,
+    MIN_POLL_INTERVAL, POLL_INTERVAL, REQUEST_TIMEOUT,
     clock::Clock,
     forward::{Handovers, Inherited},
     records::{Changes, Records},
     runner::Runner,
-    signed,
+    saturating_i64,
 };
 use crate::shared::Shared;
 
@@ -118,7 +118,9 @@ impl Contender {
         let map = self.asker.client.map();
         // A creation or a restore stores the states of its queries during a turn.
         if self.asker.is_upgraded && runner.has_new_queries(known, &map) {
-            let Ok(stored) = timeout(REQUEST, self.asker.stored(known)).await else { return };
+            let Ok(stored) = timeout(REQUEST_TIMEOUT, self.asker.stored(known)).await else {
+                return;
+            };
             runner.stored = stored;
         }
         runner.follow(known, &map);
@@ -143,14 +145,19 @@ impl Contender {
 
     async fn take(&mut self, known: &Definitions, answers: &Answers) {
         let lease = Arc::new(Lease(Mutex::new(Instant::now() + OWN_LEASE)));
-        if self.asker.commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST).await.is_err() {
+        if self
+            .asker
+            .commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST_TIMEOUT)
+            .await
+            .is_err()
+        {
             return;
         }
         let stored = match self.asker.is_upgraded {
-            true => timeout(REQUEST, self.asker.stored(known)).await.ok(),
+            true => timeout(REQUEST_TIMEOUT, self.asker.stored(known)).await.ok(),
             false => Some((known.runs.clone(), Checkpoint::default())),
         };
-        let handovers = self.asker.client.admin().handovers(ROUND).collect().await;
+        let handovers = self.asker.client.admin().handovers(POLL_INTERVAL).collect().await;
         let Some((runs, checkpoint)) = stored else {
             let _ = self.asker.commit(0, &Changes::default(), LAST_COMMAND).await;
             return;
@@ -159,11 +166,11 @@ impl Contender {
         let now = self.clock.now();
         let stated = known.runs.turn.as_ref().map_or(0, |turn| turn.until_ns);
         let latest = |of: fn(&TurnKept) -> u64| {
-            signed(answers.all.iter().map(of).max().unwrap_or(stated)).min(now)
+            saturating_i64(answers.all.iter().map(of).max().unwrap_or(stated)).min(now)
         };
         // The first subscription of a cluster always waits a moment for a gateway.
         let heard = latest(|answer| answer.heard_ns);
-        let old_until = heard.max(now.saturating_sub(signed(FIRST_WAIT.as_nanos())));
+        let old_until = heard.max(now.saturating_sub(saturating_i64(FIRST_WAIT.as_nanos())));
         report_pause(known, heard, old_until, now);
         let inherited = Inherited::new(handovers, old_until.max(0).unsigned_abs());
         let records = Records::new(&runs, &checkpoint);
@@ -194,7 +201,7 @@ impl Contender {
             return;
         }
         let asked = Instant::now();
-        match self.asker.commit(KeepTurn::LEASE_NS, &changes, REQUEST).await {
+        match self.asker.commit(KeepTurn::LEASE_NS, &changes, REQUEST_TIMEOUT).await {
             Ok(()) => {
                 lease.renew(asked);
                 records.stored(changes);
@@ -249,7 +256,7 @@ impl Asker {
         let answers: Vec<_> = self
             .client
             .admin()
-            .keep_turn_with(self.id, (progress, handovers), ROUND)
+            .keep_turn_with(self.id, (progress, handovers), POLL_INTERVAL)
             .collect()
             .await;
         if !answers.is_empty() {
@@ -263,9 +270,12 @@ impl Asker {
     /// Keeps the turn for as long as it can.
     async fn keep_while_stopping(&mut self, handovers: &Handovers) {
         loop {
-            sleep(ROUND).await;
+            sleep(POLL_INTERVAL).await;
             if !self.keep(&[], handovers).await.is_renewed()
-                && self.commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST).await.is_err()
+                && self
+                    .commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST_TIMEOUT)
+                    .await
+                    .is_err()
             {
                 return;
             }
@@ -293,20 +303,20 @@ impl Asker {
     async fn stored(&self, known: &Definitions) -> (Runs, Checkpoint) {
         let _ = self.client.watch().wait_for(|map| map.index >= known.index).await;
         loop {
-            let mut answers = self.client.admin().checkpoints(REQUEST);
+            let mut answers = self.client.admin().checkpoints(REQUEST_TIMEOUT);
             while let Some(stored) = answers.next().await {
                 if stored.1.runner == self.id {
                     return stored;
                 }
             }
-            sleep(PAUSE).await;
+            sleep(MIN_POLL_INTERVAL).await;
         }
     }
 }
 
 /// Logs and counts the time in which subscriptions had no gateway. The last one was heard at `heard`.
 fn report_pause(known: &Definitions, heard: i64, old_until: i64, now: i64) {
-    let oldest = known.subscriptions().map(|subscription| signed(subscription.at_ns)).min();
+    let oldest = known.subscriptions().map(|subscription| saturating_i64(subscription.at_ns)).min();
     let Some(oldest) = oldest.filter(|oldest| *oldest <= old_until) else { return };
     let pause = Duration::from_nanos(now.saturating_sub(heard.max(oldest)).max(0).unsigned_abs());
     let seconds = pause.as_millis().div_ceil(1_000).try_into().unwrap_or(u64::MAX);

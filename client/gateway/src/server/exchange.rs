@@ -1,8 +1,13 @@
-//! Handles one request, from its headers to its answer.
+//! Handles one HTTP request, from its headers to its response.
 //!
-//! Invariants: a caller who is not admitted is refused before the body is parsed, and nothing is sent to the cluster
-//! for that caller. Logs and metrics name endpoints and outcomes, never a URL or a header, because those contain
-//! passwords. Every write that loses points passes the gateway's `refusals` here.
+//! Invariants:
+//!
+//! - A caller that fails authentication is refused before the body is parsed, and nothing is sent
+//!   to the cluster for that caller.
+//! - Logs and metrics name only endpoints and outcomes. They never contain a URL or a header,
+//!   because those may hold passwords.
+//! - Every HTTP write that loses points is recorded here in `Shared::refusals`, which reports the
+//!   loss to the operator.
 
 use std::{mem::replace, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -35,58 +40,65 @@ use crate::{
     write::{lines, otlp, prometheus},
 };
 
-const FORM: &str = "application/x-www-form-urlencoded";
-const MULTIPART: &str = "multipart/form-data";
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
+const MULTIPART_CONTENT_TYPE: &str = "multipart/form-data";
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The unread body of a request, with the connection on which it arrives.
 struct Inbound {
     /// The address of the client.
     peer: SocketAddr,
-    /// Tracks the progress of the connection for its timeouts.
+    /// Tracks the phase that the connection is in, so that the right timeout applies.
     pace: Pace,
     /// The body, which has not been read yet.
     incoming: Incoming,
-    /// The time at which the request's headers had arrived.
+    /// The time at which the gateway began to handle the request.
     started_at: Instant,
 }
 
-/// Answers any HTTP request. `cut` are the parameters of its URL, if hyper could not have read them.
+/// Routes an HTTP request to its endpoint, and returns the response.
+///
+/// `url_parameters` is set if the query string was removed from the URL and parsed beforehand,
+/// because hyper would have rejected it as too long or badly encoded.
 pub(crate) async fn answer(
     shared: Arc<Shared>,
     peer: SocketAddr,
     pace: Pace,
     request: HttpRequest<Incoming>,
-    cut: Option<Parameters>,
+    url_parameters: Option<Parameters>,
 ) -> Answer {
     let started_at = Instant::now();
     let (head, incoming) = request.into_parts();
     let headers = &head.headers;
-    let found = endpoint(&head.method, head.uri.path());
-    let mut answer = match found {
+    let route = endpoint(&head.method, head.uri.path());
+    let mut answer = match route {
         _ if head.method == Method::OPTIONS => answer::options(),
         Ok(endpoint) => {
-            let url = cut.unwrap_or_else(|| Parameters::read(head.uri.query().unwrap_or_default()));
+            let parameters = url_parameters
+                .unwrap_or_else(|| Parameters::read(head.uri.query().unwrap_or_default()));
             let inbound = Inbound { peer, pace, incoming, started_at };
-            let answering = at_endpoint(&shared, endpoint, &head, url, inbound);
+            let answering = handle_endpoint(&shared, endpoint, &head, parameters, inbound);
             if !endpoint.reads() {
                 return answering.await;
             }
-            // Encoding and compressing an answer count as work of the query.
+            // The whole request runs under the query scheduler, so that encoding and compressing
+            // the response count as the query's work.
             let scheduler = shared.engine.governor().scheduler();
             let answer = scheduler.run(pin!(answering)).await;
             return answer.map(|body| body.map_stream(|pieces| scheduler.clone().stream(pieces)));
         }
-        Err(none) => {
+        Err(error) => {
             body::discard(headers, incoming, &shared.config).await;
-            no_endpoint(none, head.uri.path(), headers)
+            routing_error_answer(error, head.uri.path(), headers)
         }
     };
     answer::allow_cross_origin(&mut answer, headers);
     answer::finish(answer, headers)
 }
 
-async fn at_endpoint(
+/// Authenticates the caller if the endpoint needs that, and runs the endpoint. It then records the
+/// outcome in the metrics, and adds the common headers to the response.
+async fn handle_endpoint(
     shared: &Shared,
     endpoint: Endpoint,
     head: &Parts,
@@ -98,7 +110,7 @@ async fn at_endpoint(
     let headers = &head.headers;
     let is_anonymous_read = endpoint.reads() && !access::shows_secret(headers, &parameters);
     let mut origin = None;
-    let answered = match endpoint {
+    let result = match endpoint {
         Endpoint::Ping => Ok(health::ping(&parameters)),
         Endpoint::Health => Ok(health::health(shared)),
         Endpoint::Ready => Ok(health::ready(shared)),
@@ -106,20 +118,22 @@ async fn at_endpoint(
             .map(|asset| page::answer(asset, headers))
             .ok_or_else(|| Refusal::missing("path not found")),
         _ => {
-            let admitted = shared.access.log_in(peer, &head.method, headers, &parameters).await;
-            let caller = admitted.as_ref().ok();
+            let authenticated =
+                shared.access.log_in(peer, &head.method, headers, &parameters).await;
+            let caller = authenticated.as_ref().ok();
             origin = destination::named(&shared.config, &parameters, headers, caller, endpoint)
                 .map(|database| Origin::new(endpoint, &database, peer.ip(), headers, caller));
             let method = head.method.clone();
-            serve(shared, endpoint, admitted, method, headers.clone(), parameters, inbound).await
+            dispatch(shared, endpoint, authenticated, method, headers.clone(), parameters, inbound)
+                .await
         }
     };
     let mut unsent = Unsent::new(shared.engine.governor());
-    let answered = match answered {
+    let result = match result {
         Ok(answer) => answer::begin(answer, &mut unsent).await,
         refused => refused,
     };
-    let mut answer = answered.unwrap_or_else(|refusal| refused(endpoint, headers, &refusal));
+    let mut answer = result.unwrap_or_else(|refusal| refusal_answer(endpoint, headers, &refusal));
     if let (Some(origin), Some(losses)) = (&origin, answer.extensions().get::<Tallies>()) {
         shared.refusals.note(origin, losses);
     }
@@ -128,6 +142,8 @@ async fn at_endpoint(
         answer::avoid_dialog(&mut answer);
     }
     shared.counters.count(endpoint, status);
+    // Without CORS headers, a foreign web page can read neither the gateway's own page nor the
+    // refusal of an anonymous read.
     let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
     if !(endpoint == Endpoint::Page || is_anonymous_read && is_denied) {
         answer::allow_cross_origin(&mut answer, headers);
@@ -142,8 +158,8 @@ async fn at_endpoint(
     answer::finish(answer, headers).map(|body| body.counted(unsent, is_compressed))
 }
 
-/// A refusal in the form that the clients of an endpoint read.
-fn refused(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer {
+/// Builds the error response for a refusal, in the format that the endpoint's clients expect.
+fn refusal_answer(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer {
     tracing::debug!(endpoint = endpoint.name(), status = refusal.status.as_u16(), "refused");
     match endpoint {
         Endpoint::Otlp => otlp::refused(headers, refusal),
@@ -157,18 +173,21 @@ fn refused(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer
     }
 }
 
-async fn serve(
+/// Reads the body of an authenticated request, and calls the endpoint's handler. If the request is
+/// refused before that, the body is discarded.
+async fn dispatch(
     shared: &Shared,
     endpoint: Endpoint,
-    admitted: Result<Caller, Refusal>,
+    authenticated: Result<Caller, Refusal>,
     method: Method,
     headers: HeaderMap,
     mut parameters: Parameters,
     inbound: Inbound,
 ) -> Result<Answer, Refusal> {
     let Inbound { peer, pace, incoming, started_at } = inbound;
-    let admitted = admitted.and_then(|caller| match endpoint {
-        // These two endpoints decompress their bodies themselves.
+    let authenticated = authenticated.and_then(|caller| match endpoint {
+        // Prometheus remote write and remote read decompress their bodies themselves, so their
+        // `Content-Encoding` is not checked here.
         Endpoint::Prometheus => Ok(caller),
         Endpoint::RemoteRead => caller.may_query().map(|()| caller),
         Endpoint::Overview | Endpoint::Usage | Endpoint::Variables => {
@@ -176,14 +195,15 @@ async fn serve(
         }
         _ => body::check_encoding(&headers).map(|()| caller),
     });
-    let caller = match admitted {
+    let caller = match authenticated {
         Ok(caller) => caller,
         Err(refusal) => {
             body::discard(&headers, incoming, &shared.config).await;
             return Err(refusal);
         }
     };
-    // The check of a password may have used up the time, and a shell does not send its statement again.
+    // The timeout of a query starts again here. A slow password check may have used it up, and an
+    // interactive shell does not retry its statement.
     let started_at = if endpoint == Endpoint::Query { Instant::now() } else { started_at };
     let memory_budget = if endpoint.reads() {
         shared.memory_budget.for_query()
@@ -191,19 +211,23 @@ async fn serve(
         shared.memory_budget.for_request()
     };
     let mut body = body::read(&headers, incoming, &memory_budget, &shared.config).await?;
-    let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    let content_type = headers
+        .get(CONTENT_TYPE)
+        .and_then(|content_type| content_type.to_str().ok())
+        .unwrap_or_default();
     if endpoint == Endpoint::Query {
         let form = replace(&mut body, Body::empty(&memory_budget));
-        let kind = kind.to_owned();
+        let content_type = content_type.to_owned();
         let memory_budget = memory_budget.clone();
-        let adding = body::work(form.bytes.len(), move || {
-            let added = add_form(&mut parameters, &kind, &form.bytes, &memory_budget);
+        let parsing = body::work(form.bytes.len(), move || {
+            let added =
+                add_form_parameters(&mut parameters, &content_type, &form.bytes, &memory_budget);
             drop(form);
             added.map(|()| parameters)
         });
-        parameters = adding.await?;
+        parameters = parsing.await?;
     }
-    let deadline = deadline(started_at, Instant::now(), shared.config.timeout());
+    let deadline = request_deadline(started_at, Instant::now(), shared.config.timeout());
     let request =
         Request { headers, method, parameters, body, memory_budget, caller, peer, pace, deadline };
     match endpoint {
@@ -211,7 +235,7 @@ async fn serve(
         Endpoint::Query => statements::answer(shared, request).await,
         Endpoint::Prometheus => prometheus::write(shared, request).await,
         Endpoint::Otlp => otlp::write(shared, request).await,
-        Endpoint::Metrics => scrape(shared, &request.caller),
+        Endpoint::Metrics => metrics_answer(shared, &request.caller),
         Endpoint::RemoteRead => {
             request.pace.query_begins();
             remote_read::answer(shared, request).await
@@ -226,22 +250,25 @@ async fn serve(
     }
 }
 
-/// The deadline of a request that began at `begun` and whose body is complete at `now`. The sender's own timeout counts
-/// from the beginning. After a slow body some time is still left, or that body would never be stored.
-fn deadline(started_at: Instant, now: Instant, timeout: Duration) -> Instant {
+/// Returns the deadline of a request whose body has been read completely at `now`.
+///
+/// The timeout counts from `started_at`, as the client's own timeout does. But at least a quarter
+/// of it remains after the body, because otherwise a slow upload could never be stored.
+fn request_deadline(started_at: Instant, now: Instant, timeout: Duration) -> Instant {
     (started_at + timeout).max(now + timeout / 4)
 }
 
-/// Adds the parameters of a body of this content type, if it is a form.
-fn add_form(
+/// Parses a URL-encoded or multipart form, and adds its fields to `parameters`. A body with any
+/// other content type is ignored.
+fn add_form_parameters(
     parameters: &mut Parameters,
-    kind: &str,
+    content_type: &str,
     form: &[u8],
     memory_budget: &MemoryBudget,
 ) -> Result<(), Refusal> {
-    let media = kind.split(';').next().unwrap_or_default().trim();
-    let is_multipart = media.eq_ignore_ascii_case(MULTIPART);
-    if !is_multipart && !media.eq_ignore_ascii_case(FORM) {
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    let is_multipart = media_type.eq_ignore_ascii_case(MULTIPART_CONTENT_TYPE);
+    if !is_multipart && !media_type.eq_ignore_ascii_case(FORM_CONTENT_TYPE) {
         return Ok(());
     }
     if form.len() > MAX_ENCODED_BYTES {
@@ -251,34 +278,39 @@ fn add_form(
     if is_multipart {
         let message =
             "the body is no complete multipart form with the boundary of its Content-Type";
-        let added = parameters
-            .add_counted(&form, memory_budget, |to, form| to.add_multipart(kind, form))?;
+        let added = parameters.add_counted(&form, memory_budget, |parameters, form| {
+            parameters.add_multipart(content_type, form)
+        })?;
         return added.ok_or_else(|| Refusal::invalid(message));
     }
     parameters.add_counted(&form, memory_budget, Parameters::add)
 }
 
-fn scrape(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
+/// Answers `/metrics` with the page that the hosting program renders.
+fn metrics_answer(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
     caller.may_monitor()?;
     let page = shared.metrics.get();
     let page = page.ok_or_else(|| Refusal::missing("this program serves no metrics"))?;
-    Ok(answer::body(StatusCode::OK, METRICS, page().into()))
+    Ok(answer::body(StatusCode::OK, METRICS_CONTENT_TYPE, page().into()))
 }
 
-fn no_endpoint(none: NoEndpoint, path: &str, headers: &HeaderMap) -> Answer {
-    match none {
+/// Builds the response for an unknown path, or for a method that the path does not allow.
+fn routing_error_answer(error: NoEndpoint, path: &str, headers: &HeaderMap) -> Answer {
+    match error {
         NoEndpoint::Method(allowed) => {
             let mut answer = answer::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             answer.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
             answer
         }
-        // InfluxDB 1.8 has this status while Flux is turned off.
+        // This is the path of Flux queries. InfluxDB 1.8 also returns 403 here while Flux is
+        // disabled.
         NoEndpoint::Path if path == "/api/v2/query" => {
             let text = "Flux is not supported; send InfluxQL to /query";
             if headers.contains_key(CONTENT_TYPE) {
                 return answer::refused(&Refusal::forbidden(text), Dialect::V2);
             }
-            // Chronograf's probe has no content, and concludes from any answer in JSON that Flux works.
+            // Chronograf probes for Flux without a `Content-Type`, and takes any JSON response as a
+            // sign that Flux works. So this response is plain text.
             answer::text(StatusCode::FORBIDDEN, &format!("{text}\n"))
         }
         NoEndpoint::Path if path.starts_with("/api/") => {
@@ -311,17 +343,27 @@ mod tests {
         let form = "ignored\r\n--b 1\r\ncontent-disposition: form-data; filename=\"name=db\"; name=\"q\"\r\n\
                     Content-Type: text/plain\r\n\r\nSHOW\r\n\r\n100%+\r\n\
                     --b 1\r\nContent-Disposition: form-data; name=db\r\n\r\nmine\r\n--b 1--\r\n";
-        let read = |kind, form: &str| {
+        let read = |content_type, form: &str| {
             let mut parameters = Parameters::default();
-            add_form(&mut parameters, kind, form.as_bytes(), &MemoryBudget::new(1_000))
-                .map(|()| parameters)
+            add_form_parameters(
+                &mut parameters,
+                content_type,
+                form.as_bytes(),
+                &MemoryBudget::new(1_000),
+            )
+            .map(|()| parameters)
         };
-        let kind = "Multipart/Form-Data; charset=utf-8; boundary=\"b 1\"";
-        let all = read(kind, form).unwrap();
-        assert_eq!((all.get("q"), all.get("db")), (Some("SHOW\r\n\r\n100%+"), Some("mine")));
+        let content_type = "Multipart/Form-Data; charset=utf-8; boundary=\"b 1\"";
+        let parameters = read(content_type, form).unwrap();
+        assert_eq!(
+            (parameters.get("q"), parameters.get("db")),
+            (Some("SHOW\r\n\r\n100%+"), Some("mine"))
+        );
         // A truncated statement may still be valid, so a truncated form must be refused.
-        for (kind, form) in [(kind, &form[..form.len() - 12]), (MULTIPART, form)] {
-            assert_eq!(read(kind, form).err().unwrap().status, StatusCode::BAD_REQUEST);
+        for (content_type, form) in
+            [(content_type, &form[..form.len() - 12]), (MULTIPART_CONTENT_TYPE, form)]
+        {
+            assert_eq!(read(content_type, form).err().unwrap().status, StatusCode::BAD_REQUEST);
         }
     }
 
@@ -330,11 +372,22 @@ mod tests {
         let mut parameters = Parameters::default();
         let memory_budget = MemoryBudget::new(8 << 20);
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
-        let refused = add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES + 1), &memory_budget)
-            .unwrap_err();
+        let refused = add_form_parameters(
+            &mut parameters,
+            FORM_CONTENT_TYPE,
+            &form(MAX_ENCODED_BYTES + 1),
+            &memory_budget,
+        )
+        .unwrap_err();
         assert_eq!(refused.status, StatusCode::PAYLOAD_TOO_LARGE);
         assert_eq!(parameters.get("q"), None);
-        add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES), &memory_budget).unwrap();
+        add_form_parameters(
+            &mut parameters,
+            FORM_CONTENT_TYPE,
+            &form(MAX_ENCODED_BYTES),
+            &memory_budget,
+        )
+        .unwrap();
         assert!(parameters.get("q").is_some());
         assert!(memory_budget.most() < 2 << 20, "the text is counted");
     }

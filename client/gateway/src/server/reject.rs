@@ -24,7 +24,7 @@ const MOST: usize = 32 << 20;
 const LINGER: Duration = Duration::from_secs(1);
 
 /// Waits for the beginning of a request, and says why it is not served and after how many seconds to come again.
-pub(crate) async fn dismiss(
+pub(crate) async fn reject_connection(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     refusal: &Refusal,
     seconds: u32,

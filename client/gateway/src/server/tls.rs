@@ -31,7 +31,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 pub(crate) use pair::Pair;
 
-use super::reject::{PLAIN, dismiss};
+use super::reject::{PLAIN, reject_connection};
 use crate::{error::TlsError, http::refusal::Refusal};
 
 /// The least time between two looks at the files.
@@ -127,12 +127,12 @@ impl Tls {
             let limit = |tls: &mut ServerConnection| tls.set_buffer_limit(Some(UNSENT_BYTES));
             return self.acceptor.accept_with(stream, limit).await.map(Some);
         }
-        dismiss(stream, &Refusal::passing(PLAIN), MENDED).await?;
+        reject_connection(stream, &Refusal::passing(PLAIN), MENDED).await?;
         Err(io::Error::other("it sent HTTP without TLS; its URL must begin with https://"))
     }
 
     /// Looks at the files now instead of at the end of `tls_poll_ms`.
-    pub(crate) fn look(&self) {
+    pub(crate) fn check_now(&self) {
         self.look.notify_one();
     }
 

@@ -10,7 +10,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::definition::Progress;
 use tokio::time::Instant;
 
-use crate::jobs::brief;
+use crate::jobs::truncated_error;
 
 /// How long a past incident stays in the record. Dropped batches stay a notice for as long.
 const SHOWN_FOR: Duration = Duration::from_secs(600);
@@ -84,8 +84,9 @@ impl Report {
         let state = self.state.locked();
         let incident = state.incident.filter(|(_, at)| at.elapsed() < SHOWN_FOR);
         let present = state.failures.iter().chain([&state.interruption]).flatten().next();
-        let error =
-            present.map(brief).or_else(|| incident.map(|(incident, _)| incident.text().to_owned()));
+        let error = present
+            .map(truncated_error)
+            .or_else(|| incident.map(|(incident, _)| incident.text().to_owned()));
         Progress { error, ..state.progress.clone() }
     }
 
