@@ -1,9 +1,8 @@
 //! The replicated state machine of Raft: applies one command of the log to the cluster map.
 //!
-//! Invariants: [`apply`] is a deterministic function of the map, the log index and the command, so
-//! every node reaches the same map. It never panics, and a refused command changes nothing but the
-//! index. Nothing else changes a map. The limits here are constants and not settings, because all
-//! nodes must agree on them.
+//! Invariants: [`apply`] is a deterministic function of the map, the log index and the command, so every node reaches
+//! the same map. It never panics, and a refused command changes nothing but the index. No other code changes a map. The
+//! limits here are constants and not settings, because all nodes must agree on them.
 
 mod databases;
 mod definitions;
@@ -50,10 +49,11 @@ pub use self::withdraw::{Withdrawn, withdraw};
 use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
-/// Applies the command at `index`. The map's index becomes `index` whatever the outcome, so that the proposer can wait
-/// for it. Only [`Change::Run`] and [`Change::Checkpoint`] leave the index as it is.
+/// Applies the command at log position `index` to the map. The map's index becomes `index` even if the command is
+/// refused, so that the proposer can wait for that index. Only [`Change::Run`] and [`Change::Checkpoint`] leave the
+/// map's index unchanged.
 pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outcome {
-    let outcome = change(map, index, command).unwrap_or_else(Refusal::into_outcome);
+    let outcome = apply_change(map, index, command).unwrap_or_else(Refusal::into_outcome);
     if matches!(command.change, Change::Run { .. } | Change::Checkpoint { .. }) {
         return outcome;
     }
@@ -72,14 +72,15 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
     outcome
 }
 
-/// The map as it would be with a wish, for dry runs.
+/// Returns a copy of the map with an operator's wish, such as a drain, applied to it. Dry runs use this.
 pub fn with_wish(map: &ClusterMap, wish: Wish) -> Result<ClusterMap, (Code, String)> {
     let mut map = map.clone();
     wishes::wish(&mut map, wish).map_err(|Refusal { code, detail }| (code, detail))?;
     Ok(map)
 }
 
-fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome, Refusal> {
+/// Dispatches a command to the module that implements its change.
+fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome, Refusal> {
     let Command { at_ns, change } = command;
     if let Change::Bootstrap { cluster, name } = change {
         return bootstrap(map, *cluster, name);
@@ -107,7 +108,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             policies::alter(map, database, name, change)
         }
         Change::DropPolicy { database, name } => {
-            // The command's time may be too late, so no record expires here.
+            // The proposer's clock may be ahead, so pass time 0: no deletion record expires by age here.
             policies::drop(map, database, name).inspect(|_| deletions::forget_spent(map, 0))
         }
         Change::SetDefaultPolicy { database, name } => policies::set_default(map, database, name),
@@ -129,8 +130,8 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::Revoke { client, scope, access } => grants::revoke(map, client, scope, *access),
         Change::ForgetGrants { client } => grants::forget(map, client),
         Change::Replace { old, name, addr, zone, instance } => {
-            let new = Newcomer { name, addr, zone: zone.as_deref(), instance: *instance };
-            replace::replace(map, *old, &new)
+            let newcomer = Newcomer { name, addr, zone: zone.as_deref(), instance: *instance };
+            replace::replace(map, *old, &newcomer)
         }
         Change::Whole { shards, agreed, confirmed } => {
             whole::whole(map, *at_ns, shards, agreed, *confirmed)
@@ -214,12 +215,13 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::CreateGrowingPolicy { database, policy, default } => {
             growth::create(map, |map| policies::create(map, database, policy, *default))
         }
-        // The log's decoder stops at variants it does not know, so this is a variant that was
-        // added to the protocol and forgotten here.
+        // The log's decoder rejects unknown variants. So this arm is reached only if a variant was added to the
+        // protocol but not to this match.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),
     }
 }
 
+/// Gives a new cluster its id and name. Repeating the same command succeeds and changes nothing.
 fn bootstrap(map: &mut ClusterMap, cluster: ClusterId, name: &str) -> Result<Outcome, Refusal> {
     if map.cluster == cluster && map.name == name && cluster != ClusterId(0) {
         return Ok(Outcome::Done);
@@ -235,7 +237,7 @@ fn bootstrap(map: &mut ClusterMap, cluster: ClusterId, name: &str) -> Result<Out
     Ok(Outcome::Done)
 }
 
-/// Why a change was refused.
+/// The error code and the message with which a change is refused.
 struct Refusal {
     code: Code,
     detail: String,
@@ -251,30 +253,31 @@ fn refuse(code: Code, detail: impl Into<String>) -> Refusal {
     Refusal { code, detail: detail.into() }
 }
 
-/// Refuses names other than 1 to 64 of `A-Z a-z 0-9 . _ -`.
-fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+/// Refuses a name unless it consists of 1 to 64 characters from `A-Z a-z 0-9 . _ -`.
+fn check_name(kind: &str, name: &str) -> Result<(), Refusal> {
     if name::is_plain(name) {
         return Ok(());
     }
-    Err(refuse(Code::Invalid, format!("{what} name must be 1 to 64 of A-Z a-z 0-9 . _ -")))
+    Err(refuse(Code::Invalid, format!("{kind} name must be 1 to 64 of A-Z a-z 0-9 . _ -")))
 }
 
-/// Refuses a name that a database or a policy cannot have. Commands in old logs were judged by the narrower rule.
-fn check_database_name(map: &ClusterMap, what: &str, name: &str) -> Result<(), Refusal> {
+/// Refuses an invalid name of a database or a policy. Until the cluster has applied `AllowAllNames`, the stricter rule
+/// of [`check_name`] applies, so that replaying an old log gives the same result as before.
+fn check_database_name(map: &ClusterMap, kind: &str, name: &str) -> Result<(), Refusal> {
     match (map.allows_all_names, name::is_valid(name)) {
         (true, true) => Ok(()),
-        (false, true) => check_name(what, name),
-        (_, false) => Err(refuse(Code::Invalid, format!("{what} name must be {}", name::RULE))),
+        (false, true) => check_name(kind, name),
+        (_, false) => Err(refuse(Code::Invalid, format!("{kind} name must be {}", name::RULE))),
     }
 }
 
-/// Takes the next id of a kind, or refuses when there is none left.
+/// Returns the value of the id counter `$next` and increments it. Refuses the change if the counter would overflow.
 macro_rules! take_id {
     ($next:expr) => {{
         let id = $next;
         match id.checked_add(1) {
-            Some(after) => {
-                $next = after;
+            Some(incremented) => {
+                $next = incremented;
                 Ok(id)
             }
             None => Err($crate::state::refuse(

@@ -1,7 +1,7 @@
 //! Creates and drops users, and sets their passwords and rights.
 //!
-//! Invariant: once any password is set, the cluster has the lock token, which makes authentication mandatory. Gateways
-//! of every release therefore ask for credentials, also after the last user is dropped.
+//! Invariant: once any password is set, the cluster has the lock token, which has no secret and only keeps
+//! authentication on. Gateways of every release therefore ask for credentials, also after the last user is dropped.
 
 use std::sync::Arc;
 
