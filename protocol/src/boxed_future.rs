@@ -1,4 +1,4 @@
-//! A future whose code stays in the crate that has created it.
+//! A boxed future whose code is compiled only in the crate that creates it.
 //!
 //! Invariant: only [`Boxed::new`] names the code that polls and drops the inner future, so a crate that merely awaits
 //! or drops a [`Boxed`] compiles none of it. Unlike a trait object, it needs no single lifetime for all that it borrows.

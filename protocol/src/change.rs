@@ -261,7 +261,7 @@ pub enum Change {
     /// Grants a client access to a database, within the limits of its certificate. Once a client
     /// has any grant, it may do only what is granted.
     Grant {
-        /// The name in its certificate, or [`OTHERS`](crate::grant::OTHERS).
+        /// The name in the client's certificate, or [`OTHERS`](crate::grant::OTHERS).
         client: String,
         /// The database's name. `None` means all databases, including future ones.
         database: Option<String>,
@@ -306,8 +306,8 @@ pub enum Change {
     Whole {
         /// The shards, each with the epoch in which its copies were compared.
         shards: Vec<(ShardId, Epoch)>,
-        /// The nodes that have agreed, ascending. For each shard, only its owners count, and a former owner that
-        /// a move is releasing.
+        /// The nodes whose copies agree, ascending. For each shard, only its owners count, plus a
+        /// former owner that a move is still releasing.
         agreed: Vec<NodeId>,
         /// Whether an operator has accepted the loss of any data that only the lost disks had. The
         /// agreement of a majority of a shard's owners is then enough.
@@ -324,11 +324,11 @@ pub enum Change {
     /// Creates a token, which gives this access to any HTTP client that presents its secret to a
     /// gateway. Repeating the same request is not an error.
     CreateToken {
-        /// Its name: 1 to 64 of `A-Z a-z 0-9 . _ -`.
+        /// The token's name: 1 to 64 characters of `A-Z a-z 0-9 . _ -`.
         name: String,
         /// The hash of its secret, which must have 256 random bits.
         hash: TokenHash,
-        /// Whether it may create and drop databases, and read and write all of them.
+        /// Whether the token may create and drop databases, and read and write all of them.
         admin: bool,
         /// The token's access to every database, including future ones.
         all: Access,
@@ -340,8 +340,8 @@ pub enum Change {
         /// Its name.
         name: String,
     },
-    /// A member reports that it has lost the files of shards. It then lacks these shards as if its disk were empty, and
-    /// their epochs grow. A shard without another owner is unchanged.
+    /// A member reports that it has lost the files of shards. It then counts as missing all their
+    /// data, and their epochs grow. A shard without another owner is unchanged.
     Lose {
         /// The member.
         node: NodeId,
@@ -357,8 +357,9 @@ pub enum Change {
         /// The access to add for single databases, by name. No entry may have empty access.
         databases: Vec<(String, Access)>,
     },
-    /// Begins moves. The leader proposes this. A move is skipped if its shard has another epoch or another move, or if it
-    /// would change the owners at once and the shard does not allow that yet.
+    /// Begins shard moves, which the leader proposes. A move is skipped if its shard's epoch has
+    /// changed, if the shard is already moving, or if the move would change the owners at once and
+    /// that is not safe yet.
     BeginMoves {
         /// The moves.
         moves: Vec<NewMove>,
@@ -488,7 +489,7 @@ pub enum Change {
         progress: Vec<Progress>,
         /// The states of continuous queries that have changed.
         queries: Vec<QueryState>,
-        /// All cursors, or `None` to keep the stored ones.
+        /// The new position in each node's log of arrivals, or `None` to keep the stored positions.
         cursors: Option<Vec<Cursor>>,
     },
     /// Gives the continuous queries of databases that are being restored their states from the backup.
@@ -543,7 +544,7 @@ pub enum Change {
     /// Lets a cluster that has never had a database still count as [new](crate::restore::is_new)
     /// after its restores are abandoned. A cluster that is not new refuses this.
     StayNew,
-    /// Takes one step of forgetting the fields that have no values any more.
+    /// Takes one step in the garbage collection of fields that no longer have values.
     #[doc(hidden)]
     Forget {
         /// The step.

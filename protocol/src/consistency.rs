@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 /// How many durable copies a write waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum Level {
-    /// One owner's copy; if no owner can take it, durable hints are enough.
+    /// One owner must store the write. If no owner can, durable hints on other nodes are enough.
     Any,
-    /// One owner's copy.
+    /// One owner must store the write.
     One,
-    /// More than half of the owners' copies.
+    /// More than half of the owners must store the write.
     #[default]
     Quorum,
-    /// Every owner's copy.
+    /// Every owner must store the write.
     All,
 }
 
@@ -105,7 +105,9 @@ pub struct Tracker {
     copies: Vec<Copy>,
     /// The number of durable hints that satisfy level `any` when no owner has stored the write.
     hints_needed: usize,
+    /// The number of nodes that have durably stored a hint.
     hints_durable: usize,
+    /// Whether further hints may still be stored.
     hints_possible: bool,
     verdict: Verdict,
 }

@@ -30,7 +30,7 @@ use crate::{
     token::Token,
 };
 
-/// One stored item. Variants are only ever appended.
+/// One stored definition. Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Definition {
@@ -50,7 +50,7 @@ pub enum Definition {
     },
     /// A certificate that was issued or revoked.
     Certificate(Certificate),
-    /// A recovery from a lost majority.
+    /// The record of a recovery from the loss of a Raft majority.
     Recovered(Recovered),
     /// The passwords and rights that a client, token or user was given after a recovery.
     Marks(AccessMarks),
@@ -82,11 +82,11 @@ pub enum DefinitionKey {
     StatedCopies(PolicyId),
     /// The certificate with this serial number.
     Certificate(Vec<u8>),
-    /// The recovery from this lost cluster.
+    /// The record of the recovery from this lost cluster.
     Recovered(ClusterId),
     /// The record of the access that this client, token or user was given after a recovery.
     Marks(Holder),
-    /// The note that the cluster is still new.
+    /// The note that the cluster still counts as new, because it has had only unfinished restores.
     StillNew,
     /// The note on whether this policy's groups grow to several weeks.
     #[doc(hidden)]
@@ -212,9 +212,11 @@ impl Definition {
             Self::Query(ContinuousQuery { id, .. })
             | Self::Subscription(Subscription { id, .. }) => DefinitionKey::Job(*id),
             Self::StatedCopies { policy, .. } => DefinitionKey::StatedCopies(*policy),
-            Self::Certificate(it) => DefinitionKey::Certificate(it.serial.clone()),
-            Self::Recovered(it) => DefinitionKey::Recovered(it.lost),
-            Self::Marks(it) => DefinitionKey::Marks(it.holder.clone()),
+            Self::Certificate(certificate) => {
+                DefinitionKey::Certificate(certificate.serial.clone())
+            }
+            Self::Recovered(recovered) => DefinitionKey::Recovered(recovered.lost),
+            Self::Marks(marks) => DefinitionKey::Marks(marks.holder.clone()),
             Self::StillNew => DefinitionKey::StillNew,
             Self::Growth { policy, .. } => DefinitionKey::Growth(*policy),
         }

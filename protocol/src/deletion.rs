@@ -98,7 +98,7 @@ impl Predicate {
         let mut parts = Vec::new();
         for part in conjuncts(&self.tags) {
             match listed_measurements(part) {
-                Some(names) => lists.push(BTreeSet::from_iter(names)),
+                Some(names) => lists.push(names.iter().collect::<BTreeSet<_>>()),
                 None => parts.push((hash_of(part), part)),
             }
         }
@@ -317,7 +317,7 @@ pub enum DeletionError {
     /// The condition tests a field.
     #[error("a deletion selects by tags and time, but {} is a field", .0.escape_ascii())]
     TestsField(Bytes),
-    /// The time range has no time in it.
+    /// The time range is empty.
     #[error("the time range is empty: its start must be before its end")]
     EmptyRange,
     /// The name of the measurement or of the field is empty.

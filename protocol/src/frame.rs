@@ -55,7 +55,7 @@ pub enum FrameError {
     /// The stream ended inside a frame.
     #[error("stream ended inside a frame")]
     Truncated,
-    /// Another op than the one expected.
+    /// The frame has another op than the expected one.
     #[error("expected op {expected:#06x}, got {found:#06x}")]
     Op {
         /// The op this side waited for.
@@ -92,7 +92,7 @@ pub struct Frame {
     pub flags: u8,
     /// The postcard body of the op.
     pub body: Bytes,
-    /// Raw bytes: a batch, a command, rows.
+    /// The raw payload, such as a batch, a command or rows.
     pub payload: Bytes,
 }
 

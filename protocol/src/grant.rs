@@ -1,4 +1,4 @@
-//! Grants: in which databases a client may do what its certificate allows.
+//! Grants, which limit the databases in which a client may use the roles of its certificate.
 //!
 //! This module is pure. Invariants: a grant never allows more than the certificate does. A client's
 //! entry stays when it becomes empty, and then allows nothing, so revoking the last grant never
@@ -30,7 +30,7 @@ pub struct Access {
 impl Access {
     /// No access.
     pub const NONE: Self = Self { read: false, write: false };
-    /// Everything that can be granted.
+    /// Read and write access.
     pub const ALL: Self = Self { read: true, write: true };
     /// Read-only access.
     pub const READ: Self = Self { read: true, write: false };
@@ -80,7 +80,7 @@ pub struct DatabaseGrant {
 /// All grants of one client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientGrants {
-    /// The name in its certificate, or [`OTHERS`].
+    /// The name in the client's certificate, or [`OTHERS`].
     pub client: String,
     /// The client's access to every database, including future ones.
     pub all: Access,
@@ -132,7 +132,7 @@ pub(crate) fn set_granted(grants: &mut Vec<DatabaseGrant>, database: DatabaseId,
     }
 }
 
-/// The grants from which access is taken away.
+/// Which of a client's grants a revocation applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum GrantScope {

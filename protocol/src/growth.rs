@@ -20,7 +20,7 @@ use crate::{
     placement::{default_group_duration, group_bounds},
 };
 
-/// The first minor version that has grown groups.
+/// The first minor version that supports groups of several weeks.
 pub const MINOR: u16 = 7;
 /// A week, in ns.
 pub const WEEK: u64 = 604_800_000_000_000;
@@ -141,7 +141,8 @@ impl History {
             let (start, end) = group_bounds(from, WEEK);
             let to = last.min(end - 1);
             let week = self.weeks.entry(start).or_insert(Week { first: from, last: to, values: 0 });
-            (week.first, week.last) = (week.first.min(from), week.last.max(to));
+            week.first = week.first.min(from);
+            week.last = week.last.max(to);
             week.values = week.values.saturating_add(values.div_ceil(weeks));
             if last < end || end == i64::MAX {
                 return;
@@ -150,7 +151,8 @@ impl History {
         }
     }
 
-    /// Whether the values so far lie so close together that two weeks of them would not fit into one group.
+    /// Whether the values so far are so dense in time that two weeks of them would not fit into one
+    /// group.
     #[must_use]
     pub fn is_dense(&self) -> bool {
         let weeks = self.weeks.values();

@@ -1,4 +1,5 @@
-//! The series hash that places a series on a shard, and slices of series by it.
+//! The series hash, which assigns a series to a shard, and slices, which are ranges of these
+//! hashes.
 //!
 //! The hash is 64-bit FNV-1a over the bytes of the series key. The system that Quorate descends
 //! from uses the same hash, so a key gets the same shard index in both. Compute it once per series.
@@ -65,7 +66,8 @@ impl Slice {
             return None;
         }
         let begin = |part: u128| (part * self.width()).div_ceil(u128::from(parts));
-        let (from, to) = (begin(u128::from(part)), begin(u128::from(part) + 1));
+        let from = begin(u128::from(part));
+        let to = begin(u128::from(part) + 1);
         let hash = |offset: u128| u64::try_from(u128::from(self.first) + offset).ok();
         // A part can be empty if the slice has fewer hashes than parts.
         if from < to { Some(Self { first: hash(from)?, last: hash(to - 1)? }) } else { None }

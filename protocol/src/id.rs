@@ -44,7 +44,7 @@ ids! {
     FieldId(u32);
     /// A deletion; unique within its database, and higher for a later one. 0 means "none".
     DeletionId(u64);
-    /// How often a shard's owners have changed.
+    /// A counter of the changes to a shard's owners.
     Epoch(u32);
     /// The index of the last metadata command a state includes.
     MetaIndex(u64);

@@ -57,7 +57,7 @@ impl Precision {
     }
 }
 
-/// A name that is no precision.
+/// The text is not the name of a precision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown precision {0:?}; use ns, n, us, u, ms, s, m or h")]
 pub struct UnknownPrecision(String);
@@ -83,7 +83,8 @@ impl std::str::FromStr for Precision {
 pub struct Options {
     /// The unit of times in the text.
     pub precision: Precision,
-    /// The time of lines without one, nanoseconds since the Unix epoch; truncated to `precision`.
+    /// The time for lines without a timestamp, in nanoseconds since the Unix epoch. It is truncated
+    /// to `precision`.
     pub default_time: i64,
 }
 

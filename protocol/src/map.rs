@@ -165,7 +165,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether it is a member of the cluster.
+    /// Whether the node is a current member of the cluster, voting or not.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.state != NodeState::Removed
@@ -219,7 +219,7 @@ pub struct Tombstone {
     pub end: i64,
     /// Its shards.
     pub shards: Vec<ShardId>,
-    /// When it was deleted, ns since the Unix epoch by the leader's clock.
+    /// When the group was deleted, in ns since the Unix epoch by the leader's clock.
     pub at_ns: u64,
     /// Why the group was deleted.
     pub reason: DeleteReason,
@@ -245,9 +245,10 @@ pub struct Group {
     pub start: i64,
     /// The end of the time range (exclusive), in ns.
     pub end: i64,
-    /// Its shards; a series is in `shards[hash % len]`.
+    /// The group's shards. A series belongs to `shards[hash % len]`.
     pub shards: Vec<Shard>,
-    /// The truncation in progress, or the reason why the last one changed nothing.
+    /// The attempt in progress to move the group's end earlier, or the last attempt if that changed
+    /// nothing.
     pub truncation: Option<Truncation>,
 }
 
@@ -258,9 +259,9 @@ pub struct Truncation {
     /// The index of the command that began this truncation. Consents to an earlier truncation are
     /// ignored.
     pub index: MetaIndex,
-    /// The earliest end that the group may get, in ns; not before its start.
+    /// The earliest end that the group may get, in ns. It is not before the group's start.
     pub at: i64,
-    /// When it began, ns since the Unix epoch by the leader's clock.
+    /// When the truncation began, in ns since the Unix epoch by the leader's clock.
     pub since_ns: u64,
     /// The latest time at or after `at` that a member has accepted, among the members that have answered.
     pub highest: Option<i64>,
@@ -402,7 +403,8 @@ impl ClusterMap {
         Arc::make_mut(database).policy_mut(id)
     }
 
-    /// The policy that has this live group, and the group. Linear in the number of groups.
+    /// The live group with this id, together with its policy. Takes time linear in the number of
+    /// groups.
     #[must_use]
     pub fn group(&self, id: GroupId) -> Option<(&Policy, &Group)> {
         self.policies().find_map(|policy| {
@@ -482,7 +484,8 @@ impl Database {
         self.measurement(measurement)?.field(field)
     }
 
-    /// Removes fields from the measurement with this unescaped name, and the measurement if it has no others.
+    /// Removes fields from the measurement with this unescaped name. Also removes the measurement
+    /// if it has no fields left.
     pub fn remove_fields(&mut self, measurement: &[u8], fields: &[FieldId]) {
         schemas::remove_fields(&mut self.measurements, measurement, fields);
     }

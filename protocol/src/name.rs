@@ -10,7 +10,7 @@ use crate::restore::RESTORING;
 /// The longest name, in bytes.
 pub const MAX_BYTES: usize = 255;
 
-/// The rule of [`is_valid`], for messages.
+/// A description of the rule of [`is_valid`], for error messages.
 pub const RULE: &str = "1 to 255 bytes of printable text, without / and \\";
 
 /// Whether every release allows this name for a database or a policy: 1 to 64 of `A-Z a-z 0-9 . _ -`.
@@ -49,7 +49,8 @@ pub fn shell_word(name: &str) -> Cow<'_, str> {
     {
         return name.into();
     }
-    // Messages put commands in single quotes, so double ones are easier to read where they are safe.
+    // Prefer double quotes where they are safe, because messages put whole commands in single
+    // quotes.
     if name.contains(['"', '$', '`', '\\', '!']) {
         return format!("'{}'", name.replace('\'', r"'\''")).into();
     }

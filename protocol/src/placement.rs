@@ -1,7 +1,7 @@
 //! Where points go: the bounds of shard groups, the number of shards, and their owners.
 //!
-//! Pure functions of the map at one log index, so that every node computes the same. The starts of groups follow
-//! Go's `time.Truncate`, counted from 0001-01-01 00:00 UTC.
+//! These are pure functions of the map at one log index, so that every node computes the same
+//! result. The starts of groups follow Go's `time.Truncate`, counted from 0001-01-01 00:00 UTC.
 
 use crate::id::NodeId;
 
@@ -45,7 +45,8 @@ pub fn replicas(replication: u32, nodes: usize) -> usize {
     (replication.max(1) as usize).min(nodes)
 }
 
-/// The smallest number of shards that leaves no node idle and gives each the same number.
+/// The smallest number of shards at which every node owns the same number of copies, and at least
+/// one.
 #[must_use]
 pub fn shard_count(replicas: usize, nodes: usize) -> usize {
     if replicas == 0 {

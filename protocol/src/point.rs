@@ -50,7 +50,7 @@ pub enum PointError {
     /// A name contains a newline.
     #[error("a {0} must not contain a newline")]
     Newline(Part),
-    /// The first byte would make the line a comment, or white space.
+    /// The first byte of a name would be read as the start of a comment, or as white space.
     #[error("a {0} must not begin with a number sign, a tab or a zero byte")]
     Leading(Part),
     /// The same tag twice.
@@ -240,7 +240,7 @@ impl PointBuilder {
         if let Some((key, _)) = self.tags.iter().find(|(_, value)| value.is_empty()) {
             return Err(PointError::EmptyTag(name(&self.tag_names, key)));
         }
-        let is_wrong = |value: &Value| matches!(value, Value::Float(it) if !it.is_finite());
+        let is_wrong = |value: &Value| matches!(value, Value::Float(float) if !float.is_finite());
         if let Some((field, _)) = self.fields.iter().find(|(_, value)| is_wrong(value)) {
             return Err(PointError::NotFiniteField(name(&self.field_names, field)));
         }

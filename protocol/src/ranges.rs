@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-const MOST: usize = 64;
+const MAX_RANGES: usize = 64;
 
 /// A set of times. It may hold more times than were added, but never fewer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ impl Ranges {
             new = new.start.min(known.start)..new.end.max(known.end);
         }
         self.0.insert(first, new);
-        self.coarsen(MOST);
+        self.coarsen(MAX_RANGES);
     }
 
     /// Merges the ranges with the narrowest gaps between them, until at most `most` ranges are
@@ -121,7 +121,7 @@ mod tests {
     fn too_many_ranges_are_joined_and_lose_no_time() {
         let mut ranges = Ranges::default();
         (0..1_000).for_each(|at| ranges.add(at * at..at * at + 1));
-        assert_eq!(ranges.0.len(), MOST);
+        assert_eq!(ranges.0.len(), MAX_RANGES);
         assert!((0..1_000).all(|at| ranges.0.iter().any(|range| range.contains(&(at * at)))));
     }
 }

@@ -54,7 +54,8 @@ pub struct Metadata {
     /// encoded separately.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
-    /// The states of the continuous queries, ascending by id. They came with minor 5, and are encoded behind the definitions.
+    /// The states of the continuous queries, ascending by id. They were added in minor 5, and are
+    /// encoded after the definitions.
     #[serde(skip)]
     pub query_states: Vec<QueryState>,
 }

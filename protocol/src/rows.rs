@@ -46,7 +46,8 @@ impl RowsRef<'_> {
     /// Copies the rows at these positions, which belong to one series. Columns without a value there are left out.
     #[must_use]
     pub fn copy(&self, range: Range<usize>) -> Rows {
-        // A block of many measurements has hundreds of columns, of which one series uses few.
+        // Skip unused columns: a block of many measurements has hundreds, of which one series uses
+        // few.
         let used = self.columns.iter().filter(|column| column.present.any_in(&range));
         let unknown = || vec![Version(0); range.len()];
         Rows {
@@ -160,7 +161,8 @@ impl Rows {
             end += run.len();
             run[0].then_some(end - run.len()..end)
         });
-        let mut out = self.gather(&Vec::from_iter(&self.columns), runs);
+        let columns: Vec<_> = self.columns.iter().collect();
+        let mut out = self.gather(&columns, runs);
         out.columns.retain(|column| column.present.any());
         out
     }
@@ -171,7 +173,7 @@ impl Rows {
         let mut fields = fields.to_vec();
         fields.sort_unstable();
         let kept = self.columns.iter().filter(|column| fields.binary_search(&column.field).is_ok());
-        self.with_columns(&Vec::from_iter(kept))
+        self.with_columns(&kept.collect::<Vec<_>>())
     }
 
     /// Copies some of the columns, with the rows that have a value in one of them.

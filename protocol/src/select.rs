@@ -220,9 +220,9 @@ pub enum SelectionError {
     /// A regular expression cannot be used.
     #[error("the condition on {name:?}: {reason}")]
     Pattern {
-        /// The tag or field that it tests.
+        /// The tag or field that the expression tests.
         name: String,
-        /// What is wrong with it.
+        /// Why the expression cannot be used.
         reason: PatternError,
     },
     /// The condition nests deeper than [`MAX_DEPTH`].

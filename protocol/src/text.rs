@@ -17,13 +17,13 @@ mod tests;
 
 pub use decode::Decoder;
 pub use display::{abridged, counted, guard, is_formula};
+use encoding::{BYTE_ORDER_MARK, Form};
 pub use encoding::{Encoding, UnknownEncoding};
-use encoding::{Form, MARK};
 use line_endings::is_from_windows;
 
 /// A whole text is decoded in pieces of this many bytes, because decoding temporarily takes several
 /// times the size of a piece.
-const PIECE: usize = 64 << 10;
+const PIECE_BYTES: usize = 64 << 10;
 
 /// Normalises a complete text of line protocol.
 ///
@@ -40,14 +40,14 @@ const PIECE: usize = 64 << 10;
 #[must_use]
 pub fn clean(text: &[u8]) -> Cow<'_, [u8]> {
     let is_utf8 = encoding::detect(text, Encoding::Auto, true) == Some(Form::Utf8);
-    let content = text.strip_prefix(MARK).unwrap_or(text);
+    let content = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     if is_utf8 && is_from_windows(content) != Some(true) {
         return Cow::Borrowed(content);
     }
     // Two bytes of UTF-16 become three at most.
     let mut out = Vec::with_capacity(text.len() + text.len() / 2);
     let mut decoder = Decoder::new(Encoding::Auto);
-    text.chunks(PIECE).for_each(|piece| decoder.push(piece, &mut out));
+    text.chunks(PIECE_BYTES).for_each(|piece| decoder.push(piece, &mut out));
     decoder.finish(&mut out);
     Cow::Owned(out)
 }

@@ -56,7 +56,8 @@ pub struct Token {
 }
 
 impl Token {
-    /// The [lock](LOCK). It has a right only because nodes refuse to create a token without any.
+    /// The [lock](LOCK). It has read access only because nodes refuse to create a token without any
+    /// right.
     #[must_use]
     pub fn lock() -> Self {
         let name = LOCK.to_owned();

@@ -12,10 +12,11 @@ mod distinct;
 pub use self::distinct::{Distinct, scale};
 use crate::cold::ColdSort;
 
-/// The memory above which a footprint keeps smaller samples and fewer tags.
+/// The memory limit of a footprint, in bytes. Above it, the footprint keeps smaller samples and
+/// fewer tags.
 const MAX_BYTES: usize = 16 << 20;
 /// The minimum number of hashes per sample, and of tags per measurement, that trimming keeps.
-const LEAST_KEPT: usize = 4;
+const MIN_KEPT: usize = 4;
 
 /// The size and cardinality of one copy of some shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +77,7 @@ impl Footprint {
     /// Halves the samples and the lists of tags until the footprint fits into `max_bytes`.
     fn trim(&mut self, max_bytes: usize) {
         let mut kept = Distinct::SAMPLE;
-        while kept > LEAST_KEPT && self.memory() > max_bytes {
+        while kept > MIN_KEPT && self.memory() > max_bytes {
             kept /= 2;
             self.measurements.iter_mut().for_each(|measurement| measurement.keep(kept));
         }

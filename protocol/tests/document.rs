@@ -211,7 +211,7 @@ fn every_type_of_the_protocol_is_described() {
             let Some(name) = name.filter(|_| travels) else { continue };
             let name = name.split(|c: char| !c.is_alphanumeric()).next().unwrap();
             assert!(types.knows(name), "{name} of {} is missing in `types`", file.display());
-            found = found + 1;
+            found += 1;
             travels = false;
         }
     }

@@ -102,7 +102,8 @@ fn tags(host: usize) -> Vec<(&'static str, String)> {
     if host == 3 { vec![host_tag] } else { vec![("z", "=,".to_owned()), host_tag] }
 }
 
-fn point((measurement, host, time, values): &Row) -> Point {
+fn point(row: &Row) -> Point {
+    let (measurement, host, time, values) = row;
     let mut point = Point::builder(format!("m, {measurement}"));
     for (key, value) in tags(*host) {
         point = point.tag(key, value);

@@ -21,7 +21,7 @@ use crate::{
 const FORMAT: u8 = 1;
 /// The minimum encoded size of a window in bytes: one each for its start, count, first time and
 /// value.
-const LEAST_WINDOW: usize = 4;
+const MIN_WINDOW_BYTES: usize = 4;
 
 /// Some windows of one field of one series.
 #[derive(Clone, Debug, PartialEq)]
@@ -94,7 +94,7 @@ impl FieldWindows {
         let name = name(&mut reader)?;
         let kind = FieldType::from_u8(reader.u8()?)
             .ok_or(DecodeError::Invalid("a field type is unknown"))?;
-        let count = reader.count(LEAST_WINDOW)?;
+        let count = reader.count(MIN_WINDOW_BYTES)?;
         // `count` is at most a quarter of the remaining bytes, so this allocation is bounded by the
         // input.
         let mut windows: Vec<(i64, Partial)> = Vec::with_capacity(count);

@@ -48,7 +48,8 @@ impl FloatSummary {
         let mut add = |chunk: &[f64]| {
             for (lane, &value) in chunk.iter().enumerate().take(LANES) {
                 let (sum, error) = two_sum(high[lane], value);
-                (high[lane], low[lane]) = (sum, low[lane] + error);
+                high[lane] = sum;
+                low[lane] += error;
                 min[lane] = if value < min[lane] { value } else { min[lane] };
                 max[lane] = if value > max[lane] { value } else { max[lane] };
             }
@@ -61,7 +62,7 @@ impl FloatSummary {
                 let (sum, error) = two_sum(high, more);
                 (sum, low + error + rest)
             });
-        // The comparisons above treat both zeros as equal.
+        // The comparisons above treat -0.0 and 0.0 as equal, so fix the sign of a zero result here.
         let signed = |end: f64, zero: f64| match end == 0.0 {
             true if values.iter().any(|value| value.to_bits() == zero.to_bits()) => zero,
             true => -zero,

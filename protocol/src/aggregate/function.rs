@@ -1,4 +1,4 @@
-//! The functions that a partial result can answer.
+//! The aggregate functions that can be computed from a partial aggregate.
 //!
 //! Invariant: a result that its type cannot hold is an error, never a wrong number. Numbers have all seven
 //! functions; booleans and strings have only count, first and last.

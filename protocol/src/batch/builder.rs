@@ -1,4 +1,4 @@
-//! A batch as an application fills it: by points, by columns, or by lines.
+//! The batch that an application fills, point by point, column by column, or from line protocol.
 //!
 //! Invariant: a batch holds only valid points, apart from type conflicts, which are found later.
 //! Rows keep their insertion order, so that the later of two rows with the same series and time can

@@ -18,7 +18,8 @@ mod plan;
 mod tags;
 mod write;
 
-/// With at most this many columns, it does not pay to find out which of them the selected rows use.
+/// The number of columns up to which it is not worth finding out which of them the selected rows
+/// use.
 const FEW_COLUMNS: usize = 64;
 
 /// Which rows of a batch go into a part.
@@ -87,7 +88,8 @@ pub fn encode_converted_part(
     field_id: &FieldIds<'_>,
 ) -> Result<Bytes, EncodeError> {
     let mut out = vec![0; HEADER_LEN];
-    // A batch of Prometheus has hundreds of measurements with a row each, so they all use the same buffers.
+    // All measurements share these buffers, because a batch from Prometheus has hundreds of them
+    // with one row each.
     let mut scratch = Scratch::default();
     let mut plan = Plan::default();
     let mut columns = Vec::new();

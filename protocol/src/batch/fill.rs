@@ -1,4 +1,4 @@
-//! Adds rows of a layout to a batch by handles of series, one row or whole columns at a time.
+//! Adds rows to a batch through the series handles of a layout, one row or whole columns at a time.
 //!
 //! Invariant: a batch has the same content whether its rows were added this way or as points. A
 //! refused row leaves the batch unchanged. [`super::Batch::fill`] creates the filler.
@@ -112,7 +112,8 @@ impl<'b> Filler<'b> {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let cpu = Layout::builder("cpu").float("usage").integer("procs").build()?;
     /// let host = cpu.series(&[("host", "a")])?;
-    /// let (usage, procs) = (vec![12.5, 13.0, 12.75], [Some(311), None, Some(312_i64)]);
+    /// let usage = vec![12.5, 13.0, 12.75];
+    /// let procs = [Some(311), None, Some(312_i64)];
     ///
     /// let mut batch = Batch::new();
     /// batch.fill(&cpu).push_series(&host, &[0, 10, 20], &[&usage, &procs])?;

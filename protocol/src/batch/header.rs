@@ -15,7 +15,7 @@ pub(super) const MAGIC: [u8; 4] = *b"QBAT";
 pub(super) const FORMAT: u16 = 1;
 /// The length of the header, in bytes.
 pub const HEADER_LEN: usize = 88;
-/// Where the bytes begin that the checksum covers.
+/// The offset of the first byte that the checksum covers.
 pub(super) const CHECKED_FROM: usize = 8;
 
 /// The header fields that the writer of a part supplies.
@@ -74,13 +74,13 @@ pub enum DecodeError {
     /// A rule of the format is broken.
     #[error("the batch breaks a rule of its format: {0}")]
     Invalid(&'static str),
-    /// Counts beyond [`super::MAX_ROWS`] or [`super::MAX_CELLS`].
+    /// The counts exceed [`super::MAX_ROWS`] or [`super::MAX_CELLS`].
     #[error("the batch is too large: {0}")]
     TooLarge(&'static str),
 }
 
 impl BatchHeader {
-    /// The header's bytes, the checksum still zero.
+    /// Encodes the header, with zeros in place of the checksum.
     pub(super) fn to_bytes(self) -> [u8; HEADER_LEN] {
         let mut out = [0; HEADER_LEN];
         let mut at = 0;

@@ -71,10 +71,10 @@ pub(super) struct Row {
 #[derive(Clone, Debug)]
 pub struct FieldColumn {
     name: Bytes,
-    /// The number of the name within its measurement, which the columns of one field share.
+    /// The index of the field's name within its measurement. All columns of one field share it.
     field: u32,
     kind: FieldType,
-    /// The name needs no escaping.
+    /// Whether the name needs no escaping.
     plain: bool,
     pub(super) store: Store,
 }

@@ -8,18 +8,18 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// After `PATIENCE` consecutive misses, only one list in this many is looked up.
-const SAMPLE: u32 = 17;
+/// After `MAX_MISSES` consecutive misses, only one list in this many is looked up.
+const SAMPLE_INTERVAL: u32 = 17;
 
 /// Counts the lists that were seen since the last cache hit.
 #[derive(Debug, Default)]
-pub(super) struct Misses<const PATIENCE: u32>(AtomicU32);
+pub(super) struct Misses<const MAX_MISSES: u32>(AtomicU32);
 
-impl<const PATIENCE: u32> Misses<PATIENCE> {
+impl<const MAX_MISSES: u32> Misses<MAX_MISSES> {
     /// Counts a list, and returns whether to look it up in the cache.
     pub(super) fn is_worth_trying(&self) -> bool {
         let before = self.0.fetch_add(1, Relaxed);
-        before < PATIENCE || before.is_multiple_of(SAMPLE)
+        before < MAX_MISSES || before.is_multiple_of(SAMPLE_INTERVAL)
     }
 
     /// Records a cache hit.

@@ -19,7 +19,8 @@ pub(super) use adopt::Adopted;
 pub(super) struct SeriesTable {
     /// The measurement's name, escaped.
     escaped: Vec<u8>,
-    /// Canonical keys, and other spellings of them that lines used.
+    /// The canonical series keys, and any other spellings of them that lines have used, such as
+    /// with unsorted tags.
     keys: Interner,
     /// For each entry of `keys`, its series and whether the spelling is free of double backslashes.
     /// See [`Self::by_spelling`].
@@ -215,7 +216,7 @@ impl SeriesTable {
     /// Finds or adds the series with this canonical key, and returns whether it is new. The caller
     /// must add the tags of a new series.
     fn intern(&mut self, key: &[u8]) -> (u32, bool) {
-        let (series, new) = self.intern_late(key, is_plain(key));
+        let (series, new) = self.intern_without_hash(key, is_plain(key));
         if new {
             self.complete_before(series);
             self.hashes.push(series_hash(key));
@@ -224,7 +225,7 @@ impl SeriesTable {
     }
 
     /// Like `intern`, but does not compute the hash of a new series yet.
-    fn intern_late(&mut self, key: &[u8], plain: bool) -> (u32, bool) {
+    fn intern_without_hash(&mut self, key: &[u8], plain: bool) -> (u32, bool) {
         let (id, new) = self.keys.intern(key);
         if !new {
             return (self.key_series[id as usize].0, false);

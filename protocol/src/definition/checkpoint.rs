@@ -83,7 +83,7 @@ pub struct History {
     pub newest_node: NodeId,
     /// The time ranges in which the source may have lost points. This set only grows.
     pub incomplete: Ranges,
-    /// The times at which results were dropped with their policy or shard group.
+    /// The time ranges in which results were dropped together with their policy or shard group.
     pub erased: Ranges,
     /// The version ranges of results that may have been computed from points that were since lost
     /// without a record here. A range that starts at `i64::MIN` ends at the creation of the query.
@@ -166,7 +166,7 @@ fn encoded(version: Version) -> i64 {
 /// result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
-    /// The results that the target did not have.
+    /// The results that were written where the target had no value.
     pub added: u64,
     /// The results that have replaced another value.
     pub replaced: u64,

@@ -88,7 +88,8 @@ pub enum Part {
 /// When a password or a right was set. Later moments compare higher, also across recoveries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SetAt {
-    /// The index of the command. For a command that only lost nodes had, it is the [`Recovered::index`].
+    /// The index of the command that set it. For a command that only lost nodes had, this is the
+    /// [`Recovered::index`].
     pub index: u64,
     /// For a command that only lost nodes had, the last entry of the log that had it. Otherwise all
     /// zeros.
@@ -100,7 +101,7 @@ pub struct SetAt {
 pub struct AccessMarks {
     /// The client, token or user.
     pub holder: Holder,
-    /// When each part was set last, ascending by part.
+    /// When each password or right was last set, ascending by part.
     pub parts: Vec<(Part, SetAt)>,
 }
 
@@ -145,7 +146,7 @@ pub struct LostAccess {
     pub is_closed: bool,
     /// The lost cluster's default grants, for clients without their own.
     pub others: Option<ClientGrants>,
-    /// The first holder of the range, or `None` for no lower bound.
+    /// The first client, token or user of the range, or `None` for no lower bound.
     pub from: Option<Holder>,
     /// The end of the range (exclusive), or `None` for no upper bound.
     pub to: Option<Holder>,

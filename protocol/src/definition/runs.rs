@@ -25,7 +25,7 @@ pub struct Turn {
     pub runner: u128,
     /// The gateway's display name.
     pub name: String,
-    /// From when another gateway may take the turn, in ns since the Unix epoch.
+    /// When the turn expires, so that another gateway may take it, in ns since the Unix epoch.
     pub until_ns: u64,
 }
 
@@ -41,7 +41,7 @@ impl Turn {
     }
 }
 
-/// How one continuous query or subscription is doing.
+/// The progress and error state of one continuous query or subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The query or the subscription.
@@ -155,7 +155,7 @@ impl Runs {
         crate::map::put(&mut self.progress, record, |known| known.id);
     }
 
-    /// The turn, if it has not ended at this time.
+    /// The current turn (lease), unless it has expired at `now_ns`.
     #[must_use]
     pub fn turn_at(&self, now_ns: u64) -> Option<&Turn> {
         self.turn.as_ref().filter(|turn| now_ns < turn.until_ns)

@@ -1,4 +1,5 @@
-//! The field ids that drops have retired, and an index of them by name.
+//! Retired field ids: the ids of dropped fields, whose values count as deleted whatever their
+//! version. This file also indexes them by name.
 //!
 //! After a drop, the dropped names have no id, and any new id is higher than all earlier ones. So a
 //! single upper bound can replace the list of every id that the names have had. Since no field has
@@ -106,12 +107,18 @@ impl Retired {
         &self,
         policy: PolicyId,
         measurement: &[u8],
-        (id, name): (FieldId, &[u8]),
+        id: FieldId,
+        name: &[u8],
     ) -> bool {
         let is_under = |names: (&[u8], &[u8])| {
             let key = (series_hash(names.0), series_hash(names.1));
-            let listed = self.by_name.from(move |it| (it.0, it.1) < key);
-            listed.take_while(|(it, _)| (it.0, it.1) == key).any(|(_, entry)| {
+            let listed = self
+                .by_name
+                .from(move |&(by_measurement, by_field, _)| (by_measurement, by_field) < key);
+            let mut matching = listed.take_while(|((by_measurement, by_field, _), _)| {
+                (*by_measurement, *by_field) == key
+            });
+            matching.any(|(_, entry)| {
                 entry.deletion.retires(id, name)
                     && applies(entry.deletion.predicate(), policy, measurement)
             })

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The cap on how many records are counted per tag when choosing the rarest tag to index by.
-const LONG: usize = 64;
+const MAX_COUNTED_RECORDS: usize = 64;
 
 /// A record with its compiled condition.
 #[derive(Debug)]
@@ -86,7 +86,9 @@ impl Scope {
                 Some(values.iter().map(tag).collect())
             }
             Matcher::All(parts) => {
-                let listed = |(key, value): &Tag| 1 + self.listed(key, *value).take(LONG).count();
+                let listed = |(key, value): &Tag| {
+                    1 + self.listed(key, *value).take(MAX_COUNTED_RECORDS).count()
+                };
                 let choices = parts.iter().filter_map(|part| self.required_tags(part));
                 choices.min_by_key(|tags| tags.iter().map(listed).sum::<usize>())
             }
@@ -99,8 +101,12 @@ impl Scope {
     }
 
     fn listed(&self, key: &[u8], value: u64) -> impl Iterator<Item = &Entry> + use<'_> {
-        let from = self.by_tag.get(key).map(move |listed| listed.from(move |it| it.0 < value));
-        from.into_iter().flatten().take_while(move |((hash, _), _)| *hash == value).map(|it| &*it.1)
+        let from =
+            self.by_tag.get(key).map(move |listed| listed.from(move |&(hash, _)| hash < value));
+        from.into_iter()
+            .flatten()
+            .take_while(move |((hash, _), _)| *hash == value)
+            .map(|(_, entry)| &**entry)
     }
 
     /// The records that may apply to a series. A record may appear more than once.

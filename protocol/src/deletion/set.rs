@@ -28,13 +28,14 @@ use crate::{
 
 const LAST: DeletionId = DeletionId(u64::MAX);
 
-/// The deletions of one database, or some of them.
+/// A set of deletion records of one database. It may hold all of them, or a subset.
 #[derive(Clone, Debug, Default)]
 pub struct Deletions {
     database: DatabaseId,
     entries: Entries<DeletionId>,
     by_subject: Entries<(u64, DeletionId)>,
-    /// The oldest record of each subject, by escaped measurement. The empty name stands for all measurements.
+    /// The deletion records by escaped measurement. Of records that differ only in their times,
+    /// only the oldest is here. The empty name stands for all measurements.
     scopes: SharedMap<Bytes, Arc<Scope>>,
     by_nonce: SharedMap<(u128, DeletionId), ()>,
     /// Each record, keyed by each of its [`restrictions`] and then by the start of its time range.
@@ -118,7 +119,7 @@ impl Deletions {
     #[doc(hidden)]
     pub fn within(&self, reach: Reach) -> impl Iterator<Item = (&Deletion, &Matcher)> {
         let found =
-            self.entries.search((reach.first_id, LAST), reach, |entry| Extent::of(&entry.deletion));
+            self.entries.search(reach.first_id, LAST, reach, |entry| Extent::of(&entry.deletion));
         found.map(|entry| (&entry.deletion, &*entry.matcher))
     }
 
@@ -159,8 +160,14 @@ impl Deletions {
     pub(super) fn may_be_included_in(&self, predicate: &Predicate) -> Vec<DeletionId> {
         let Predicate { from, to, .. } = *predicate;
         let listed = |hash: u64| {
-            let later = self.by_restriction.from(move |it| (it.0, it.1) < (hash, from));
-            later.take_while(move |(it, ())| it.0 == hash && it.1 < to).map(|(it, ())| it.2)
+            let later = self
+                .by_restriction
+                .from(move |&(restriction, start, _)| (restriction, start) < (hash, from));
+            later
+                .take_while(move |((restriction, start, _), ())| {
+                    *restriction == hash && *start < to
+                })
+                .map(|((_, _, id), ())| *id)
         };
         let hashes: Vec<u64> = restrictions(predicate).collect();
         let mut lists: Vec<_> = hashes.iter().copied().map(listed).collect();
@@ -225,7 +232,8 @@ impl Deletions {
     #[doc(hidden)]
     #[must_use]
     pub fn retires(&self, policy: PolicyId, measurement: &[u8], field: (FieldId, &[u8])) -> bool {
-        self.retired.has(policy, measurement, field)
+        let (id, name) = field;
+        self.retired.has(policy, measurement, id, name)
     }
 
     /// Whether values of this version and of these fields of an escaped measurement may be covered. It is false for
@@ -420,8 +428,10 @@ impl Deletions {
                 && oldest.matcher.decide(series) == Some(true)
         });
         subjects.flat_map(move |oldest| {
-            let keys = ((oldest.subject, reach.first_id), (oldest.subject, LAST));
-            let found = self.by_subject.search(keys, reach, |entry| Extent::of(&entry.deletion));
+            let first = (oldest.subject, reach.first_id);
+            let last = (oldest.subject, LAST);
+            let found =
+                self.by_subject.search(first, last, reach, |entry| Extent::of(&entry.deletion));
             // Compare the matchers, because a different subject may have the same hash.
             found
                 .filter(move |entry| Arc::ptr_eq(&entry.matcher, &oldest.matcher))

@@ -64,7 +64,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
     /// The chunk and the position in it at which a key is, or belongs. `is_before` holds for all lower keys.
     fn position(&self, is_before: impl Fn(&K) -> bool) -> (usize, usize) {
-        let is_passed = |chunk: &Arc<Chunk<K, V>>| chunk.last().is_some_and(|it| is_before(&it.0));
+        let is_passed =
+            |chunk: &Arc<Chunk<K, V>>| chunk.last().is_some_and(|(key, _)| is_before(key));
         let chunk = self.chunks.partition_point(is_passed).min(self.chunks.len().saturating_sub(1));
         let items = self.chunks.get(chunk).map_or(&[][..], |items| &items[..]);
         (chunk, items.partition_point(|(key, _)| is_before(key)))
@@ -74,7 +75,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 
-    /// The items from the first key for which `is_before` does not hold.
+    /// The items from the first key on for which `is_before` is false.
     pub(super) fn from<F: Fn(&K) -> bool>(
         &self,
         is_before: F,
@@ -88,7 +89,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     /// versions.
     pub(super) fn search(
         &self,
-        (first, last): (K, K),
+        first: K,
+        last: K,
         reach: Reach,
         extent_of: fn(&V) -> Extent,
     ) -> impl Iterator<Item = &V> {
@@ -96,14 +98,15 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         let end = self.position(|key| *key <= last);
         let chunks = self.chunks.iter().enumerate().take(end.0 + 1).skip(start.0);
         let near = chunks.filter(move |(_, chunk)| {
-            let join = || chunk.iter().map(|it| extent_of(&it.1)).fold(Extent::NONE, Extent::join);
+            let join =
+                || chunk.iter().map(|(_, value)| extent_of(value)).fold(Extent::NONE, Extent::join);
             reach.meets(*chunk.extent.get_or_init(join))
         });
         let items = near.flat_map(move |(at, chunk)| {
             let from = if at == start.0 { start.1 } else { 0 };
             &chunk.items[from..if at == end.0 { end.1 } else { chunk.len() }]
         });
-        items.map(|it| &it.1).filter(move |value| reach.meets(extent_of(value)))
+        items.map(|(_, value)| value).filter(move |value| reach.meets(extent_of(value)))
     }
 
     /// The value of the highest key up to this one.
@@ -112,11 +115,14 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             (chunk, 0) => self.chunks.get(chunk.checked_sub(1)?)?.last(),
             (chunk, at) => self.chunks[chunk].get(at - 1),
         };
-        item.map(|it| &it.1)
+        item.map(|(_, value)| value)
     }
 
     pub(super) fn get(&self, key: &K) -> Option<&V> {
-        self.from(|known| known < key).next().filter(|it| it.0 == *key).map(|it| &it.1)
+        self.from(|known| known < key)
+            .next()
+            .filter(|(known, _)| known == key)
+            .map(|(_, value)| value)
     }
 
     /// Sets the value of a key.
@@ -125,7 +131,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         let Some(items) = self.chunks.get_mut(chunk).map(Chunk::edit) else {
             return self.chunks.push(Chunk::of(vec![(key, value)]));
         };
-        match items.get_mut(at).filter(|it| it.0 == key) {
+        match items.get_mut(at).filter(|(known, _)| *known == key) {
             Some(known) => known.1 = value,
             None => items.insert(at, (key, value)),
         }
@@ -159,7 +165,9 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             {}
             theirs.next_if(|their_chunk| Arc::ptr_eq(their_chunk, chunk)).is_none()
         });
-        own.flat_map(|chunk| chunk.iter()).filter(|it| other.get(&it.0).is_none()).map(|it| &it.1)
+        own.flat_map(|chunk| chunk.iter())
+            .filter(|(key, _)| other.get(key).is_none())
+            .map(|(_, value)| value)
     }
 }
 
@@ -187,8 +195,8 @@ mod tests {
             assert!(
                 shared
                     .from(|known| *known < key)
-                    .map(|it| &it.1)
-                    .eq(plain.range(key..).map(|it| it.1))
+                    .map(|(_, value)| value)
+                    .eq(plain.range(key..).map(|(_, value)| value))
             );
             let only = |one: &BTreeMap<u64, u64>, other: &BTreeMap<u64, u64>| {
                 one.get(&key).filter(|_| !other.contains_key(&key)).copied()
@@ -196,7 +204,10 @@ mod tests {
             assert!(shared.missing_in(&old).copied().eq(only(&plain, &old_plain)));
             assert!(old.missing_in(&shared).copied().eq(only(&old_plain, &plain)));
             assert_eq!(shared.len(), plain.len());
-            assert_eq!(shared.last_up_to(&key), plain.range(..=key).next_back().map(|it| it.1));
+            assert_eq!(
+                shared.last_up_to(&key),
+                plain.range(..=key).next_back().map(|(_, value)| value)
+            );
         }
     }
 }

@@ -96,7 +96,8 @@ fn values(part: Option<&EncodedBatch>) -> Vec<(Bytes, i64, Bytes)> {
     values
 }
 
-fn is_match(predicate: &Predicate, (key, time, field): &(Bytes, i64, Bytes)) -> bool {
+fn is_match(predicate: &Predicate, value: &(Bytes, i64, Bytes)) -> bool {
+    let (key, time, field) = value;
     let name = crate::point::key::unescape_measurement(measurement_of(key));
     let escaped = measurement_of(key);
     let named = [escaped, b",", MEASUREMENT_KEY, b"=", escaped, &key[escaped.len()..]].concat();
@@ -141,7 +142,8 @@ proptest! {
             let mut found: Vec<_> = deletions.included_in(&wider).iter().map(|deletion| deletion.id).collect();
             found.sort_unstable();
             let plain = deletions.iter().filter(|deletion| wider.includes(deletion.predicate()));
-            prop_assert_eq!(&found, &Vec::from_iter(plain.map(|deletion| deletion.id)));
+            let expected: Vec<_> = plain.map(|deletion| deletion.id).collect();
+            prop_assert_eq!(&found, &expected);
             deletions.remove(&found);
             prop_assert_eq!(deletions.weight(), deletions.iter().map(Deletion::weight).sum::<usize>());
             prop_assert_eq!(deletions.version().0, deletions.newest().0);

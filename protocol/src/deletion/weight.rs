@@ -9,14 +9,15 @@ use bytes::Bytes;
 use super::{Deletion, Predicate};
 use crate::select::Condition;
 
-/// The fixed weight of a record. The next two constants are the fixed weights of a name and of a
-/// compiled regular expression.
+/// The fixed weight of a record, without its names.
 const RECORD_BYTES: usize = 112;
+/// The fixed weight of a name, without its bytes.
 const NAME_BYTES: usize = 8;
+/// The weight of a compiled regular expression.
 const PATTERN_BYTES: usize = 4 << 10;
-/// The weight that is saved if another record has the same predicate apart from its times. The next
-/// constant is the saving for each regular expression.
+/// The weight that is saved if another record has the same predicate apart from its times.
 const SHARED_RECORD_BYTES: usize = 32;
+/// The additional weight that such a record saves for each of its regular expressions.
 const SHARED_PATTERN_BYTES: usize = PATTERN_BYTES - 2 * NAME_BYTES;
 
 impl Deletion {

@@ -108,7 +108,7 @@ impl<'t> Parser<'_, 't> {
         if canonical != spelling {
             measurement.add_spelling(spelling, series);
         }
-        // The measurement has just been found or added.
+        // This cannot fail, because the measurement was found or added above.
         (self.batch.find_measurement(name).unwrap_or_default(), series)
     }
 

@@ -64,9 +64,12 @@ impl MapDelta {
         changes.extend(defined.gone.iter().map(|gone| MapChange::DefinitionGone(gone.key())));
         let changed = defined.changed.into_iter().map(|(_, new)| Box::new(Definition::clone(new)));
         changes.extend(changed.map(MapChange::Definition));
-        changes.extend((old.runs != new.runs).then(|| MapChange::Runs(Arc::clone(&new.runs))));
-        changes
-            .extend((new.allows_all_names && !old.allows_all_names).then_some(MapChange::AllNames));
+        if old.runs != new.runs {
+            changes.push(MapChange::Runs(Arc::clone(&new.runs)));
+        }
+        if new.allows_all_names && !old.allows_all_names {
+            changes.push(MapChange::AllNames);
+        }
         if old.checkpoint != new.checkpoint {
             changes.push(MapChange::Checkpoint(Arc::clone(&new.checkpoint)));
         }
@@ -165,11 +168,15 @@ fn fields(
     let changed = measurements.changed.iter().filter_map(|(old, new)| Some(((*old)?, Some(*new))));
     for (old, new) in gone.chain(changed) {
         let fields: Vec<_> = only_in(old, new.map(AsRef::as_ref)).map(|field| field.id).collect();
-        changes.extend((!fields.is_empty()).then(|| removed(old.name.clone(), fields)));
+        if !fields.is_empty() {
+            changes.push(removed(old.name.clone(), fields));
+        }
     }
     for (old, new) in measurements.changed {
         let fields: Vec<Field> = only_in(new, old.map(AsRef::as_ref)).cloned().collect();
-        changes.extend((!fields.is_empty()).then(|| added(new.name.clone(), fields)));
+        if !fields.is_empty() {
+            changes.push(added(new.name.clone(), fields));
+        }
     }
 }
 

@@ -33,7 +33,7 @@ pub struct MapDelta {
     pub from: MetaIndex,
     /// The index of the newer map.
     pub index: MetaIndex,
-    /// The next ids of the newer map.
+    /// The next unused ids in the newer map.
     pub next: NextIds,
     /// The changes, in the order in which they must be applied.
     pub changes: Vec<MapChange>,
@@ -164,7 +164,8 @@ pub enum MapChange {
         /// The fields, sorted by name.
         fields: Vec<Field>,
     },
-    /// Fields of a policy are dropped, and their measurement too if it has no others.
+    /// Fields were dropped from a policy. Their measurement is dropped too if it has no fields
+    /// left.
     PolicyFieldsGone {
         /// Their database.
         database: DatabaseId,

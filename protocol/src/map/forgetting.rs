@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{FieldId, MetaIndex, PolicyId};
 
-/// The fields that are about to be forgotten. A cluster has one round at a time.
+/// The state of the garbage collection of unused fields. A cluster runs one round at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forgetting {
     /// The index of the command that began the latest round of garbage collection.

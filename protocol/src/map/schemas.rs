@@ -75,7 +75,7 @@ pub struct FieldInventory {
     /// The index of the command that began the inventory. From then on, nodes register every field
     /// that they accept.
     pub index: MetaIndex,
-    /// When it began, in ns since the Unix epoch.
+    /// When the inventory began, in ns since the Unix epoch.
     pub at_ns: u64,
     /// The id of the first group that was created after the inventory began. Only earlier groups
     /// are searched.
@@ -182,7 +182,7 @@ impl ClusterMap {
             .flat_map(|policy| &policy.groups);
         let shards =
             groups.filter(|group| group.id < inventory.next_group).flat_map(|group| &group.shards);
-        let epochs = Vec::from_iter(shards.map(|shard| (shard.id, shard.epoch)));
+        let epochs: Vec<_> = shards.map(|shard| (shard.id, shard.epoch)).collect();
         crate::hash::series_hash(&postcard::to_allocvec(&epochs).unwrap_or_default())
     }
 }
@@ -204,7 +204,8 @@ pub fn add_fields(list: &mut Vec<Arc<Measurement>>, measurement: &Bytes, fields:
     }
 }
 
-/// Removes fields from a measurement of a list, and the measurement if it has no others.
+/// Removes fields from a measurement in a list. Also removes the measurement if it has no fields
+/// left.
 pub(super) fn remove_fields(
     list: &mut Vec<Arc<Measurement>>,
     measurement: &[u8],

@@ -12,7 +12,7 @@ use crate::{
     id::{NodeId, ShardId},
 };
 
-/// A shard that is not whole, and why.
+/// Why a shard is not whole (fully replicated).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotWhole {
     /// The shard.
@@ -33,7 +33,7 @@ pub const fn may_lack(owners: usize, gone: u32) -> usize {
 }
 
 impl ClusterMap {
-    /// Why a shard is not whole. Returns `None` if it is whole.
+    /// Why a shard is not whole (fully replicated). Returns `None` if it is whole.
     #[must_use]
     pub fn not_whole_of(&self, shard: ShardId) -> Option<&NotWhole> {
         let at = self.not_whole.binary_search_by_key(&shard, |known| known.shard).ok()?;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterMap, Node, Policy};
 use crate::id::{GroupId, NodeId, PolicyId};
 
-/// A request that the leader fulfils by moving shards. Repeating it changes nothing.
+/// An operator's request that the leader fulfils by moving shards. Repeating it changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
     /// From now on, restores every group to its intended number of copies. Every other wish implies
@@ -43,7 +43,7 @@ pub enum Wish {
     StopAll,
 }
 
-/// The wishes that are in force.
+/// The operators' requests that are currently in force, such as drains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wishes {
     /// The nodes that are being drained or stay empty, ascending.

@@ -32,7 +32,7 @@ pub struct ArrivalList {
     pub hints: u64,
 }
 
-/// Describes some batches or repaired rows that have entered a shard.
+/// A summary of some batches or repaired rows that a node has added to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrival {
     /// The position of the first of these arrivals in the node's log.

@@ -13,14 +13,15 @@ use crate::id::{MetaIndex, NodeId, Sequence, ShardId};
 /// node reports them. So a directory that is behind an extent that it once reported is an old copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// The last record of the journal.
+    /// The position of the last record in the journal.
     pub journal: Sequence,
     /// The index of the map in the directory.
     pub meta_index: MetaIndex,
 }
 
 impl Extent {
-    /// Whether a directory of this extent has everything that one of the other extent had.
+    /// Whether a directory with this extent is at least as up to date as one with the extent
+    /// `other`.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.journal >= other.journal && self.meta_index >= other.meta_index
@@ -36,8 +37,8 @@ impl Extent {
     }
 }
 
-/// Reports the extent of the sender's data directory to a member, and asks what the member remembers. Op `0x0060`, from
-/// minor version 1 on.
+/// Tells a member how up to date the sender's data directory is, and asks what the member remembers
+/// about it. Op `0x0060`, since minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     /// How up to date the sender's data directory is.

@@ -23,7 +23,7 @@ impl Delete {
     pub const MINOR: u16 = 3;
 }
 
-/// The deletion is in force.
+/// The answer to `Delete`: the deletion is in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deleted {
     /// The id of the deletion's record, or of a later record that includes it.
@@ -60,7 +60,7 @@ pub struct ListNewDeletions {
     pub database: DatabaseId,
     /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
-    /// Only the records with a higher id are wanted.
+    /// The highest deletion id that the requester already has. Only later records are returned.
     pub after: DeletionId,
 }
 

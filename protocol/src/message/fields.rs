@@ -1,4 +1,4 @@
-//! Asks a member which fields it has no values of, so that the leader can forget them.
+//! Asks a member which fields it has no values for, so that the leader can garbage-collect them.
 //!
 //! Invariant: a member that cannot be sure answers with a failure.
 
@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, PolicyId};
 
-/// Searches a member's shards of a policy, after a fence. The payload is a list of field ids. Op `0x0090`.
+/// Asks a member to search its shards of a policy for values of some fields, once its earlier
+/// writes have finished. The payload is a list of field ids. Op `0x0090`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchFields {
     /// The metadata index at which the fence was taken.

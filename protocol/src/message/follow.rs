@@ -49,7 +49,7 @@ pub enum Bodies {
     None,
     /// Every batch is sent with its content.
     All,
-    /// The batches that the owner stores after the request.
+    /// Only the batches that the owner stores after the request are sent with their content.
     New,
 }
 

@@ -55,6 +55,6 @@ impl CheckFormat {
     pub const MINOR: u16 = 6;
 }
 
-/// As far as the node knows, every member can read the format.
+/// The answer to `CheckFormat`: as far as the node knows, every member can read the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormatChecked {}

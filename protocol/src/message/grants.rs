@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for the grants of all clients, or of the asking one if it is no admin. Op `0x0024`, on its own
-/// stream.
+/// Asks for the grants of all clients. A client that is not an admin gets only its own. Op
+/// `0x0024`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grants {
     /// The node answers only once its map has reached this index.

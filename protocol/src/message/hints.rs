@@ -39,7 +39,7 @@ pub struct HintInfo {
     pub count: u64,
     /// The shard; 0 if not known.
     pub shard: ShardId,
-    /// When it was accepted, in ns; 0 if not known.
+    /// When the hint was accepted, in ns, or 0 if that is unknown.
     pub appended_at: u64,
     /// Whether a write at level `any` is known to have been acknowledged because of this hint.
     pub any: bool,

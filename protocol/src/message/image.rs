@@ -29,7 +29,7 @@ pub struct Image {
     pub values: u64,
     /// The digest of these values.
     pub digest: u128,
-    /// No row has a higher version.
+    /// An upper bound on the versions of the image's rows.
     pub highest_version: Version,
 }
 
@@ -120,7 +120,7 @@ pub struct InstallImage {
     pub checksum: u128,
 }
 
-/// The rows of the image are durable and visible on this owner.
+/// The answer to `InstallImage`: the rows of the image are durable and visible on this owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageInstalled {}
 

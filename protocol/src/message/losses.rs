@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Reports a loss. Op `0x0009`.
+/// Reports that a gateway has lost data. Op `0x0009`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportLoss {
     /// A random number. The report replaces an earlier one with this number from the same certificate.

@@ -55,11 +55,11 @@ pub struct Propose {
     pub after: MetaIndex,
 }
 
-/// The change is committed and applied. As in [`MetaState`], the payload brings the requester's map to that index or
-/// beyond, so that the requester need not wait for it.
+/// The answer to `Propose`: the change is committed and applied. As in [`MetaState`], the payload
+/// brings the requester's map to that index or beyond, so that the requester need not wait for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Proposed {
-    /// The index at which it was applied.
+    /// The index at which the change was applied.
     pub index: MetaIndex,
     /// The result of applying the change.
     pub outcome: Outcome,
@@ -82,13 +82,13 @@ pub struct Join {
     pub deadline_ms: u32,
 }
 
-/// The node is in the map; the leader makes it a member of the Raft group next.
+/// The answer to `Join`: the node is now in the map. The leader adds it to the Raft group next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     /// The cluster.
     pub cluster: ClusterId,
     /// The new node's id.
     pub node: NodeId,
-    /// The index at which it was added.
+    /// The index at which the node was added.
     pub index: MetaIndex,
 }

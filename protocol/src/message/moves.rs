@@ -10,7 +10,8 @@ use crate::{
     map::{Draining, MoveReason, MoveStep, Wish},
 };
 
-/// Asks for a wish to be recorded, unless it can never be fulfilled. Op `0x0058`, on its own stream.
+/// Asks to record an operator's wish, such as a drain. It is refused if it can never be fulfilled.
+/// Op `0x0058`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MakeWish {
     /// The index of the map that the wish's ids come from.
@@ -113,7 +114,8 @@ impl MovePlan {
     /// The maximum number of moves that a plan lists.
     pub const MAX_LISTED: usize = 1_000;
 
-    /// Whether all wishes are fulfilled, and every shard has its copies as far as there are nodes for them.
+    /// Whether all wishes are fulfilled, and every shard has as many copies as it should and the
+    /// number of nodes allows.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let is_leaving = self.draining.iter().any(|node| node.leave);

@@ -51,10 +51,11 @@ pub enum Payload {
     Kept,
     /// Like `Kept`, and a node may send the payload in several frames.
     Long,
-    /// The payload is kept, and counts until the request is answered. It gets no credit: a peer with too many such
-    /// bytes is answered "busy".
+    /// The payload is kept, and counts against a per-connection limit until the request is
+    /// answered. There is no flow control: a peer with too many such bytes is answered "busy".
     Counted,
-    /// The payload is kept, and counts against the credit of the connection until the request is answered.
+    /// The payload is kept, and counts against the connection's flow-control credit until the
+    /// request is answered.
     Credited,
 }
 
@@ -63,7 +64,8 @@ pub enum Payload {
 pub enum Answered {
     /// With a single answer, as soon as possible.
     Once,
-    /// The answer takes so much reading that a node limits how many such requests run at once.
+    /// With an answer that takes so much reading that a node limits how many such requests run at
+    /// once.
     Queried,
     /// With an endless stream of answers. A long silence is therefore no sign of a failure.
     Endless,

@@ -1,7 +1,7 @@
 //! Reads of one shard: rows, aggregates, digests, verification.
 //!
-//! Invariant: each of these only reads, on a stream of its own. An answer that ends without a failure is
-//! complete.
+//! Invariant: each request is read-only and uses its own stream. An answer that ends without a
+//! failure is complete.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,8 @@ pub const MAX_PATTERN_BYTES: usize = 4096;
 pub struct TagMatch {
     /// Unescaped tag key.
     pub key: Bytes,
-    /// The tag has one of these unescaped values; empty if `pattern` is given.
+    /// The unescaped values of which the tag must have one. The list is empty if `pattern` is
+    /// given.
     pub values: Vec<Bytes>,
     /// A regular expression that the tag's value must match.
     pub pattern: Option<String>,

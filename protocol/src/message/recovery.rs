@@ -1,8 +1,8 @@
 //! Recovery after the loss of a Raft majority: finding out how up to date each member's metadata
 //! is, and which node continues the cluster.
 //!
-//! Invariant: a node that is asked to continue asks the other members itself, and decides by their present answers.
-//! Earlier answers do not count.
+//! Invariant: a node that is asked to recover the cluster queries the other members itself, and
+//! decides by their current answers. Earlier answers do not count.
 
 use serde::{Deserialize, Serialize};
 
@@ -56,9 +56,10 @@ pub struct Standing {
     pub term: u64,
     /// The index of its last log entry.
     pub last: u64,
-    /// The last entry that its map includes.
+    /// The index of the last log entry that the member has applied to its map.
     pub applied: u64,
-    /// The voters by the node's log. There are two lists while the voters are being changed.
+    /// The voters according to the node's log. There are two lists during a change of voters (joint
+    /// consensus).
     pub voters: Vec<Vec<NodeId>>,
     /// The node that this member takes to be the leader.
     pub leader: Option<NodeId>,

@@ -13,7 +13,7 @@ use crate::code::Code;
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RefusedRows {
-    /// Rows with a later time are refused.
+    /// The latest acceptable time. Rows with a later time are refused.
     pub latest_time: i64,
     /// One bit for each series in the order of the encoding, lowest bit first.
     series: Vec<u8>,

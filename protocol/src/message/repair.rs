@@ -176,10 +176,11 @@ pub enum RepairMode {
     Now,
     /// The owner finds out what it lacks, and changes nothing.
     Look,
-    /// The owner adds a durable mark, answers, and repairs its copy in the background.
+    /// The owner records a durable repair mark, answers at once, and repairs its copy in the
+    /// background.
     Later,
-    /// For a shard that has lost copies: the owner gathers the rows of the running owners, and the shard then counts as
-    /// whole.
+    /// The operator accepts the loss of some copies: the owner gathers the rows of the running
+    /// owners, and the shard then counts as whole (fully replicated).
     Accept,
 }
 
@@ -199,7 +200,7 @@ pub struct Repaired {
     pub lacking: u64,
     /// The number of rows fetched from other owners. This owner may have had some of them already.
     pub rows: u64,
-    /// Bytes that came from others, digests included.
+    /// The bytes received from other owners, including digests.
     pub bytes: u64,
     /// The number of other owners' rows that are ahead of this owner's clock. They can be fetched
     /// only once its clock has caught up.

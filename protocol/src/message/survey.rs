@@ -37,7 +37,7 @@ pub struct Notice {
     pub kind: String,
     /// A human-readable line, which ends with the command to run.
     pub detail: String,
-    /// Whether the node cannot do some of its own work because of it.
+    /// Whether this condition prevents the node from doing some of its work.
     pub stops: bool,
 }
 
@@ -64,9 +64,9 @@ impl Notice {
 /// The anonymous memory of a node's process, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryUse {
-    /// How much the process may use.
+    /// The memory limit of the process.
     pub limit: u64,
-    /// How much it uses; 0 if the system does not say.
+    /// The memory that the process uses, or 0 if the system does not report it.
     pub used: u64,
 }
 

@@ -28,7 +28,8 @@ pub struct TimesRead {
     /// clocks are behind versions that were already accepted, and advances at half the speed of a
     /// clock.
     pub floor_ns: u64,
-    /// The highest version that the node has reached.
+    /// The highest version that the node has accepted, minus the amount by which it was ahead of
+    /// the clocks.
     pub reached: Version,
 }
 
@@ -62,9 +63,10 @@ impl AcceptVersions {
     pub const MINOR: u16 = 6;
 }
 
-/// The answer to [`AcceptVersions`], once the floor is saved.
+/// The answer to [`AcceptVersions`], which is sent once the new version floor is saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionsAccepted {
-    /// The highest version that was disputed, if there was one.
+    /// The highest stored version that was too far ahead of the clocks and the floor to be trusted,
+    /// if there was one.
     pub version: Option<Version>,
 }

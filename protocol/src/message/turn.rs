@@ -31,7 +31,7 @@ pub struct TurnKept {
     /// Whether all members support this op. Until they do, turns are renewed with
     /// [`Change::Run`](crate::change::Change::Run).
     pub is_in_use: bool,
-    /// Whether the requester has the turn, which is now renewed on this node.
+    /// Whether the requester holds the turn (lease), which is now renewed on this node.
     pub is_renewed: bool,
     /// Whether the latest turn has ended, as far as this node knows.
     pub has_ended: bool,
@@ -141,7 +141,7 @@ pub struct ShardPosition {
     pub shard: ShardId,
     /// The record of the owner's journal after which the follower goes on.
     pub sequence: Sequence,
-    /// Whether the follower is sure to have heard of all earlier batches of this owner.
+    /// Whether the follower is certain that it has received all earlier batches of this owner.
     pub is_proven: bool,
 }
 

@@ -10,7 +10,8 @@ use crate::{
     usage::Footprint,
 };
 
-/// Asks for the footprint of some shards. Op `0x0057`, since minor 3, on its own stream.
+/// Asks for the disk usage and series counts of some shards. Op `0x0057`, since minor 3, on its own
+/// stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measure {
     /// The metadata index of the requester's map.
@@ -34,7 +35,7 @@ pub struct Measured {}
 /// What a node has found in the shards of a [`Measure`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measures {
-    /// The sum of the shards that could be read.
+    /// The combined usage of the shards that could be read.
     pub footprint: Footprint,
     /// The other shards, each with the reason as one human-readable line.
     pub failed: Vec<(ShardId, String)>,

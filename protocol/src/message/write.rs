@@ -11,7 +11,7 @@ use crate::{
     id::{Epoch, MetaIndex, NodeId, Sequence, ShardId, Version},
 };
 
-/// One encoded batch (the payload) for one shard. Op `0x0010`.
+/// Writes one encoded batch, which is the payload, to one shard. Op `0x0010`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
     /// The shard; the same as in the batch.
@@ -71,7 +71,7 @@ pub struct Written {
 /// A [`Write`] with the field that minor 4 appends to it. It has the same op.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedWrite {
-    /// The fields of earlier minor versions.
+    /// The fields that earlier minor versions also have.
     pub write: Write,
     /// Whether the batch's version is ahead of the sender's clock. Other writers must then learn
     /// that version, so that their later writes get higher ones.
@@ -81,7 +81,7 @@ pub struct OrderedWrite {
 /// The answer to [`OrderedWrite`]: a [`Written`] with one more field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedWritten {
-    /// The fields of earlier minor versions.
+    /// The fields that earlier minor versions also have.
     pub written: Written,
     /// The highest version that the node has seen flagged as ahead of its sender's clock, not
     /// counting the writes of this connection.
@@ -154,7 +154,7 @@ pub struct Marked {
     pub answer: Answer,
 }
 
-/// Asks a holder what has become of one of its hints. Op `0x0013`.
+/// Asks a node for the state of a hint that it has accepted. Op `0x0013`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintFate {
     /// The node that the hint is meant for.
@@ -189,7 +189,7 @@ pub struct HintFated {
     pub fate: Fate,
 }
 
-/// Asks a holder to give its hints to other nodes that are up, before it leaves. Op `0x0014`.
+/// Asks a node that is about to leave to hand its hints to other nodes that are up. Op `0x0014`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandOn {
     /// Time left for handing the hints on, in milliseconds.

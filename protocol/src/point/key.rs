@@ -283,7 +283,8 @@ pub(crate) fn is_escaped_tag_value(name: &[u8]) -> bool {
     !matches!(name.first(), None | Some(b',' | b' ')) && no_bare(name, special)
 }
 
-/// Whether a name has a byte that any rule of escaping mentions. Most names have none, and this loop has no branch.
+/// Whether a name has any byte that matters for escaping. Most names have none, and this loop has
+/// no branch.
 fn may_be_special(name: &[u8]) -> bool {
     const SPECIAL: [bool; 256] = {
         let mut table = [false; 256];

@@ -50,7 +50,7 @@ pub(super) fn encode(rows: &Rows, out: &mut Vec<u8>) {
             if column.present.is_all() {
                 column::encode(out, &head, &column.values, &mut scratch);
             } else {
-                column::encode(out, &head, &column::squeeze(column), &mut scratch);
+                column::encode(out, &head, &column::present_values(column), &mut scratch);
             }
         }
     }
@@ -129,7 +129,7 @@ fn decode_rows(reader: &mut Reader<'_>) -> Result<Rows, DecodeError> {
         }
         columns.push(column);
     }
-    column::every_row(columns.iter().map(|column| &column.present), len)?;
+    column::check_no_empty_row(columns.iter().map(|column| &column.present), len)?;
     Ok(Rows { times, versions, columns })
 }
 

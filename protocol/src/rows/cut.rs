@@ -99,7 +99,7 @@ impl RowsRef<'_> {
         if self.size(range.clone()).fits(limit) {
             return Vec::from_iter((!range.is_empty()).then_some(range));
         }
-        let strings = Vec::from_iter(self.strings());
+        let strings: Vec<_> = self.strings().collect();
         let mut cutter = Cutter::new(limit);
         let mut pieces = Vec::new();
         let mut start = range.start;

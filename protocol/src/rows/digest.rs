@@ -179,7 +179,8 @@ const fn words(number: u128) -> [u64; 2] {
     [number as u64, (number >> 64) as u64]
 }
 
-const fn added([first, second]: [u64; 2]) -> u64 {
+const fn added(pair: [u64; 2]) -> u64 {
+    let [first, second] = pair;
     first.wrapping_add(second)
 }
 

@@ -98,7 +98,7 @@ pub(super) fn cuts(parts: &[Rows]) -> Vec<i64> {
     if fits(columns().count()) {
         return Vec::new();
     }
-    let width = BTreeSet::from_iter(columns().map(|column| column.field)).len();
+    let width = columns().map(|column| column.field).collect::<BTreeSet<_>>().len();
     if fits(width) {
         return Vec::new();
     }
@@ -140,7 +140,7 @@ impl<'a> Columns<'a> {
         let key = |column: &Column| (column.field, column.kind());
         let mut keys = BTreeSet::new();
         keys.extend(parts.iter().flat_map(|part| &part.columns).map(key));
-        let keys = Vec::from_iter(keys);
+        let keys: Vec<_> = keys.into_iter().collect();
         let mut holders = vec![Vec::new(); keys.len()];
         let places = (0_u32..).zip(parts).map(|(part, rows)| {
             let place = |column| {
@@ -275,7 +275,7 @@ impl<'a> Plan<'a> {
     /// ascending order of version.
     fn resolve(&mut self, parts: &'a [Rows], columns: &Columns<'_>, group: &[Entry]) {
         if let [only, others @ ..] = group
-            && others.iter().all(|other| is_twin(parts, columns, *only, *other))
+            && others.iter().all(|other| is_duplicate(parts, columns, *only, *other))
         {
             return self.take(parts, *only, 1);
         }
@@ -341,7 +341,7 @@ fn winning_rows(parts: &[Rows], newest: Entry, older: &[Entry], until: Option<i6
 }
 
 /// Whether two rows of one time are the same, as when a write has also come by a hint or a repair.
-fn is_twin(parts: &[Rows], columns: &Columns<'_>, one: Entry, other: Entry) -> bool {
+fn is_duplicate(parts: &[Rows], columns: &Columns<'_>, one: Entry, other: Entry) -> bool {
     let values = |entry: Entry| {
         let of = &parts[entry.part as usize];
         of.columns.iter().map(move |column| column.get(entry.row as usize))

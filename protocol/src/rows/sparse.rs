@@ -70,11 +70,14 @@ pub fn time_spans(parts: &[Rows], limit: Size) -> Vec<Range<i64>> {
     if !parts.iter().fold(Size::default(), |sum, part| sum + size(part, 0..part.len())).fits(limit)
     {
         let first = |(at, part): (usize, &Rows)| Some(Reverse((*part.times.first()?, at, 0)));
-        let mut next = BinaryHeap::from_iter(parts.iter().enumerate().filter_map(first));
+        let mut next: BinaryHeap<_> = parts.iter().enumerate().filter_map(first).collect();
         let mut cutter = Cutter::new(limit);
         while let Some(&Reverse((time, ..))) = next.peek() {
             let mut point = Size::default();
-            while let Some(mut top) = next.peek_mut().filter(|top| top.0.0 == time) {
+            while let Some(mut top) = next
+                .peek_mut()
+                .filter(|top| matches!(**top, Reverse((top_time, ..)) if top_time == time))
+            {
                 let Reverse((_, at, row)) = *top;
                 point = point + size(&parts[at], row..row + 1);
                 match parts[at].times.get(row + 1) {
@@ -172,7 +175,7 @@ pub fn join(
 ) -> impl DoubleEndedIterator<Item = Option<Rows>> {
     let rows =
         bundles.iter().flat_map(|bundle| bundle.times.iter().copied().zip(bundle.versions.clone()));
-    let mut rows = Vec::from_iter(rows);
+    let mut rows: Vec<_> = rows.collect();
     rows.sort_unstable();
     rows.dedup_by(|next, kept| {
         let is_same = next.0 == kept.0 && (!keeps_versions || next.1 == kept.1);
@@ -190,7 +193,9 @@ pub fn join(
         }
         end += of_time.len();
     }
-    steps.extend((end > start).then_some(start..end));
+    if end > start {
+        steps.push(start..end);
+    }
     steps.into_iter().map(move |step| join_step(&bundles, &rows[step], keeps_versions))
 }
 
@@ -212,7 +217,7 @@ fn join_step(bundles: &[Rows], rows: &[(i64, Version)], keeps_versions: bool) ->
             let version = if keeps_versions { bundle.versions[at] } else { Version(0) };
             (at, rows.partition_point(|row| *row < (bundle.times[at], version)))
         };
-        let places = Vec::from_iter(within(bundle).map(place));
+        let places: Vec<_> = within(bundle).map(place).collect();
         for from in &bundle.columns {
             let mut column = Column::new(from.field, from.name.clone(), from.kind());
             for &(at, place) in &places {
@@ -220,7 +225,9 @@ fn join_step(bundles: &[Rows], rows: &[(i64, Version)], keeps_versions: bool) ->
                 column.extend(from, at..at + 1);
             }
             column.pad(rows.len());
-            joined.columns.extend(column.present.any().then_some(column));
+            if column.present.any() {
+                joined.columns.push(column);
+            }
         }
     }
     Some(joined)
@@ -252,12 +259,15 @@ mod tests {
                 1..30,
             ),
         ) {
-            let parts: Vec<_> = writes.into_iter().map(|it| write(it.0, it.1, it.2)).collect();
+            let parts: Vec<_> = writes
+                .into_iter()
+                .map(|(time, version, fields)| write(time, version, fields))
+                .collect();
             let merged = Rows::merge(parts.clone());
             let bundles = bundles(parts);
             prop_assert_eq!(&Rows::merge(bundles.clone()), &merged);
-            prop_assert_eq!(Vec::from_iter(join(bundles.clone(), true)), [Some(merged.clone())]);
-            prop_assert_eq!(Vec::from_iter(join(bundles, false)), [Some(merged.collapse())]);
+            prop_assert_eq!(join(bundles.clone(), true).collect::<Vec<_>>(), [Some(merged.clone())]);
+            prop_assert_eq!(join(bundles, false).collect::<Vec<_>>(), [Some(merged.collapse())]);
         }
     }
 
@@ -268,13 +278,13 @@ mod tests {
         let bundles = bundles(parts);
         let row = join(bundles.clone(), false).next().flatten().unwrap();
         assert_eq!((row.len(), row.columns.len()), (1, 16_384));
-        assert_eq!(Vec::from_iter(join(bundles, true)), [None]);
+        assert_eq!(join(bundles, true).collect::<Vec<_>>(), [None]);
     }
 
     #[test]
     fn steps_are_bounded_and_follow_each_other() {
         let parts = (0..5_000).map(|n| write(n.into(), 1, [(n % 500, 1)]));
-        let steps = Vec::from_iter(join(bundles(parts.collect()), false).flatten());
+        let steps: Vec<_> = join(bundles(parts.collect()), false).flatten().collect();
         assert!(steps.iter().all(|step| step.len() * step.columns.len() <= STEP_CELLS));
         assert!(steps.iter().flat_map(|step| step.times.iter().copied()).eq(0..5_000));
     }

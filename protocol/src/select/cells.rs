@@ -18,6 +18,15 @@ const LATE_BYTES: usize = 16;
 /// Consecutive rows, and the cell that they belong to.
 pub(super) type Run = (usize, Range<usize>);
 
+/// The limit on the memory of a table.
+#[derive(Clone, Copy)]
+pub(super) struct MemoryLimit {
+    /// The bytes that each cell takes in the table's columns.
+    pub(super) cell_bytes: usize,
+    /// The maximum bytes of all groups, cells and columns together.
+    pub(super) max_bytes: usize,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cell {
     pub(super) start: i64,
@@ -66,9 +75,11 @@ impl Cells {
     /// must ascend. Returns false as soon as the cells exceed the memory limit.
     pub(super) fn locate(
         &mut self,
-        (group, grid): (usize, &Grid),
-        (times, rows): (&[i64], Range<usize>),
-        (width, most): (usize, usize),
+        group: usize,
+        grid: &Grid,
+        times: &[i64],
+        rows: Range<usize>,
+        limit: MemoryLimit,
         runs: &mut Vec<Run>,
     ) -> bool {
         runs.clear();
@@ -87,7 +98,7 @@ impl Cells {
             }
             let Some(time) = times.get(run.end) else { return true };
             let cell = self.find(group, grid, *time, &mut next);
-            if self.bytes(width) > most {
+            if self.bytes(limit.cell_bytes) > limit.max_bytes {
                 return false;
             }
             run = next_run(times, run, cell.end);
@@ -117,11 +128,12 @@ impl Cells {
             }
             known.push(new);
             *next = known.len();
-            self.len = self.len + 1;
+            self.len += 1;
             return new;
         }
         *self.late.entry((group, start)).or_insert_with(|| {
-            (self.len, self.bytes) = (self.len + 1, self.bytes + LATE_BYTES);
+            self.len += 1;
+            self.bytes += LATE_BYTES;
             new
         })
     }
@@ -134,7 +146,7 @@ impl Cells {
             cells.sort_unstable_by_key(|cell| cell.start);
             (key, cells)
         });
-        let mut groups = Vec::from_iter(groups);
+        let mut groups: Vec<_> = groups.collect();
         groups.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         groups
     }
@@ -182,7 +194,8 @@ mod tests {
                 }).collect();
                 let end = times.len().saturating_sub(left);
                 let first = skipped.min(end);
-                prop_assert!(cells.locate((group, &grid), (times.as_slice(), first..end), (0, usize::MAX), &mut runs));
+                let limit = MemoryLimit { cell_bytes: 0, max_bytes: usize::MAX };
+                prop_assert!(cells.locate(group, &grid, &times, first..end, limit, &mut runs));
                 let expected: Vec<_> = grid.split(&times[first..end]).map(|(start, rows)| {
                     let new = places.len();
                     (*places.entry(start).or_insert(new), first + rows.start..first + rows.end)

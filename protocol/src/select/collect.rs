@@ -70,7 +70,7 @@ pub(super) struct Collector {
     open_bytes: usize,
     /// The start of a window that was read but deferred to the next answer, because its picked rows
     /// had too many fields to fit.
-    pub(super) put_off: Option<i64>,
+    pub(super) deferred_window: Option<i64>,
     /// The picked rows of the open window. This list and `fields` ascend by field. They are vectors
     /// instead of maps, because most reads have few fields and very many series.
     picks: Vec<Picked>,
@@ -99,11 +99,12 @@ impl Collector {
 
     fn add_rows(
         &mut self,
-        (rows, all): Piece<'_>,
+        piece: Piece<'_>,
         newest_first: bool,
         limit: u64,
         limit_cuts: bool,
     ) -> Option<Stop> {
+        let (rows, all) = piece;
         let mut left = all.clone();
         let mut stop = None;
         // Most pieces fit whole. If not, keep halving the number of rows to take at once, so that
@@ -172,7 +173,7 @@ impl Collector {
         pick: &Pick,
         copy: impl Fn(usize, i64) -> Rows,
     ) -> Option<Stop> {
-        let mut names = Vec::from_iter(&pick.fields);
+        let mut names: Vec<_> = pick.fields.iter().collect();
         names.sort_unstable();
         names.dedup();
         let mut copies = BTreeMap::new();
@@ -199,7 +200,7 @@ impl Collector {
             return None;
         }
         let mut is_picked = vec![false; names.len()];
-        self.picks.iter().filter_map(|pick| pick.named).for_each(|at| is_picked[at] = true);
+        self.picks.iter().filter_map(|picked| picked.named).for_each(|at| is_picked[at] = true);
         if is_picked.contains(&false) {
             return None;
         }
@@ -290,7 +291,7 @@ impl Collector {
     fn enter_window(&mut self, start: i64) -> bool {
         if self.open != Some(start) {
             self.close_window();
-            let has_room = self.size.is_below(self.most_bytes) && self.put_off.is_none();
+            let has_room = self.size.is_below(self.most_bytes) && self.deferred_window.is_none();
             self.open = has_room.then_some(start);
         }
         self.open.is_some()
@@ -307,7 +308,7 @@ impl Collector {
             let rows = Rows::merge(rows.collect());
             match self.size.add_unless_too_wide(rows.borrowed(), 0..rows.len(), self.most_bytes) {
                 true => self.pieces.push(rows),
-                false => self.put_off = Some(open),
+                false => self.deferred_window = Some(open),
             }
         }
     }
@@ -354,7 +355,8 @@ fn split(
 }
 
 /// Divides a piece by window. Returns the start of each window with its rows.
-fn windows<'a>(grid: &'a Grid, (rows, all): Piece<'a>) -> impl Iterator<Item = (i64, Piece<'a>)> {
+fn windows<'a>(grid: &'a Grid, piece: Piece<'a>) -> impl Iterator<Item = (i64, Piece<'a>)> {
+    let (rows, all) = piece;
     let first = all.start;
     let parts = grid.split(&rows.times[all]);
     parts.map(move |(start, range)| (start, (rows, first + range.start..first + range.end)))

@@ -50,8 +50,11 @@ pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[Run], digests: 
                     let sum = if column.present.is_all() {
                         values.map(hash).fold(0, u64::wrapping_add)
                     } else {
-                        let present = values.zip(run.clone()).filter(|it| column.present.get(it.1));
-                        present.map(|it| hash(it.0)).fold(0, u64::wrapping_add)
+                        let present =
+                            values.zip(run.clone()).filter(|(_, row)| column.present.get(*row));
+                        present
+                            .map(|(time_and_value, _)| hash(time_and_value))
+                            .fold(0, u64::wrapping_add)
                     };
                     digests[*cell] = digests[*cell].wrapping_add(sum);
                 }

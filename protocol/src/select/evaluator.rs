@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{
     Content, Matcher, Output, Selection, SelectionError, Selector, SeriesAnswer,
-    collect::{Collector, Piece, Stop},
+    collect::{Collector, Stop},
     digest::digest,
 };
 use crate::{
@@ -181,7 +181,8 @@ impl Evaluator {
         })
     }
 
-    /// The numbers of tests and of patterns, which decide where [`Self::portions`] divides a piece.
+    /// The numbers of tests and of patterns in the condition, which decide where [`Self::portions`]
+    /// divides a piece.
     pub(super) fn tests(&self) -> (usize, usize) {
         self.compiled.tests
     }
@@ -328,7 +329,7 @@ impl SeriesEvaluator {
             kept = Cow::Owned(fewer);
         }
         self.stop = self.collector.add(&selection.output, (kept.borrowed(), 0..kept.len()));
-        self.add_digest((rows.borrowed(), 0..rows.len()));
+        self.add_digest(rows.borrowed(), 0..rows.len());
     }
 
     /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and
@@ -340,7 +341,7 @@ impl SeriesEvaluator {
         let fits = !self.filters && self.evaluator.is_plain(rows, &range);
         if fits && self.stop.is_none() {
             self.stop = self.collector.add(&selection.output, (rows, range.clone()));
-            self.add_digest((rows, range));
+            self.add_digest(rows, range);
         }
         fits
     }
@@ -364,11 +365,11 @@ impl SeriesEvaluator {
         }
         let bundles = self.evaluator.selected_bundles(bundles);
         self.stop = self.collector.add_bundles(&self.evaluator.selection().output, &bundles);
-        bundles.iter().for_each(|bundle| self.add_digest((bundle.borrowed(), 0..bundle.len())));
+        bundles.iter().for_each(|bundle| self.add_digest(bundle.borrowed(), 0..bundle.len()));
     }
 
     /// Adds the rows of the last piece to the digest, up to the point at which the answer stopped.
-    fn add_digest(&mut self, (rows, all): Piece<'_>) {
+    fn add_digest(&mut self, rows: RowsRef<'_>, all: Range<usize>) {
         let Some(seed) = self.evaluator.seed else { return };
         let times = &rows.times[all.clone()];
         let edge =
@@ -418,7 +419,7 @@ impl SeriesEvaluator {
         let Selection { from, to, .. } = *self.evaluator.selection();
         let cut = self.stop.filter(|stop| stop.is_cut).map(|stop| stop.edge);
         let rest =
-            self.collector.put_off.or(cut).map(|edge| {
+            self.collector.deferred_window.or(cut).map(|edge| {
                 if self.evaluator.reads_newest_first() { from..edge } else { edge..to }
             });
         let is_reported = !content.is_empty() || self.digest.is_some() || rest.is_some();

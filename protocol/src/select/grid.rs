@@ -210,7 +210,8 @@ impl Grid {
 
     /// The latest boundary at or before a time, on a clock that has a boundary at `origin`.
     fn floor(&self, time: i128, origin: i128) -> i128 {
-        // Dividing 64 bits is several times faster, and nearly always enough.
+        // Use a 64-bit division if the numbers fit, as they nearly always do. It is several times
+        // faster than a 128-bit one.
         match (i64::try_from(time - origin), i64::try_from(self.every)) {
             (Ok(since), Ok(every)) => time - i128::from(since.rem_euclid(every)),
             _ => time - (time - origin).rem_euclid(self.every.into()),

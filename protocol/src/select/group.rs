@@ -54,7 +54,7 @@ pub fn texts(key: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
     })
 }
 
-/// How many of their first values two groups have in common.
+/// The number of leading tag values that the keys of two groups have in common.
 #[must_use]
 pub fn shared(one: &[u8], other: &[u8]) -> usize {
     zip(one, other).take_while(|(a, b)| a == b).filter(|(byte, _)| **byte == END).count()
@@ -88,7 +88,7 @@ impl Grouper {
         {
             if let Ok(found) = self.tags.binary_search_by(|(key, _)| key[..].cmp(tag)) {
                 values[self.tags[found].1] = value;
-                missing = missing - 1;
+                missing -= 1;
             }
         }
         self.key.clear();

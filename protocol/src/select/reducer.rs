@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::recording::Recording;
 use super::{
     Evaluator, Grouping, Selector,
-    cells::{Cells, Run},
+    cells::{Cells, MemoryLimit, Run},
     digest::add_to_cells,
     group::Grouper,
     totals::Totals,
@@ -37,7 +37,7 @@ use crate::{
 /// The average number of rows per table. A read that is interrupted repeats at most the work for
 /// one table.
 pub(super) const TABLE_ROWS: usize = 1 << 20;
-/// Finding a series is as much work as adding this many rows.
+/// The fixed cost of finding a series, expressed as an equivalent number of rows.
 const SERIES_ROWS: usize = 64;
 
 /// Evaluates a selection that has a [`Grouping`].
@@ -72,9 +72,9 @@ struct OpenTable {
     series: u64,
     /// The key of the last series that had rows.
     last: Bytes,
-    /// Whether the table accepts no new group. If `is_closed` is set, it accepts no further series
-    /// at all.
+    /// Whether the table accepts no new group.
     is_full: bool,
+    /// Whether the table accepts no further series at all.
     is_closed: bool,
 }
 
@@ -172,22 +172,22 @@ impl Reducer {
         }
         series.rows += range.len();
         let Some(passes) = &mut passes else {
-            return self.add((rows.borrowed(), range), true, true);
+            return self.add(rows.borrowed(), range, true, true);
         };
         passes[..range.start].fill(false);
         passes[range.end..].fill(false);
         // Many conditions, such as a filter for outliers, usually reject no row. The rows then need
         // no copy.
         if !passes.contains(&false) {
-            return self.add((rows.borrowed(), range), true, true);
+            return self.add(rows.borrowed(), range, true, true);
         }
         let kept = rows.filter(passes);
         // The digest covers rejected rows too, because such a row may pass once it is merged with
         // another owner's row.
         if self.evaluator.seed.is_some() {
-            self.add((rows.borrowed(), range), true, false);
+            self.add(rows.borrowed(), range, true, false);
         }
-        self.add((kept.borrowed(), 0..kept.len()), false, true);
+        self.add(kept.borrowed(), 0..kept.len(), false, true);
     }
 
     /// Whether [`Self::push_bundles`] may be used for the next piece, because the result does not
@@ -215,7 +215,7 @@ impl Reducer {
             self.add_recorded(RowsRef { times: &times, versions: &[], columns: &[] }, true, true);
             bundles
                 .iter()
-                .for_each(|bundle| self.add((bundle.borrowed(), 0..bundle.len()), true, true));
+                .for_each(|bundle| self.add(bundle.borrowed(), 0..bundle.len(), true, true));
         }
     }
 
@@ -243,7 +243,7 @@ impl Reducer {
             };
             series.is_done = self.end.is_some();
             series.rows += range.len();
-            self.add((rows, range), true, true);
+            self.add(rows, range, true, true);
         }
         fits
     }
@@ -257,7 +257,7 @@ impl Reducer {
             && let Some(at) = self.field((field, partial.kind()))
             && let (Some(series), [(cell, _)]) = (&mut self.series, &self.runs[..])
         {
-            series.rows = series.rows + 1;
+            series.rows += 1;
             series.has_values = true;
             self.table.fields[at].add_summary(*cell, partial);
         }
@@ -268,7 +268,8 @@ impl Reducer {
     pub fn end(&mut self, out: &mut Vec<u8>) {
         let Some(series) = self.series.take() else { return };
         if self.has_declined {
-            (self.table, self.ended) = Default::default();
+            self.table = OpenTable::default();
+            self.ended = Vec::new();
             put_bytes(out, &series.key);
             return out.push(0);
         }
@@ -278,8 +279,8 @@ impl Reducer {
         }
         let bytes = self.bytes();
         let most = self.most_bytes;
-        let lot = xxh3_64_with_seed(&series.key, 0);
-        let wins = |odds: usize, of: usize| lot % (of.max(1) as u64) < odds as u64;
+        let key_hash = xxh3_64_with_seed(&series.key, 0);
+        let wins = |odds: usize, of: usize| key_hash % (of.max(1) as u64) < odds as u64;
         self.table.series += u64::from(series.has_values);
         self.table.last = series.key;
         let growth = bytes - series.bytes;
@@ -316,7 +317,7 @@ impl Reducer {
             before = cell.start;
             step = next;
         }
-        let order = Vec::from_iter(cells.map(|cell| cell.at));
+        let order: Vec<_> = cells.map(|cell| cell.at).collect();
         let digests = order.iter().filter_map(|cell| digests.get(*cell));
         digests.for_each(|digest| out.extend_from_slice(&digest.to_le_bytes()));
         for field in fields.iter_mut().filter(|_| !self.grouping.only_digests) {
@@ -340,7 +341,7 @@ impl Reducer {
     }
 
     /// Adds some rows to the digests of their cells, to their aggregates, or to both.
-    fn add(&mut self, (rows, range): (RowsRef<'_>, Range<usize>), digests: bool, reduces: bool) {
+    fn add(&mut self, rows: RowsRef<'_>, range: Range<usize>, digests: bool, reduces: bool) {
         if range.is_empty()
             || !self.locate(rows.times, range)
             || self.add_recorded(rows, digests, reduces)
@@ -362,7 +363,8 @@ impl Reducer {
         }
     }
 
-    /// The group of the current series, unless the reducer has declined. The first call may end the table before the series.
+    /// The group of the current series, or `None` if the reducer has given up (declined). The first
+    /// call for a series may end the open table, so that the series begins a new one.
     fn group(&mut self) -> Option<usize> {
         let series = self.series.as_ref().filter(|_| !self.has_declined)?;
         if series.group.is_some() {
@@ -385,25 +387,26 @@ impl Reducer {
     /// if the reducer declines, because the table would be too large.
     fn locate(&mut self, times: &[i64], rows: Range<usize>) -> bool {
         let Some(group) = self.group() else { return false };
-        let room = (self.width(), self.most_bytes);
+        let limit = MemoryLimit { cell_bytes: self.width(), max_bytes: self.most_bytes };
         let cells = &mut self.table.cells;
         self.has_declined =
-            !cells.locate((group, &self.grouping.grid), (times, rows), room, &mut self.runs);
+            !cells.locate(group, &self.grouping.grid, times, rows, limit, &mut self.runs);
         !self.has_declined
     }
 
     /// Finds or creates the columns of a field, sized for all cells, and returns their position.
     /// Returns `None` if the reducer declines, because the table cannot hold them.
     fn field(&mut self, id: (FieldId, FieldType)) -> Option<usize> {
+        let (_, kind) = id;
         let OpenTable { fields, width, .. } = &mut self.table;
         let at = fields.binary_search_by_key(&id, |field| field.id).unwrap_or_else(|at| {
             fields.insert(at, Totals::new(id, &self.grouping));
             *width += fields[at].width();
             at
         });
-        // Columns have a fixed width, so they cannot hold a selected string.
+        // Also decline a selector on strings, because the columns have a fixed width.
         self.has_declined |= self.bytes() > self.most_bytes
-            || id.1 == FieldType::String && !self.grouping.selectors.is_empty();
+            || kind == FieldType::String && !self.grouping.selectors.is_empty();
         if self.has_declined {
             return None;
         }

@@ -18,7 +18,7 @@ const SIGN: u64 = 1 << 63;
 /// The number of float sums that are computed in parallel.
 const LANES: usize = 4;
 /// The minimum number of rows at which a single run is divided among the lanes.
-const LONG: usize = 4 * LANES;
+const MIN_LONG_RUN_ROWS: usize = 4 * LANES;
 
 /// How well a value suits a selector, as a primary key and a tie-breaker. The highest score wins.
 type Score = (u64, u64);
@@ -34,13 +34,14 @@ pub(super) struct Totals {
 
 impl Totals {
     pub(super) fn new(id: (FieldId, FieldType), grouping: &Grouping) -> Self {
-        let is_whole = matches!(id.1, FieldType::Integer | FieldType::Unsigned);
+        let (_, kind) = id;
+        let is_whole = matches!(kind, FieldType::Integer | FieldType::Unsigned);
         let selectors =
             SELECTORS.into_iter().filter(|selector| grouping.selectors.contains(selector));
         Self {
             id,
             counts: Vec::new(),
-            floats: (grouping.sums && id.1 == FieldType::Float).then(Vec::new),
+            floats: (grouping.sums && kind == FieldType::Float).then(Vec::new),
             integers: (grouping.sums && is_whole).then(Vec::new),
             scores: selectors.map(|selector| (selector, Vec::new())).collect(),
         }
@@ -243,7 +244,8 @@ fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
     let (groups, rest) = runs.as_chunks::<LANES>();
     for group in groups {
         let len = group[0].1.len();
-        if !(1..LONG).contains(&len) || group.iter().any(|(_, rows)| rows.len() != len) {
+        if !(1..MIN_LONG_RUN_ROWS).contains(&len) || group.iter().any(|(_, rows)| rows.len() != len)
+        {
             group.iter().for_each(|(cell, rows)| add(*cell, sum_of(&slots[rows.clone()])));
             continue;
         }
@@ -267,7 +269,7 @@ fn add_lanes(highs: &mut [f64; LANES], lows: &mut [f64; LANES], values: &[f64; L
     for ((high, low), value) in highs.iter_mut().zip(lows).zip(values) {
         let (sum, error) = two_sum(*high, *value);
         *high = sum;
-        *low = *low + error;
+        *low += error;
     }
 }
 
@@ -276,7 +278,7 @@ fn add_lanes(highs: &mut [f64; LANES], lows: &mut [f64; LANES], values: &[f64; L
 fn sum_of(values: &[f64]) -> (f64, f64) {
     let mut sum = (0.0, 0.0);
     let mut rest = values;
-    if values.len() >= LONG {
+    if values.len() >= MIN_LONG_RUN_ROWS {
         let mut highs = [0.0; LANES];
         let mut lows = [0.0; LANES];
         let (chunks, tail) = values.as_chunks::<LANES>();
@@ -296,9 +298,11 @@ fn sum_of(values: &[f64]) -> (f64, f64) {
 
 /// Adds two compensated sums, each given as its value and its rounding error.
 #[inline]
-fn plus((high, low): (f64, f64), (more, rest): (f64, f64)) -> (f64, f64) {
-    let (sum, error) = two_sum(high, more);
-    (sum, low + (rest + error))
+fn plus(total: (f64, f64), addend: (f64, f64)) -> (f64, f64) {
+    let (high, low) = total;
+    let (addend_high, addend_low) = addend;
+    let (sum, error) = two_sum(high, addend_high);
+    (sum, low + (addend_low + error))
 }
 
 /// Maps a float to an integer that sorts in the order of `f64::total_cmp`.
@@ -340,7 +344,7 @@ mod tests {
                 end += other.unwrap_or(usual);
                 runs.push((at % 5, start..end));
             }
-            let slots = Vec::<f64>::from_iter(values.into_iter().cycle().take(end));
+            let slots: Vec<f64> = values.into_iter().cycle().take(end).collect();
             let mut sums = [(0.0, 0.0); 5];
             let mut expected = [(0.0, 0.0); 5];
             add_floats(&mut sums, &slots, &runs);

@@ -6,7 +6,7 @@
 
 use super::{
     encoding::{Encoding, Form, detect},
-    line_endings::Ends,
+    line_endings::LineEndings,
 };
 
 /// The replacement for an invalid character: a byte that never occurs in UTF-8.
@@ -27,7 +27,7 @@ pub struct Decoder {
     /// The first bytes of the text, which are buffered until its encoding can be detected.
     head: Vec<u8>,
     utf16: Utf16,
-    ends: Ends,
+    ends: LineEndings,
 }
 
 impl Decoder {
@@ -39,7 +39,7 @@ impl Decoder {
             form: None,
             head: Vec::new(),
             utf16: Utf16::default(),
-            ends: Ends::default(),
+            ends: LineEndings::default(),
         }
     }
 
@@ -47,7 +47,7 @@ impl Decoder {
     /// them. Do not use this for line protocol, where a carriage return may be part of a value.
     #[must_use]
     pub fn with_bare_returns(mut self) -> Self {
-        self.ends = Ends::perhaps_bare();
+        self.ends = LineEndings::perhaps_bare();
         self
     }
 

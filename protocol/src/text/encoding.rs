@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The byte-order mark U+FEFF in UTF-8.
-pub(super) const MARK: &[u8] = b"\xef\xbb\xbf";
+pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The character encoding of an input text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub enum Encoding {
     Bytes,
 }
 
-/// A name that is no encoding.
+/// The text is not the name of an encoding.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown encoding {0:?}; use auto, utf-8, utf-16, latin1 or bytes")]
 pub struct UnknownEncoding(String);
@@ -57,7 +57,7 @@ pub(super) enum Form {
 /// Detects the encoding from the first bytes of a text. Returns `None` if more bytes are needed.
 pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<Form> {
     const MARKS: [(&[u8], Form); 3] =
-        [(MARK, Form::Utf8), (b"\xff\xfe", Form::Utf16Le), (b"\xfe\xff", Form::Utf16Be)];
+        [(BYTE_ORDER_MARK, Form::Utf8), (b"\xff\xfe", Form::Utf16Le), (b"\xfe\xff", Form::Utf16Be)];
     if asked == Encoding::Bytes {
         return Some(Form::Bytes);
     }

@@ -4,13 +4,13 @@
 //! byte-order mark is removed at the start of any line, because people concatenate files that each
 //! begin with one.
 
-use super::encoding::MARK;
+use super::encoding::BYTE_ORDER_MARK;
 use crate::{find::find, line::line_end};
 
 /// How many bytes are examined to detect the style of line endings. A first line that is longer
 /// counts as ending in a plain newline. A lone carriage return counts as a line ending only if no
 /// newline follows within this distance.
-const LOOK: usize = 64 << 10;
+const LOOKAHEAD_BYTES: usize = 64 << 10;
 
 /// The meaning of a carriage return that is not followed by a newline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ enum Bare {
 
 /// A streaming filter that normalises the line endings of UTF-8 text.
 #[derive(Clone, Debug)]
-pub(super) struct Ends {
+pub(super) struct LineEndings {
     bare: Bare,
     /// Whether carriage returns before newlines are removed. It is `None` until the first line has
     /// ended.
@@ -45,13 +45,13 @@ enum Step {
     Wait,
 }
 
-impl Default for Ends {
+impl Default for LineEndings {
     fn default() -> Self {
         Self { bare: Bare::Text, windows: None, held: Vec::new(), begins: true }
     }
 }
 
-impl Ends {
+impl LineEndings {
     /// Creates a filter for a text whose lines may end in carriage returns only.
     pub(super) fn perhaps_bare() -> Self {
         Self { bare: Bare::Unknown, windows: Some(true), ..Self::default() }
@@ -89,7 +89,7 @@ impl Ends {
         // to be copied.
         let mut done = 0;
         let mut at = 0;
-        while let Some(next) = find(&text[at..], b'\r', MARK[0]) {
+        while let Some(next) = find(&text[at..], b'\r', BYTE_ORDER_MARK[0]) {
             at += next;
             let step = if text[at] == b'\r' {
                 self.carriage_return(&text[..at], &text[at..])
@@ -135,10 +135,10 @@ impl Ends {
             Some(_) => {}
         }
         if self.bare == Bare::Unknown {
-            let near = &rest[..rest.len().min(LOOK)];
+            let near = &rest[..rest.len().min(LOOKAHEAD_BYTES)];
             if before.contains(&b'\n') || near.contains(&b'\n') {
                 self.bare = Bare::Text;
-            } else if near.len() == LOOK {
+            } else if near.len() == LOOKAHEAD_BYTES {
                 self.bare = Bare::End;
             } else {
                 return Step::Wait;
@@ -151,20 +151,24 @@ impl Ends {
 /// Whether the first line ends with a carriage return. Returns `None` if more text is needed. A newline in a string
 /// ends no line.
 pub(super) fn is_from_windows(text: &[u8]) -> Option<bool> {
-    let near = &text[..text.len().min(LOOK)];
+    let near = &text[..text.len().min(LOOKAHEAD_BYTES)];
     let end = line_end(near, 0);
     // A final backslash and newline are ambiguous: whether the newline is escaped depends on
     // whether more bytes follow.
     let is_end = end < near.len() && (end + 1 < near.len() || !near.ends_with(b"\\\n"));
-    if is_end { Some(near[..end].ends_with(b"\r")) } else { (near.len() == LOOK).then_some(false) }
+    if is_end {
+        Some(near[..end].ends_with(b"\r"))
+    } else {
+        (near.len() == LOOKAHEAD_BYTES).then_some(false)
+    }
 }
 
 /// Decides what to do with a possible byte-order mark at the start of `rest`. `begins` says whether
 /// a line begins there.
 fn mark(rest: &[u8], begins: bool) -> Step {
     match begins {
-        true if rest.starts_with(MARK) => Step::Replace(MARK.len(), b""),
-        true if MARK.starts_with(rest) => Step::Wait,
+        true if rest.starts_with(BYTE_ORDER_MARK) => Step::Replace(BYTE_ORDER_MARK.len(), b""),
+        true if BYTE_ORDER_MARK.starts_with(rest) => Step::Wait,
         _ => Step::Keep(1),
     }
 }

@@ -69,8 +69,9 @@ impl Distinct {
         let added = if scale(ours, other.count, self.count) >= REPRESENTATIVE {
             scale(other.count, new, theirs)
         } else {
-            // A small set has too few hashes in the sample, so each counts by the inverse of its chance to be there. The
-            // result is rounded to the nearest number, because thousands of small errors must not add up.
+            // A small set has too few hashes in the sample, so weight each by the inverse of its
+            // probability of being sampled. Round to the nearest number, so that thousands of small
+            // errors do not add up.
             scale(2 * new, u64::MAX, ceiling).div_ceil(2)
         };
         self.count = self.count.saturating_add(added);

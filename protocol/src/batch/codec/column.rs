@@ -200,7 +200,7 @@ pub(crate) fn decode_rows(
         }
         (FieldType::Integer, None) => Values::Integer(words),
         (FieldType::Unsigned, None) => Values::Unsigned(bits.collect()),
-        _ => return Err(UNSUITED),
+        _ => return Err(WRONG_ENCODING),
     };
     Ok(column)
 }
@@ -272,7 +272,7 @@ fn decode_values(
             strings(reader, count, |bytes| values.push(string(bytes)))?;
             Values::String(values)
         }
-        _ => return Err(UNSUITED),
+        _ => return Err(WRONG_ENCODING),
     })
 }
 
@@ -291,11 +291,11 @@ fn check_values(reader: &mut Reader<'_>, kind: FieldType, count: usize) -> Resul
         (FieldType::Integer | FieldType::Unsigned, PACKED) => packed::check(reader, count),
         (FieldType::Boolean, RAW) => bits(reader, count).map(drop),
         (FieldType::String, RAW) => strings(reader, count, |_| ()),
-        _ => Err(UNSUITED),
+        _ => Err(WRONG_ENCODING),
     }
 }
 
-const UNSUITED: DecodeError = DecodeError::Invalid("an encoding does not suit its type");
+const WRONG_ENCODING: DecodeError = DecodeError::Invalid("an encoding does not suit its type");
 
 /// Reads `count` floats of eight bytes each, and checks that they are finite.
 fn floats<'a>(
@@ -372,14 +372,14 @@ fn spread(values: Values, present: &Presence) -> Values {
 }
 
 /// Collects only the present values of a column, ready to encode.
-pub(crate) fn squeeze(column: &Column) -> Values {
+pub(crate) fn present_values(column: &Column) -> Values {
     let mut values = Values::with_capacity(column.kind(), column.present.count());
     column.present.runs().for_each(|run| values.extend(&column.values, run));
     values
 }
 
 /// Checks that every row has a value in at least one column.
-pub(crate) fn every_row<'a>(
+pub(crate) fn check_no_empty_row<'a>(
     columns: impl Iterator<Item = &'a Presence> + Clone,
     rows: usize,
 ) -> Result<(), DecodeError> {

@@ -14,7 +14,7 @@ use crate::batch::DecodeError;
 /// Numbers per chunk.
 const CHUNK: usize = 64;
 /// The largest width in bits at which eight numbers fit into one 64-bit word.
-const NARROW: u8 = 8;
+const MAX_NARROW_WIDTH: u8 = 8;
 /// The flag of a delta chunk, beside the width in the chunk's first byte.
 const DELTA: u8 = 0x80;
 
@@ -77,7 +77,8 @@ impl Frame {
 }
 
 fn frame(numbers: &[i64]) -> Frame {
-    // Four minima and maxima run side by side, because a single one would make each step wait for the step before.
+    // Keep four independent minima and maxima, because a single pair would make each step wait for
+    // the previous one.
     let mut least = [i64::MAX; 4];
     let mut most = [i64::MIN; 4];
     let (fours, rest) = numbers.as_chunks::<4>();
@@ -106,7 +107,7 @@ fn pack(out: &mut Vec<u8>, numbers: &[i64], Frame { base, width }: Frame) {
         return;
     }
     let mut buffer = [0_u8; CHUNK * 8 + 8];
-    if width <= NARROW {
+    if width <= MAX_NARROW_WIDTH {
         // Eight numbers of `width` bits fill exactly `width` bytes.
         for (at, eight) in numbers.chunks(8).enumerate() {
             let mut word = 0;
@@ -266,7 +267,7 @@ fn unpack(out: &mut Vec<i64>, bytes: &[u8], count: usize, Frame { base, width }:
         word.copy_from_slice(&buffer[at..at + 8]);
         u64::from_le_bytes(word)
     };
-    if width <= usize::from(NARROW) {
+    if width <= usize::from(MAX_NARROW_WIDTH) {
         let mask = (1_u64 << width) - 1;
         let mut numbers = [0_i64; CHUNK];
         for (at, eight) in numbers.as_chunks_mut::<8>().0.iter_mut().enumerate() {

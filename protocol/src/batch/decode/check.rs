@@ -22,7 +22,8 @@ use crate::{
     point::key,
 };
 
-/// What the cluster map says of the shard that a part names.
+/// The information from the cluster map that a part is checked against: its shard's database and
+/// position.
 #[derive(Clone, Copy, Debug)]
 pub struct Home<'a> {
     /// The shard's database, which lists the registered fields.
@@ -149,11 +150,11 @@ fn measurement<'a>(
         }
         last = Some(column.field);
         if let Some((registered, name)) = &registered {
-            fits(name, *registered, &column)?;
+            check_registered(name, *registered, &column)?;
         }
         presences.push(column.present);
     }
-    column::every_row(presences.iter(), times.len())?;
+    column::check_no_empty_row(presences.iter(), times.len())?;
     reader.finish()?;
     Ok(Extent { name, rows: times.len(), range: *range })
 }
@@ -170,7 +171,7 @@ fn check_shard(tags: &SeriesTags<'_>, place: ShardSlot) -> Result<(), PartError>
 }
 
 /// Checks that a column has the id and type of the registered field with its name.
-fn fits(
+fn check_registered(
     name: &[u8],
     registered: Option<&Measurement>,
     column: &column::Opened<'_>,

@@ -228,7 +228,7 @@ impl EncodedMeasurement {
     ) -> Result<Excerpt, DecodeError> {
         let reader = &mut Reader::new(&self.block[self.tags.end..]);
         let end = positions.last().map_or(0, |last| last + 1);
-        // `new` has checked the counts.
+        // The counts need no validation here, because `new` has checked them.
         let counts = packed::decode_start(&mut reader.clone(), self.series, end)?;
         let counts =
             counts.get(..end).ok_or(DecodeError::Truncated)?.iter().map(|count| *count as usize);
@@ -334,7 +334,7 @@ mod tests {
             let _ = (measurement.having(b"a", &[b"1".to_vec()]), measurement.times());
             let _ = measurement.keys(&[0, 5]);
             let Ok(Excerpt { rows, times }) = measurement.excerpt(&[0, 2], &(1..99)) else { return Ok(()) };
-            for column in measurement.columns(|_| true).filter_map(|it| it.1.decode_rows(&rows).ok()) {
+            for column in measurement.columns(|_| true).filter_map(|(_, column)| column.decode_rows(&rows).ok()) {
                 prop_assert_eq!(column.values.len(), times.len());
             }
         }

@@ -56,8 +56,10 @@ impl DecodedKeys {
     /// positioned at the tags of `block`.
     pub(super) fn read<'a>(
         &mut self,
-        (block, reader): (&'a [u8], &mut Reader<'a>),
-        (name, series): (&'a [u8], usize),
+        block: &'a [u8],
+        reader: &mut Reader<'a>,
+        name: &'a [u8],
+        series: usize,
         budget: &mut Budget,
     ) -> Result<SeriesList, DecodeError> {
         let is_used = self.headroom > 0 || !self.sections.is_empty();
@@ -77,7 +79,8 @@ impl DecodedKeys {
             let key_bytes = list.keys.iter().map(|(key, _)| key.len()).sum();
             let bytes = section.bytes.len() + key_bytes + size_of_val(&list.keys[..]);
             if let Some(headroom) = self.headroom.checked_sub(bytes) {
-                (self.headroom, list.number) = (headroom, Some(self.sections.len()));
+                self.headroom = headroom;
+                list.number = Some(self.sections.len());
                 let known =
                     Remembered { section: section.bytes.into(), list: list.clone(), key_bytes };
                 self.sections.insert(section.sum, known);

@@ -18,7 +18,7 @@ use crate::batch::{
 
 /// The minimum number of series for using the cache. Shorter lists are faster to check than to look
 /// up.
-const LEAST_SERIES: usize = 16;
+const MIN_CACHED_SERIES: usize = 16;
 /// The approximate overhead of a cache entry, in bytes.
 const ENTRY_BYTES: usize = 128;
 
@@ -57,7 +57,7 @@ impl<'a> Section<'a> {
     /// Finds the section at the start of `block`. `reader` must be positioned at its tags. Returns
     /// `None` if it has too few series to be worth caching, or is malformed.
     pub(super) fn find(block: &'a [u8], reader: &Reader<'a>, series: usize) -> Option<Self> {
-        if series < LEAST_SERIES {
+        if series < MIN_CACHED_SERIES {
             return None;
         }
         let mut reader = reader.clone();
@@ -121,7 +121,7 @@ impl KnownSeries {
         reader: &Reader<'a>,
         series: usize,
     ) -> Option<Section<'a>> {
-        let is_tried = series >= LEAST_SERIES && self.misses.is_worth_trying();
+        let is_tried = series >= MIN_CACHED_SERIES && self.misses.is_worth_trying();
         is_tried.then(|| Section::find(block, reader, series))?
     }
 

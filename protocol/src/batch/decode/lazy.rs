@@ -38,7 +38,7 @@ pub struct LazyMeasurement<S = SeriesList> {
 pub struct EncodedSeries<'a>(pub(super) &'a [u8]);
 
 impl<'a> EncodedSeries<'a> {
-    /// The bytes as they stand in the part.
+    /// The encoded bytes, exactly as they are in the part.
     #[must_use]
     pub const fn bytes(self) -> &'a [u8] {
         self.0
@@ -162,7 +162,9 @@ impl EncodedBatch {
         &self,
         most_rows: usize,
     ) -> Result<(Vec<LazyMeasurement<EncodedSeries<'_>>>, Samples<'_>), DecodeError> {
-        let (mut measurements, mut samples, mut times) = <(Vec<_>, Samples<'_>, Times)>::default();
+        let mut measurements = Vec::new();
+        let mut samples = Samples::default();
+        let mut times = Times::default();
         self.walk(|block, budget| {
             let mut reader = Reader::new(block);
             let (name, count) = measurement::begin(&mut reader, budget)?;
@@ -217,7 +219,7 @@ fn read<'a>(
 ) -> Result<(LazyMeasurement, Extent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (name, count) = measurement::begin(&mut reader, budget)?;
-    let series = keys.read((block, &mut reader), (name, count), budget)?;
+    let series = keys.read(block, &mut reader, name, count, budget)?;
     let times = Times::decode(&mut reader, count, budget)?;
     let extent = Extent { name, rows: times.times.len(), range: times.range };
     let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
@@ -246,7 +248,7 @@ fn read_columns<S>(
     if !heads.is_sorted_by(|a, b| a.field < b.field) {
         return Err(measurement::UNORDERED);
     }
-    column::every_row(heads.iter().map(|head| &head.present), rows)?;
+    column::check_no_empty_row(heads.iter().map(|head| &head.present), rows)?;
     reader.finish()?;
     Ok(LazyMeasurement { series, counts, times, columns })
 }

@@ -57,7 +57,7 @@ pub(super) fn decode<'a>(
 ) -> Result<(ListedMeasurement, Extent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (escaped, series) = begin(&mut reader, budget)?;
-    let keys = known.read((block, &mut reader), (escaped, series), budget)?;
+    let keys = known.read(block, &mut reader, escaped, series, budget)?;
     let Times { counts, times, range } = Times::decode(&mut reader, series, budget)?;
     let columns = columns(part, &mut reader, times.len(), budget)?;
     reader.finish()?;
@@ -183,7 +183,7 @@ fn columns(
         }
         columns.push(column);
     }
-    column::every_row(columns.iter().map(|column| &column.present), rows)?;
+    column::check_no_empty_row(columns.iter().map(|column| &column.present), rows)?;
     Ok(columns)
 }
 
@@ -195,7 +195,7 @@ pub(super) fn column_count(
     rows: usize,
     budget: &mut Budget,
 ) -> Result<usize, DecodeError> {
-    // Id, name, type, presence, encoding and values take at least ten bytes.
+    // Each column takes at least ten bytes for its id, name, type, presence, encoding and values.
     let count = reader.count(10)?;
     if count == 0 {
         return Err(DecodeError::Invalid("a measurement has no fields"));

@@ -64,7 +64,7 @@ impl<'a> Samples<'a> {
         let mut reader = reader.clone();
         let rows = times.len();
         let column = column::decode(&mut reader, rows, &|_| bytes::Bytes::new())?;
-        column::every_row(std::iter::once(&column.present), rows)?;
+        column::check_no_empty_row(std::iter::once(&column.present), rows)?;
         reader.finish()?;
         let bits = |row: usize| match &column.values {
             Values::Float(values) => values[row].to_bits(),

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Tags of up to this many bytes are copied as a fixed-size array, which avoids a call to `memcpy`.
-const SHORT: usize = 32;
+const SHORT_TAG_BYTES: usize = 32;
 
 /// The series of one measurement of a part, each once, in row order.
 #[derive(Clone, Debug)]
@@ -208,8 +208,9 @@ impl<'a> SeriesTags<'a> {
         self.key_bytes
     }
 
-    /// For each series, the wrapping sum of `start` and of a number for each of its tags. `number` gets the escaped key
-    /// and value, once for each value of a dictionary. This hashes all series at the cost of their distinct tags.
+    /// Computes for each series the wrapping sum of `start` and one number per tag. `number` is
+    /// called with the escaped key and value, only once per distinct value. So all series can be
+    /// hashed in about the time of hashing their distinct tags.
     #[inline]
     pub fn sums(&self, start: u128, mut number: impl FnMut(&[u8], &[u8]) -> u128) -> Vec<u128> {
         let mut sums = vec![start; self.series];
@@ -235,21 +236,21 @@ impl<'a> SeriesTags<'a> {
         // Format each short `,key=value` once, padded to a fixed size for fast copying.
         let mut spelled = Vec::new();
         let mut firsts = Vec::with_capacity(self.tags.len());
-        let mut text = Vec::with_capacity(SHORT);
+        let mut text = Vec::with_capacity(SHORT_TAG_BYTES);
         for tag in &self.tags {
             firsts.push(spelled.len());
             spelled.extend(tag.dictionary.iter().map(|value| {
-                if tag.key.len() + value.len() + 2 > SHORT {
+                if tag.key.len() + value.len() + 2 > SHORT_TAG_BYTES {
                     return None;
                 }
                 text.clear();
                 tag.append(value, &mut text);
-                let mut padded = [0; SHORT];
+                let mut padded = [0; SHORT_TAG_BYTES];
                 padded[..text.len()].copy_from_slice(&text);
                 Some((padded, text.len() as u8))
             }));
         }
-        let mut all = Vec::with_capacity(self.key_bytes + SHORT);
+        let mut all = Vec::with_capacity(self.key_bytes + SHORT_TAG_BYTES);
         let ends = (0..self.series).map(|series| {
             all.extend_from_slice(self.name);
             for (tag, first) in self.tags.iter().zip(&firsts) {

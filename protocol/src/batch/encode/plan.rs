@@ -42,7 +42,7 @@ impl Plan {
         columns: &[(FieldId, &FieldColumn)],
         places: &mut Places,
     ) -> Result<bool, EncodeError> {
-        keep(measurement, selected, columns, &mut self.rows)?;
+        select_rows(measurement, selected, columns, &mut self.rows)?;
         if self.rows.is_empty() {
             return Ok(false);
         }
@@ -110,7 +110,8 @@ impl Plan {
             let end = start + count as usize;
             let group = &mut self.order[start..end];
             if !group.is_sorted_by(|a, b| time(a) < time(b)) {
-                // Stable, so that later rows stay later.
+                // The sort must be stable, so that the later of two rows with the same time still
+                // wins.
                 group.sort_by_key(time);
                 once &= group.is_sorted_by(|a, b| time(a) < time(b));
             }
@@ -144,7 +145,7 @@ impl Plan {
 }
 
 /// Replaces `rows` with the selected rows that have a value in one of the columns.
-fn keep(
+fn select_rows(
     measurement: &MeasurementBuilder,
     selected: Option<&[u32]>,
     columns: &[(FieldId, &FieldColumn)],

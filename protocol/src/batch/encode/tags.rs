@@ -22,9 +22,9 @@ use crate::{
 
 /// The minimum number of series for using the cache. Shorter lists are as fast to encode as to look
 /// up.
-const LEAST_SERIES: usize = 16;
+const MIN_CACHED_SERIES: usize = 16;
 /// Limits the cache: its lists together may hold this many times the number of series in the batch.
-const OVERLAP: usize = 2;
+const CACHE_SIZE_FACTOR: usize = 2;
 
 /// A cache of encoded tags, keyed by the list of series.
 #[derive(Debug, Default)]
@@ -81,7 +81,7 @@ pub(super) fn write(
     if let [series] = list {
         return encode_key(out, measurement.table.key(*series));
     }
-    let encoded = measurement.encoded.as_ref().filter(|_| list.len() >= LEAST_SERIES);
+    let encoded = measurement.encoded.as_ref().filter(|_| list.len() >= MIN_CACHED_SERIES);
     let Some(encoded) = encoded.filter(|encoded| encoded.misses.is_worth_trying()) else {
         return encode(out, measurement, list, scratch);
     };
@@ -91,7 +91,7 @@ pub(super) fn write(
     }
     let start = out.len();
     encode(out, measurement, list, scratch);
-    encoded.keep(list, &out[start..], OVERLAP * measurement.table.len());
+    encoded.keep(list, &out[start..], CACHE_SIZE_FACTOR * measurement.table.len());
 }
 
 /// A fast path that gives the same bytes as [`encode`] for a single series. It reads the tags from
@@ -178,7 +178,8 @@ mod tests {
         ) {
             let mut batch = Batch::new();
             let measurement = batch.measurement("m, n")?;
-            let series = measurement.series(&Vec::from_iter(tags))?;
+            let tags: Vec<_> = tags.into_iter().collect();
+            let series = measurement.series(&tags)?;
             let mut from_key = Vec::new();
             let mut from_columns = Vec::new();
             encode_key(&mut from_key, measurement.series_key(series));
@@ -205,8 +206,8 @@ mod tests {
                 prop_assert_eq!(encode(&used), encode(&new));
                 let measurement = &used.measurements()[0];
                 let kept = measurement.encoded.as_ref().map_or(0, |encoded| encoded.kept().series);
-                prop_assert!(kept <= OVERLAP * measurement.table.len());
-                prop_assert!(kept >= count || time == 0 || count < LEAST_SERIES);
+                prop_assert!(kept <= CACHE_SIZE_FACTOR * measurement.table.len());
+                prop_assert!(kept >= count || time == 0 || count < MIN_CACHED_SERIES);
                 used.clear_rows();
             }
         }

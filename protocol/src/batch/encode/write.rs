@@ -1,4 +1,4 @@
-//! The bytes of one measurement of a part.
+//! Writes the block of one measurement of a part.
 //!
 //! Invariant: only what the part's rows use is written: tags, dictionary entries, series, fields.
 

@@ -48,9 +48,9 @@ impl SeriesTable {
         series: u32,
         adopted: &mut Adopted,
     ) -> u32 {
-        let (key, plain) =
-            (there.key(series), there.key_series[there.series[series as usize] as usize].1);
-        let (own, new) = self.intern_late(key, plain);
+        let key = there.key(series);
+        let (_, plain) = there.key_series[there.series[series as usize] as usize];
+        let (own, new) = self.intern_without_hash(key, plain);
         if !new {
             return own;
         }

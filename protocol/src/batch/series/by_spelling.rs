@@ -28,7 +28,8 @@ pub(super) struct Shape {
 const MAX_MISSES: u8 = 3;
 
 impl Shape {
-    /// Finds the tags in a spelling of a key, after the measurement. Returns false if it has other tags.
+    /// Locates the tags in a line's series key, after the measurement name of `name` bytes. Returns
+    /// false if the key has other tags than this shape.
     fn find(&mut self, spelling: &[u8], name: usize) -> bool {
         self.found.clear();
         let mut at = name;
@@ -62,8 +63,9 @@ impl SeriesTable {
         plain.then_some(series)
     }
 
-    /// Compares the beginning of a line with the key that is expected next, and returns its series and length. This
-    /// usually saves the search, because series keep coming in their first order.
+    /// Compares the beginning of a line with the key that is predicted next, and returns its series
+    /// and length. This usually saves a hash lookup, because agents repeat their series in the same
+    /// order.
     pub(in crate::batch) fn by_next_spelling(&mut self, line: &[u8]) -> Option<(u32, usize)> {
         let (last, step) = self.last;
         let next = last.wrapping_add(step);
@@ -104,7 +106,7 @@ impl SeriesTable {
             let (start, _, end) = shape.found[at];
             canonical.extend_from_slice(&spelling[start..end]);
         }
-        let (series, new) = self.intern_late(&canonical, true);
+        let (series, new) = self.intern_without_hash(&canonical, true);
         if new {
             for &(at, column) in &shape.sorted {
                 let (_, value, end) = shape.found[at];
@@ -123,7 +125,7 @@ impl SeriesTable {
         series
     }
 
-    /// Remembers the tags of a valid spelling.
+    /// Remembers the tag keys of a valid series key, to speed up later lines with the same keys.
     pub(in crate::batch) fn learn_spelling(&mut self, spelling: &[u8]) {
         self.spelled.misses += 1;
         let patient = self.spelled.misses < MAX_MISSES && !self.spelled.tags.is_empty();

@@ -45,7 +45,8 @@ fn values(rows: &Rows) -> usize {
 proptest! {
     #[test]
     fn cuts_fill_their_limit_and_keep_times_together(rows in uneven(), limit in limit(), skip in 0_i64..9) {
-        let (rows, first) = (rows.borrowed(), rows.times.partition_point(|time| *time < skip));
+        let first = rows.times.partition_point(|time| *time < skip);
+        let rows = rows.borrowed();
         let cuts = rows.cuts(first..rows.times.len(), limit);
         prop_assert!(cuts.iter().cloned().flatten().eq(first..rows.times.len()));
         for cut in &cuts {

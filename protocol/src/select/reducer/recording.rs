@@ -112,7 +112,8 @@ impl Reducer {
         Some(Recording { rows: self.series.as_ref()?.rows - before, ..recording })
     }
 
-    /// Takes a recording instead of the next rows of the current series.
+    /// Adds a recording to the table, in place of the rows of the current series that it was made
+    /// from.
     #[doc(hidden)]
     pub fn replay(&mut self, recording: &Recording) {
         self.series.iter_mut().for_each(|series| series.rows += recording.rows);
@@ -180,7 +181,7 @@ mod tests {
 
     #[test]
     fn tables_end_after_the_same_series_when_their_rows_are_replayed() {
-        let times = Vec::from_iter(0..50_000);
+        let times: Vec<i64> = (0..50_000).collect();
         let present = Presence::all(times.len());
         let values = Values::Integer(times.clone());
         let columns = [Column { field: FieldId(1), name: "v".into(), present, values }];

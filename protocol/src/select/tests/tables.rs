@@ -77,7 +77,8 @@ pub(super) fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
     let tags = prop::sample::subsequence(vec!["zone", "host", "rack"], 0..3);
     let selectors =
         prop_oneof![Just(Vec::new()), prop::sample::subsequence(SELECTORS.to_vec(), 1..5)];
-    let grid = (prop_oneof![Just(0), 1_u64..20], -5_i64..5).prop_map(|it| Grid::new(it.0, it.1));
+    let grid = (prop_oneof![Just(0), 1_u64..20], -5_i64..5)
+        .prop_map(|(every, offset)| Grid::new(every, offset));
     let bytes = prop_oneof![Just(1_u32 << 20), 500_u32..20_000];
     let grouping = (grid, tags, any::<bool>(), selectors, bytes).prop_map(
         |(grid, tags, sums, selectors, bytes)| {

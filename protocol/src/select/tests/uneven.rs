@@ -4,7 +4,7 @@ use super::*;
 use crate::rows::{Presence, Values};
 
 fn block(times: Range<i64>, fields: Range<u32>, values: &Values) -> Rows {
-    let times = Vec::from_iter(times);
+    let times: Vec<_> = times.collect();
     let len = values.len();
     let column = |field| Column {
         field: FieldId(field),
@@ -60,8 +60,8 @@ fn long_strings_among_short_ones_are_matched_one_by_one() {
             output: Output::Rows { newest_first, limit: 0 },
             ..Selection::default()
         };
-        let mut portions =
-            Vec::from_iter(Evaluator::new(selection).unwrap().portions(rows.clone()));
+        let mut portions: Vec<_> =
+            Evaluator::new(selection).unwrap().portions(rows.clone()).collect();
         if newest_first {
             portions.reverse();
         }

@@ -8,11 +8,13 @@ use super::{CHUNK, Frame, packed_len};
 
 /// The maximum distance of a number from the first of its chunk, in bits. It ensures that
 /// differences fit into 16 bits too.
-const REACH: u32 = 14;
+const MAX_DISTANCE_BITS: u32 = 14;
 
 /// Appends a chunk. Returns false, and appends nothing, if its numbers are too far apart.
 pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool {
-    let origin = chunk[0].clamp(i64::MIN + (1 << REACH), i64::MAX - (1 << REACH)) - (1 << REACH);
+    let origin = chunk[0]
+        .clamp(i64::MIN + (1 << MAX_DISTANCE_BITS), i64::MAX - (1 << MAX_DISTANCE_BITS))
+        - (1 << MAX_DISTANCE_BITS);
     let mut numbers = [0_i16; CHUNK];
     let mut all = 0;
     for (short, number) in numbers.iter_mut().zip(chunk) {
@@ -20,7 +22,7 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
         all |= distance;
         *short = distance as i16;
     }
-    if all >> (REACH + 1) != 0 {
+    if all >> (MAX_DISTANCE_BITS + 1) != 0 {
         return false;
     }
     let (least, width) = frame(&numbers);
