@@ -1,8 +1,8 @@
-//! The journal: the node's write-ahead log, which all shards share. It uses group commit, so one
-//! sync makes all writes durable that have arrived together.
+//! The journal: the node's write-ahead log, which all shards share. It uses group commit, so a single sync makes a
+//! whole group of concurrent writes durable.
 //!
-//! Sessions append records. The shard store is the [`Sink`] that receives them, and it releases
-//! them once it has flushed them into LMDB.
+//! The node's sessions append one record for each batch. The shard store is the [`Sink`] that receives the records.
+//! Once it has flushed them into LMDB, they are *released*, and the journal may delete them.
 //!
 //! Invariants: [`Journal::append`] answers only after the record was written, checksummed and
 //! synced, and after the sink has seen it. Only with [`Durability::Interval`] may the sync come
@@ -48,121 +48,126 @@ pub use config::{JournalConfig, JournalHome};
 pub use durability::{Durability, DurabilityError};
 pub use error::{JournalError, JournalOpenError};
 
-/// A durable record.
+/// A record that the journal has committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The shard the batch belongs to.
     pub shard: ShardId,
-    /// The record's sequence in the journal.
+    /// The record's sequence number in the journal.
     pub sequence: Sequence,
-    /// The batch as it arrived.
+    /// The encoded batch, exactly as it was appended.
     pub payload: Bytes,
 }
 
 /// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// The record's place in the journal.
+    /// The sequence number that the record was given.
     pub sequence: Sequence,
     /// Whether the record is written but not synced yet, so that a power cut may still lose it.
     pub buffered: bool,
 }
 
-/// Makes durable records visible to reads.
+/// The receiver of committed records. The shard store implements it to make the records visible to reads.
 pub trait Sink: Send + Sync + 'static {
-    /// Receives records in the order of their sequences, before their writers are answered. They are synced, or with
-    /// [`Durability::Interval`] only written. Writers wait for this call, so it must be quick, and must not call the
-    /// journal.
+    /// Receives records in sequence order, before their appends return. The records are synced, or with
+    /// [`Durability::Interval`] only written. Appends wait for this call, so it must be quick, and must not call back
+    /// into the journal.
     fn committed(&self, records: &[Committed]);
 
-    /// Everything up to `through`, which [`committed`](Self::committed) has shown, is synced. Called
-    /// before the writers are answered whose records were synced with it.
+    /// Reports that all records up to `through` are now synced. They were already passed to
+    /// [`committed`](Self::committed). The appends that waited for this sync return only after this call.
     fn synced(&self, _through: Sequence) {}
 }
 
-/// The findings of [`Journal::open`].
+/// The report of the recovery that [`Journal::open`] performs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Recovery {
-    /// Segment files read.
+    /// The number of segment files that were read.
     pub segments: u64,
-    /// Intact records handed to the callback.
+    /// The number of intact records that were passed to the `recovered` callback.
     pub records: u64,
-    /// Their payload bytes.
+    /// The total payload size of the intact records, in bytes.
     pub bytes: u64,
-    /// The highest sequence that is known to be used. The next one is higher.
+    /// The highest sequence number that is known to be used. New records get higher numbers.
     pub highest: Sequence,
-    /// Records that were lost to damage; their bytes are in `quarantine/`.
+    /// The number of records that were lost to corruption. Their bytes are in `quarantine/`.
     pub damaged_records: u64,
-    /// The damaged ranges, the first 1,000 of them.
+    /// The first 1,000 damaged byte ranges.
     pub damage: Vec<JournalDamage>,
-    /// Segment files whose header is unreadable; moved to `quarantine/`.
+    /// The number of segment files with an unreadable header. They were moved to `quarantine/`.
     pub unreadable_segments: u64,
-    /// Whether the last segment ended in an unfinished write. That is no damage.
+    /// Whether the last segment ended in an unfinished (torn) write. That does not count as damage.
     pub torn: bool,
-    /// Files that are not the journal's; left alone.
+    /// The files in the directory that do not belong to the journal. Recovery leaves them untouched.
     pub unknown_files: Vec<String>,
 }
 
-/// A range of the journal that could not be read.
+/// A byte range of a segment file that could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct JournalDamage {
-    /// The segment number.
+    /// The number of the segment file.
     pub segment: u64,
-    /// First byte.
+    /// The offset of the range in the segment file, in bytes.
     pub offset: u64,
-    /// Number of bytes.
+    /// The length of the range in bytes.
     pub length: u64,
-    /// The shard, where the record's header is intact.
+    /// The shard of the damaged record, if the record's header is intact.
     pub shard: Option<ShardId>,
-    /// The last intact sequence before the range.
+    /// The sequence number of the last intact record before the range.
     pub after: Sequence,
     /// The number of records that the range held.
     pub records: u64,
 }
 
-/// Live figures.
+/// The current statistics of a journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct JournalStats {
-    /// Bytes of all segment files, spares included.
+    /// The total size of all segment files in bytes, including the spare ones.
     pub bytes: u64,
-    /// Segments with records that are not released.
+    /// The number of segments in use, which have not been released yet.
     pub segments: u64,
-    /// Released segments kept for reuse.
+    /// The number of released segments that are kept for reuse.
     pub spare_segments: u64,
-    /// The last sequence given.
+    /// The sequence number of the newest record.
     pub last_sequence: Sequence,
-    /// The last sequence of the oldest segment that is not written any more.
+    /// The last sequence number in the oldest sealed segment. Releasing up to this number frees that segment.
     pub oldest_end: Option<Sequence>,
-    /// The last sequence that the [`BoundsFile`] covers.
+    /// The last sequence number that the [`BoundsFile`] records as synced.
     pub bound: Sequence,
-    /// Syncs since the start.
+    /// The number of syncs since the journal was opened.
     pub syncs: u64,
-    /// Records since the start.
+    /// The number of records appended since the journal was opened.
     pub records: u64,
 }
 
-/// The journal of a node.
+/// The write-ahead log of a node.
 #[derive(Debug)]
 pub struct Journal {
     committer: Committer<JournalLog>,
+    /// Set after a failed write or sync. It stops all further appends.
     poison: Poison,
     stats: Arc<Mutex<JournalStats>>,
     max_record_bytes: usize,
     busy_retry_ms: u32,
-    seed: Arc<Seed>,
+    /// The checksum seed of the active segment, so that each appending task can compute its own checksum.
+    checksum_seed: Arc<Seed>,
     durability: Durability,
+    /// Wakes [`Self::keep_synced`] when a record was acknowledged without a sync.
     sync_wanted: Arc<Notify>,
-    surplus: Surplus,
+    /// Released segment files that are not needed as spares, and wait to be deleted.
+    surplus_segments: Surplus,
     disk: Arc<dyn Disk>,
     executor: Executor,
 }
 
 impl Journal {
-    /// Recovers what is there, handing every intact record to `recovered` in order, and starts
-    /// committing. Blocks on the disk.
+    /// Opens the journal: passes every intact record to `recovered` in order, and then starts accepting appends. This
+    /// call blocks on disk I/O.
     ///
     /// # Errors
-    /// [`JournalOpenError`]; damage inside the files is not an error but in the [`Recovery`].
+    /// Returns a [`JournalOpenError`] if the journal cannot be opened. Damage inside the files is not an error: the
+    /// [`Recovery`] reports it.
     pub fn open(
         config: JournalConfig,
         home: JournalHome,
@@ -174,7 +179,8 @@ impl Journal {
         Self::open_with_bounds(config, home, None, disk, executor, sink, recovered)
     }
 
-    /// Like [`Self::open`]. With a file of bounds, it also notices that the first or the last records are gone.
+    /// Like [`Self::open`]. With a [`BoundsFile`], which records the range of sequence numbers that must exist, it also
+    /// detects records that are missing at the start or the end of the journal.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -194,12 +200,12 @@ impl Journal {
         let path = home.directory.clone();
         let busy_retry_ms = config.busy_retry_ms;
         let durability = home.durability;
-        let seed = Arc::new(Seed::default());
+        let checksum_seed = Arc::new(Seed::default());
         let sync_wanted = Arc::new(Notify::new());
-        let surplus = Surplus::default();
-        let remover = Arc::clone(&disk);
+        let surplus_segments = Surplus::default();
+        let journal_disk = Arc::clone(&disk);
         let mut log = JournalLog {
-            spares: Spares::new(config.spare_segments, surplus.clone()),
+            spares: Spares::new(config.spare_segments, surplus_segments.clone()),
             config,
             home,
             disk,
@@ -210,7 +216,7 @@ impl Journal {
             sealed: VecDeque::new(),
             next_sequence: 1,
             next_number: 1,
-            seed: Arc::clone(&seed),
+            seed: Arc::clone(&checksum_seed),
             bounds: Bounds::default(),
             bounds_file,
             unsynced: 0,
@@ -226,28 +232,29 @@ impl Journal {
             stats,
             max_record_bytes,
             busy_retry_ms,
-            seed,
+            checksum_seed,
             durability,
             sync_wanted,
-            surplus,
-            disk: remover,
+            surplus_segments,
+            disk: journal_disk,
             executor,
         };
         Ok((journal, recovery))
     }
 
-    /// Stores a batch; answers when it is durable (with [`Durability::Interval`]: written) and the
-    /// sink has seen it. Dropping the future does not take the batch back. On a runtime with
-    /// several threads the commit may run inside this call, which blocks the calling task.
+    /// Appends a batch, and returns once the batch is synced and the sink has received it. With
+    /// [`Durability::Interval`], the batch may only be written and not yet synced. Dropping the future does not cancel
+    /// the append. On a runtime with several threads the commit may run inside this call, which blocks the calling
+    /// task.
     ///
     /// # Errors
-    /// [`JournalError`], each definite or not: see [`JournalError::definite`].
+    /// Returns a [`JournalError`]. [`JournalError::definite`] says whether the batch is certainly not stored.
     pub async fn append(&self, shard: ShardId, batch: Bytes) -> Result<Appended, JournalError> {
-        self.store(shard, batch, false).await
+        self.append_record(shard, batch, false).await
     }
 
-    /// Like [`append`](Self::append), but always answers after the sync. This is for batches that the sender deletes
-    /// after the answer.
+    /// Like [`append`](Self::append), but always waits for the sync. Use it for batches that the sender deletes once
+    /// they are acknowledged.
     ///
     /// # Errors
     /// As [`append`](Self::append).
@@ -256,10 +263,12 @@ impl Journal {
         shard: ShardId,
         batch: Bytes,
     ) -> Result<Appended, JournalError> {
-        self.store(shard, batch, true).await
+        self.append_record(shard, batch, true).await
     }
 
-    async fn store(
+    /// Queues a batch for the next group commit, and waits for the result. With `durable`, it waits for the sync even
+    /// with [`Durability::Interval`].
+    async fn append_record(
         &self,
         shard: ShardId,
         batch: Bytes,
@@ -271,62 +280,63 @@ impl Journal {
             return Err(JournalError::TooLarge { bytes, limit });
         }
         self.poison.check()?;
-        let checksum = self.seed.checksum(&batch);
+        let checksum = self.checksum_seed.checksum(&batch);
         let item = Item::Append { shard, batch, checksum, durable };
         match self.committer.try_submit(item, bytes).await {
             Err(TrySubmitError::Full) => {
                 Err(JournalError::Busy { retry_after_ms: self.busy_retry_ms })
             }
-            Err(TrySubmitError::Submit(error)) => self.answered(Err(error)),
+            Err(TrySubmitError::Submit(error)) => self.flatten_result(Err(error)),
             Ok(output) => output,
         }
     }
 
-    /// Says that everything up to `upto` is stored elsewhere: segments that hold nothing newer are
+    /// Tells the journal that all records up to `upto` are stored elsewhere. Segments that hold no newer record are
     /// reused or removed.
     ///
     /// # Errors
     /// [`JournalError::Closed`] after [`close`](Self::close).
     #[boxed]
     pub async fn release(&self, upto: Sequence) -> Result<(), JournalError> {
-        self.answered(self.committer.submit(Item::Release(upto), 0).await)?;
-        if !self.surplus.is_empty() {
-            let surplus = self.surplus.clone();
+        self.flatten_result(self.committer.submit(Item::Release(upto), 0).await)?;
+        if !self.surplus_segments.is_empty() {
+            let surplus = self.surplus_segments.clone();
             let disk = Arc::clone(&self.disk);
-            // Without a runtime the files stay, and the next start finds them.
+            // If the runtime has shut down, the surplus files stay on disk, and the next start finds them.
             let _ = self.executor.run(move || surplus.remove(&*disk)).await;
         }
         Ok(())
     }
 
-    /// Frees the disk space of an idle journal. It does nothing unless all records are released and none came after
-    /// `upto`.
+    /// Frees the disk space of an idle journal. It does nothing unless all records are released and no record is newer
+    /// than `upto`.
     ///
     /// # Errors
     /// [`JournalError::Closed`] after [`close`](Self::close).
     #[boxed]
     pub async fn trim(&self, upto: Sequence) -> Result<(), JournalError> {
-        self.answered(self.committer.submit(Item::Trim(upto), 0).await).map(drop)
+        self.flatten_result(self.committer.submit(Item::Trim(upto), 0).await).map(drop)
     }
 
-    /// Syncs the records that were answered before their sync, within the interval. It runs until the journal is closed
-    /// or poisoned. [`Durability::Interval`] depends on this task.
+    /// Runs the background sync that [`Durability::Interval`] depends on: records that were acknowledged before their
+    /// sync are synced within the interval. It runs until the journal is closed or poisoned.
     #[boxed]
     pub async fn keep_synced(&self) {
-        let Durability::Interval(every) = self.durability else {
+        let Durability::Interval(interval) = self.durability else {
             return;
         };
         loop {
             self.sync_wanted.notified().await;
-            sleep(every).await;
-            let synced = self.answered(self.committer.submit(Item::Sync, 0).await);
+            sleep(interval).await;
+            let synced = self.flatten_result(self.committer.submit(Item::Sync, 0).await);
             if synced.is_err() || self.poison.is_set() {
                 return;
             }
         }
     }
 
-    fn answered(
+    /// Merges a failure of the committer into the result of the request. If the committer has died, it poisons the journal.
+    fn flatten_result(
         &self,
         result: Result<Result<Appended, JournalError>, SubmitError>,
     ) -> Result<Appended, JournalError> {
@@ -340,19 +350,19 @@ impl Journal {
         }
     }
 
-    /// Set when a write or sync has failed: no write is accepted until a restart.
+    /// The flag that is set when a write or a sync has failed. The journal then accepts no appends until a restart.
     #[must_use]
     pub fn poison(&self) -> &Poison {
         &self.poison
     }
 
-    /// Live figures.
+    /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> JournalStats {
         *self.stats.locked()
     }
 
-    /// Commits what was submitted and stops; later appends fail with [`JournalError::Closed`].
+    /// Commits the pending appends and closes the journal. Later appends fail with [`JournalError::Closed`].
     #[boxed]
     pub async fn close(&self) {
         self.committer.close().await;

@@ -61,7 +61,8 @@ async fn live(disk: &FaultDisk, durability: Durability) -> Told {
     let mut told = Told::default();
     let Some(Opened { journal, .. }) = start(disk.clone(), durability, 0) else { return told };
     for index in 1..=60 {
-        let Ok(appended) = journal.store(ShardId(index % 3), uneven(index), index % 11 == 0).await
+        let Ok(appended) =
+            journal.append_record(ShardId(index % 3), uneven(index), index % 11 == 0).await
         else {
             break;
         };
@@ -146,7 +147,7 @@ async fn a_flipped_bit_in_any_synced_record_is_damage_after_a_stop_or_a_kill() {
         let mut disk = MemoryDisk::new();
         let journal = start(disk.clone(), durability, 0).unwrap().journal;
         for index in 1..=20 {
-            journal.store(ShardId(index % 3), uneven(index), index == 20).await.unwrap();
+            journal.append_record(ShardId(index % 3), uneven(index), index == 20).await.unwrap();
         }
         if end == 0 {
             journal.close().await;
@@ -177,7 +178,7 @@ async fn intact_records_behind_an_unfinished_one_follow_everything_that_was_fold
     let disk = MemoryDisk::new();
     let journal = start(disk.clone(), MODES[1], 0).unwrap().journal;
     for index in 1..=4 {
-        journal.store(ShardId(index % 3), uneven(index), index == 1).await.unwrap();
+        journal.append_record(ShardId(index % 3), uneven(index), index == 1).await.unwrap();
     }
     for (applied, expected) in [(0, [1, 2, 3]), (3, [1, 4, 5])] {
         let cut = flipped(&disk, place(&disk, 2));
