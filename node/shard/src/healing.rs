@@ -66,7 +66,7 @@ pub struct Claim<'a> {
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.store.share.claims.locked().retain(|shard, count| {
+        self.store.healing_share.claims.locked().retain(|shard, count| {
             *count -= usize::from(*shard == self.shard);
             *count > 0
         });
@@ -145,8 +145,8 @@ impl ShardStore {
     /// Claims a shard, if the calling task heals.
     pub fn claim(&self, shard: ShardId) -> Option<Claim<'_>> {
         let store = &*self.inner;
-        store.share.applies().then(|| {
-            *store.share.claims.locked().entry(shard).or_default() += 1;
+        store.healing_share.applies().then(|| {
+            *store.healing_share.claims.locked().entry(shard).or_default() += 1;
             Claim { store, shard }
         })
     }
@@ -200,7 +200,8 @@ mod tests {
             let dir = scratch();
             let store = open(Config { heal_percent, ..tiny() }, dir.path());
             let took = Duration::from_millis(took);
-            let rest_of = |shard| store.inner.share.rest_after_fold(shard, took).as_millis();
+            let rest_of =
+                |shard| store.inner.healing_share.rest_after_fold(shard, took).as_millis();
             let (first, second) =
                 now(scope(heals, async { (store.claim(SHARD), store.claim(SHARD)) }));
             drop(first);

@@ -1,16 +1,18 @@
-//! The shard store keeps the rows of a Quorate node's shards, each in a log-structured merge tree (LSM tree) inside LMDB.
-//! Programs use `quorate-node` instead of this crate, and only the settings and errors that it names are shown here.
+//! The shard store keeps the rows of a Quorate node's shards, each in a log-structured merge tree (LSM tree) inside
+//! LMDB. Programs use `quorate-node` instead of this crate, so only the settings and errors that `quorate-node` exposes
+//! are documented here.
 //!
 //! These words are used throughout the store, and also in settings and metrics:
 //!
-//! - A batch is *fresh* while it is synced in the journal but only in memory here, as in a memtable.
+//! - A batch is *fresh* while it is durable in the journal but the store holds it only in memory, as in a memtable.
 //! - A *fold* is the flush of that memtable: it writes the fresh batches of a shard to its file as a sorted *run*.
 //! - A *merge* is a size-tiered compaction: it makes one run out of several.
 //! - A *dense pass* is the final, full compaction of a shard whose time range is over. It writes a new, smaller file.
 //! - A *purge* copies a shard into a new file without the values that deletions cover. Reads hide them until then.
-//! - An *ingest* writes rows of another owner as a run, without the journal.
-//! - A shard is *poisoned* if it takes no writes after a failed sync or because its files are damaged. It is *lacking*
-//!   from a loss of data until repair has fetched everything again.
+//! - An *ingest* writes rows that were fetched from another owner (replica) of the shard as a run, bypassing the
+//!   journal.
+//! - A shard is *poisoned* if it takes no writes after a failed sync or because its files are damaged. After it has
+//!   lost data, it is *lacking* until repair has fetched everything again.
 //!
 //! | module | job |
 //! |---|---|
@@ -21,8 +23,8 @@
 //! | `compact` | merges, dense passes, purges, and the threads that run them |
 //! | `build` | builds a run, for `write` and `compact` |
 //! | `read` | scans, selections, lists of names, and digests |
-//! | `verify`, `damage` | find damage, and remove it so that repair can follow |
-//! | `healing` | the share of the node that the repair of a lost copy is guaranteed |
+//! | `verify`, `damage` | find corrupt data, and remove it so that repair can fetch it again |
+//! | `healing` | guarantees the repair of a lost copy a share of the node's time |
 //! | `image` | sends and receives the file of a finished shard |
 //! | `retention` | deletes dropped shards |
 //!
@@ -36,8 +38,8 @@
 //! - `verify(shard) -> VerifyReport`, and `verify_dir(path)` for a directory that no process has open.
 //!
 //! Invariants: every scan that begins after a batch was accepted sees the batch, until it is deleted or dropped.
-//! `ShardStore::applied_through` never passes a record that is not in a committed run (or in quarantine), so the
-//! journal may forget everything below it. An acknowledgement only waits for the batch to be pushed onto a queue in
+//! `ShardStore::applied_through` advances only over records that are in a committed run (or in quarantine), so the
+//! journal may delete all records up to it. An acknowledgement only waits for the batch to be pushed onto a queue in
 //! memory.
 
 use std::{
@@ -147,11 +149,12 @@ pub use self::{
     error::{EnvError, ShardError},
 };
 
-/// Unused. It stays for `quorate_node::config::TABLES`, which a release has.
+/// The source text of the settings. It is kept only because the released constant `quorate_node::config::TABLES` refers
+/// to it.
 #[doc(hidden)]
 pub const CONFIG_SOURCE: &str = include_str!("config.rs");
 
-/// The shards of a node. Clones share the same store.
+/// The storage engine for all shards of a node. Clones share the same store.
 #[derive(Clone)]
 #[doc(hidden)]
 pub struct ShardStore {
@@ -163,44 +166,54 @@ struct Inner {
     config: Config,
     executor: Executor,
     disk: DiskWatch,
+    /// The hook through which tests inject faults.
     probe: Arc<dyn Probe>,
+    /// The pool of shards whose files are open.
     open: OpenShards,
+    /// The in-memory state (slot) of every shard, whether or not its files are open.
     slots: Slots,
     /// The live slots, sorted by id. The list is cached so that the scheduler does not sort all shards each time it
     /// looks for work. Each change of `slots` clears it.
-    in_order: Mutex<Option<Arc<[Arc<Slot>]>>>,
+    sorted_slots: Mutex<Option<Arc<[Arc<Slot>]>>>,
+    /// The memory budget for the fresh batches of all shards.
     budget: Arc<Budget>,
-    reads: OnceLock<ReadMemory>,
+    read_memory: OnceLock<ReadMemory>,
     fold_memory: FoldMemory,
-    /// Limits the verifications that work at once.
-    verifications: Arc<Semaphore>,
+    /// Limits the number of concurrent verifications.
+    verification_permits: Arc<Semaphore>,
+    /// The shards whose folds fail or hang.
     stalls: Stalls,
     repair_threads: RepairThreads,
-    share: Share,
+    /// Tracks the share of time that is guaranteed to the repair of lost copies.
+    healing_share: Share,
     counters: Counters,
+    /// Preallocated disk space that lets a purge empty a shard while the disk is full.
     reserve: OnceLock<Reserve>,
     deletion_source: OnceLock<DeletionSource>,
-    /// Data that could not be read or was put into quarantine, until it has a repair mark.
+    /// The unreadable or quarantined data for which the node has not scheduled a repair yet.
     losses: Losses,
-    /// Counts how often a shard has lost data since the store was opened.
-    lost: watch::Sender<u64>,
+    /// The number of times that any shard has lost data since the store was opened.
+    loss_count: watch::Sender<u64>,
     /// Notified when damaged files or blocks were found.
     damage_found: Notify,
-    /// Damaged directories that were moved away.
-    aside: Mutex<Vec<(ShardId, PathBuf)>>,
-    /// Shards whose dense pass has ended, until [`ShardStore::take_finished`] takes them.
-    finished: Mutex<BTreeSet<ShardId>>,
-    /// The last journal record that was offered to a shard.
+    /// The directories of damaged shards that were moved aside and kept for the operator.
+    damaged_directories: Mutex<Vec<(ShardId, PathBuf)>>,
+    /// The shards whose dense pass has completed since the last call of [`ShardStore::take_finished`].
+    finished_shards: Mutex<BTreeSet<ShardId>>,
+    /// The sequence number of the last journal record that was passed to [`ShardStore::accept`].
     accepted: AtomicU64,
     highest_version: AtomicU64,
-    /// The format that new runs get.
+    /// The version of the file format in which new runs are written.
     format: AtomicU32,
-    /// The most cells of a new block. Only tests lower it.
-    most_cells: AtomicUsize,
+    /// The maximum number of cells in a new block. Only tests lower it.
+    max_block_cells: AtomicUsize,
+    /// The findings about blocks that release 0.1.5 wrote with too many cells, which the node has to act on.
     oversized: damage::oversized::Findings,
-    /// The last journal record that any shard had folded when the store was opened.
+    /// The highest sequence number that any shard had folded when the store was opened.
     found_applied: Sequence,
+    /// Publishes the sequence number up to which the journal may delete its records.
     released: watch::Sender<Sequence>,
+    /// Wakes the scheduler of folds and compactions.
     work_wanted: Notify,
     cancel: CancellationToken,
     tasks: TaskTracker,
@@ -208,13 +221,14 @@ struct Inner {
 
 /// The entry of a shard in [`Slots`].
 enum SlotEntry {
-    /// The shard takes batches.
+    /// The shard exists, and this is its state in memory.
     Live(Arc<Slot>),
     /// The shard was dropped since the store was opened, so late records for it are refused.
     Dropped,
 }
 
-/// Shards by id. The hasher is fixed, so that simulations with the same seed behave the same.
+/// The in-memory state of each shard, by id. The hasher is fixed, so that simulations with the same seed behave the
+/// same.
 type Slots = DashMap<ShardId, SlotEntry, BuildHasherDefault<DefaultHasher>>;
 
 impl ShardStore {
@@ -227,7 +241,7 @@ impl ShardStore {
         Some((stopped.len(), stopped.first()?.poisoned()?))
     }
 
-    /// The damaged or missing data that the store has found. The node turns these losses into repair marks.
+    /// The damaged or missing data that the store has found. The node schedules a repair for each of these losses.
     pub fn losses(&self) -> &Losses {
         &self.inner.losses
     }
@@ -254,15 +268,17 @@ impl ShardStore {
         }
     }
 
-    /// Reserves memory for a batch of `bytes` before it is journaled. Keep the result until the batch is accepted.
+    /// Reserves memory for a batch of `bytes` before it is journaled. Keep the returned reservation until
+    /// [`Self::accept`] has taken the batch.
     ///
     /// # Errors
-    /// There is no memory now, or the shard takes no writes.
+    /// Fails if the memory for fresh batches is used up, or if the shard does not accept writes.
     pub fn admit(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
         self.admit_up_to(shard, bytes, 100)
     }
 
-    /// Like [`Self::admit`], for a hint. Hints leave memory for live writes; see [`Config::hint_fresh_percent`].
+    /// Like [`Self::admit`], for a write that hinted handoff delivers. Hints may use only a part of the memory, so that
+    /// live writes have the rest. See [`Config::hint_fresh_percent`].
     ///
     /// # Errors
     /// As [`Self::admit`].
@@ -270,20 +286,23 @@ impl ShardStore {
         self.admit_up_to(shard, bytes, self.inner.config.hint_fresh_percent)
     }
 
+    /// Reserves `bytes` for a batch, within `percent` of the memory budget for fresh batches.
     fn admit_up_to(
         &self,
         shard: ShardId,
         bytes: u64,
         percent: u64,
     ) -> Result<Admission, AdmitError> {
-        self.takes_writes(shard, bytes)?;
+        self.check_writable(shard, bytes)?;
         self.inner.budget.admit(bytes, percent).ok_or_else(|| {
             self.inner.work_wanted.notify_one();
-            self.inner.no_room(bytes)
+            self.inner.out_of_memory_error(bytes)
         })
     }
 
-    fn takes_writes(&self, shard: ShardId, bytes: u64) -> Result<(), AdmitError> {
+    /// Refuses a write if the shard is dropped, poisoned or not recovered yet, or if its folds are stalled while memory
+    /// is short.
+    fn check_writable(&self, shard: ShardId, bytes: u64) -> Result<(), AdmitError> {
         if self.inner.is_dropped(shard) {
             return Err(AdmitError::Gone(shard));
         }
@@ -304,7 +323,7 @@ impl ShardStore {
     /// already folded are skipped.
     ///
     /// # Errors
-    /// The shard was dropped; the record may be forgotten.
+    /// Fails if the shard was dropped. The caller may then discard the record.
     pub fn accept(
         &self,
         shard: ShardId,
@@ -316,19 +335,19 @@ impl ShardStore {
         let slot = inner.slot_or_new(shard);
         let pushed = slot.as_ref().and_then(|slot| {
             let mut fresh = slot.fresh();
-            let was_little = fresh.paused_since(&inner.config).is_none();
+            let was_too_small = fresh.paused_since(&inner.config).is_none();
             let is_pushed = fresh.push(sequence, batch);
-            // From then on, the scheduler watches for a pause of the writes.
-            let has_become_much = was_little && fresh.paused_since(&inner.config).is_some();
-            is_pushed.then(|| has_become_much || fresh.bytes() >= inner.config.fold_bytes)
+            // Once a shard has enough data for a fold, the scheduler must wake up to watch for a pause in its writes.
+            let became_worth_folding = was_too_small && fresh.paused_since(&inner.config).is_some();
+            is_pushed.then(|| became_worth_folding || fresh.bytes() >= inner.config.fold_bytes)
         });
         // This must follow the push, because `applied_through` assumes that all records up to `accepted` were pushed.
         inner.accepted.fetch_max(sequence.0, Ordering::Release);
-        let Some(may_fold) = pushed else {
+        let Some(wake_scheduler) = pushed else {
             return Err(ShardGone(shard));
         };
         inner.highest_version.fetch_max(version.0, Ordering::Relaxed);
-        if may_fold || inner.budget.used() > inner.budget.limit() / 2 {
+        if wake_scheduler || inner.budget.used() > inner.budget.limit() / 2 {
             inner.work_wanted.notify_one();
         }
         Ok(())
@@ -341,22 +360,24 @@ impl ShardStore {
         self.inner.applied_through()
     }
 
-    /// A channel that follows [`Self::applied_through`].
+    /// A watch channel that receives each new value of [`Self::applied_through`].
     #[must_use]
     pub fn released(&self) -> watch::Receiver<Sequence> {
         self.inner.released.subscribe()
     }
 
-    /// The last record that any shard had folded when the store was opened. A journal that has lost its files must not
-    /// reuse such a sequence, because the shard would skip the record. A shard that could not be read at the start is
-    /// not counted; it lowers its own position before it takes a write.
+    /// The highest sequence number that any shard had folded when the store was opened. A journal that has lost its
+    /// files must continue above it, because a shard would skip a new record with an old number.
+    ///
+    /// Shards that could not be read at the start are not included. Such a shard lowers its own applied sequence number
+    /// before it accepts a write.
     #[must_use]
     pub fn found_applied(&self) -> Sequence {
         self.inner.found_applied
     }
 
-    /// The highest version of any row that this store has ever accepted. It covers earlier runs of the node once the
-    /// journal has been replayed and every shard has been read.
+    /// The highest version of any row that this store has ever accepted. It includes the rows from before the last
+    /// restart once the journal has been replayed and every shard has been read.
     #[must_use]
     pub fn highest_version(&self) -> Version {
         Version(self.inner.highest_version.load(Ordering::Relaxed))
@@ -365,23 +386,24 @@ impl ShardStore {
     /// Folds all fresh batches of the shard.
     ///
     /// # Errors
-    /// A batch could not be made durable in a run; it stays fresh.
+    /// Fails if a batch could not be written to a run. The batch then stays in memory.
     #[boxed]
     pub async fn flush(&self, shard: ShardId) -> Result<(), ShardError> {
-        self.repeat(shard, Inner::fold).await
+        self.repeat_step(shard, Inner::fold).await
     }
 
-    /// Merges runs of the shard until no size tier has enough of them. It first waits for a running compaction.
+    /// Merges runs of the shard until no size tier has enough runs for another merge. It first waits for any running
+    /// compaction to end.
     ///
     /// # Errors
-    /// A merge failed; the old runs are still live.
+    /// Fails if a merge fails. The old runs are then still live.
     #[boxed]
     pub async fn settle(&self, shard: ShardId) -> Result<(), ShardError> {
-        self.repeat(shard, Inner::merge_now).await
+        self.repeat_step(shard, Inner::merge_now).await
     }
 
-    /// Repeats a step on a shard until the step returns false.
-    async fn repeat(
+    /// Runs `step` on the shard repeatedly, on the blocking executor, until it returns false.
+    async fn repeat_step(
         &self,
         shard: ShardId,
         step: fn(&Inner, &Slot) -> Result<bool, ShardError>,
@@ -395,17 +417,17 @@ impl ShardStore {
         self.inner.executor.run(work).await?
     }
 
-    /// Forgets a shard and deletes its directory. Records and reads that come later are refused.
+    /// Removes a shard from the store and deletes its directory. Records and reads that come later are refused.
     ///
     /// # Errors
-    /// The directory could not be removed. The store tries again when it is next opened.
+    /// Fails if the directory could not be removed. The store tries again when it is next opened.
     #[boxed]
     pub async fn drop_shard(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.drop_shard(shard)).await?
     }
 
-    /// The shards that have data here, ascending.
+    /// The shards that have data on this node, in ascending order of id.
     #[must_use]
     pub fn shards(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
@@ -437,7 +459,7 @@ impl ShardStore {
         slots.iter().filter(|slot| !slot.is_vacant()).map(size).collect()
     }
 
-    /// Returns a sequence, and all batches of the shard after that sequence in order. These are its fresh batches.
+    /// Returns the sequence number up to which the shard is folded, and the shard's fresh batches after it, in order.
     #[must_use]
     pub fn unfolded(&self, shard: ShardId) -> (Sequence, Vec<(Sequence, EncodedBatch)>) {
         let Some(slot) = self.inner.slot(shard) else {
@@ -451,11 +473,11 @@ impl ShardStore {
             let fresh = slot.fresh();
             (fresh.applied(), fresh.behind(Sequence(0)))
         };
-        let kept = entries.iter().map(|entry| (entry.sequence, entry.batch.clone()));
-        (applied, kept.collect())
+        let batches = entries.iter().map(|entry| (entry.sequence, entry.batch.clone()));
+        (applied, batches.collect())
     }
 
-    /// The counters of the store.
+    /// The current statistics of the store.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let slots = self.inner.slots_snapshot();
@@ -472,7 +494,7 @@ impl ShardStore {
 }
 
 impl Inner {
-    /// Runs the blocking work of a read under the watch of the disk.
+    /// Runs the blocking work of a read while the disk watchdog times it.
     async fn run_read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -491,34 +513,36 @@ impl Inner {
         matches!(self.slots.get(&shard).as_deref(), Some(SlotEntry::Dropped))
     }
 
-    /// The shard's slot; `None` if it was dropped.
+    /// Returns the shard's slot, and creates it if the shard is new. Returns `None` if the shard was dropped.
     fn slot_or_new(&self, shard: ShardId) -> Option<Arc<Slot>> {
         if let Some(slot) = self.slot(shard) {
             return Some(slot);
         }
-        let new = || Slot::new(shard, Arc::clone(&self.budget));
-        let known = self.slots.entry(shard).or_insert_with(|| SlotEntry::Live(Arc::new(new())));
-        let slot = match &*known {
+        let new_slot = || Slot::new(shard, Arc::clone(&self.budget));
+        let entry =
+            self.slots.entry(shard).or_insert_with(|| SlotEntry::Live(Arc::new(new_slot())));
+        let slot = match &*entry {
             SlotEntry::Live(slot) => Some(Arc::clone(slot)),
             SlotEntry::Dropped => None,
         };
-        drop(known);
+        drop(entry);
         self.discard_sorted_slots();
         slot
     }
 
-    /// Must follow each change of `slots`, so that a list that was sorted during the change is discarded too.
+    /// Clears the cached list of slots. Call this after each change of `slots`, not before, so that a list that was
+    /// built during the change is cleared too.
     fn discard_sorted_slots(&self) {
-        *self.in_order.locked() = None;
+        *self.sorted_slots.locked() = None;
     }
 
     fn slots_snapshot(&self) -> Arc<[Arc<Slot>]> {
-        let mut in_order = self.in_order.locked();
-        Arc::clone(in_order.get_or_insert_with(|| self.sorted().into()))
+        let mut sorted_slots = self.sorted_slots.locked();
+        Arc::clone(sorted_slots.get_or_insert_with(|| self.collect_sorted_slots().into()))
     }
 
-    fn sorted(&self) -> Vec<Arc<Slot>> {
-        let live = self.slots.iter().filter_map(|known| match &*known {
+    fn collect_sorted_slots(&self) -> Vec<Arc<Slot>> {
+        let live = self.slots.iter().filter_map(|entry| match &*entry {
             SlotEntry::Live(slot) => Some(Arc::clone(slot)),
             SlotEntry::Dropped => None,
         });
@@ -535,19 +559,20 @@ impl Inner {
         // Read `accepted` before the shards, so that a record that is accepted in between does not count as folded.
         let accepted = self.accepted();
         let slots = self.slots_snapshot();
-        let waiting = slots.iter().filter_map(|slot| slot.fresh().first()).min();
-        match waiting {
+        let oldest_unfolded = slots.iter().filter_map(|slot| slot.fresh().first()).min();
+        match oldest_unfolded {
             Some(first) => accepted.min(Sequence(first.0.saturating_sub(1))),
             None => accepted,
         }
     }
 
+    /// Notifies the subscribers of [`ShardStore::released`] if more journal records can now be deleted.
     fn publish_released(&self) {
         let through = self.applied_through();
         self.released.send_if_modified(|released| {
-            let grown = through > *released;
+            let has_advanced = through > *released;
             *released = through.max(*released);
-            grown
+            has_advanced
         });
     }
 
@@ -564,20 +589,21 @@ impl Inner {
         let folded = fold::fold(self, slot)?;
         if folded {
             self.publish_released();
-            // A failed sample proves nothing, and pruning itself reports what is wrong with the run.
+            // This samples one run for overwritten rows. An error can be ignored: it only leaves the question open, and
+            // pruning reports a damaged run itself.
             let _ = compact::prune::look_for_overwrites(self, slot);
-            self.note_run(slot)?;
+            self.record_new_run(slot)?;
         }
         Ok(folded)
     }
 
     fn drop_shard(&self, shard: ShardId) -> Result<(), ShardError> {
-        let known = self.slots.insert(shard, SlotEntry::Dropped);
+        let entry = self.slots.insert(shard, SlotEntry::Dropped);
         self.discard_sorted_slots();
-        if let Some(SlotEntry::Live(slot)) = known {
+        if let Some(SlotEntry::Live(slot)) = entry {
             slot.fresh().drop_all();
-            // Wait for a running fold, and release the lock at once. Later folds find the shard gone, and a merge that
-            // has the shard pinned may need the lock before it can end.
+            // Take the write lock only to wait for a running fold. Later folds see that the shard is dropped. The lock
+            // must be released at once, because a merge that has the shard pinned may need it to finish.
             drop(slot.lock_writes_unchecked());
         }
         self.open.remove(shard)?;

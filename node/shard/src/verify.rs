@@ -222,7 +222,7 @@ impl ShardStore {
 
     /// The work must own its permit, because it goes on if the caller goes away. The semaphore is never closed.
     async fn verification_permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.inner.verifications).acquire_owned().await.ok()
+        Arc::clone(&self.inner.verification_permits).acquire_owned().await.ok()
     }
 
     fn verifying(&self, shard: ShardId) -> Verification {

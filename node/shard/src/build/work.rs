@@ -46,7 +46,7 @@ impl Inner {
     }
 
     /// Records that a run was added, so the shard is not idle and may need a merge.
-    pub(crate) fn note_run(&self, slot: &Slot) -> Result<(), ShardError> {
+    pub(crate) fn record_new_run(&self, slot: &Slot) -> Result<(), ShardError> {
         slot.set_folded();
         self.note_changed(slot)
     }

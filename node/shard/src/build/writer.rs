@@ -327,8 +327,8 @@ impl<'a> Writer<'a> {
 
     /// Checks a block as a reader does before it decodes any values, and compares it with its key and with the block before.
     fn check(&mut self, start: i64, block: &EncodedGroup) -> Result<(), BlockError> {
-        let most_cells = self.work.store.most_cells.load(Ordering::Relaxed);
-        let view = View::parse(&block.bytes)?.within(most_cells)?;
+        let max_block_cells = self.work.store.max_block_cells.load(Ordering::Relaxed);
+        let view = View::parse(&block.bytes)?.within(max_block_cells)?;
         let spans = view.spans();
         let times = view.time_range();
         let first = spans.first().map(|span| span.series);

@@ -93,7 +93,7 @@ impl ShardStore {
 
     /// The shards whose dense pass has ended since the last call, ascending.
     pub fn take_finished(&self) -> Vec<ShardId> {
-        let mut finished = self.inner.finished.locked();
+        let mut finished = self.inner.finished_shards.locked();
         std::mem::take(&mut *finished).into_iter().collect()
     }
 }
@@ -132,7 +132,7 @@ impl Inner {
         refusals::note(slot, Kind::Dense, &dense);
         let dense = dense?;
         if dense {
-            self.finished.locked().insert(slot.id);
+            self.finished_shards.locked().insert(slot.id);
             self.note_changed(slot)?;
             self.close_unwritten(slot);
         }

@@ -60,7 +60,7 @@ impl Job {
             Self::Fold(_) | Self::Purge(_) => true,
             // Healing adds runs so fast that folds would soon wait at `max_runs`.
             Self::Merge(slot) => {
-                slot.is_overdue.load(Ordering::Relaxed) || store.share.is_claimed(slot.id)
+                slot.is_overdue.load(Ordering::Relaxed) || store.healing_share.is_claimed(slot.id)
             }
             Self::Dense(_) => false,
         }
@@ -250,7 +250,7 @@ impl Pool {
         let slots = self.store.slots_snapshot();
         let now = Instant::now();
         plan.resting_folds.retain(|shard, rest| {
-            rest.until > now && (!rest.is_for_claim || self.store.share.is_claimed(*shard))
+            rest.until > now && (!rest.is_for_claim || self.store.healing_share.is_claimed(*shard))
         });
         if let Some(slot) = self.next_fold(&slots, plan, now) {
             plan.folding.insert(slot.id);
@@ -342,7 +342,7 @@ impl Pool {
 
     /// Lets the folds of a shard rest after one that took this long, if other work needs the time.
     fn rest_folds(&self, slot: &Slot, took: Duration) {
-        let for_claim = self.store.share.rest_after_fold(slot.id, took);
+        let for_claim = self.store.healing_share.rest_after_fold(slot.id, took);
         let for_pruning = prune::rest_after_fold(slot, took);
         let length = for_claim.max(for_pruning);
         if !length.is_zero() {

@@ -32,7 +32,7 @@ impl ShardStore {
 
     /// Counts how often a shard has begun to lack data since the store was opened.
     pub fn lost(&self) -> watch::Receiver<u64> {
-        self.inner.lost.subscribe()
+        self.inner.loss_count.subscribe()
     }
 
     /// Waits until damaged files or blocks were found. Only one task may wait.
@@ -108,7 +108,7 @@ impl ShardStore {
 
 impl Inner {
     pub(crate) fn moved_directories(&self) -> MutexGuard<'_, Vec<(ShardId, PathBuf)>> {
-        self.aside.locked()
+        self.damaged_directories.locked()
     }
 
     /// Stops the shards whose file was removed. Reads of an open shard would never notice that.
@@ -132,7 +132,7 @@ impl Inner {
     /// Marks the shard as lacking, in memory.
     pub(crate) fn note_lacking(&self, slot: &Slot) {
         slot.set_lacking(true);
-        self.lost.send_modify(|count| *count += 1);
+        self.loss_count.send_modify(|count| *count += 1);
     }
 
     /// Records that a damaged block was found in a shard, and requests its removal ([`super::remove_blocks`]).

@@ -236,7 +236,7 @@ impl Inner {
             move_file(self, directory, &path)
         });
         // The rename may have happened in spite of an error.
-        let noted = self.note_run(&slot);
+        let noted = self.record_new_run(&slot);
         if !replaced? {
             return Err(io_error("replace", &path)(io::ErrorKind::ResourceBusy.into()));
         }

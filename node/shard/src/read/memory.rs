@@ -80,14 +80,14 @@ impl ReadMemory {
 
 impl Inner {
     pub(crate) fn reads(&self) -> &ReadMemory {
-        self.reads.get_or_init(|| ReadMemory::new(DEFAULT_BYTES, &self.config))
+        self.read_memory.get_or_init(|| ReadMemory::new(DEFAULT_BYTES, &self.config))
     }
 }
 
 impl ShardStore {
     /// Sets the memory of all reads together. It has no effect after the first read.
     pub fn limit_reads(&self, bytes: usize) {
-        self.inner.reads.get_or_init(|| ReadMemory::new(bytes, &self.inner.config));
+        self.inner.read_memory.get_or_init(|| ReadMemory::new(bytes, &self.inner.config));
     }
 
     /// A lease of spare memory that is still empty.

@@ -68,9 +68,9 @@ impl ShardStore {
     ) -> Result<T, Stopped> {
         let store = Arc::clone(&self.inner);
         let threads = &self.inner.repair_threads;
-        let has_share = store.share.applies();
+        let has_share = store.healing_share.applies();
         let is_awaited = threads.awaited_until.locked().is_some_and(|until| Instant::now() < until);
-        let is_urgent = is_awaited || has_share && store.share.is_owed();
+        let is_urgent = is_awaited || has_share && store.healing_share.is_owed();
         let nice = if is_urgent { 0 } else { store.config.repair_nice };
         if has_share {
             let priority = if nice == 0 { "normal" } else { "low" };
@@ -80,7 +80,7 @@ impl ShardStore {
         let is_measured = has_share && store.executor == Executor::Thread;
         let mut thread =
             threads.take(nice).unwrap_or_else(|| store.executor.worker("repair", nice));
-        let measured = move || if is_measured { store.share.measure(work) } else { work() };
+        let measured = move || if is_measured { store.healing_share.measure(work) } else { work() };
         let done = thread.run(measured).await?;
         threads.idle.locked().push((nice, thread));
         Ok(done)

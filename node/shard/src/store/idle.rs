@@ -60,7 +60,7 @@ impl Inner {
 
     /// Ends an interval, and closes the shards that have been unused for long enough.
     fn sweep(&self) {
-        if let Some(reads) = self.reads.get() {
+        if let Some(reads) = self.read_memory.get() {
             reads.lend_to_windows();
             reads.windows.age(INTERVAL);
             reads.names.age(INTERVAL);

@@ -223,26 +223,26 @@ impl ShardStore {
             probe,
             open,
             slots,
-            in_order: Mutex::default(),
-            reads: OnceLock::new(),
+            sorted_slots: Mutex::default(),
+            read_memory: OnceLock::new(),
             budget,
             fold_memory: FoldMemory::new(&config),
-            verifications: Arc::new(Semaphore::new(config.verifications())),
+            verification_permits: Arc::new(Semaphore::new(config.verifications())),
             stalls: Stalls::default(),
             repair_threads: RepairThreads::default(),
-            share: Share::new(&config),
+            healing_share: Share::new(&config),
             counters: Counters::default(),
             reserve: OnceLock::new(),
             deletion_source: OnceLock::new(),
             losses,
-            lost: watch::Sender::new(0),
+            loss_count: watch::Sender::new(0),
             damage_found: Notify::new(),
-            aside: Mutex::new(aside),
-            finished: Mutex::default(),
+            damaged_directories: Mutex::new(aside),
+            finished_shards: Mutex::default(),
             accepted: AtomicU64::new(0),
             highest_version: AtomicU64::new(highest.0),
             format: 1.into(),
-            most_cells: MAX_CELLS.into(),
+            max_block_cells: MAX_CELLS.into(),
             oversized: Findings::default(),
             found_applied,
             released: watch::Sender::new(Sequence(0)),
@@ -349,7 +349,7 @@ impl Inner {
     /// Stops a shard whose files are damaged, and reports that it may lack any of its data.
     pub(crate) fn stop_damaged(&self, slot: &Slot, error: &ShardError) -> ShardError {
         let stopped = stop(&self.open, &self.losses, slot, error);
-        self.lost.send_modify(|count| *count += 1);
+        self.loss_count.send_modify(|count| *count += 1);
         self.damage_found.notify_one();
         stopped
     }

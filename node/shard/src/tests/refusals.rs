@@ -20,7 +20,7 @@ fn refused(
     let before = state();
     let content = scan(store, SHARD);
     let applied = store.applied_through();
-    store.inner.most_cells.store(10, Ordering::Relaxed);
+    store.inner.max_block_cells.store(10, Ordering::Relaxed);
     let error = work().unwrap_err();
     assert!(matches!(error, ShardError::UnreadableBlock(_)), "{error}");
     assert_eq!((state(), store.applied_through(), causes()), (before.clone(), applied, 1));
@@ -28,7 +28,7 @@ fn refused(
     assert_whole(store);
     assert!(store.with_damaged_blocks().is_empty() && store.stopped().is_none());
 
-    store.inner.most_cells.store(MAX_CELLS, Ordering::Relaxed);
+    store.inner.max_block_cells.store(MAX_CELLS, Ordering::Relaxed);
     work().unwrap();
     assert!(state() != before && causes() == 0);
     assert_content(&scan(store, SHARD), &content);

@@ -1,10 +1,10 @@
 //! A *fold* is the memtable flush of a log-structured merge tree: it writes the oldest batches that
 //! a shard has in memory to its file, as a sorted run.
 //!
-//! Invariants: a crash may interrupt a fold at any point. One transaction makes the run live and
-//! marks its journal records as applied ([`super::publish`]), and only then do the batches leave
-//! memory. Accepted data is therefore always in memory or in a live run, and a scan that looks in
-//! this order misses nothing. Acknowledgements never wait for a fold.
+//! Invariants: a crash may interrupt a fold at any point. One transaction makes the run live and marks its journal
+//! records as applied ([`super::publish`]), and only then do the batches leave memory. Accepted data is thus always in
+//! memory or in a live run, so a scan that reads memory first and the runs second misses nothing. Acknowledgements
+//! never wait for a fold.
 
 use std::sync::{
     Arc, OnceLock,
@@ -18,7 +18,7 @@ use super::{
     fresh::Entry,
     identify::Identifier,
     memory::CELL_BYTES,
-    publish::{begin, make_live},
+    publish::{begin_run, make_live},
     series_cache::SeriesCache,
     sort_by_series::{self, Gathered, NamedRows},
 };
@@ -33,9 +33,9 @@ use crate::{
     store::{handle::OpenShard, slot::Slot},
 };
 
-/// Folds the oldest fresh batches of the shard. Returns whether there was anything to fold.
+/// Writes the shard's oldest in-memory batches to its file as a run. Returns whether there was anything to fold.
 pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
-    let _writer = slot.lock_writes()?;
+    let _write_lock = slot.lock_writes()?;
     let entries = slot.fresh().prefix(store.config.fold_limit_bytes);
     let Some(last) = entries.last().map(|entry| entry.sequence) else {
         return Ok(false);
@@ -45,47 +45,50 @@ pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
     store.open.note_fold(&shard);
     let work = Work::new(store, slot, &shard);
     let state = shard.state()?;
-    let folded = if last > state.applied { write(work, &entries, &state)? } else { last };
+    let folded_through =
+        if last > state.applied { write_run(work, &entries, &state)? } else { last };
     drop(entries);
-    let index = slot.fresh().folded(folded);
-    index.forget(folded);
+    let index = slot.fresh().folded(folded_through);
+    index.forget(folded_through);
     drop(index);
     slot.forget_fresh_hashes();
     metrics::counter!("quorate_shard_folds_total").increment(1);
     Ok(true)
 }
 
-/// Writes the first entries as a run, and returns the sequence of the last entry in it.
-fn write(
+/// Writes as many of the oldest batches as fit into the fold's memory as one run. Returns the sequence number of the
+/// last batch that is now applied.
+fn write_run(
     work: Work<'_>,
     entries: &[Arc<Entry>],
     state: &StateRecord,
 ) -> Result<Sequence, ShardError> {
-    let mut series = begin(work)?;
+    let mut series_cache = begin_run(work)?;
     let entries = &entries[entries.partition_point(|entry| entry.sequence <= state.applied)..];
-    let mut grant = work.store.fold_memory.take();
+    let mut memory_grant = work.store.fold_memory.take();
     let stripped = vec![OnceLock::new(); entries.len()];
-    let threads = thread_count(work, entries, grant.bytes());
-    let identifier = Identifier::new(&series, grant.bytes());
+    let threads = thread_count(work, entries, memory_grant.bytes());
+    let identifier = Identifier::new(&series_cache, memory_grant.bytes());
     let (gathered, last) = gather_rows(work, entries, &stripped, &identifier, threads)?;
     let Some(last) = last else {
         drop(identifier);
         let Some(entry) = entries.first() else { return Ok(state.applied) };
-        return write_fragments(work, entry, &mut series, grant.bytes()).map(|()| entry.sequence);
+        return write_fragments(work, entry, &mut series_cache, memory_grant.bytes())
+            .map(|()| entry.sequence);
     };
-    grant.shrink(identifier.spent());
-    let unknown = identifier.into_unknown();
-    make_live(work, gathered, unknown, &mut series, threads, Some(last))?;
+    memory_grant.shrink(identifier.spent());
+    let unknown_series = identifier.into_unknown();
+    make_live(work, gathered, unknown_series, &mut series_cache, threads, Some(last))?;
     Ok(last)
 }
 
-/// Writes a batch that needs more than `bytes` of memory as several runs. Only the last one marks it as applied. After
-/// a crash the batch is folded again from its start, which changes no answer.
+/// Splits a batch that needs more than `memory_bytes` into several runs. Only the last run marks the batch as applied.
+/// After a crash the whole batch is folded again, and the duplicate rows change no query result.
 fn write_fragments(
     work: Work<'_>,
     entry: &Entry,
-    series: &mut SeriesCache,
-    bytes: u64,
+    series_cache: &mut SeriesCache,
+    memory_bytes: u64,
 ) -> Result<(), ShardError> {
     let header = entry.batch.header();
     let stripped = OnceLock::new();
@@ -93,44 +96,54 @@ fn write_fragments(
         work.store.deletions_for_run(work.slot, header.max_time).map(|deletions| deletions.set);
     let measurements =
         sort_by_series::measurements(&entry.batch, deletions.as_deref(), &stripped, 0);
-    let mut fragments =
-        match measurements.and_then(|(all, _)| Ok(Fragments::new(all, header.part.version)?)) {
-            Ok(fragments) => fragments,
-            Err(error) => {
-                quarantine(work.store, work.shard, work.slot, entry, &error.to_string())?;
-                return make_live(
-                    work,
-                    Gathered::default(),
-                    Vec::new(),
-                    series,
-                    1,
-                    Some(entry.sequence),
-                );
-            }
-        };
+    let mut fragments = match measurements
+        .and_then(|(measurements, _)| Ok(Fragments::new(measurements, header.part.version)?))
+    {
+        Ok(fragments) => fragments,
+        Err(error) => {
+            quarantine_batch(work.store, work.shard, work.slot, entry, &error.to_string())?;
+            return make_live(
+                work,
+                Gathered::default(),
+                Vec::new(),
+                series_cache,
+                1,
+                Some(entry.sequence),
+            );
+        }
+    };
     loop {
         work.check_cancelled()?;
         let mut gathered = Gathered::default();
-        let identifier = Identifier::new(series, bytes);
+        let identifier = Identifier::new(series_cache, memory_bytes);
         gathered.add(header.part.version, fragments.take(&identifier));
-        let unknown = identifier.into_unknown();
+        let unknown_series = identifier.into_unknown();
         let is_last = fragments.is_empty();
-        make_live(work, gathered, unknown, series, 1, is_last.then_some(entry.sequence))?;
+        make_live(
+            work,
+            gathered,
+            unknown_series,
+            series_cache,
+            1,
+            is_last.then_some(entry.sequence),
+        )?;
         if is_last {
             return Ok(());
         }
     }
 }
 
-/// The number of threads for a fold with `memory` bytes. A thread is worth starting for about the data of one
-/// transaction.
-fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory: u64) -> usize {
+/// The number of threads for a fold: one for each transaction's worth of data, but no more than `memory_bytes` allow.
+fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory_bytes: u64) -> usize {
     let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
-    (bytes / work.store.config.txn_bytes.max(1)).clamp(1, work.threads_within(memory))
+    (bytes / work.store.config.txn_bytes.max(1)).clamp(1, work.threads_within(memory_bytes))
 }
 
-/// Checks the first batches, as many as fit into the memory of the fold. Returns their rows, and the sequence of the
-/// last batch if there is one. `stripped` has a place for the rest of each batch that loses values to a deletion.
+/// Validates and decodes the oldest batches, as many as fit into the fold's memory. Returns their rows, and the
+/// sequence number of the last batch taken, or `None` if not even the first batch fits.
+///
+/// `stripped` has one cell for each batch. If a deletion removes values from a batch, its cell stores the remaining
+/// batch, from which the returned rows are read.
 fn gather_rows<'a>(
     work: Work<'_>,
     entries: &'a [Arc<Entry>],
@@ -138,46 +151,50 @@ fn gather_rows<'a>(
     identifier: &Identifier<'a>,
     threads: usize,
 ) -> Result<(Gathered, Option<Sequence>), ShardError> {
-    let limit = work.store.config.fold_cells.max(1);
-    let latest = entries.iter().map(|entry| entry.batch.header().max_time).fold(i64::MIN, i64::max);
-    let deletions = work.store.deletions_for_run(work.slot, latest).map(|deletions| deletions.set);
+    let max_cells = work.store.config.fold_cells.max(1);
+    let max_time =
+        entries.iter().map(|entry| entry.batch.header().max_time).fold(i64::MIN, i64::max);
+    let deletions =
+        work.store.deletions_for_run(work.slot, max_time).map(|deletions| deletions.set);
     let cells = AtomicU64::new(0);
-    let has_room = || {
-        cells.load(Relaxed) < limit
-            && identifier.spent() < limit.saturating_mul(CELL_BYTES)
+    let has_capacity = || {
+        cells.load(Relaxed) < max_cells
+            && identifier.spent() < max_cells.saturating_mul(CELL_BYTES)
             && identifier.left() > 0
     };
-    let read = |(entry, stripped): (&'a Arc<Entry>, &'a OnceLock<EncodedBatch>)| {
+    let decode = |(entry, stripped): (&'a Arc<Entry>, &'a OnceLock<EncodedBatch>)| {
         work.yield_cpu();
-        let parts = match entry.batch.header().part.shard {
+        let rows = match entry.batch.header().part.shard {
             shard if shard != work.slot.id => Err(format!("it is addressed to shard {shard}")),
             _ => sort_by_series::read(&entry.batch, deletions.as_deref(), stripped, identifier)
                 .map_err(|error| error.to_string()),
         };
-        let count: usize = parts.iter().flatten().map(NamedRows::cells).sum();
+        let count: usize = rows.iter().flatten().map(NamedRows::cells).sum();
         cells.fetch_add(count as u64, Relaxed);
-        (entry, parts)
+        (entry, rows)
     };
-    let mut taken = Gathered::default();
+    let mut gathered = Gathered::default();
     let mut last = None;
     let mut is_full = false;
-    let wanted = entries.iter().zip(stripped).take_while(|_| has_room());
-    threads::in_order(threads, wanted, read, |(entry, parts)| {
+    let candidates = entries.iter().zip(stripped).take_while(|_| has_capacity());
+    threads::in_order(threads, candidates, decode, |(entry, rows)| {
         work.check_cancelled()?;
-        match parts {
-            // The run must have no gap, so it also leaves out the later batches that other threads have read.
+        match rows {
+            // The run must cover consecutive batches. Once a batch does not fit, skip all later ones, even if other
+            // threads have already decoded them.
             _ if is_full => {}
             Ok(None) => is_full = true,
-            Ok(Some(parts)) => taken.add_batch(entry.batch.header().part.version, parts),
-            Err(reason) => quarantine(work.store, work.shard, work.slot, entry, &reason)?,
+            Ok(Some(rows)) => gathered.add_batch(entry.batch.header().part.version, rows),
+            Err(reason) => quarantine_batch(work.store, work.shard, work.slot, entry, &reason)?,
         }
         last = if is_full { last } else { Some(entry.sequence) };
         Ok::<_, ShardError>(())
     })?;
-    Ok((taken, last))
+    Ok((gathered, last))
 }
 
-fn quarantine(
+/// Saves a copy of an invalid batch for the operator, and reports its time range as lost so that repair fetches it.
+fn quarantine_batch(
     store: &Inner,
     shard: &OpenShard,
     slot: &Slot,
@@ -185,8 +202,8 @@ fn quarantine(
     reason: &str,
 ) -> Result<(), ShardError> {
     let name = format!("{:020}.batch", entry.sequence.0);
-    let new = quarantine::keep(&shard.path, &name, entry.batch.bytes(), reason)?;
-    if new {
+    let is_new = quarantine::keep(&shard.path, &name, entry.batch.bytes(), reason)?;
+    if is_new {
         tracing::warn!(shard = %slot.id, sequence = %entry.sequence, reason,
             "a batch breaks the rules and is in quarantine");
         store.counters.quarantine_batch();

@@ -11,7 +11,7 @@ use quorate_protocol::{batch::Column, boxed, id::ShardId};
 
 use super::{
     identify::{Identifier, new_series_bytes},
-    publish::{begin, make_live},
+    publish::{begin_run, make_live},
     sort_by_series::Gathered,
 };
 use crate::{Inner, SeriesRows, ShardStore, build::work::Work, error::ShardError, fault::Step};
@@ -93,7 +93,7 @@ impl Inner {
             self.open.note_fold(&open);
             // The work is urgent, because folds of the shard wait for it.
             let work = Work::new(self, &slot, &open).urgently();
-            let mut series = begin(work)?;
+            let mut series = begin_run(work)?;
             // The caller has limited the size of the rows.
             let (mut gathered, identifier) =
                 (Gathered::default(), Identifier::new(&series, u64::MAX));
@@ -116,7 +116,7 @@ impl Inner {
         };
         self.highest_version.fetch_max(highest.0, Ordering::Relaxed);
         metrics::counter!("quorate_shard_ingests_total").increment(1);
-        self.note_run(&slot)?;
+        self.record_new_run(&slot)?;
         self.work_wanted.notify_one();
         Ok(())
     }

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Begins a run: deletes the garbage of earlier work, and locks the cache of series ids.
-pub(crate) fn begin<'a>(work: Work<'a>) -> Result<MutexGuard<'a, SeriesCache>, ShardError> {
+pub(crate) fn begin_run<'a>(work: Work<'a>) -> Result<MutexGuard<'a, SeriesCache>, ShardError> {
     if !work.slot.is_merging() {
         work.clean(None)?;
     }

@@ -132,7 +132,7 @@ impl Inner {
     }
 
     /// The error for a write that has found no memory. Waiting does not help if stalled shards hold most of it.
-    pub(crate) fn no_room(&self, bytes: u64) -> AdmitError {
+    pub(crate) fn out_of_memory_error(&self, bytes: u64) -> AdmitError {
         let stalled = self.stalled();
         let held: u64 = stalled.iter().map(|(_, bytes)| bytes).sum();
         match stalled.first() {

@@ -164,7 +164,7 @@ impl ShardStore {
     /// writes.
     pub async fn admit_live(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
         let inner = &self.inner;
-        self.takes_writes(shard, bytes)?;
+        self.check_writable(shard, bytes)?;
         let slow = share(inner.budget.limit(), inner.config.slow_fresh_percent);
         let wait = Duration::from_millis(inner.config.fresh_wait_ms);
         let mut admission = pin!(inner.budget.throttle().admit(&inner.budget, bytes, slow));
@@ -179,7 +179,7 @@ impl ShardStore {
         match timeout(wait, admission).await {
             Ok(headroom) => {
                 // The shard may have stopped taking writes during the wait.
-                self.takes_writes(shard, bytes)?;
+                self.check_writable(shard, bytes)?;
                 Ok(headroom)
             }
             // After the timeout, the write may still take free memory out of turn.

@@ -242,7 +242,7 @@ async fn a_merge_that_has_made_an_unreadable_block_rests_while_folds_go_on() {
         let cells = [cell(1, time, 0, 1), cell(1, time + 1, 0, 1)];
         journal.append(&store, SHARD, batch(SHARD, 1, &cells));
     };
-    store.inner.most_cells.store(2, Ordering::Relaxed);
+    store.inner.max_block_cells.store(2, Ordering::Relaxed);
     let run_all = || {
         pool.tick();
         let jobs = std::iter::from_fn(|| pool.next()).map(|job| {
@@ -257,7 +257,7 @@ async fn a_merge_that_has_made_an_unreadable_block_rests_while_folds_go_on() {
         assert_eq!(run_all(), merges, "{time}");
     }
     assert_eq!((runs(&store, SHARD), store.failed_compactions().len()), (4, 1));
-    store.inner.most_cells.store(100, Ordering::Relaxed);
+    store.inner.max_block_cells.store(100, Ordering::Relaxed);
     tokio::time::advance(Duration::from_secs(61)).await;
     assert!(run_all() > 0 && store.failed_compactions().is_empty());
 }
