@@ -148,10 +148,8 @@ impl Gateway {
         if let (Some(tls), Some(key_pair)) = (service.tls.clone(), key_pair) {
             let poll_interval = service.shared.config.tls_poll();
             let stop = service.stop_accepting.clone();
-            let reloading =
-                stop.run_until_cancelled_owned(
-                    async move { tls.follow(key_pair, poll_interval).await },
-                );
+            let reloading = async move { tls.follow(key_pair, poll_interval).await };
+            let reloading = stop.run_until_cancelled_owned(reloading);
             gateway.tasks.spawn(reloading.map(drop).boxed());
         }
         let shared = Arc::clone(&service.shared);
@@ -284,7 +282,7 @@ fn load_certificate(
 ) -> Result<Option<Pair>, GatewayError> {
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
-            Err(GatewayError::Contradiction("plain = true and tls_cert exclude each listener"))
+            Err(GatewayError::Contradiction("plain = true and tls_cert exclude each other"))
         }
         (Some(cert), key) => Ok(Some(Pair::open(cert, key.as_deref())?)),
         (None, Some(_)) => Err(GatewayError::Contradiction("tls_key needs tls_cert beside it")),
@@ -326,7 +324,8 @@ async fn accept_loop(mut listeners: Vec<TcpListener>, service: Service, tasks: T
             tasks.spawn(async move {
                 let open_connections = metrics::gauge!("quorate_gateway_connections");
                 open_connections.increment(1.0);
-                service.close_all.run_until_cancelled(service.serve(stream, peer, &slot.1)).await;
+                let (_memory, place) = &slot;
+                service.close_all.run_until_cancelled(service.serve(stream, peer, place)).await;
                 open_connections.decrement(1.0);
                 drop(slot);
             });

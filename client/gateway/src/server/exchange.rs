@@ -331,7 +331,7 @@ mod tests {
         for (body, answer) in [(0, 4), (2, 4), (3, 4), (4, 5), (30, 31)] {
             let now = started_at + body * second;
             assert_eq!(
-                deadline(started_at, now, 4 * second),
+                request_deadline(started_at, now, 4 * second),
                 started_at + answer * second,
                 "{body} s"
             );
