@@ -1,16 +1,24 @@
-//! Who may do what.
+//! Authenticates and authorises the senders of requests.
 //!
-//! A sender shows the secret of a token, and the token says in which databases it may write and read, and whether it
-//! may create any. A user shows a password instead, and has the same kind of rights. `credentials` finds the secret in a
-//! request, `token_cache` follows which tokens and users there are, `passwords` checks those of users, and `browser`
-//! recognises the requests of web pages. `audit` logs who has changed what, and `senders` counts the points of each token.
+//! A sender presents the secret of a token. The token says which databases the sender may write and
+//! read, and whether it may create databases. A user presents a password instead, and has the same
+//! kinds of rights.
 //!
-//! Invariants: nothing is sent to the cluster for a sender who may not do it; the cluster itself goes by the
-//! certificate of this gateway alone, which may be that of a node. A cluster before its first token is open to programs on
-//! this machine alone, and a reverse proxy that does not announce itself is such a program. Before the cluster has told
-//! its tokens nobody is let in, and nobody is refused for good.
-//! An `open` gateway asks nobody for a token. Without a token, no page but the gateway's own reads, hides or deletes data.
-//! No answer has anything of a secret.
+//! `credentials` extracts the secret from a request, `token_cache` keeps a copy of the tokens and
+//! users, `passwords` checks the passwords of users, and `browser` recognises requests from web
+//! pages. `audit` logs who made which change, and `senders` counts the points of each token.
+//!
+//! Invariants:
+//!
+//! - Nothing is sent to the cluster for a sender who lacks the right to it. The cluster itself
+//!   checks only the certificate of this gateway, which may be a node's certificate.
+//! - Until a cluster has its first token, it is open only to programs on this machine. A reverse
+//!   proxy that does not announce itself counts as such a program.
+//! - Until the gateway has fetched the tokens, it admits no sender, and all its refusals are
+//!   temporary.
+//! - An `open` gateway requires no token.
+//! - Without a token, no web page except the gateway's own can read, hide or delete data.
+//! - No response contains any part of a secret.
 
 pub(crate) mod audit;
 mod browser;

@@ -1,6 +1,8 @@
-//! Addresses that may be names: where a gateway listens, and where it sends datagrams.
+//! Addresses that may be host names. A gateway listens on such addresses, and sends datagrams to
+//! them.
 //!
-//! Invariant: an address keeps its name, and is not resolved before it is used. `sockets` resolves those to listen on.
+//! Invariant: an address keeps its name, and is not resolved until it is used. `sockets` resolves
+//! the addresses to listen on.
 
 use std::{
     fmt, io,

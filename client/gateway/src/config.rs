@@ -1,4 +1,4 @@
-//! Settings of a gateway. `memory` derives their defaults from a limit of memory.
+//! The settings of a gateway. `memory` derives their defaults from a memory limit.
 
 mod memory;
 

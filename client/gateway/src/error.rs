@@ -1,6 +1,6 @@
-//! The reasons why a gateway does not start.
+//! The errors that prevent a gateway from starting.
 //!
-//! Invariant: no error repeats what is in the file of a certificate or a key.
+//! Invariant: no error quotes the content of a certificate file or a key file.
 
 use std::{io, net::SocketAddr, path::PathBuf};
 

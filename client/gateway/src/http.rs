@@ -1,9 +1,12 @@
-//! The parts of requests and answers, and their limits in memory and time.
+//! The building blocks of HTTP requests and responses, and their limits on memory and time.
 //!
-//! `head` reads long heads, `parameters` reads URLs and forms, and `body` reads bodies. `endpoint` names what a request is
-//! for. `answer` makes responses, `content` streams large ones, and `refusal` has all error answers. `memory_budget` bounds
-//! the memory of requests, `connection_memory` bounds that of connections, and `timeouts` limits how slow a client may be.
-//! `causes` sorts what a write has lost, for its operator. `unencoded` finds the URLs that hyper would reject for a character.
+//! - `head` reads long request heads, and `unencoded` finds URLs with characters that hyper would
+//!   reject. `parameters` parses URLs and forms, and `body` reads bodies.
+//! - `endpoint` lists the endpoints. `answer` builds responses, `content` streams large ones, and
+//!   `refusal` defines the error responses.
+//! - `memory_budget` bounds the memory of requests, and `connection_memory` the memory of
+//!   connections. `timeouts` limits how slow a client may be.
+//! - `causes` classifies the points that a write has lost, for the operator.
 //!
 //! Invariant: nothing here sends a request to the cluster.
 

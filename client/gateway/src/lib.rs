@@ -10,18 +10,20 @@
 //! let gateway = Gateway::start(client, "127.0.0.1:8086".parse()?, GatewayConfig::default()).await?;
 //! println!("listening on {}", gateway.addr());
 //! tokio::signal::ctrl_c().await?;
-//! gateway.close().await; // answers what it has, and closes the client
+//! gateway.close().await; // finishes the requests in progress, and closes the client
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! A gateway is an application like any other: it has no private way into a node. `quorate gateway` runs one, and
-//! `quorate node --gateway` runs one in the process of a node.
+//! A gateway is an ordinary client application: it has no private interface to a node.
+//! `quorate gateway` runs one, and `quorate node --gateway` runs one in the process of a node.
 //!
-//! Reading order: `server` accepts connections, and routes each request to an endpoint in `write`, `read` or `monitoring`.
-//! `listeners` takes UDP, Graphite and collectd, and `jobs` runs continuous queries and subscriptions. Endpoints get a
-//! `request` and the gateway's `shared` state. `store` writes batches to the cluster, `access` checks callers, and `http`
-//! has the parts of requests and answers. These modules depend on each other in one direction; `layers.rs` has the order.
+//! Reading order: `server` accepts connections, and routes each request to an endpoint in `write`,
+//! `read` or `monitoring`. `listeners` receives UDP, Graphite and collectd, and `jobs` runs
+//! continuous queries and subscriptions. Endpoints get a `request` and the gateway's `shared`
+//! state. `store` writes batches to the cluster, `access` checks callers, and `http` has the
+//! building blocks of requests and responses. These modules depend on each other in one direction,
+//! in the order that `layers.rs` lists.
 //!
 //! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.

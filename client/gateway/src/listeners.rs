@@ -1,11 +1,13 @@
-//! Takes points from senders that get no answer: line protocol over UDP, Graphite, and collectd.
+//! Receives points over the protocols that send no response: line protocol over UDP, Graphite, and
+//! collectd.
 //!
-//! Each listener has its sockets, `datagrams` and for Graphite also `connections`. They put what arrives into the
-//! listener's `queue` as it is. `delivery` takes it out, parses it in the listener's [`Format`], and writes it in batches.
+//! Each listener reads its sockets with `datagrams`, and for Graphite also with `connections`.
+//! These put the raw bytes into the listener's `queue`. `delivery` takes them out, parses them in
+//! the listener's [`Format`], and writes the points in batches.
 //!
-//! Invariants: a listener is off unless its address is set, and it says in the log that it has no authentication. Wrong
-//! settings keep the gateway from starting. Whatever reaches a socket before the gateway stops is stored, or counted in
-//! `losses`.
+//! Invariants: a listener is off unless its address is set, and it logs that it has no
+//! authentication. Invalid settings keep the gateway from starting. All data that reaches a socket
+//! before the gateway stops is stored, or counted in `losses`.
 
 use std::{net::SocketAddr, sync::Arc};
 

@@ -1,8 +1,9 @@
-//! Resolves the addresses that a gateway listens on, binds their sockets, and accepts connections. HTTP and the listeners
-//! both use it.
+//! Resolves the addresses that a gateway listens on, binds their sockets, and accepts connections.
+//! The HTTP server and the listeners both use this module.
 //!
-//! Invariants: a name stands for all of its addresses, of both families, and a missing host for all addresses of this machine.
-//! An IP address stands only for itself, so `0.0.0.0` takes no IPv6.
+//! Invariants: a host name stands for all of its IPv4 and IPv6 addresses, and a missing host for
+//! all addresses of this machine. An IP address stands only for itself, so `0.0.0.0` accepts no
+//! IPv6.
 
 use std::{
     future::poll_fn,

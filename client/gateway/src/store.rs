@@ -1,12 +1,14 @@
 //! Writes batches to the cluster, and reports the results of their points.
 //!
-//! `known_series` and `spare_batches` keep batches with their series for later requests. `series_cache_memory` divides the
-//! memory between these two caches, and `active_series` finds the batches whose series have ended.
+//! `known_series` and `spare_batches` cache batches with their series for later requests.
+//! `series_cache_memory` divides the memory between these two caches, and `active_series` finds the
+//! batches whose series are no longer written.
 //!
-//! Invariants: a request succeeds only when each of its points has reached the consistency level, or was refused
-//! permanently and is named. If any point may still succeed, the whole request gets 503, and sending it again does not
-//! change stored points. Requests with few points share batches through `shared_writers`, but only
-//! while another one is under way. Either way, each request gets its own outcome, with the same reasons.
+//! Invariants: a request succeeds only when each of its points has reached the consistency level,
+//! or was refused permanently and is named in the response. If any point may still succeed, the
+//! whole request gets 503, and sending it again does not change stored points. A small request
+//! shares a batch through `shared_writers`, but only while another small request is in progress.
+//! Either way, each request gets its own outcome, with the same reasons.
 
 use std::time::Duration;
 

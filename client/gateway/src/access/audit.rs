@@ -1,7 +1,9 @@
-//! Writes the log line that says which sender has changed what. The node's own line can name only the gateway.
+//! Writes the audit log, which says which sender made which change. The node's own log can name
+//! only the gateway.
 //!
-//! Invariants: a change that has begun gets one line, also if its sender hangs up before the answer. A line has the name
-//! of the token, and never a secret. Its texts are escaped and bounded, so no sender can forge a line.
+//! Invariants: every change that has begun gets one line, even if its sender disconnects before the
+//! response. A line has the name of the token, and never a secret. Its texts are escaped and
+//! bounded, so no sender can forge a line.
 
 use std::{borrow::Cow, fmt::Display, net::SocketAddr};
 

@@ -1,12 +1,14 @@
-//! Tells the requests of browsers from those of other programs, and the gateway's own page from other pages.
+//! Distinguishes browsers from other programs, and the gateway's own web page from other pages.
+//! This defends against cross-site request forgery.
 //!
-//! A browser sends what any page tells it to. It names the origin of every POST. For a GET it adds `Sec-Fetch-Site`, but
-//! only over HTTPS or to its own machine. The remaining case is a page that makes its own name resolve to the gateway's
-//! address (DNS rebinding): its GET has neither header, and differs from that of Grafana's server only in the headers
-//! that all browsers send.
+//! Any page can make a browser send a request. The browser names the origin of every POST. To a GET
+//! it adds `Sec-Fetch-Site`, but only over HTTPS or to its own machine. The remaining case is a
+//! page that makes its own name resolve to the gateway's address (DNS rebinding). Its GET has
+//! neither header, and differs from a GET by Grafana's server only in the headers that all browsers
+//! send.
 //!
-//! Invariant: a page cannot make its request look like that of a program, because it can change `Accept-Language` but
-//! cannot remove it, and can set neither `Connection` nor a header that begins with `Sec-`.
+//! Invariant: a page cannot make its request look like a program's. It can change `Accept-Language`
+//! but cannot remove it, and it can set neither `Connection` nor a header that begins with `Sec-`.
 
 use hyper::{
     HeaderMap, Method,

@@ -1,8 +1,11 @@
-//! Confirms a caller's rights with a majority, before it changes users or continuous queries, drops or deletes.
+//! Confirms a caller's rights with a majority of the nodes, before the caller changes users or
+//! continuous queries, or drops or deletes data.
 //!
-//! The gateway's copy of the tokens may come from a node that was away. Invariant: a caller whose token, password, role or
-//! grant was revoked before its request began makes no such change. The cluster cannot check that, because it sees only the
-//! gateway's certificate.
+//! This is needed because the gateway's copy of the tokens may come from a node that is out of
+//! date. The cluster cannot do the check, because it sees only the gateway's certificate.
+//!
+//! Invariant: a caller makes no such change if its token, password, role or grant was revoked
+//! before its request began.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,6 +1,7 @@
-//! The secret that a request shows, in any of the forms in which senders do.
+//! Extracts the secret from a request, in any of the forms in which senders present it.
 //!
-//! Invariant: no type with a secret can be printed. For a token the name of the user means nothing: the secret decides.
+//! Invariant: no type that holds a secret can be printed. A token is identified by its secret
+//! alone, and the user name beside it is ignored.
 
 use std::borrow::Cow;
 

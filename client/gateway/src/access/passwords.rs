@@ -1,13 +1,20 @@
-//! Checks the passwords of users, and remembers the answers, because a node needs a tenth of a second for each.
+//! Checks the passwords of users, and caches the results, because a node needs a tenth of a second
+//! for each check.
 //!
-//! A node judges each password once, whatever addresses it comes from. That memory must not let anybody guess faster. So the
-//! logins that are new for an address are judged one after the other, and only while the address has attempts left. A wrong
-//! one takes an attempt, and the next one waits until a node has computed its hash.
+//! A node checks each password only once, even if it comes from several addresses. The cache must
+//! not speed up guessing, so each address has a token bucket of attempts. Logins that are new for
+//! an address are checked one after the other, and only while the address has attempts left. A
+//! wrong password uses up an attempt, and the next login waits until a node has computed that
+//! password's hash.
 //!
-//! Invariants: only a password that a node has found wrong is refused for good, or takes an attempt. A login keeps its place
-//! when its sender hangs up, and its answer is remembered. A login that was answered for its address never waits. One address
-//! has at most one check under way, so a flood from it delays the first login of another address by one check. Memory is
-//! bounded, and the answers are kept under salted hashes.
+//! Invariants:
+//!
+//! - Only a password that a node has found wrong is refused permanently, or uses up an attempt.
+//! - A login stays in the queue when its sender disconnects, and its result is cached.
+//! - A login that was already answered for its address never waits.
+//! - An address has at most one check in progress, so a flood from it delays the first login of
+//!   another address by only one check.
+//! - Memory is bounded, and the cache is keyed by salted hashes.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},

@@ -1,10 +1,16 @@
 //! The gateway's copy of the cluster's tokens and users, and the task that keeps it current.
 //!
-//! Invariants: while a node answers, the creation or revocation of a token takes effect within a second. While no node
-//! answers, the known tokens stay valid. An answer from a node that is behind never restores a revoked token. Such a
-//! node is not trusted at the start either, because it may have been away while tokens changed. Every change of tokens
-//! raises the index of the map, which the client follows anyway, so the gateway seldom asks while nothing changes. Tokens
-//! go back only with the cluster's history, when all nodes are restored from copies.
+//! Every change of tokens raises the index of the map, which the client follows anyway. So the
+//! gateway seldom polls while nothing changes.
+//!
+//! Invariants:
+//!
+//! - While a node responds, the creation or revocation of a token takes effect within a second.
+//!   While no node responds, the known tokens stay valid.
+//! - A response from a node that is behind never brings a revoked token back. Such a node is not
+//!   trusted at startup either, because tokens may have changed while it was down.
+//! - Tokens revert to an earlier state only when the whole cluster does, because all nodes were
+//!   restored from copies.
 
 use std::{collections::HashMap, mem::replace, sync::Arc, time::Duration};
 

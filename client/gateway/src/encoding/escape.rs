@@ -1,11 +1,13 @@
-//! Labels of Prometheus and attributes of OTLP that cannot be tags as they are.
+//! Escapes the Prometheus labels and OTLP attributes that are not valid as tags.
 //!
-//! A tag cannot contain a newline or end with a backslash, and its key cannot be `time`. Such a label is stored with its name
-//! and its value percent-encoded, and the tag `__escaped__` lists the stored names of these labels, sorted and separated by
-//! commas. [`labels`] undoes this for remote read.
+//! A tag cannot contain a newline or end with a backslash, and its key cannot be `time`. Such a
+//! label is stored with its name and its value percent-encoded, and the tag `__escaped__` lists the
+//! stored names of these labels, sorted and separated by commas. [`labels`] undoes this for remote
+//! read.
 //!
-//! Invariants: all other labels stay as they are, also beside an escaped one. Different sets of labels never become the same
-//! series; for that, a label that is itself called `__escaped__` is escaped too.
+//! Invariants: all other labels stay unchanged, even in a series that has an escaped label.
+//! Different sets of labels never become the same series. To ensure that, a label that is itself
+//! called `__escaped__` is escaped too.
 
 use std::{borrow::Cow, collections::HashSet};
 

@@ -1,8 +1,9 @@
-//! Protobuf as it travels: the fields of a message, one after the other.
+//! A zero-copy reader of the protobuf wire format, which yields the fields of a message one by one.
 //!
-//! Invariant: reading allocates nothing, whatever a message says. An empty label has two bytes on the wire and 64 as a
-//! struct of two `Bytes`, so 64 MiB of them would decode into 2 GiB. Therefore requests are read field by field, and the
-//! endpoints keep only the series or data point that they are at.
+//! Invariant: reading allocates nothing, regardless of the message's content. An empty label has
+//! two bytes on the wire and 64 as a struct of two `Bytes`, so 64 MiB of them would decode into 2
+//! GiB. Therefore requests are read field by field, and the endpoints keep only the current series
+//! or data point.
 
 /// The body is no protobuf, or goes beyond a limit that no real request reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

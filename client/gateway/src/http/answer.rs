@@ -1,4 +1,4 @@
-//! Responses, with the headers that clients look at.
+//! Builds HTTP responses, with the headers that clients expect.
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};

@@ -1,8 +1,9 @@
-//! Bodies of requests, read and unpacked within their limits.
+//! Reads and decompresses the bodies of requests, within their limits.
 //!
-//! Invariants: a body is read whole or refused, never cut short, because a cut line can still be a valid one. A buffer
-//! counts against the room of all requests before it is allocated, also while a body is unpacked. Who sends too much is
-//! listened to until the end, within limits, because most clients read no answer before they have sent everything.
+//! Invariants: a body is read whole or refused, and never truncated, because a truncated line can
+//! still be valid. A buffer counts against the shared memory budget before it is allocated, also
+//! during decompression. An oversized body is read to its end and discarded, within limits, because
+//! most clients read no response until they have sent everything.
 
 use std::io::Read;
 

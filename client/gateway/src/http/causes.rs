@@ -1,7 +1,8 @@
-//! Why the points of a request were refused, as an operator is told it. An answer carries this as an extension.
+//! The causes for which the points of a request were refused, as they are reported to the operator.
+//! A response carries them as an HTTP extension.
 //!
-//! Invariants: a request has one tally for each cause, however many points it has. The causes are a fixed list, so that
-//! they can label a metric.
+//! Invariants: a request has one tally for each cause, however many points it has. The causes are a
+//! fixed list, so that they can label a metric.
 
 use hyper::StatusCode;
 use quorate_client::Code;

@@ -1,8 +1,9 @@
-//! Counts the memory of connections.
+//! Accounts for the memory of connections.
 //!
-//! Invariants: an open connection holds a share for its task, and one that is in use a further share for its buffers.
-//! Large buffers only make a connection faster, so they take at most half of the connections' memory. A connection that
-//! finds no room for small buffers borrows it from the requests.
+//! Invariants: an open connection reserves memory for its task, and an active connection reserves
+//! more for its buffers. Large buffers only make a connection faster, so they take at most half of
+//! the connections' memory. If no memory is left even for small buffers, a connection borrows it
+//! from the budget of the requests.
 
 use super::{
     head::{self, STEP},

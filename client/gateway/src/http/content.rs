@@ -1,8 +1,10 @@
-//! The body of an answer: either whole, or a stream that is computed as fast as the client reads it.
+//! The body of a response: either a complete buffer, or a stream with backpressure, which is
+//! computed only as fast as the client reads it.
 //!
-//! Invariants: a stream is asked for its next piece only when the connection has taken the previous ones. A stream that
-//! fails breaks the connection before the end of the body, so that no client takes the body for complete. What a
-//! client has not taken counts as memory of queries.
+//! Invariants: a stream is polled for its next piece only when the connection has taken the
+//! previous ones. A stream that fails breaks the connection before the end of the body, so that no
+//! client mistakes the body for a complete one. Bytes that the client has not taken yet count as
+//! query memory.
 
 use std::{
     io::Write,

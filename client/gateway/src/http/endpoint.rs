@@ -1,6 +1,7 @@
-//! The endpoints of a gateway, as metrics, counters and error answers tell them apart.
+//! The endpoints of a gateway, as far as metrics, counters and error responses distinguish them.
 //!
-//! Invariant: the name of an endpoint has nothing of a request's URL, so it may stand in logs and metrics.
+//! Invariant: the name of an endpoint contains no part of a request's URL, so it is safe in logs
+//! and metrics.
 
 use super::answer::Dialect;
 

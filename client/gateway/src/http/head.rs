@@ -1,8 +1,10 @@
-//! Reads a head whose URL hyper would refuse, and takes the query string out of it. Grafana sends queries by GET, and
-//! hyper refuses a URL of more than 64 KiB. `unencoded` finds the URLs that it would refuse for a character.
+//! Reads a request head whose URL hyper would reject, and removes the query string from it.
 //!
-//! Invariants: the head is counted as the text of a query while it arrives, and each byte is searched once. Nothing
-//! but the query string is changed or judged here.
+//! Grafana sends queries by GET, and hyper rejects a URL of more than 64 KiB. `unencoded` finds the
+//! URLs that hyper would reject because of a character.
+//!
+//! Invariants: while the head arrives, its memory counts as query text, and each byte is scanned
+//! once. Only the query string is changed or validated here.
 
 use std::ops::Range;
 

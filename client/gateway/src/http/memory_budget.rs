@@ -1,9 +1,14 @@
-//! The memory that all requests share: `buffer_bytes`.
+//! The memory budget that all requests share. The setting `buffer_bytes` gives its size.
 //!
-//! Invariants: a request holds a share for everything that it keeps while it waits: its body in every form, and its
-//! batches. No request waits for room, because it would hold what others need meanwhile. A request that would not fit even
-//! into an idle gateway gets 413; one that only finds the room in use gets 503. The long texts of queries take at most
-//! half of the room, so that queries cannot keep writes out.
+//! Invariants:
+//!
+//! - A request reserves memory for everything that it keeps while it waits: its body in every form,
+//!   and its batches.
+//! - No request waits for memory, because it would meanwhile hold memory that other requests need.
+//! - A request that would not fit even into an idle gateway gets 413. A request that does not fit
+//!   only because of other requests gets 503.
+//! - The long texts of queries take at most half of the budget, so that queries cannot starve
+//!   writes.
 
 use quorate_memory::{Counter, Purpose, advice, can_allocate};
 

@@ -1,6 +1,6 @@
-//! The parameters of a request: those in its URL, and those of a form in its body.
+//! The parameters of a request, from its URL and from a form in its body.
 //!
-//! Invariant: they may hold passwords, so nothing here can be printed.
+//! Invariant: parameters may hold passwords, so no type here can be printed.
 
 use std::sync::Arc;
 

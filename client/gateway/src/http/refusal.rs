@@ -1,8 +1,9 @@
-//! Answers that are no success.
+//! The error responses of the gateway.
 //!
-//! Invariants: senders decide by the status alone whether they send again, so a fault that may pass is 503, with the time
-//! to wait, and one that stays is 4xx. Telegraf looks for some words in the text of a 5xx and throws the batch away where
-//! it finds them: no such text has them, whatever a node or a client library said.
+//! Invariants: senders decide by the status alone whether to retry. So a temporary failure is 503
+//! with the time to wait, and a permanent failure is 4xx. Telegraf discards its batch if the text
+//! of a 5xx contains certain words. So no such text contains them, even if the error of a node or
+//! of a client library did.
 
 use hyper::StatusCode;
 use quorate_client::Code;

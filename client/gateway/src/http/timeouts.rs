@@ -1,9 +1,14 @@
-//! Ends connections whose client is too slow, or has left its query.
+//! Closes a connection whose client is too slow, or has abandoned its query.
 //!
-//! Invariants: an idle connection may stay for long, because senders reuse them; but once the first byte of a request has
-//! come, the rest of its head must follow soon. Bodies have their own limit, in `body`. A write is completed even if
-//! its sender hangs up. A query ends when its client hangs up or stops reading. Nothing is sent between two requests:
-//! hyper's own refusals have no body, so `connection` replaces them.
+//! Invariants:
+//!
+//! - An idle connection may stay open for long, because senders reuse connections.
+//! - Once the first byte of a request has arrived, the rest of its head must follow soon. Bodies
+//!   have their own limit, in `body`.
+//! - A write is completed even if its sender disconnects. A query ends when its client disconnects
+//!   or stops reading.
+//! - Nothing is sent between two requests. This suppresses hyper's own error responses, which have
+//!   no body, so that `connection` can replace them.
 
 use std::{
     collections::VecDeque,

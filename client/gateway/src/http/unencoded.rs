@@ -1,11 +1,13 @@
 //! Stops hyper before it parses a URL whose query string has an unencoded `"`, `<`, `>` or `#`.
 //!
-//! Scripts and small devices send these bytes, and InfluxDB accepts them. Hyper rejects the first three after it has consumed
-//! the head, and cuts the URL at the fourth. So a read ends at a *pause*: the end of anything that looks like such a URL. If hyper
-//! reads on during a request, the bytes are part of a body. Otherwise they are part of the next head, which hyper then hands back
-//! for `head` to take the query string out.
+//! Scripts and small devices send these bytes, and InfluxDB accepts them. Hyper rejects the first
+//! three after it has consumed the head, and truncates the URL at the fourth. So a read ends at a
+//! *pause*: the end of anything that looks like such a URL. If hyper continues reading during a
+//! request, the bytes were part of a body. Otherwise they are part of the next head, which hyper
+//! then hands back so that `head` can remove the query string.
 //!
-//! Invariant: no byte is changed or skipped, and only hyper decides where a request ends. A needless pause costs only time.
+//! Invariant: no byte is changed or skipped, and only hyper decides where a request ends. A
+//! needless pause costs only time.
 
 use std::{
     io,

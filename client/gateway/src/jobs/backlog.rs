@@ -1,7 +1,8 @@
-//! What one continuous query still has to do, and the records that say so.
+//! The outstanding work of one continuous query, and the records in which it is stored.
 //!
-//! Invariant: a window leaves the records only when it was computed. While it is being computed, it is still a candidate. If
-//! that fails, it is among the failed windows, and the query shows as failing until none is left.
+//! Invariant: a window leaves the records only after it was computed. While it is being computed,
+//! it is still a candidate. If the computation fails, the window joins the failed windows, and the
+//! query shows as failing until no failed window is left.
 
 use std::{
     collections::BTreeMap,

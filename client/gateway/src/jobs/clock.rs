@@ -1,7 +1,8 @@
-//! The cluster's time, by which runs are due, and its trusted time, by which their sources expire.
+//! Tracks the cluster's time, which decides when runs are due, and its trusted time, which decides
+//! when their source data expires.
 //!
-//! Invariant: the time goes on from a node's last answer by a clock that nobody can set. This machine's own clock only places
-//! that answer within the time that the request has taken.
+//! Invariant: the time advances from a node's last answer by the monotonic clock. This machine's
+//! wall clock only refines that answer, within the duration of the request.
 
 use std::{sync::Mutex, time::Duration};
 

@@ -1,12 +1,14 @@
 //! Forwards the writes of all subscriptions as line protocol, while the gateway has the turn.
 //!
-//! `follow` has one task for each policy, which fills the queues of that policy's subscriptions. With `ALL`, each destination
-//! has its own queue, so a slow one does not hold up the others. With `ANY`, they share one. `send` has one task for each
-//! queue, `lines` makes its requests, and `report` keeps the record of a subscription. `bookmarks` finds how far the queues have
-//! got, and `handover` passes that on to the next gateway.
+//! `follow` runs one task for each policy, which fills the queues of that policy's subscriptions.
+//! With `ALL`, each destination has its own queue, so a slow destination does not delay the others.
+//! With `ANY`, the destinations share one queue. `send` runs one task for each queue, `lines`
+//! builds its requests, and `report` keeps the status of a subscription. `bookmarks` tracks how far
+//! the queues have been delivered, and `handover` passes that position on to the next gateway.
 //!
-//! Invariants: no write waits for these tasks, and a write wakes only those of its policy. Every batch is delivered, left to
-//! the next gateway, or counted as dropped. A subscription for which there is no memory says so in its record. Dropping [`Forwarding`] ends all tasks.
+//! Invariants: no write waits for these tasks, and a write wakes only the tasks of its policy.
+//! Every batch is delivered, left to the next gateway, or counted as dropped. A subscription that
+//! cannot get memory reports that in its status. Dropping [`Forwarding`] ends all tasks.
 
 mod bookmarks;
 mod follow;

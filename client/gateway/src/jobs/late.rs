@@ -1,9 +1,12 @@
-//! Reads the nodes' logs of arrivals, and tells the continuous queries which windows may have got late points.
+//! Reads the nodes' logs of arrivals, and tells the continuous queries which windows may have
+//! received late points.
 //!
-//! The logs have everything that enters a shard: writes, hints, repairs, and the results of other queries. A point that reaches
-//! its owners one after another is found once for each, so the last time is after a quorum has it.
+//! The logs cover everything that enters a shard: writes, hints, repairs, and the results of other
+//! queries. A point that reaches its owners one after another is found once for each owner, so it
+//! is found again after a quorum has it.
 //!
-//! Invariant: a cursor moves only after the windows before it are marked. Without a cursor, the whole horizon is marked.
+//! Invariant: a cursor advances only after the windows before it are marked. Without a cursor, all
+//! windows within the horizon for late points are marked.
 
 use std::{
     collections::BTreeMap,

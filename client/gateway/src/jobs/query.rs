@@ -1,10 +1,15 @@
 //! The task of one continuous query.
 //!
-//! It has four kinds of work, in this order: the runs that are due, the windows that have probably got late points, the runs
-//! that have failed, and what can wait. That is a backfill, and the other windows that may have got late points.
+//! It has four kinds of work, in order of priority:
 //!
-//! Invariants: a query has one run under way at a time. A run begins only when the older queries that feed it have passed its
-//! time. Runs never take more than half of the places that the gateway has for queries.
+//! - the runs that are due;
+//! - the windows that have probably received late points;
+//! - the runs that have failed;
+//! - background work, which is a backfill and the other windows that may have received late points.
+//!
+//! Invariants: a query has one run in progress at a time. A run begins only when the older queries
+//! that feed it have passed its time. Runs never take more than half of the gateway's slots for
+//! queries.
 
 use std::{ops::Range, pin::pin, sync::Arc, time::Duration};
 

@@ -1,8 +1,9 @@
 //! The queues of subscriptions, and the memory that they share.
 //!
-//! Invariants: a batch counts against `buffer_bytes` until it is delivered or dropped. All queues together take at most a
-//! quarter of that, so a slow destination keeps no write out. Half of this quarter is kept for equal shares, so it keeps no
-//! other destination out either. The other half goes to the queues that need it first.
+//! Invariants: a batch counts against `buffer_bytes` until it is delivered or dropped. All queues
+//! together take at most a quarter of that budget, so a slow destination cannot starve writes. Half
+//! of this quarter is reserved in equal shares, so it cannot starve other destinations either. The
+//! other half is first come, first served.
 
 use std::{
     collections::VecDeque,

@@ -1,9 +1,12 @@
-//! Finds the records that the cluster does not have yet, and decides when they are worth a write to its disks.
+//! Finds the progress records that the cluster has not stored yet, and decides when they are worth
+//! a write to its disks.
 //!
-//! A successor makes up for old records by itself: it resumes runs that may have ended, and reads arrivals again. So most
-//! changes wait for minutes. Only what the map will not show for ever, and what a command waits for, is stored at once.
+//! The next gateway can recover from stale records: it resumes the runs that may have ended, and
+//! reads the arrivals again. So most changes wait for minutes. A change is stored at once only if
+//! it cannot be derived from the map later, or if a command waits for it.
 //!
-//! Invariant: the cursors are stored last, so they never pass a late point whose window is not stored.
+//! Invariant: the cursors are stored last, so they never pass a late point whose window is not
+//! stored.
 
 use std::{collections::BTreeMap, time::Duration};
 

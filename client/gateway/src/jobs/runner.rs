@@ -1,7 +1,8 @@
-//! Keeps the tasks of the continuous queries and subscriptions, while the gateway has the turn.
+//! Starts and stops the tasks of the continuous queries and subscriptions, while the gateway has
+//! the turn.
 //!
-//! Invariants: dropping the runner ends all of its tasks. A task starts from the records that the cluster has, and a query
-//! waits only for older queries, so no two wait for each other.
+//! Invariants: dropping the runner ends all of its tasks. A task starts from the records that the
+//! cluster has stored. A query waits only for older queries, so queries cannot deadlock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

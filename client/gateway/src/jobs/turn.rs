@@ -1,11 +1,15 @@
-//! Takes, renews and gives up the turn to run continuous queries and subscriptions.
+//! Acquires, renews and releases the *turn*: the lease that elects one gateway to run the
+//! continuous queries and subscriptions.
 //!
-//! A command in the metadata takes the turn. It is then renewed in the memory of a majority of the nodes, and by another
-//! command only if no majority answers or records are to be stored. While a member runs version 0.1.3, every renewal is a command.
-//! Each renewal also tells the nodes how far their writes were forwarded, and the next gateway asks them for that.
+//! A gateway acquires the turn with a metadata command. It then renews the turn in the memory of a
+//! majority of the nodes. It sends another command only if no majority answers, or if it has
+//! records to store. While any member runs version 0.1.3, every renewal is a command. Each renewal
+//! also tells the nodes how far their writes were forwarded, and the next gateway asks them for
+//! those positions.
 //!
-//! Invariants: a gateway counts its turn from before it asked, and for less time than the nodes do. A turn that has ended never
-//! goes on: the gateway draws a new number, and competes like any other.
+//! Invariants: a gateway measures its lease from before it sent the request, and assumes a shorter
+//! duration than the nodes do. An expired lease is never resumed: the gateway draws a new id, and
+//! competes like any other gateway.
 
 use std::{
     pin::pin,

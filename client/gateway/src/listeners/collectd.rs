@@ -1,8 +1,9 @@
-//! collectd's binary protocol. A packet is a row of parts, each with a kind and a length. Most set a name or the time,
-//! which hold for the lists of values that follow them.
+//! Parses collectd's binary protocol. A packet is a sequence of parts, each with a kind and a
+//! length. Most parts set a name or the time, which applies to the lists of values that follow.
 //!
-//! Invariants: a value that InfluxDB stores becomes the same point here, and always a float. A list that cannot be stored
-//! affects no other. A broken part ends its packet, and the lists before it count.
+//! Invariants: a value that InfluxDB stores becomes the same point here, and always a float. A list
+//! that cannot be stored affects no other list. A malformed part ends its packet, and the lists
+//! before it are kept.
 
 use quorate_client::Point;
 

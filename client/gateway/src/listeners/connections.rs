@@ -1,9 +1,15 @@
-//! The TCP connections of Graphite's senders.
+//! Serves the TCP connections of Graphite's senders.
 //!
-//! Invariants: only whole lines go into the queue, because a line that was cut short may still parse, with a wrong value.
-//! A connection is read only when the queue has room, and keeps no more than one unfinished line. An idle connection stays
-//! open, because its sender would lose the first lines that it writes after a close. A connection beyond the limit is closed
-//! and counted, because senders never hang up to make room.
+//! Invariants:
+//!
+//! - Only whole lines go into the queue, because a truncated line may still parse, with a wrong
+//!   value.
+//! - A connection is read only when the queue has capacity, and buffers at most one unfinished
+//!   line.
+//! - An idle connection stays open, because its sender would lose the first lines that it writes
+//!   after a close.
+//! - A connection beyond the limit is closed and counted, because senders never disconnect to free
+//!   a slot.
 
 use std::{
     io::{ErrorKind, Read},

@@ -1,6 +1,7 @@
-//! The UDP socket of a listener.
+//! Reads the UDP socket of a listener.
 //!
-//! Invariant: a datagram goes into the queue, or the kernel has dropped it and it is counted. Only Linux tells that count.
+//! Invariant: a datagram either goes into the queue, or is dropped by the kernel and counted. Only
+//! Linux reports that count.
 
 use std::{
     io,

@@ -1,7 +1,8 @@
-//! Parses what is in a listener's queue, and writes the points in batches.
+//! Parses the content of a listener's queue, and writes the points in batches.
 //!
-//! Invariants: one batch is written at a time, so the later of two equal points wins. A point that the cluster refuses
-//! affects no other, although many senders share a batch. The senders never repeat anything, so a batch is retried here.
+//! Invariants: one batch is written at a time, so the later of two equal points wins. A point that
+//! the cluster refuses affects no other point, although many senders share a batch. The senders
+//! never retry, so a failed batch is retried here.
 
 use std::{
     mem::{replace, take},

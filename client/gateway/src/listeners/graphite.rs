@@ -1,6 +1,8 @@
-//! Graphite's plain text: a name, a number and perhaps a time in seconds on each line.
+//! Parses Graphite's plaintext protocol. Each line has a name, a number, and optionally a time in
+//! seconds.
 //!
-//! Invariant: a line that InfluxDB stores becomes the same point here, given the same settings. A bad line affects no other.
+//! Invariant: a line that InfluxDB stores becomes the same point here, given the same settings. A
+//! bad line affects no other line.
 
 use quorate_client::Point;
 

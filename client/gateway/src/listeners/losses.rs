@@ -1,6 +1,8 @@
-//! Counts what a listener does not store, and tells the log and the nodes why, because the senders cannot be told.
+//! Counts the data that a listener does not store. It reports the cause to the log and to the
+//! nodes, because the senders get no response.
 //!
-//! Invariant: every loss is counted at once. [`LossLog`] limits the rate of the log lines and of the reports.
+//! Invariant: every loss is counted at once. [`LossLog`] limits the rate of the log lines and of
+//! the reports.
 
 use std::net::IpAddr;
 

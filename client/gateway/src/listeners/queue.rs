@@ -1,7 +1,9 @@
-//! Holds what a listener has received until it is parsed. Receiving is then cheap, and empties the kernel's buffer fast.
+//! Buffers the bytes that a listener has received until they are parsed. This keeps receiving
+//! cheap, so the kernel's buffer is emptied fast.
 //!
-//! Invariants: the queue is bounded in bytes, which also count towards `buffer_bytes`. It drops nothing: a socket waits for
-//! room, and meanwhile the kernel holds senders of TCP back, and keeps or drops datagrams.
+//! Invariants: the queue is bounded in bytes, which also count towards `buffer_bytes`. The queue
+//! drops nothing: when it is full, the sockets are not read. The kernel then applies backpressure
+//! to TCP senders, and buffers or drops datagrams.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

@@ -1,7 +1,9 @@
-//! Serves the web page at `/`, and its files under `/page/`. They are embedded from the directory `page`.
+//! Serves the web page at `/`, and its files under `/page/`. They are embedded from the directory
+//! `page`.
 //!
-//! Invariants: the files hold no data, so they need no credentials. Every answer carries the content security policy.
-//! It lets the page load and ask only this gateway, forbids turning text into markup or code, and forbids frames.
+//! Invariants: the files hold no data, so they need no credentials. Every response carries the
+//! content security policy. That policy lets the page contact only this gateway, forbids turning
+//! text into markup or code, and forbids frames.
 
 use bytes::Bytes;
 use hyper::{

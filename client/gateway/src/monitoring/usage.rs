@@ -1,6 +1,8 @@
-//! `/api/usage`: what takes the space in a database, and the points of each token, for the web page.
+//! `/api/usage`: the breakdown of a database's disk usage, and the number of points of each token,
+//! for the web page.
 //!
-//! Invariant: a caller learns only about databases that it may read, and about tokens only if it may see the metrics.
+//! Invariant: a caller learns only about databases that it may read, and about tokens only if it
+//! may see the metrics.
 
 use hyper::StatusCode;
 use quorate_protocol::cold::ColdSort;

@@ -1,6 +1,7 @@
 //! The metrics of queries.
 //!
-//! Invariant: every query that begins is counted once when it ends, also if it ends because its client has gone.
+//! Invariant: every query that begins is counted once when it ends, even if it ends because its
+//! client has disconnected.
 
 use futures_util::{StreamExt, stream, stream::BoxStream};
 use quorate_influxql::Error;

@@ -1,13 +1,16 @@
-//! `/api/v1/read` and `/api/v1/prom/read`: Prometheus remote read, as samples and as streamed chunks.
+//! `/api/v1/read` and `/api/v1/prom/read`: Prometheus remote read, as samples and as streamed
+//! chunks.
 //!
-//! Invariants: an answer has exactly the samples that match, because Prometheus does not filter them again. A request
-//! counts as one query under the limits of InfluxQL, and a failure never looks like a complete answer. The times of the
-//! hints narrow the range, and `func="series"` gets the labels of the series that have samples, without those samples.
+//! Invariants: a response has exactly the samples that match, because Prometheus does not filter
+//! them again. A request counts as one query under the limits of InfluxQL, and a failure never
+//! looks like a complete response. The times in the request's hints narrow the range. With
+//! `func="series"`, the response has only the labels of the series that have samples.
 //!
-//! Reading order: `message` has the protobuf, `naming` turns fields and tags into metrics and labels, and `matcher` tests
-//! them. `selector` reads one selector from the cluster, `values` makes samples of its rows, `totals` adds up its deltas, and
-//! `order` sorts its series. `samples` makes a whole answer of them, `chunks` encodes them for streaming, and `resume`
-//! streams them. `buffer` counts encoded bytes.
+//! Reading order: `message` defines the protobuf messages, `naming` turns fields and tags into
+//! metrics and labels, and `matcher` tests those labels. `selector` reads one selector from the
+//! cluster, `values` turns its rows into samples, `totals` adds up its deltas, and `order` sorts
+//! its series. `samples` encodes the series as a single response, `chunks` encodes them for
+//! streaming, and `resume` streams them. `buffer` accounts for the encoded bytes.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,7 +1,8 @@
-//! Where the points of a request go, as its parameters say.
+//! Finds the database, policy and consistency level of a request.
 //!
-//! Invariant: nothing is guessed. Lines name their database in the URL. Prometheus and OTLP requests may leave it to a
-//! header, the setting `database`, or a token for a single database, in this order, because some SDKs drop a URL's parameters.
+//! Invariant: nothing is guessed. Line protocol names its database in the URL. Some SDKs drop a
+//! URL's parameters, so Prometheus and OTLP requests fall back on a header, the setting `database`,
+//! or a token for a single database, in this order.
 
 use std::borrow::Cow;
 

@@ -1,11 +1,13 @@
 //! Serves the requests of one connection.
 //!
-//! Hyper serves a connection only while it is in use, because hyper never frees its buffers. It also hands the
-//! connection back at a head that it cannot read. `http::head` then reads a long or unencoded URL, and a bad head gets an
-//! answer with a body. `http::connection_memory` counts what each state takes, and `places` bounds the number of connections.
+//! Hyper owns a connection only while it is in use, because hyper never frees its buffers. Hyper
+//! also hands the connection back when it cannot parse a request head. `http::head` then reads a
+//! long or unencoded URL, and an invalid head gets an error response with a body.
+//! `http::connection_memory` accounts for the memory of each state, and `places` bounds the number
+//! of connections.
 //!
-//! Invariants: only hyper decides where a request ends. A connection changes hands only between two requests, together
-//! with the bytes that were read and not used.
+//! Invariants: only hyper decides where a request ends. A connection passes to or from hyper only
+//! between two requests, together with the bytes that were read but not yet used.
 
 use std::{
     convert::Infallible,

@@ -1,7 +1,8 @@
-//! Connections that are not served get one answer and are closed.
+//! Sends one error response on a connection that is not served, and closes it.
 //!
-//! Invariants: the answer has a JSON body with the reason. If it is for the operator to mend what is wrong, the status is
-//! 503, because senders throw away what gets a 4xx. Nothing of a request is kept.
+//! Invariants: the response has a JSON body with the reason. If the operator has to fix the
+//! problem, the status is 503, because senders discard their data after a 4xx. Nothing of a request
+//! is kept.
 
 use std::{io, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Which endpoint a request is for.
+//! Maps the method and path of a request to its endpoint.
 
 use hyper::Method;
 

@@ -1,7 +1,8 @@
-//! TLS for senders.
+//! Terminates TLS for the gateway's clients.
 //!
-//! Invariants: a handshake ends within `head_timeout_ms`, and no other connection waits for it. Senders need no
-//! certificate. A new certificate counts from the next handshake on, and closes nothing.
+//! Invariants: a handshake ends within `head_timeout_ms`, and no other connection waits for it.
+//! Clients need no certificate. A renewed certificate applies from the next handshake on, and open
+//! connections stay open.
 
 mod pair;
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The gateway's counters under InfluxDB's names, for `SHOW STATS` and `/debug/vars`.
 //!
-//! Invariant: a figure has InfluxDB's name only if it means the same, and none is made up.
+//! Invariant: a counter has InfluxDB's name only if it has the same meaning, and no value is
+//! invented.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

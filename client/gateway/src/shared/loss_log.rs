@@ -1,8 +1,9 @@
-//! Tells the log and the nodes why a gateway has not stored data, because its senders hear no answer or hide it.
+//! Reports to the log and to the nodes why a gateway has not stored data, because senders get no
+//! response or hide it from their operator.
 //!
-//! Invariants: the log gets at most one line a minute for each kind of loss, with the number of losses since the last line,
-//! and a last line when the gateway stops. Each kind is a notice of its own, so that a frequent loss hides no other. A
-//! kind is forgotten when its notice ends.
+//! Invariants: the log gets at most one line a minute for each kind of loss, with the number of
+//! losses since the last line, and a last line when the gateway stops. Each kind raises its own
+//! notice, so that a frequent loss hides no other. A kind is forgotten when its notice ends.
 
 use std::{sync::Mutex, time::Duration};
 

@@ -1,8 +1,10 @@
-//! Tells an operator of the writes over HTTP that were refused for good, because many senders hide their answers.
+//! Reports permanently refused HTTP writes to the operator, because many senders hide the error
+//! responses.
 //!
-//! Invariants: the number of kinds is bounded, whichever databases senders name. Of the URL and the headers, only the name
-//! of the database, the name of a valid login and a proxy's address of the sender are kept. A sender without a login
-//! raises no notice.
+//! Invariants: the number of kinds of refusal is bounded, however many databases the senders name.
+//! Only three things are kept from the URL and the headers: the database, the name of a valid
+//! login, and the sender's address as a proxy reports it. A sender without a login raises no
+//! notice.
 
 use std::net::IpAddr;
 

@@ -1,7 +1,7 @@
-//! Measures what takes the space in a database, and keeps the results for `/api/usage`.
+//! Measures the disk usage of a database, and caches the results for `/api/usage`.
 //!
-//! Invariant: the gateway measures one database at a time, and reuses the result for [`REST`] times as long as the measuring
-//! took. So any number of open pages costs the nodes little.
+//! Invariant: the gateway measures one database at a time, and reuses the result for [`REST`] times
+//! as long as the measuring took. So any number of open web pages costs the nodes little.
 
 use std::{
     collections::BTreeMap,

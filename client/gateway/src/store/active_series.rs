@@ -1,7 +1,8 @@
-//! Finds out whether a batch that is filled again and again is full of series that have ended.
+//! Detects when a reused batch is full of series that are no longer written.
 //!
-//! Invariant: a batch is judged only after several rows for each of its series, so learning the living series again adds
-//! a bounded share to the work. Where series come and go, the memory of a batch stays in proportion to the living ones.
+//! Invariant: a batch is checked only after it has carried several rows for each of its series, so
+//! learning the active series again adds a bounded share to the work. When series churn, the memory
+//! of a batch stays proportional to the active series.
 
 use quorate_client::Batch;
 

@@ -1,10 +1,16 @@
-//! A cache of the series in earlier Prometheus requests. It finds a series by its labels as version 1.0 sends them, which saves
-//! more than half of the work of a request: parsing, checking and sorting the labels.
+//! A cache of the series in earlier Prometheus requests. Its key is a series' labels as remote
+//! write 1.0 encodes them. A hit skips parsing, checking and sorting the labels, which is more than
+//! half of the work of a request.
 //!
-//! Invariants: a slot is valid only in the batch that it was made in, so both are cached together. The cache is
-//! bounded: a batch that has outgrown its share, or has many series that have ended, is dropped. A request holds a
-//! batch only until its rows are encoded, so few batches serve many requests. A large request waits a moment for a free batch,
-//! because without one it would parse all labels and then discard the result.
+//! Invariants:
+//!
+//! - The slot of a series is valid only in the batch that created it, so slots are cached together
+//!   with their batch.
+//! - The cache is bounded. A batch is dropped if it outgrows its share of the memory, or has many
+//!   series that are no longer written.
+//! - A request holds a batch only until its rows are encoded, so few batches serve many requests.
+//! - A large request waits briefly for a free batch, because without one it would parse all labels
+//!   and then discard the result.
 
 use std::{sync::Mutex, thread::available_parallelism, time::Duration};
 

@@ -1,4 +1,5 @@
-//! What was refused for good of a request, in the words that clients of InfluxDB know.
+//! Collects the reasons why points of a request were refused permanently, in the wording that
+//! InfluxDB's clients expect.
 
 use std::collections::HashMap;
 

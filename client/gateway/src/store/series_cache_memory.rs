@@ -1,7 +1,8 @@
-//! The memory that the two caches of series share: that of line protocol, and that of Prometheus.
+//! Divides memory between the two caches of series, for line protocol and for Prometheus.
 //!
-//! Invariant: a cache may take what the other one does not claim. A cache claims what it holds, and room to grow to half
-//! of the total. So a cache that is alone gets everything, and two that need more get half each.
+//! Invariant: a cache may use the memory that the other cache does not claim. A cache claims the
+//! memory that it holds, and capacity to grow to half of the total. So a cache that is alone gets
+//! everything, and two caches that both need more get half each.
 
 use std::{
     sync::{

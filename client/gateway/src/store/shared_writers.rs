@@ -1,4 +1,5 @@
-//! Gathers the points of small requests into common batches, with one [`Writer`] for each destination.
+//! Coalesces the points of small requests into shared batches, with one [`Writer`] for each
+//! destination.
 //!
 //! Invariant: each request gets the outcomes of its own points.
 

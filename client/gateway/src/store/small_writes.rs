@@ -1,6 +1,8 @@
-//! Counts the small writes that are under way to each destination, because only those can share a batch.
+//! Counts the small writes in progress to each destination, because only concurrent writes can
+//! share a batch.
 //!
-//! Invariant: a destination has an entry exactly while it has such a write, also if a request is cancelled.
+//! Invariant: a destination has an entry exactly while it has such a write, even if a request is
+//! cancelled.
 
 use std::{collections::HashMap, sync::Mutex};
 

@@ -1,9 +1,11 @@
-//! Batches of earlier requests of line protocol, which are filled again. A line of a series that its batch knows costs one
-//! comparison of its key, while a new series costs more than ten fields.
+//! An object pool of batches from earlier line protocol requests. A reused batch still knows its
+//! series. A line of a known series costs one comparison of its key, while a new series costs more
+//! than ten fields do.
 //!
-//! Invariants: the series of all batches, lent or spare, take a bounded number of bytes. A batch serves one database,
-//! and has no rows when it is lent. If the series of the senders do not fit, most requests get no batch from here, so
-//! that little work is spent on series that are dropped before they return.
+//! Invariants: the series of all batches, lent or spare, take a bounded number of bytes. A batch
+//! serves one database, and has no rows when it is lent. If the senders' series do not fit, most
+//! requests bypass the pool, so that little work is spent on series that are evicted before they
+//! recur.
 
 use std::{
     collections::VecDeque,

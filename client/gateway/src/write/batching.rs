@@ -1,7 +1,8 @@
-//! The points of one request, cut into batches.
+//! Splits the points of one request into batches.
 //!
-//! Invariant: a batch has at most a few thousand rows and a few MiB, even if a request refers to a long name in one byte,
-//! a million times. In a small room it has less, so that it takes about a quarter of the room at most.
+//! Invariant: a batch has at most a few thousand rows and a few MiB, even if a request refers to a
+//! long name a million times with a one-byte reference. Under a small memory budget batches are
+//! smaller, so that one takes about a quarter of the budget at most.
 
 use quorate_client::{Batch, Version};
 

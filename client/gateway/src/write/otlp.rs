@@ -1,12 +1,13 @@
 //! `/v1/metrics`: OpenTelemetry metrics over HTTP, as protobuf or JSON.
 //!
-//! Invariants: 200 means that every data point with a value has reached the consistency level, or is counted and named
-//! in `partial_success`. That also holds if no point of the request is stored. An answer has the encoding of its
-//! request.
+//! Invariants: 200 means that every data point with a value has reached the consistency level, or
+//! is counted and named in `partial_success`. That also holds if no point of the request is stored.
+//! A response has the encoding of its request.
 //!
-//! Reading order: `json` turns JSON into protobuf, by the tables of `schema`; `walk` finds the data points, `attributes`
-//! makes tags, `point` reads values, `number` fits them to their fields, and `mapping` makes rows, some of them with
-//! `annotations`. `response` answers.
+//! Reading order: `json` converts JSON into protobuf, using the tables in `schema`. `walk` finds
+//! the data points, `attributes` builds their tags, `point` reads their values, and `number`
+//! converts those to the types of their fields. `mapping` builds the rows, some of them with
+//! `annotations`, and `response` builds the response.
 
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 use quorate_client::Access;

@@ -1,10 +1,19 @@
-//! Writes the batches of one request, several at a time, so that a distant cluster does not cost a round trip for each.
+//! Pipelines the batches of one request, so that a distant cluster does not cost a round trip for
+//! each batch.
 //!
-//! Invariants: batches begin in the order of the request, so the later of two equal points has the higher version.
-//! Every batch holds a share of the memory budget until it is written. Every batch that has begun is awaited, so the
-//! counts of a request are exact even when it fails. A large request continues while the cluster accepts its batches:
-//! if it had to end within `timeout_ms`, its sender would repeat it for ever. Other requests can run between two
-//! batches.
+//! The number of batches in flight is a sliding window, as in TCP's congestion control. It grows by
+//! one after each fast batch, and is halved after a slow one.
+//!
+//! Invariants:
+//!
+//! - Batches begin in the order of the request, so the later of two equal points has the higher
+//!   version.
+//! - Every batch holds a share of the memory budget until it is written.
+//! - Every batch that has begun is awaited, so the counts of a request are exact even when it
+//!   fails.
+//! - A large request continues while the cluster accepts its batches. If it had to end within
+//!   `timeout_ms`, its sender would retry it for ever.
+//! - Other requests can run between two batches.
 
 use std::time::Duration;
 

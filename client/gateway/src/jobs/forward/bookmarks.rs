@@ -1,10 +1,11 @@
 //! Finds the position in the owners' journals up to which a policy was forwarded.
 //!
-//! The follower of a policy puts *bookmarks* between the batches of its queues. A queue has reached a bookmark when all earlier batches
-//! have left it.
+//! The follower of a policy puts *bookmarks* between the batches of its queues. A queue has reached
+//! a bookmark when all earlier batches have left it.
 //!
-//! Invariants: a position is handed on only with the queues that have reached it. A queue that lags holds no other one back, because
-//! the nodes would no longer have the batches behind its position.
+//! Invariants: a position is handed to the next gateway only for the queues that have reached it. A
+//! lagging queue does not hold back the position of the others, because the nodes would no longer
+//! have the batches that follow its older position.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 

@@ -1,7 +1,8 @@
-//! The task that follows one policy, and fills the queues of all its subscriptions.
+//! The task that follows the writes of one policy, and fills the queues of all its subscriptions.
 //!
-//! Invariants: it waits for a queue only while it makes up for a change of the turn, and while that queue moves. Each
-//! subscription's record learns of every batch that its queues do not get, of every gap, and of a lasting interruption.
+//! Invariants: the task waits for a queue only while it catches up after another gateway's turn,
+//! and only while that queue makes progress. The status of each subscription records every batch
+//! that its queues miss, every gap, and any lasting interruption.
 
 use std::{
     sync::{

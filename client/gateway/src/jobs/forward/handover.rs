@@ -1,8 +1,11 @@
-//! What a gateway leaves with the nodes for its successor, and what it finds there from its predecessor.
+//! The forwarding positions that a gateway leaves on the nodes for its successor, and inherits from
+//! its predecessor.
 //!
-//! Each node gets only the positions in its own journal. They are of no use without that node, and so they never outlive it.
+//! Each node gets only the positions in its own journal. They are useless without that node, so
+//! they need not outlive it.
 //!
-//! Invariants: a queue counts as continued only if every node that knows its policy says so. A handover fits into a renewal.
+//! Invariants: a queue counts as continued only if every node that knows its policy says so. A
+//! handover fits into the message that renews the turn.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

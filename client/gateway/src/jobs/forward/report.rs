@@ -1,7 +1,9 @@
-//! The record of one subscription: what it has dropped, and why it fails.
+//! The status of one subscription: how many batches it has dropped, and why it fails.
 //!
-//! Invariants: only batches that are known to be lost count as dropped. The failure of a destination comes first and begins
-//! with its URL. Every other error ends with its own advice. The nodes choose the advice of their notice by that difference.
+//! Invariants: only batches that are known to be lost count as dropped. The failure of a
+//! destination takes precedence over other errors, and its text begins with the destination's URL.
+//! Every other error ends with its own advice. The nodes rely on that difference to choose the
+//! advice in their notice.
 
 use std::{sync::Mutex, time::Duration};
 

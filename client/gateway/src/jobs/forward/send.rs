@@ -1,8 +1,9 @@
-//! The task that sends the batches of one queue, each to the next of its destinations.
+//! The task that sends the batches of one queue to its destinations, in round-robin order.
 //!
-//! Invariants: a batch stays in its queue until it has arrived or is dropped. It is dropped only if all destinations have
-//! refused it in a request of its own, so one sender's batch never costs another's. The lines of all requests and the open
-//! connections are bounded in bytes, and destinations that fail get at most half of the bytes for lines.
+//! Invariants: a batch stays in its queue until it has arrived or is dropped. It is dropped only if
+//! all destinations have refused it in a request of its own, so one sender's bad batch never causes
+//! the loss of another's. The memory for the lines of all requests and for the open connections is
+//! bounded. Failing destinations get at most half of the memory for lines.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,6 +1,7 @@
-//! collectd's `types.db`, which has the names of the values that packets only number.
+//! Reads collectd's `types.db`, which names the values that packets identify only by position.
 //!
-//! Invariant: as in collectd and InfluxDB, a line that is no type is skipped, and a later type replaces an earlier one.
+//! Invariant: as in collectd and InfluxDB, a line that defines no type is skipped, and a later type
+//! replaces an earlier one.
 
 use std::{collections::HashMap, fs, io, path::Path};
 

@@ -1,7 +1,9 @@
-//! InfluxDB's templates, which divide one of Graphite's dotted names into a measurement, tags and a field.
+//! InfluxDB's templates, which divide one of Graphite's dotted names into a measurement, tags and a
+//! field.
 //!
-//! Invariant: a name gets the template that InfluxDB would choose, also where that choice is surprising, because existing
-//! series depend on it. Filters are followed part by part, a word before `*`, and a choice is never taken back.
+//! Invariant: a name gets the template that InfluxDB would choose, even where that choice is
+//! surprising, because existing series depend on it. The filters form a trie that is walked part by
+//! part without backtracking, and an exact word wins over `*`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

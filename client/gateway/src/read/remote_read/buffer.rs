@@ -1,6 +1,7 @@
-//! Encoded bytes of an answer.
+//! A buffer for the encoded bytes of a response.
 //!
-//! Invariant: a buffer counts as memory of its query before it grows, and until its last byte has been passed on.
+//! Invariant: a buffer counts as memory of its query before it grows, and until its last byte has
+//! been passed on.
 
 use bytes::Bytes;
 use prost::Message;

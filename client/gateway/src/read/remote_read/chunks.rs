@@ -1,10 +1,13 @@
-//! Encodes series as the frames of a streamed answer, with their samples in the XOR chunks of Prometheus.
+//! Encodes series as the frames of a streamed response, with their samples in the XOR chunks of
+//! Prometheus.
 //!
-//! A chunk begins with its number of samples, and the time and value of the first. For each further sample, it has the
-//! change of the interval between times, and the bits in which the value differs from the previous value.
+//! The chunks use Gorilla compression: delta-of-delta encoding for times, and XOR encoding for
+//! values. A chunk begins with its number of samples, and the time and value of the first. For each
+//! further sample, it has the change of the interval between times, and the bits in which the value
+//! differs from the previous value.
 //!
-//! Invariants: every value keeps its 64 bits. A frame has one series, and is smaller than the 50 MB that Prometheus
-//! accepts by default.
+//! Invariants: every value keeps its 64 bits. A frame has one series, and is smaller than the 50 MB
+//! that Prometheus accepts by default.
 
 use bytes::Bytes;
 use prost::Message;

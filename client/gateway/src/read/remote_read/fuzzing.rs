@@ -1,6 +1,6 @@
-//! Reads unpacked requests of remote read for [`crate::fuzzing`].
+//! Parses decompressed requests of remote read for [`crate::fuzzing`].
 //!
-//! Invariant: the matchers are compiled, and nothing is read.
+//! Invariant: the matchers are compiled, but nothing is read from a cluster.
 
 use quorate_client::Level;
 use quorate_influxql::{Governor, Limits};

@@ -1,7 +1,8 @@
-//! The matchers of a selector, and the conditions with which nodes apply them.
+//! The label matchers of a selector, and the conditions that push them down to the nodes.
 //!
-//! Invariants: a regular expression matches the whole value, and an absent label has the empty value. Tags are not
-//! quite labels, so a condition may let more series pass than its matcher, but never fewer. The matcher has the last word.
+//! Invariants: a regular expression matches the whole value, and an absent label has the empty
+//! value. Tags differ slightly from labels, so a condition may accept more series than its matcher,
+//! but never fewer. The matcher makes the final decision.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,6 +1,7 @@
 //! The protobuf messages of remote read, without the fields that the gateway ignores.
 //!
-//! Invariant: a value travels as its 64 bits. As a `double`, the encoder would take -0 for the default and omit it.
+//! Invariant: a value is encoded as its raw 64 bits. If it were a `double`, the encoder would
+//! mistake -0 for the default and omit it.
 
 use prost::Message;
 

@@ -1,9 +1,15 @@
-//! Gives stored series their names and labels in Prometheus. Each numeric or boolean field is a metric.
+//! Gives stored series their names and labels in Prometheus. Each numeric or boolean field is a
+//! metric.
 //!
-//! Invariants: a series that came by remote write gets its own labels back, unless the reader would refuse them. All
-//! other series get classic names, which stay the same when the reader is upgraded. Metrics whose stored names differ in
-//! more than their separators get different names. Labels are valid UTF-8, sorted by
-//! name, and have each name once, because a single bad label makes Prometheus reject the whole answer.
+//! Invariants:
+//!
+//! - A series that came by remote write gets its own labels back, unless the reader would refuse
+//!   them.
+//! - All other series get names in Prometheus's classic character set, which stay the same when the
+//!   reader is upgraded.
+//! - Metrics whose stored names differ in more than their separators get different names.
+//! - Labels are valid UTF-8, sorted by name, and unique, because a single bad label makes
+//!   Prometheus reject the whole response.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},

@@ -1,11 +1,13 @@
 //! Turns rows, which arrive in order of their series keys, into series in order of their labels.
 //!
-//! The two orders are nearly the same. They differ where tags are renamed or escaped, or sort before `__name__`. So the
-//! series of the answer are known and sorted first, and then their metrics are read one after another.
+//! The two orders differ only where tags are renamed or escaped, or sort before `__name__`. So the
+//! series of the response are listed and sorted first, and then their metrics are read one after
+//! another.
 //!
-//! Invariants: a series is handed out as soon as it and all series before it are complete, so only series that arrive
-//! early wait in memory. Stored series that have the same labels become one series, with one sample for each millisecond.
-//! Deltas are added up only when their series is complete, so totals depend on neither shards nor pages.
+//! Invariants: a series is emitted as soon as it and all series before it are complete, so only
+//! series that arrive early wait in memory. Stored series that have the same labels become one
+//! series, with one sample for each millisecond. Deltas are added up only when their series is
+//! complete, so totals depend on neither shards nor pages.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 

@@ -1,11 +1,13 @@
-//! A streamed answer that gives up its memory while nobody reads it.
+//! A streamed response that frees its memory while the client is not reading it.
 //!
-//! Prometheus opens the streams of all selectors of a query before it reads any. If each kept the list of its series,
-//! the open ones would use up the memory that the next one waits for. So a read that is not asked for its next series is
-//! dropped, and a new read later continues behind the last series that was sent.
+//! Prometheus opens the streams of all selectors of a query before it reads any. If each stream
+//! kept its list of series, the open streams would use up the memory that the next one waits for.
+//! So a read is dropped if the client does not ask for its next series, and a new read later
+//! continues after the last series that was sent.
 //!
-//! Invariants: every series is sent once, whole and in order. The time that a stream may stay unread doubles with each
-//! new read, so a slow reader causes few of them. The limits of time, series and rows hold for all reads together.
+//! Invariants: every series is sent once, whole and in order. The time that a stream may stay
+//! unread doubles with each new read, so a slow client causes few restarts. The limits on time,
+//! series and rows apply to all reads together.
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,9 +1,10 @@
-//! The answer in the form of samples: a `ReadResponse` in a single block of snappy.
+//! Encodes the non-streamed response: a `ReadResponse` in a single snappy block.
 //!
-//! The block begins with its length, so it cannot be streamed. But snappy packs each 64 KiB by itself, so the message is
-//! packed while it is read, and the lengths that precede its parts are put in between at the end.
+//! The block begins with its length, so it cannot be streamed. But snappy compresses each 64 KiB
+//! independently. So the message is compressed while it is read, and the length prefixes of its
+//! parts are inserted at the end.
 //!
-//! Invariant: only the packed answer is in memory as a whole.
+//! Invariant: only the compressed response is in memory as a whole.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Turns the stored values of one field into samples and OTLP's deltas.
 //!
-//! Invariants: a value without an annotation is returned as it was stored. A staleness marker of OTLP follows only a value of
-//! the same field, so it never makes up a bucket that its series does not have.
+//! Invariants: a value without an annotation is returned as it was stored. An OTLP staleness marker
+//! is emitted only after a value of the same field, so it never invents a bucket that its series
+//! does not have.
 
 use std::ops::Range;
 

@@ -1,8 +1,13 @@
-//! Whether a caller may run a statement.
+//! Decides whether a caller may run a statement.
 //!
-//! Invariants: every database that a statement reads needs the role read, and every other one that it touches needs the
-//! role of its change. Only for a user do all rights in a database stand in for the role admin, and only in the statements
-//! that InfluxDB allows such a user. A link or an image cannot destroy or hide anything, because a browser must send such statements by POST.
+//! Invariants:
+//!
+//! - A statement needs the role read in every database that it reads. In every other database that
+//!   it touches, it needs the role for that kind of change.
+//! - Having all rights in a database replaces the role admin only for a user, and only in the
+//!   statements that InfluxDB allows such a user.
+//! - A link or an image on a web page cannot destroy or hide anything, because a browser must send
+//!   such statements by POST.
 
 use hyper::{HeaderMap, Method};
 use quorate_client::ClusterMap;

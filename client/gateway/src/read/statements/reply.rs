@@ -1,11 +1,15 @@
-//! Runs the statements of a request one after the other, as fast as the client reads their answer.
+//! Runs the statements of a request one after the other, as fast as the client reads the response.
 //!
-//! Invariant: a failure never looks like a complete answer. While the status can still be chosen, it tells the failure
-//! wherever the text alone would not. After that, the text names the error. Clients parse plain JSON as a whole and
-//! look for errors in it, so that format ends properly. Readers of chunks and of CSV may skip an error, as the Python
-//! client does, so in those formats the connection breaks too. Unchunked MessagePack is sent only when it is complete. It
-//! counts as memory of queries until then. An answer that outgrows its share is sent as JSON if the client reads that, and is
-//! otherwise refused with a status.
+//! Invariant: a failure never looks like a complete response.
+//!
+//! Until the status has been sent, it signals any failure that the body alone would not reveal.
+//! After that, the body names the error. Clients parse plain JSON as a whole and look for errors in
+//! it, so that format ends normally. Readers of chunks and of CSV may skip an error, as the Python
+//! client does, so in those formats the gateway also breaks the connection.
+//!
+//! Unchunked MessagePack is sent only when it is complete, and counts as query memory until then. A
+//! response that outgrows its share of that memory is sent as JSON if the client accepts JSON.
+//! Otherwise it is refused with an error status.
 
 use std::{
     mem::{replace, take},

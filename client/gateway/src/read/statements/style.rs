@@ -1,6 +1,6 @@
-//! Chooses the format of an answer from the parameters and the header `Accept`.
+//! Chooses the format of a response from the parameters and the header `Accept`.
 //!
-//! Invariant: every request gets a format. As in InfluxDB, a value that cannot be used stands for the default.
+//! Invariant: every request gets a format. As in InfluxDB, an unusable value selects the default.
 
 use std::num::NonZeroUsize;
 

@@ -1,7 +1,9 @@
-//! Bounds the number of connections, and makes room for a new one by closing the one that has been idle longest.
+//! Bounds the number of connections. Each connection holds a slot, called a *place*. When all
+//! places are taken, the connection that has been idle longest is evicted (LRU).
 //!
-//! Invariants: no more than `max_connections` have a place. A connection is closed as at a stop of the gateway, so a request
-//! that has just arrived on it is still answered. A new connection waits for a fraction of a second at most.
+//! Invariants: at most `max_connections` connections have a place. An evicted connection is closed
+//! gracefully, so a request that has just arrived on it is still answered. A new connection waits
+//! for a fraction of a second at most.
 
 use std::{
     collections::HashMap,

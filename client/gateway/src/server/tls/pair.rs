@@ -1,8 +1,9 @@
-//! A certificate and its key, in files that others renew.
+//! Loads a certificate and its key from files that another program may renew.
 //!
-//! Invariants: what is in use changes only for a key and a certificate that belong together. Files change one after the
-//! other, so what a single look finds unusable is not told, and what two looks in a row find is told once. Errors never
-//! repeat what is in a file. No clock and no task here: see [`super::Tls::follow`].
+//! Invariants: the pair in use is replaced only by a key and a certificate that belong together.
+//! The two files change one after the other, so a problem is reported only if two checks in a row
+//! find it, and then only once. Errors never quote the content of a file. This module has no clock
+//! and no task: [`super::Tls::follow`] does the polling.
 
 use std::{
     fs::File,

@@ -1,8 +1,8 @@
-//! Attributes as tags, in the words of the Collector's exporter for InfluxDB: texts as they are, numbers and booleans as
-//! JSON writes them, bytes as Base64, lists and maps as JSON.
+//! Converts attributes into tags, as the OpenTelemetry Collector's exporter for InfluxDB does.
+//! Strings stay unchanged, bytes become Base64, and numbers, booleans, lists and maps become JSON.
 //!
-//! Invariants: of two attributes with one key the later one counts. What is kept is bounded: a longer list, or a longer
-//! text, could stand in no series key.
+//! Invariants: if two attributes have the same key, the later one wins. The number and length of
+//! the kept attributes are bounded, because more could not fit into a series key.
 
 use std::borrow::Cow;
 

@@ -1,8 +1,9 @@
-//! OTLP's JSON, turned into protobuf, so that everything behind this reads one encoding.
+//! Transcodes OTLP's JSON into protobuf, so that the later stages read only one encoding.
 //!
-//! Invariants: integers of 64 bits may be numbers or strings, `null` is an absent field, and unknown fields are passed
-//! over. The protobuf is mostly a third of the JSON, and at most five times as long (a list of digits); its bytes are
-//! counted against the room of all requests while they come. Nesting is bounded by `serde_json`.
+//! Invariants: 64-bit integers may be numbers or strings, `null` is an absent field, and unknown
+//! fields are skipped. The protobuf is usually a third as long as the JSON, and at most five times
+//! as long (for a list of digits). It counts against the shared memory budget as it grows.
+//! `serde_json` bounds the nesting.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! Answers to OTLP requests, in the encoding of the request.
+//! Builds the responses to OTLP requests, in the encoding of the request.
 //!
-//! Invariant: senders repeat a request after 503, and never after 200 or 400. So 503 is only for requests that may still
-//! succeed.
+//! Invariant: senders retry a request after 503, and never after 200 or 400. So 503 is only for
+//! requests that may still succeed.
 
 use hyper::StatusCode;
 use prost::Message;

@@ -1,7 +1,8 @@
-//! The parts of OTLP's messages that are read, as JSON names them and protobuf numbers them.
+//! The fields of OTLP's messages that the gateway reads, with their JSON names and protobuf
+//! numbers.
 //!
-//! Invariant: only what `walk`, `attributes` and `point` read stands here. Everything else in a JSON body is passed over,
-//! as unknown fields must be.
+//! Invariant: only the fields that `walk`, `attributes` and `point` read are listed. Everything
+//! else in a JSON body is skipped, as unknown fields must be.
 
 /// What a field holds.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
-//! Goes through a request, from resource to scope to metric to data point.
+//! Traverses an OTLP request, from resource to scope to metric to data point.
 //!
-//! Invariants: nothing is decoded before it is reached, and of what has been passed only the tags above the next data point
-//! are kept. A tag of a scope counts before one of its resource.
+//! Invariants: decoding is lazy, and only the tags that the next data point inherits are kept. A
+//! tag of a scope overrides the same tag of its resource.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Reads unpacked requests of remote write for [`crate::fuzzing`].
+//! Parses decompressed requests of remote write for [`crate::fuzzing`].
 //!
 //! Invariant: the results are those of [`drain`].
 

@@ -1,7 +1,8 @@
-//! The labels of one series, and whether a series can have them.
+//! Collects and validates the labels of one series.
 //!
-//! Invariants: labels come in the order of their names, each once. A label without a value is no label. What is kept of a
-//! series is bounded by the longest series key, because version 2.0 says a long label in two bytes.
+//! Invariants: labels are sorted by name, and each name occurs once. A label with an empty value
+//! counts as absent. The labels that are kept for a series are bounded by the maximum length of a
+//! series key, because version 2.0 can refer to a long label with two bytes.
 
 use quorate_protocol::point::MAX_KEY_LEN;
 

@@ -1,8 +1,9 @@
-//! Remote write requests, as they stand in the body: `prometheus.WriteRequest` (1.0) and
+//! Parses the bodies of remote write requests: `prometheus.WriteRequest` (1.0) and
 //! `io.prometheus.write.v2.Request` (2.0).
 //!
-//! Invariant: a series is read when it is reached, in place. Beside the labels of one series only the places of the
-//! symbols of 2.0 are kept, four bytes for each, and a symbol has at least two.
+//! Invariant: each series is parsed lazily and in place. Memory holds only the labels of one
+//! series, and for 2.0 the offsets of the symbols. An offset takes four bytes, and a symbol at
+//! least two bytes of the request.
 
 use quorate_protocol::point::MAX_KEY_LEN;
 
