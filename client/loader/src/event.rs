@@ -1,6 +1,7 @@
-//! What a load tells its caller while it runs.
+//! The events that a load reports to its caller while it runs.
 //!
-//! Invariant: warnings, rejected lines, traces and progress are reported in the order of their batches.
+//! Invariant: warnings, rejected lines, traces and progress are reported in the order of their
+//! batches.
 
 use std::{fmt, sync::Arc, time::Duration};
 

@@ -1,6 +1,8 @@
-//! Recognises InfluxDB's own files and Parquet, which no command reads, and says how their points get into Quorate.
+//! Recognises InfluxDB's own files and Parquet, which no command can load, and explains how to get
+//! their points into Quorate.
 //!
-//! Invariant: a file that a load could read is never taken for one of those, whatever its name is.
+//! Invariant: a file that a load could read is never mistaken for such a file, regardless of its
+//! name.
 
 use std::{
     collections::VecDeque,

@@ -1,7 +1,9 @@
-//! Reads a file once before its load, so that a small history gets long shard groups in the policies that let them grow.
+//! Scans a file before its load, so that a small history gets long shard groups in the policies
+//! that allow groups to grow.
 //!
-//! Invariants: this changes nothing but the bounds of new groups, and leaves every error for the load to report. It stops as
-//! soon as the lines turn out to be dense or to have many series, so a large load hardly waits for it.
+//! Invariants: the scan changes only the bounds of new groups, and leaves every error for the load
+//! to report. It stops as soon as the lines turn out to be dense or to have many series, so it
+//! hardly delays a large load.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -1,11 +1,14 @@
-//! Renames, converts and deletes stored values. `quorate rewrite` and `quorate delete --where` are shells around this module.
+//! Renames, converts and deletes stored values. Such a rewrite is called a *mend* here.
+//! `quorate rewrite` and `quorate delete --where` are thin wrappers around this module.
 //!
-//! A mend first surveys its values, and saves them in pieces, each with its values before and after. It then applies the
-//! pieces by one of three procedures: it moves the values, overwrites them, or drops their field and loads it again.
-//! Each procedure has its own undo.
+//! A mend works like an undo/redo log. It first surveys the selected values, and saves them to
+//! files in pieces, each with its old and new values. It then applies the pieces by one of three
+//! procedures: it moves the values, overwrites them, or drops their field and loads it again. Each
+//! procedure has its own undo.
 //!
-//! Invariants: nothing changes before all pieces are durable. Every written value comes from the files, so a piece can be
-//! repeated any number of times. A value is deleted only if a read has just shown that the files have it.
+//! Invariants: nothing changes before all pieces are durable. Every written value comes from the
+//! files, so applying a piece is idempotent. A value is deleted only if a read has just shown that
+//! the files have it.
 
 // Reading order:
 // - `job` and `convert` say what becomes of a value. `points` holds the values of a piece, and `side` reads them.

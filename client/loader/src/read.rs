@@ -1,8 +1,8 @@
-//! Reads and parses the input on two threads of their own, so that neither delays the network.
+//! Reads and parses the input on two dedicated threads, so that neither step delays the network.
 //!
-//! Invariants: memory is bounded by two raw blocks, one batch that is being filled, two batches that wait, and the
-//! hashes of [`Repeats`]. If the input pauses, lines that have arrived wait at most [`LINGER`]. A line that an input
-//! error has cut off is not parsed as if it were complete.
+//! Invariants: memory is bounded by two raw blocks, one batch that is being filled, two batches
+//! that wait, and the hashes of [`Repeats`]. If the input pauses, lines that have arrived wait at
+//! most [`LINGER`]. A line that an input error has cut off is not parsed as if it were complete.
 
 mod batch_size;
 mod repeats;

@@ -1,7 +1,8 @@
-//! Looks up the tags that measurements already have, and warns before a new field hides one.
+//! Looks up the tags that measurements already have, and warns before a new field shadows a tag.
 //!
-//! Invariants: a measurement is looked up at most once, and only if the input has a name that is not among its fields.
-//! So a row means the same each time that it is parsed. A failed lookup never fails a load.
+//! Invariants: a measurement is looked up at most once, and only if the input has a name that is
+//! not among its fields. So a row means the same each time that it is parsed. A failed lookup never
+//! fails a load.
 
 use std::{
     collections::{BTreeSet, HashMap},

@@ -1,7 +1,9 @@
-//! Finds the fields that have several types in an input, and moves their values as `--mixed-types` says.
+//! Finds the fields that have several types in an input, and moves their values as `--mixed-types`
+//! says.
 //!
-//! Invariants: a moved batch has the same measurements and rows in the same order, so a refused row still leads to its line. Only
-//! values of a field's chosen type keep its name, so a resumed load chooses the same. Memory grows with the number of fields.
+//! Invariants: a converted batch has the same measurements and rows in the same order, so a refused
+//! row can still be traced to its line. Only values of a field's chosen type keep the field's name,
+//! so a resumed load chooses the same type. Memory grows with the number of fields.
 
 use std::{
     cmp::Reverse,

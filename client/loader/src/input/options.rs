@@ -1,6 +1,7 @@
 //! The options that decide how an input is read: format, encoding, context and CSV.
 //!
-//! Invariant: all of a load is read in the same way. So the state file stores these options, by their field names.
+//! Invariant: a resumed load reads its input in the same way as before. So the state file stores
+//! these options, by their field names.
 
 use std::path::Path;
 

@@ -1,7 +1,9 @@
-//! Takes a run through its stages: it applies the saved pieces by the job's procedure, or takes them back.
+//! Takes a run through its stages: it applies the saved pieces by the job's procedure, or undoes
+//! them.
 //!
-//! Invariants: the state is stored before the first change, and after each piece. It tells which pieces may have been changed,
-//! but not that they still are, so a run that goes on looks at each of them again.
+//! Invariants: the state is stored before the first change, and after each piece. The state says
+//! which pieces may have been applied, but not whether they are still in effect. So a resumed run
+//! checks each of them again.
 
 use quorate_protocol::boxed;
 

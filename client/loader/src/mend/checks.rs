@@ -1,7 +1,8 @@
-//! Asks whether the cluster can take a mend: its names and types, the health of its shards, and the room for records.
+//! Checks whether the cluster can accept a mend: the names and types, the health of the shards, and
+//! the capacity for deletion records.
 //!
-//! Invariant: a mend begins only if no copy of its shards is known to lack anything. A hint or an absent owner could hold values
-//! that no read shows, and that a deletion would cover all the same.
+//! Invariant: a mend begins only if no replica of its shards is known to lack data. A hint or an
+//! absent owner could hold values that no read shows, but that a deletion would still cover.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Scales a value, and gives it another type.
+//! Scales a value, and converts it to another type.
 //!
-//! Invariant: integers are computed exactly, and never wrap or saturate. Nothing is rounded to an integer, and no integer
-//! loses digits, unless the user has allowed that.
+//! Invariant: integers are computed exactly, and never wrap or saturate. Nothing is rounded to an
+//! integer, and no integer loses digits, unless the user has allowed that.
 
 use std::str::FromStr;
 

@@ -1,7 +1,8 @@
-//! The continuous queries that may have computed results from the values of a scaling.
+//! Finds the continuous queries that may have computed results from scaled values.
 //!
-//! Invariant: a query counts if the cluster has it now, or had it when the scaling began. Its results outlast a dropped query,
-//! and a database that is restored under another name has results without queries.
+//! Invariant: a query counts if the cluster has it now, or had it when the scaling began. The
+//! reason is that results outlast a dropped query, and that a database that is restored under
+//! another name has results without queries.
 
 use std::sync::Arc;
 

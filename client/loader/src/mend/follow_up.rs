@@ -1,7 +1,8 @@
-//! Finds the commands that scale what live senders write after a scaling in place.
+//! Suggests the commands that scale the values that live senders write after a scaling in place.
 //!
-//! Invariant: for each series, such a command begins behind the last value that the run has saved, and it ends at the present.
-//! So it scales neither a value of this run nor one that a corrected sender writes later.
+//! Invariant: for each series, such a command covers the time from just after the last value that
+//! the run has saved until the present. So it scales neither a value of this run nor a value that a
+//! corrected sender writes later.
 
 use std::{collections::BTreeMap, ops::Range};
 

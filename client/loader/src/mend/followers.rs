@@ -1,7 +1,9 @@
-//! Finds the continuous queries and subscriptions that a mend affects, and the backfills that correct their results.
+//! Finds the continuous queries and subscriptions that a mend affects, and the backfills that
+//! correct their results.
 //!
-//! Invariants: a backfill selects only the series of results into which a changed series goes. It includes no window whose
-//! points have begun to expire, because it would replace a complete result.
+//! Invariants: a backfill selects only the result series to which a changed series contributes. It
+//! includes no window whose points have begun to expire, because it would replace a complete
+//! result.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

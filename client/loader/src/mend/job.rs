@@ -1,7 +1,7 @@
-//! Which values a mend selects, and where it puts them.
+//! Describes which values a mend selects, and where it puts them.
 //!
-//! Invariant: a change sets names to constants, so the target of a target is that target itself. No value can therefore move
-//! to a place from which another value moves away.
+//! Invariant: a change sets names to constants, so applying it to a target gives the same target.
+//! Therefore no value can move to a place from which another value moves away.
 
 use std::{collections::BTreeMap, ops::Range};
 

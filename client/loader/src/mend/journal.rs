@@ -1,7 +1,9 @@
-//! The directory of a run: three files of compressed line protocol, which `quorate write` can load too, and the state.
+//! The directory of a run. It holds the state, and three files of compressed line protocol, which
+//! `quorate write` can load too.
 //!
-//! Invariants: the state names only bytes that are synced, and those never change. A directory without a state belongs to a
-//! run that has changed nothing. One process at a time works below a root.
+//! Invariants: the state refers only to bytes that are synced, and those bytes never change. A
+//! directory without a state belongs to a run that has changed nothing. Only one process at a time
+//! works below a root directory.
 
 use std::{
     fs::{self, DirBuilder, File},

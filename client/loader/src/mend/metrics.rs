@@ -1,10 +1,11 @@
-//! Keeps the metrics of Prometheus and OTLP whole when their values move.
+//! Keeps the metrics of Prometheus and OTLP consistent when their values move.
 //!
-//! Such values have *companions* in other fields. An *annotation* is in the row of its values, and gives their temporality or
-//! their start time. A *marker* is a row of its own, which ends a series or stands for a sample that is not finite.
+//! Such values have *companions* in other fields. An *annotation* is in the same row as its values,
+//! and gives their temporality or their start time. A *marker* is a row of its own, which ends a
+//! series or stands for a sample that is not finite.
 //!
-//! Invariants: the target gets the companions of every value that moves. The source keeps those of every value that stays.
-//! A job that cannot ensure both has an obstacle.
+//! Invariants: the target gets the companions of every value that moves. The source keeps the
+//! companions of every value that stays. A job that cannot ensure both is stopped by an obstacle.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
-//! Works out the new values of a piece, and notes the troubles of the old ones.
+//! Computes the new values of a piece, and records the problems that the old values cause.
 //!
-//! Invariants: each old value gets a new one, or is skipped. The time grows with the number of values, however many series
-//! become one. The module is pure.
+//! Invariants: each old value gets a new one, or is skipped. The running time depends on the number
+//! of values, however many series are merged into one. The module is pure.
 
 use std::collections::{BTreeMap, HashSet};
 

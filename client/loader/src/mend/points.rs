@@ -1,6 +1,8 @@
-//! The values of one piece in memory: compared, and turned into lines and back.
+//! Holds the values of one piece in memory, compares them, and converts them to and from line
+//! protocol.
 //!
-//! Invariant: all values belong to one measurement. Each track has values, and their times ascend strictly.
+//! Invariant: all values belong to one measurement. No track is empty, and the times within a track
+//! ascend strictly.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},

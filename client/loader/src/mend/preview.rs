@@ -1,6 +1,8 @@
-//! What a survey tells the user: examples, notes, and the obstacles with the flags that decide them.
+//! The preview that a survey shows the user: examples, notes, and obstacles with the flags that
+//! resolve them.
 //!
-//! Invariant: a trouble is an obstacle unless a flag decides it, and a run goes on only with the flags that have decided its troubles.
+//! Invariant: a problem in the data (a `Trouble`) is an obstacle unless a flag says how to handle
+//! it. A run can be resumed only with the flags that resolved its problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 

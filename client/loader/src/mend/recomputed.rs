@@ -1,8 +1,10 @@
-//! Finds the selected results that a continuous query has computed after an earlier run scaled its source, and the way around them.
+//! Finds the selected results that a continuous query has computed after an earlier run scaled its
+//! source, and suggests how to avoid them.
 //!
-//! Invariant: a result counts as recomputed if its source may include a scaled value, and it may have been written since that
-//! scaling began, and before its undo. Either answer may be a false yes, but is never a false no. A move gives all results new
-//! versions, so those that it has moved are unclear.
+//! Invariant: a result counts as recomputed if its source may include a scaled value, and if it may
+//! have been written between the start of that scaling and its undo. Both tests may give false
+//! positives, but never false negatives. A move gives all results new versions, so moved results
+//! count as unclear.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,9 @@
 //! Deletes exactly the given values, with few deletion records.
 //!
-//! Invariants: a record names its policy, and every tag key of its measurement, also those that its series lack. It is sent
-//! only after a read with its own predicate has found nothing but saved values. A write that arrives between that read and
-//! the record would be lost, so at the times of live senders a record covers one value, and no gap.
+//! Invariants: a record names its policy and every tag key of its measurement, including the keys
+//! that its series lack. It is sent only after a read with the same predicate has found nothing but
+//! saved values. A write that arrives between that read and the record would be lost. So at times
+//! that live senders may still write, a record covers a single value and no gap.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

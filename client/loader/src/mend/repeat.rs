@@ -1,7 +1,7 @@
-//! The rule on repeated runs: whether a command continues a saved run, begins a new one, or is refused.
+//! Decides whether a command resumes a saved run, begins a new run, or is refused as a repetition.
 //!
-//! Invariants: a command line that has finished is refused when it is typed again, unless it has a bare `--again` and cannot
-//! scale a value twice. The module is pure.
+//! Invariants: a command line that has finished is refused when it is typed again, unless it has a
+//! bare `--again` and cannot scale a value twice. The module is pure.
 
 use std::{path::PathBuf, sync::Arc};
 

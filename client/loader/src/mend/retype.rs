@@ -1,8 +1,10 @@
-//! The procedure that changes the type of a field in its place, and its undo. Both drop the whole field, and load it again.
+//! The procedure that changes the type of a field in place, and its undo. Both drop the whole
+//! field, and load it again.
 //!
-//! Invariants: a field is dropped only if it has just been found to hold nothing but saved values. The map tells what an earlier
-//! process has done, because a field that a sender registers after a drop has a new id. The pieces of a dropped id are the only
-//! copy of its values, and are never given up.
+//! Invariants: a field is dropped only if it has just been found to hold nothing but saved values.
+//! The map shows how far an earlier process got, because a field that a sender registers after a
+//! drop has a new id. The saved pieces of a dropped id are the only copy of its values, and are
+//! never discarded.
 
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
-//! Finds the saved runs of this user and machine, and tells whether a later one has changed the values of an earlier one.
+//! Finds the saved runs of this user and machine, and checks whether a later run has changed the
+//! values of an earlier run.
 //!
-//! Invariant: a root is linked into the usual roots before a run is saved in it, so every command sees the same runs.
+//! Invariant: a root directory is linked into the usual roots before a run is saved in it, so every
+//! command sees the same runs.
 
 use std::{
     collections::BTreeSet,

@@ -1,10 +1,11 @@
-//! Tells which of the selected values an earlier run has scaled.
+//! Determines which of the selected values an earlier run has scaled.
 //!
-//! A value counts as scaled if an earlier run has saved its series and time, unless it equals the first saved old value again.
-//! The series is followed through all later moves. A restore gives a database a new id and perhaps a new name, so the runs of
-//! other databases count too if this one has their values.
+//! A value counts as scaled if an earlier run has saved its series and time, unless it equals the
+//! first saved old value again. The series is followed through all later moves. A restore gives a
+//! database a new id and perhaps a new name, so the runs of other databases count too if this
+//! database has their values.
 //!
-//! Invariant: memory holds one piece of an earlier run, and an outline of each of the others.
+//! Invariant: memory holds one piece of an earlier run, and only an outline of each other piece.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

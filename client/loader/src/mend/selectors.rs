@@ -1,7 +1,9 @@
-//! Finds the `--tag` options that select some series of a measurement and no others, by building a decision tree.
+//! Finds the `--tag` options that select some series of a measurement and no others, by building a
+//! decision tree.
 //!
-//! Invariant: each wanted series meets exactly one of the returned lists. Another series meets one only if no tag that a command
-//! line can name tells it from a wanted one. The module is pure.
+//! Invariant: each wanted series matches exactly one of the returned lists. An unwanted series
+//! matches a list only if no tag that a command line can name distinguishes it from a wanted
+//! series. The module is pure.
 
 use std::{
     cmp::Reverse,

@@ -1,7 +1,7 @@
-//! Tells from the newest values of each series what its sender may write next.
+//! Predicts from the newest values of each series what its sender may write next.
 //!
-//! Invariant: no read can exclude a write just behind it, so a mend keeps away from the values that a sender is likely to replace,
-//! and drops no field whose sender is due.
+//! Invariant: a write can always arrive just after a read. So a mend avoids the values that a
+//! sender is likely to replace, and drops no field that a sender is expected to write soon.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

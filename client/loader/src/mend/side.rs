@@ -1,6 +1,6 @@
 //! Reads the source or the target of a mend.
 //!
-//! Invariant: every read is at quorum, and the keys of one request are bounded.
+//! Invariant: every read is at quorum, and the series keys in one request are bounded.
 
 use std::{collections::BTreeSet, ops::Range};
 

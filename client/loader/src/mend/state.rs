@@ -1,4 +1,4 @@
-//! What the file `state.json` says about a run.
+//! The state of a run, as the file `state.json` stores it.
 //!
 //! Invariant: the states of all releases can be read. A field that 0.1.7 lacks has a default.
 

@@ -1,7 +1,8 @@
 //! Writes saved values to the cluster, for all procedures and their undos.
 //!
-//! Invariant: a value is written only where the cluster has what the files expect, or that value itself. It counts as written
-//! only after it was acknowledged and read back, both at quorum and by the same process.
+//! Invariant: a value is written only where the cluster has the content that the files expect, or
+//! already has that value. It counts as written only after it was acknowledged and read back, both
+//! at quorum and by the same process.
 
 use std::time::Duration;
 

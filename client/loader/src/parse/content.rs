@@ -1,7 +1,7 @@
 //! Selects the lines of an input that are loaded, for line protocol and for CSV.
 //!
-//! Invariant: the selection depends only on the input and the options. A checkpoint stores what earlier lines have shown
-//! about later lines, so that a load can resume there.
+//! Invariant: the selection depends only on the input and the options. A checkpoint stores the
+//! state that earlier lines have set for later lines, so that a load can resume there.
 
 use std::sync::Arc;
 

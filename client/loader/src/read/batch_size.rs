@@ -1,8 +1,9 @@
 //! Decides how many lines a batch has.
 //!
-//! Invariant: a number that the user gave is used as it is. Otherwise batches grow while their lines belong to
-//! so many shards that each part is small. A part has a fixed cost, so old data in mixed order loads many times
-//! faster in larger batches. Batches stop growing before they have more parts than nodes can take in time.
+//! Invariant: a number that the user gave is used unchanged. Otherwise batches grow while their
+//! lines are spread over so many shards that each shard's part is small. A part has a fixed cost,
+//! so old data in mixed order loads many times faster in larger batches. Batches stop growing
+//! before they have more parts than the nodes can handle in time.
 
 use std::sync::{
     Arc,

@@ -1,8 +1,10 @@
-//! Finds rows of a table that have the series and the time of an earlier row, and so replace its values.
+//! Finds rows of a table that have the series and the time of an earlier row, and so replace its
+//! values.
 //!
-//! Invariant: memory is bounded. Every repeat within a batch is found, and every repeat among the first [`REMEMBERED`]
-//! rows, or values where they are compared by field. After that, only a sample chosen by hash is remembered.
-//! A row and its repeat have the same hash, so a forgotten tag still shows in a file of any length.
+//! Invariant: memory is bounded. Every repeat within a batch is found. So is every repeat among the
+//! first [`REMEMBERED`] rows, or values if rows are compared by field. After that, the module uses
+//! adaptive hash-based sampling, and halves the sample whenever it is full. A row and its repeat
+//! have the same hash, so a forgotten tag column is still noticed in a file of any length.
 
 use std::{
     collections::HashSet,

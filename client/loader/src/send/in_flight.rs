@@ -1,7 +1,7 @@
-//! Decides how many batches are in flight.
+//! Decides how many batches are in flight, from an estimate of the bandwidth-delay product.
 //!
-//! Invariant: further batches are sent only to cover the time on the network. A slow link or a slow node therefore gets no
-//! longer queue, in which batches would reach their timeout.
+//! Invariant: additional batches are sent only to cover the network's latency. So a slow link or a
+//! slow node does not get a longer queue, in which batches would time out.
 
 use std::{collections::VecDeque, time::Duration};
 

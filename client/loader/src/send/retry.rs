@@ -1,8 +1,10 @@
-//! Sends one batch until it is written, is refused for good, or the time is up.
+//! Sends one batch, and retries with exponential backoff until the batch is written, is refused
+//! permanently, or runs out of time.
 //!
-//! Invariants: a resend contains only the rows that failed, with their first version, so that it does not
-//! overwrite newer values. Waiting ends at once when the load is interrupted. If a part of the batch was
-//! written, or shard groups were created for it, the batch has not failed, and the rest is sent again.
+//! Invariants: a resend contains only the rows that failed, with their first version, so that it
+//! does not overwrite newer values. Waiting ends at once when the load is interrupted. If a part of
+//! the batch was written, or shard groups were created for it, the attempt counts as progress, and
+//! the rest is sent again.
 
 use std::{
     sync::{

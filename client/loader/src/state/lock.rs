@@ -1,7 +1,8 @@
 //! Ensures that only one load uses a state file.
 //!
-//! Invariants: a lock counts only if the locked file is still the one at the path. So a file that its holder has
-//! removed neither blocks nor admits another load. The system releases the lock when the process ends.
+//! Invariants: a lock counts only if the locked file is still the one at the path. So a file that
+//! its holder has removed neither blocks nor admits another load. The operating system releases the
+//! lock when the process ends.
 
 use std::{
     fs::File,

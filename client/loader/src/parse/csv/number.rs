@@ -1,7 +1,8 @@
-//! Numbers as people and spreadsheets write them.
+//! Parses numbers as people and spreadsheets write them.
 //!
-//! Invariant: a text is a number only if it can be read in one way. `20,5` is a number if the comma is known to be the
-//! decimal mark. `1,234` is ambiguous unless an option or an annotation names the decimal mark.
+//! Invariant: a text is a number only if it can be read in one way. `20,5` is a number if the comma
+//! is known to be the decimal mark. `1,234` is ambiguous unless an option or an annotation names
+//! the decimal mark.
 
 /// The result of reading a cell as a number.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -1,7 +1,8 @@
-//! Finds out what the database already has under the name of a column.
+//! Finds the field or tag that the database already has under the name of a column.
 //!
-//! Invariants: a field wins over a tag, and a column whose kind was declared never becomes a tag. With `--measurement`, a
-//! column that the new measurement lacks is what it is in the measurement that the row names.
+//! Invariants: a field wins over a tag, and a column whose kind was declared never becomes a tag.
+//! With `--measurement`, a column that the new measurement lacks keeps the kind that it has in the
+//! measurement that the row names.
 
 use std::{fmt, sync::Arc};
 
