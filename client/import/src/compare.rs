@@ -1,8 +1,10 @@
-//! Compares a portion in the cluster with InfluxDB, by the number of values of each series and field.
+//! Compares a portion in the cluster with InfluxDB, by the number of values of each series and
+//! field.
 //!
-//! Invariants: a surplus of one series or field never makes up for a lack of another. In the end InfluxDB's counts were
-//! taken before a copy and the cluster's after it, so senders that keep writing cannot make a complete copy look
-//! incomplete. The cluster is read at quorum.
+//! Invariants: a surplus in one series or field never hides a deficit in another. The final
+//! comparison uses InfluxDB's counts from before a copy and the cluster's counts from after it, so
+//! senders that keep writing cannot make a complete copy look incomplete. The cluster is read at
+//! quorum.
 
 use std::collections::HashMap;
 

@@ -1,8 +1,9 @@
-//! Copies one portion, or rehearses that for a dry run.
+//! Copies one portion, or simulates the copy for a dry run.
 //!
-//! Invariants: at most two batches of a portion are in memory: one is filled while the other is written at quorum. Copying
-//! a portion again changes nothing, so an attempt that breaks off is repeated from the portion's beginning. A value that
-//! Quorate can never store does not stop the others. A rehearsal reads InfluxDB as a copy does, so it meets the same values.
+//! Invariants: at most two batches of a portion are in memory, because one is filled while the
+//! other is written at quorum (double buffering). Copying is idempotent, so an interrupted attempt
+//! is repeated from the portion's beginning. A value that Quorate can never store does not stop the
+//! others. A dry run reads InfluxDB as a copy does, so it sees the same values.
 
 use std::{
     mem,

@@ -1,6 +1,7 @@
 //! Creates the databases, policies and fields of a plan.
 //!
-//! Invariant: only what is missing is created, so a client without the role `admin` can import into existing policies.
+//! Invariant: only missing objects are created, so a client without the role `admin` can import
+//! into existing policies.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! Asks the cluster whether it would refuse something, for a dry run. Only the nodes know their settings and a client's
-//! rights.
+//! Asks the cluster, in a dry run, whether it would refuse the import. Only the nodes know their
+//! settings and a client's rights.
 //!
-//! Invariant: no request of this module can change the cluster, whatever the answer is.
+//! Invariant: no request of this module can change the cluster, whether it is accepted or refused.
 
 use quorate_client::Client;
 use quorate_protocol::{change::Change, code::Code, id::PolicyId};

@@ -1,6 +1,8 @@
-//! Gives a small history long shard groups before it is copied, in the policies that let them grow.
+//! Creates long shard groups for a small history before it is copied, in the policies that allow
+//! groups to grow.
 //!
-//! Invariant: the counts of all measurements of a policy decide together, because they share its groups.
+//! Invariant: the decision uses the counts of all measurements of a policy together, because they
+//! share its groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
-//! The phases of an import.
+//! Runs the phases of an import.
 //!
-//! Invariants: a portion is skipped only if it was copied completely into the same policy, and the counts and sums of
-//! its series have since changed on neither side. Equal counts on both sides are not enough, because the cluster may have
-//! other points. Every portion is compared, whether it was copied or skipped.
+//! Invariants: a portion is skipped only if it was copied completely into the same policy, and the
+//! counts and sums of its series have since changed on neither side. Equal counts on both sides are
+//! not enough, because the cluster may have other points. Every portion is compared, whether it was
+//! copied or skipped.
 
 use std::{mem, sync::Arc};
 

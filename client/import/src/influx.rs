@@ -1,9 +1,11 @@
-//! Sends statements to InfluxDB, and streams their answers.
+//! Sends statements to InfluxDB, and streams the responses.
 //!
-//! Answers come as MessagePack, because JSON does not tell `1.0` from `1`, and replaces bytes that are not UTF-8. They are
-//! chunked, so InfluxDB neither buffers them nor cuts them at its `max-row-limit`.
+//! Responses are requested as MessagePack, because JSON does not distinguish `1.0` from `1`, and
+//! replaces bytes that are not UTF-8. They are chunked, so InfluxDB neither buffers them nor
+//! truncates them at its `max-row-limit`.
 //!
-//! Invariants: every wait has a deadline. A connection is used again only after its answer was read to the end.
+//! Invariants: every wait has a deadline. A connection is reused only after its response was read
+//! to the end.
 
 mod address;
 mod answer;

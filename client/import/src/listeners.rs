@@ -1,6 +1,8 @@
-//! Names the listeners that InfluxDB has on beside HTTP, and the settings that take their place.
+//! Lists the listeners other than HTTP that are enabled in InfluxDB, with the gateway settings that
+//! replace them.
 //!
-//! Invariant: the listeners never stop an import. If InfluxDB does not show them, a warning says so.
+//! Invariant: the listeners never stop an import. If InfluxDB does not show them, a warning says
+//! so.
 
 use serde_json::Value;
 

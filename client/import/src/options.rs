@@ -1,4 +1,4 @@
-//! The options of an import, and what it tells its caller while it runs.
+//! The options of an import, and the events that it reports to its caller while it runs.
 //!
 //! Invariant: every option has a default, and by default an import changes no name, type or value.
 

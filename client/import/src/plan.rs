@@ -1,7 +1,8 @@
-//! Decides which databases, policies and fields the cluster gets, and finds what cannot be copied as it is.
+//! Decides which databases, policies and fields the cluster gets, and finds the data that cannot be
+//! copied unchanged.
 //!
-//! Invariants: planning is pure. A plan changes nothing that the cluster has already. Every change of a name or a type is
-//! either a problem or, if an option allows it, a warning.
+//! Invariants: planning is pure. A plan changes nothing that the cluster has already. Every change
+//! of a name or a type is either a problem or, if an option allows it, a warning.
 
 mod field;
 mod limits;

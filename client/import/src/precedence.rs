@@ -1,10 +1,12 @@
 //! Decides which values of the cluster a copy may replace.
 //!
-//! The rule: a value that was written into Quorate wins over the import. A copy replaces only the values of earlier imports,
-//! and the results that a copied query has computed before the switch. It knows both by the low bits of their versions.
+//! A value that was written into Quorate wins over the import. A copy replaces only the values of
+//! earlier imports, and the results that a copied query has computed before the senders switched to
+//! Quorate. It recognises both by the low bits of their versions.
 //!
-//! Invariants: a copy takes its version before it reads the cluster, and raises it only above what it may replace. So a write
-//! that the read has missed wins by its own version. Memory grows with the series of a portion, and not with its values.
+//! Invariants: a copy takes its version before it reads the cluster, and raises it only above the
+//! versions that it may replace. So a write that the read has missed wins by its own version.
+//! Memory grows with the series of a portion, and not with its values.
 
 use std::{
     collections::{BTreeSet, HashMap},

@@ -1,11 +1,13 @@
-//! Computes the windows of the switch from the points of both sides.
+//! Recomputes the windows of continuous queries in which the senders switched from InfluxDB to
+//! Quorate, using the points of both sides.
 //!
-//! The gateway would find most of them by itself, as windows with late points. But it may not run yet, and looks back only for
-//! a day. So the import does this work, and its exit code covers it.
+//! The gateway would find most of these windows by itself, as windows with late points. But it may
+//! not be running yet, and looks back only for a day. So the import does this work, and its exit
+//! code covers it.
 //!
-//! Invariants: a query is computed after those that feed it. It keeps to the rule for finished windows, so it replaces no
-//! correction, and no result whose source has lost points. But like the copy, it replaces what an import has brought, and brings
-//! back what was deleted.
+//! Invariants: a query is computed after the queries that feed it. The computation follows the rule
+//! for finished windows, so it replaces no correction, and no result whose source has lost points.
+//! But like the copy, it replaces imported values, and brings deleted values back.
 
 use std::ops::Range;
 

@@ -1,7 +1,7 @@
 //! The result of an import.
 //!
-//! Invariant: all numbers count values, of which a point has one for each of its fields. InfluxDB cannot count points
-//! without reading them all.
+//! Invariant: all numbers count values, and a point has one value for each of its fields. InfluxDB
+//! cannot count points without reading them all.
 
 /// The counts of one measurement, or of several together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

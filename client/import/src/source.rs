@@ -1,7 +1,9 @@
-//! Tells InfluxDB from a gateway of Quorate, which takes InfluxDB's address at the switch.
+//! Checks that the source is really InfluxDB, because a Quorate gateway takes over InfluxDB's
+//! address when the senders switch.
 //!
-//! Invariant: a source is refused only if it names the cluster of the import. A gateway names its cluster only to an admin,
-//! and one of 0.1.5 to nobody, so any other gateway gets a warning.
+//! Invariant: a source is refused only if it identifies itself as the target cluster. A gateway
+//! names its cluster only to an admin, and a gateway of 0.1.5 never does, so any other gateway
+//! causes only a warning.
 
 use serde_json::Value;
 

@@ -1,10 +1,12 @@
 //! The state file, which lists the portions that were copied.
 //!
-//! The file has a header, and then the key of one portion in each line. A key is a hash of where the portion comes from,
-//! where it goes, what InfluxDB has counted in it, and what the cluster had after the copy.
+//! The file is an append-only log: a header, and then the key of one portion in each line. A key is
+//! a hash of the portion's source, its target, InfluxDB's counts for it, and the cluster's content
+//! after the copy.
 //!
-//! Invariant: a key is appended only after the cluster has acknowledged all of its portion. A lost or torn line only makes
-//! a later run copy that portion again, so the file needs no lock, and only its header needs a sync.
+//! Invariant: a key is appended only after the cluster has acknowledged all of its portion. A lost
+//! or torn line only makes a later run copy that portion again, so the file needs no lock, and only
+//! its header needs a sync.
 
 use std::{
     collections::HashSet,

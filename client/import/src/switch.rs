@@ -1,10 +1,13 @@
-//! Finds the window in which InfluxDB got its last point, for each continuous query, and holds back the results from there on.
+//! Finds, for each continuous query, the window in which InfluxDB received its last point. The
+//! results from that window on are held back from the copy.
 //!
-//! Senders switch in the middle of a window, so InfluxDB computes that window and its neighbours from a part of their points. A
-//! sender that lags also delivers points of earlier windows to Quorate, which InfluxDB would have counted with `RESAMPLE`.
+//! Senders switch to Quorate in the middle of a window, so InfluxDB computes that window and its
+//! neighbours from only some of their points. A lagging sender also delivers points of earlier
+//! windows to Quorate, which InfluxDB would have counted with `RESAMPLE`.
 //!
-//! Invariants: a result is held back only until a query has computed its window. Then the values are copied wherever the
-//! cluster has none, because somebody else may write that field too. Only rows that a query chooses itself are left out.
+//! Invariants: a result is held back only until a query has computed its window. The values are
+//! then copied wherever the cluster has none, because another writer may use the same field. Only
+//! rows that a query chooses itself are left out.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 

@@ -1,6 +1,7 @@
-//! What the tasks of an import share, how many of them run at once, and how they repeat a failed request.
+//! The state that the tasks of an import share, the limit on their concurrency, and their retries
+//! with exponential backoff.
 //!
-//! Invariants: dropping a [`Pool`] ends its tasks. A request is repeated only for a bounded time.
+//! Invariants: dropping a [`Pool`] ends its tasks. A request is retried only for a bounded time.
 
 use std::time::Duration;
 

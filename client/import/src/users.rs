@@ -1,7 +1,8 @@
 //! Copies the users of InfluxDB with their grants.
 //!
-//! Invariant: a user comes without a password, because InfluxDB hands out no hashes. So it is locked, and does not close
-//! the cluster. A user who has a password in Quorate is not changed.
+//! Invariant: a user is copied without a password, because InfluxDB does not reveal the hashes. So
+//! the user is locked, and does not make the cluster require logins. A user who has a password in
+//! Quorate is not changed.
 
 use quorate_influxql::Name;
 use quorate_protocol::{cold::ColdSort, definition::Edit, grant::Access};

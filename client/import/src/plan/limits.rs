@@ -1,7 +1,7 @@
 //! Finds the databases and measurements that would exceed the limits of the cluster's metadata.
 //!
-//! Invariant: the limits are those of the nodes' state machine, which can never change them for existing commands. What the
-//! cluster has already counts too.
+//! Invariant: the limits are those of the nodes' state machine, which can never change them for
+//! existing commands. Objects that the cluster has already count towards the limits too.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Turns names that Quorate does not allow into names that it allows.
 //!
-//! Invariants: an allowed name stays as it is. A new name of a database, policy, measurement or field differs from all
-//! its neighbours, so nothing is merged.
+//! Invariants: an allowed name stays unchanged. The new name of a database, policy, measurement or
+//! field differs from the names of all its siblings, so nothing is merged.
 
 use std::collections::HashSet;
 
