@@ -1,11 +1,11 @@
-//! Adds a snapshot to a directory: the metadata, and one copy of each shard.
+//! Adds an incremental snapshot to a backup directory: the metadata, and one copy of each shard.
 //!
-//! The shards are those of the metadata at the start, because later groups have only later writes. The snapshot gets the
-//! fields, deletions and tokens of the metadata at the end, because the copies may include later writes. The progress of
-//! continuous queries is that of the start.
+//! The list of shards comes from the metadata at the start of the backup, because later groups hold
+//! only later writes. The fields, deletions and tokens come from the metadata at the end, because
+//! the copies may include later writes. The progress of continuous queries is taken from the start.
 //!
-//! Invariant: the manifest has an index for each shard of its metadata, and each was brought up to date by this run,
-//! unless the manifest lists the shard as lost.
+//! Invariant: the manifest has an index for each shard of its metadata. This run has brought each
+//! index up to date, unless the manifest lists the shard as lost.
 
 mod owners;
 mod plan;

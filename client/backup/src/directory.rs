@@ -1,11 +1,14 @@
-//! The directory of a backup: its layout, and reading and removing its files. [`draft`] writes them.
+//! The layout of a backup directory, and the reading and removal of its files. [`draft`] writes the
+//! files.
 //!
-//! Invariants: one process at a time adds or removes files, and none removes the files of snapshots while another reads
-//! them. Files with names that a backup does not write are never read or removed. Only the owner can read what is
-//! created here, because it includes all points and the hashes of tokens.
+//! Invariants: only one process at a time adds or removes files, and no process removes the files
+//! of snapshots while another reads them. A file whose name a backup would not write is never read
+//! or removed. Only the owning user can read the files that are created here, because they include
+//! all points and the hashes of tokens.
 //!
-//! The manifest of an incomplete snapshot has an extension that earlier versions do not know. They would otherwise take it
-//! for a complete one, and prune the snapshots that have the lost values.
+//! The manifest of an incomplete snapshot has a file extension that earlier versions do not know.
+//! Those versions would otherwise mistake the snapshot for a complete one, and prune the snapshots
+//! that still have the lost values.
 
 mod draft;
 mod lock;

@@ -1,6 +1,6 @@
-//! Why a backup, a restore or the upkeep of a directory has failed.
+//! The errors of backups, restores and the maintenance of a backup directory.
 //!
-//! Invariant: a message names the cause and, where there is one, the way out.
+//! Invariant: a message names the cause, and the remedy if there is one.
 
 use std::{
     io,

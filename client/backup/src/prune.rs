@@ -1,8 +1,9 @@
-//! Removes old snapshots, and the files that no other snapshot uses.
+//! Removes old snapshots, and the files that no remaining snapshot uses (mark and sweep).
 //!
-//! Invariants: nothing is removed unless the snapshots that stay have all of their files. Manifests go first, so an
-//! interrupted prune leaves only whole snapshots. The files of an interrupted backup stay, so that it can continue.
-//! An incomplete snapshot never takes the place of the last one that has what it lacks.
+//! Invariants: nothing is removed unless the remaining snapshots have all of their files. Manifests
+//! are removed first, so an interrupted prune leaves only whole snapshots. The files of an
+//! interrupted backup stay, so that the backup can continue. An incomplete snapshot never displaces
+//! the last snapshot that has the missing data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,10 +1,10 @@
 //! Restores the databases of a snapshot.
 //!
-//! Each shard is loaded into one owner, and the cluster makes the other replicas. The cluster's map holds all progress, so
-//! a restore needs no state of its own, and never writes to the backup.
+//! Each shard is loaded into one owner, and the cluster creates the other replicas. The cluster's
+//! map holds all progress, so a restore needs no state of its own, and never writes to the backup.
 //!
-//! Invariant: the databases get their names together and last, after every replica that is up has shown the digest that
-//! the snapshot records. Until then no client can use them.
+//! Invariant: the databases get their final names together, in the last step, after every replica
+//! that is up has reported the digest that the snapshot records. Until then no client can use them.
 
 mod access;
 mod choose;

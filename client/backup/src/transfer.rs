@@ -1,7 +1,8 @@
-//! What a backup and a restore share: progress, the limit on their rate, and retries.
+//! The parts that a backup and a restore share: progress reports, a token-bucket rate limiter, and
+//! retries with exponential backoff.
 //!
-//! Invariants: all shards of a run share one rate, and a pause is not made up for. Every step is retried for a bounded
-//! time.
+//! Invariants: all shards of a run share one rate limit, and a run does not speed up to compensate
+//! for a pause. Every step is retried for a bounded time.
 
 use std::{
     fmt,

@@ -1,6 +1,7 @@
 //! Reads a whole backup, and reports the files that are damaged or missing.
 //!
-//! Invariant: every file is read once, also if several snapshots share it, or none uses it.
+//! Invariant: every file is read exactly once, even if several snapshots share it or no snapshot
+//! uses it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

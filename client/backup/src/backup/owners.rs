@@ -1,6 +1,7 @@
-//! Asks the owners of a shard what they have.
+//! Asks the owners of a shard for its time range and digests.
 //!
-//! Invariant: every result has answers from at least a quorum of the owners, all in one epoch of the shard.
+//! Invariant: every result has answers from at least a quorum of the owners, all in one epoch of
+//! the shard.
 
 use std::{ops::Range, time::Duration};
 

@@ -1,10 +1,12 @@
-//! Brings the copy of one shard up to date.
+//! Brings the backup's copy of one shard up to date.
 //!
-//! If a quorum of the owners agrees on a finished shard, it travels as the file of one of them. Any other shard travels as
-//! rows that are read at quorum. An index is written after each file, so that the next attempt or run can build on it.
+//! If a quorum of the owners agrees on a finished shard, the shard's file is downloaded from one of
+//! them. Any other shard is copied as rows that are read at quorum. An index is written after each
+//! file, so that the next attempt or run can build on it.
 //!
-//! Invariant: earlier files are used again only for the values that a quorum of the owners has confirmed in this run.
-//! The exception is a shard that is known to be lost or cannot be read: it may keep its earlier files.
+//! Invariant: earlier files are reused only for the values that a quorum of the owners has
+//! confirmed in this run. The exception is a shard that is known to be lost or cannot be read: it
+//! may keep its earlier files.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 

@@ -1,7 +1,9 @@
-//! Writes the files of a backup.
+//! Writes the files of a backup atomically: each is written as a temporary *draft*, synced, and
+//! then renamed.
 //!
-//! Invariants: a file gets its name only when its content is durable. A manifest gets its name only when the names of all
-//! other files are durable. A draft that is dropped leaves nothing behind.
+//! Invariants: a file gets its final name only when its content is durable. A manifest gets its
+//! name only when the names of all other files are durable. Dropping a draft removes its temporary
+//! file.
 
 use std::{
     fs::{self, File},

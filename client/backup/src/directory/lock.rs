@@ -1,8 +1,9 @@
-//! The locks of a backup. A backup may run beside readers, but a prune runs alone.
+//! The locks of a backup directory. A backup may run concurrently with readers, but a prune runs
+//! alone.
 //!
-//! Invariants: a lock ends when it is dropped, and one of the file system also ends with its process. Where the file system
-//! has no locks, writers still exclude each other, by creating a file. Readers then go without a lock, because a prune
-//! beside them can only make them fail.
+//! Invariants: a lock is released when it is dropped, and a file system lock is also released when
+//! its process ends. If the file system has no locks, writers still exclude each other by creating
+//! a lock file. Readers then take no lock, because a concurrent prune can only make them fail.
 
 use std::{
     fs::{self, File},

@@ -1,7 +1,9 @@
-//! Rows files: the entries of a scan, `u32 length | series key | u32 length | row block` each.
+//! The format of a rows file, which stores the result of a scan. Each entry is
+//! `u32 length | series key | u32 length | row block`.
 //!
-//! Invariants: the digests of a file are computed from the rows that were written to it, whatever the nodes have stored
-//! since. Every block fits into a frame, so that a restore can send it as it is.
+//! Invariants: the digests of a file are computed from the rows that were written to it, regardless
+//! of later changes on the nodes. Every block fits into a frame, so that a restore can send it
+//! unchanged.
 
 use std::{
     collections::BTreeMap,

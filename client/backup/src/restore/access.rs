@@ -1,10 +1,13 @@
-//! Decides who may use the databases of a restored snapshot, when the directory has newer snapshots.
+//! Decides who may use the databases of a restored snapshot, when the directory has newer
+//! snapshots.
 //!
-//! The tokens, users and passwords are those of the newest snapshot. Their rights in a database are those that the restored
-//! snapshot gives and the last snapshot with that database still gives. That is not always the newest one, because rights go
-//! with a dropped database, and getting such a database back is the usual reason for restoring an older snapshot.
+//! The tokens, users and passwords come from the newest snapshot. They keep a right in a database
+//! only if both the restored snapshot and the last snapshot with that database grant it. The latter
+//! is not always the newest snapshot: dropping a database also drops its grants, and recovering
+//! such a database is the usual reason for restoring an older snapshot.
 //!
-//! Invariant: no right returns that a newer snapshot knows to be revoked, and no right passes to another holder of the same name.
+//! Invariant: a restore brings back no right that a newer snapshot shows as revoked, and passes no
+//! right to a different token or user of the same name.
 
 use std::{collections::BTreeMap, sync::Arc};
 

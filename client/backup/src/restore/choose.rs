@@ -1,6 +1,6 @@
-//! Chooses the snapshot of a restore, and reads its indexes.
+//! Chooses the snapshot to restore, and reads its indexes.
 //!
-//! Invariant: an older snapshot never silently takes the place of a damaged one.
+//! Invariant: a restore never silently falls back from a damaged snapshot to an older one.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 

@@ -1,6 +1,7 @@
 //! Waits for the replicas of restored shards, and compares them with the snapshot.
 //!
-//! Invariant: a shard passes only if at least one of its owners has answered, and every owner that is up has its digest.
+//! Invariant: a shard passes only if at least one of its owners has answered, and every owner that
+//! is up has the digest that the snapshot records.
 
 use std::time::Duration;
 
