@@ -341,7 +341,10 @@ fn nodes_refuse_every_broken_rule() {
     invalid("times do not ascend", &|part| part.times = vec![10, 0, 10]);
     invalid("time range", &|part| part.min_time = 9);
     invalid("time range", &|part| part.max_time = 21);
-    invalid("impossible time range", &|part| (part.min_time, part.max_time) = (20, 10));
+    invalid("impossible time range", &|part| {
+        part.min_time = 20;
+        part.max_time = 10;
+    });
     invalid("impossible time range", &|part| part.max_time = i64::MAX);
     invalid("more rows", &|part| part.rows = 2);
     invalid("another row count", &|part| part.rows = 4);

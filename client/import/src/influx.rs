@@ -91,8 +91,8 @@ impl Influx {
 
     /// Sends a statement that has a short answer, and reads that as JSON.
     pub(crate) async fn query_json(&self, statement: &str) -> Result<serde_json::Value, Error> {
-        let (mut pieces, mut text) =
-            (self.send(self.request("", statement)?, JSON).await?, Vec::new());
+        let mut pieces = self.send(self.request("", statement)?, JSON).await?;
+        let mut text = Vec::new();
         while let Some(piece) = pieces.try_next().await? {
             text.extend_from_slice(&piece);
             if text.len() > MAX_JSON {

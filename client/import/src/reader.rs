@@ -318,8 +318,8 @@ mod tests {
                 {
                     let own = scope.groups[group].series * columns.len();
                     assert!(own * weight(&[kind]) < cursors && cursors <= CURSORS);
-                    cells = cells + own;
-                    statements = statements + 1;
+                    cells += own;
+                    statements += 1;
                 }
                 assert_eq!(cells, series * fields);
                 let least = (series + CHUNKS) * fields * weight(&[kind]) / STATEMENT;

@@ -64,8 +64,9 @@ impl Kind {
 
     /// By the names in a directory, and in so many levels below it.
     fn of_directory(path: &Path, levels: usize) -> Option<Self> {
-        let (mut open, mut left, mut found) =
-            (VecDeque::from([(path.to_owned(), 0)]), MOST_NAMES, None);
+        let mut open = VecDeque::from([(path.to_owned(), 0)]);
+        let mut left = MOST_NAMES;
+        let mut found = None;
         while let Some((directory, level)) = open.pop_front() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(left) {
                 left -= 1;

@@ -86,7 +86,10 @@ impl Fills {
         if let Some(known) = map.move_of(shard) {
             let until =
                 (known.step != MoveStep::Filling).then(|| Instant::now() + pause + FAILS_WITHIN);
-            self.with(known, |fill| (fill.waits_for, fill.waits_until) = (Some(why), until));
+            self.with(known, |fill| {
+                fill.waits_for = Some(why);
+                fill.waits_until = until;
+            });
         }
     }
 }
@@ -282,7 +285,7 @@ async fn measured<T>(repairs: &Repairs, known: &Move, pass: impl Future<Output =
     });
     let result = pass.await;
     let after = repairs.fills.with(known, |fill| {
-        fill.copied_for = fill.copied_for + began.elapsed();
+        fill.copied_for += began.elapsed();
         fill.copying_since = None;
         fill.progress.borrow().bytes
     });

@@ -138,7 +138,10 @@ impl Refill {
     }
 
     pub(super) fn done(&self) {
-        self.change(|state| (state.done, state.fetching) = (state.done + 1, None));
+        self.change(|state| {
+            state.done += 1;
+            state.fetching = None;
+        });
     }
 
     /// Records the shard that cannot be refilled now, and why. `None` means that all can.

@@ -49,8 +49,8 @@ async fn present(
     caller: &Caller,
     timeout: Duration,
 ) -> Result<Option<Caller>, Error> {
-    let (admin, is_behind) =
-        (client.admin(), client.current_map(timeout).await?.index > known.index);
+    let admin = client.admin();
+    let is_behind = client.current_map(timeout).await?.index > known.index;
     let Caller::Holder { token, is_user, map } = caller else {
         let any =
             if is_behind { admin.tokens_if_changed(0, timeout).await?.any } else { known.any };

@@ -112,8 +112,8 @@ impl Job {
         let (sender, done) = watch::channel(due);
         let labels = [("database", query.database().to_owned()), ("name", definition.name.clone())];
         let history = state.map(|state| state.history.clone());
-        let (state, progress) =
-            (state.cloned().unwrap_or_default(), progress.cloned().unwrap_or_default());
+        let state = state.cloned().unwrap_or_default();
+        let progress = progress.cloned().unwrap_or_default();
         let left_alone = progress.left_alone();
         let error =
             progress.error.unwrap_or_else(|| "a run has failed, and is tried again".to_owned());
@@ -234,8 +234,8 @@ impl Job {
         stores_states: bool,
     ) -> (Progress, QueryState) {
         // A run notes its failures before it counts as ended.
-        let (due, history) =
-            (self.kept_due.unwrap_or_else(|| *self.done.borrow()), self.executor.history(map));
+        let due = self.kept_due.unwrap_or_else(|| *self.done.borrow());
+        let history = self.executor.history(map);
         let backlog = self.backlog.locked();
         let failed: Vec<_> = backlog
             .failed

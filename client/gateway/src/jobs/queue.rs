@@ -141,7 +141,7 @@ impl<T: Clone> Queue<T> {
         let bytes: usize =
             state.batches.drain(..count).map(|(_, taken)| taken.of_pool.bytes()).sum();
         state.bytes -= bytes;
-        state.removed = state.removed + count as u64;
+        state.removed += count as u64;
         state.moved = Instant::now();
         if state.batches.is_empty() {
             state.batches = VecDeque::new();

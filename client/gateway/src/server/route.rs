@@ -36,8 +36,8 @@ pub(crate) fn endpoint(method: &Method, path: &str) -> Result<Endpoint, NoEndpoi
         _ if page::asset(path).is_some() => Endpoint::Page,
         _ => return Err(NoEndpoint::Path),
     };
-    let (reads, writes) =
-        (*method == Method::GET || *method == Method::HEAD, *method == Method::POST);
+    let reads = *method == Method::GET || *method == Method::HEAD;
+    let writes = *method == Method::POST;
     let (is_allowed, allowed) = match found {
         Endpoint::Query => (reads || writes, "GET, POST"),
         Endpoint::Lines(_) | Endpoint::Prometheus | Endpoint::Otlp | Endpoint::RemoteRead => {

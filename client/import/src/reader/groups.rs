@@ -87,8 +87,8 @@ impl Divider<'_> {
                 bytes = 0;
             }
             values.push(value);
-            count = count + series.len();
-            bytes = bytes + value.len();
+            count += series.len();
+            bytes += value.len();
         }
         self.group(within, key, &values, count);
     }

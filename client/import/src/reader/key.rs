@@ -17,8 +17,8 @@ pub(crate) struct Tags<'a> {
 
 impl<'a> Tags<'a> {
     pub(crate) fn of(key: &'a [u8]) -> Self {
-        let (mut rest, mut tags) =
-            (cut(key, b',').1, Self { pairs: Vec::new(), is_ambiguous: false });
+        let mut rest = cut(key, b',').1;
+        let mut tags = Self { pairs: Vec::new(), is_ambiguous: false };
         while let Some(text) = rest {
             let (name, after) = cut(text, b'=');
             let (value, after) = cut(after.unwrap_or_default(), b',');

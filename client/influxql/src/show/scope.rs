@@ -74,8 +74,8 @@ impl Scope {
             let named = show.database_of(from).or(context.database.as_deref());
             let database = source::database(&map, named)?;
             let place = (database.name.clone(), policy(database, show, from, context)?);
-            let (names, matcher) =
-                (selected.entry(place).or_default(), from.map(|from| &from.name));
+            let names = selected.entry(place).or_default();
+            let matcher = from.map(|from| &from.name);
             let all = &database.measurements[..];
             let candidates = match matcher {
                 Some(Matcher::Name(name)) => {

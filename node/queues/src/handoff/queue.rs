@@ -168,8 +168,8 @@ impl Queue {
 
     pub(super) fn rewind(&self) {
         let mut state = self.state();
-        let (mut in_flight, mut aside) =
-            (std::mem::take(&mut state.in_flight), std::mem::take(&mut state.aside));
+        let mut in_flight = std::mem::take(&mut state.in_flight);
+        let mut aside = std::mem::take(&mut state.aside);
         state.returned.append(&mut in_flight);
         state.returned.append(&mut aside);
     }

@@ -96,8 +96,9 @@ impl RunVersions<'_> {
             found.dedup();
             found.truncate(most);
         };
-        let (env, mut key, mut found) =
-            (&self.shard.env, BlockKey::before_blocks(self.run), Vec::new());
+        let env = &self.shard.env;
+        let mut key = BlockKey::before_blocks(self.run);
+        let mut found = Vec::new();
         while let Some((next, block)) = env.read(|txn, [runs, ..]| {
             run::block_after(txn, runs, key).map_err(|error| env.wrap(error))
         })? {

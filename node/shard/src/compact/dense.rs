@@ -111,8 +111,8 @@ struct PassOptions {
 impl Inner {
     /// Runs a dense pass, unless another compaction of the shard is running.
     pub(crate) fn densify(&self, slot: &Slot, percent: u64) -> Result<bool, ShardError> {
-        let (right, pass) =
-            (slot.try_begin_merge()?, PassOptions { percent, digests: true, converts: false });
+        let right = slot.try_begin_merge()?;
+        let pass = PassOptions { percent, digests: true, converts: false };
         right.map_or(Ok(false), |right| self.densify_by(slot, pass, right))
     }
 

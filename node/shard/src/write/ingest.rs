@@ -95,8 +95,8 @@ impl Inner {
             let work = Work::new(self, &slot, &open).urgently();
             let mut series = begin_run(work)?;
             // The caller has limited the size of the rows.
-            let (mut gathered, identifier) =
-                (Gathered::default(), Identifier::new(&series, u64::MAX));
+            let mut gathered = Gathered::default();
+            let identifier = Identifier::new(&series, u64::MAX);
             let latest =
                 rows.iter().flat_map(|one| &one.rows.times).copied().fold(i64::MIN, i64::max);
             let deletions = self.deletions_for_run(&slot, latest);

@@ -53,8 +53,8 @@ pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer
         Ok(intake) => intake,
         Err(refusal) => return refused(encoding, &refusal),
     };
-    let (mut rejected, mut reasons) =
-        (intake.rejected.points, intake.rejected.reasons() + &intake.rejected.hint());
+    let mut rejected = intake.rejected.points;
+    let mut reasons = intake.rejected.reasons() + &intake.rejected.hint();
     // Beside stored points, one without a value is usual: it marks the end of a series.
     if intake.stored == 0 && !intake.rejected.may_be_stored() {
         if intake.left_out > 0 {

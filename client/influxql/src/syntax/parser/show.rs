@@ -35,8 +35,9 @@ impl Parser<'_, '_> {
         cardinality: Option<Cardinality>,
     ) -> Parsed<Statement> {
         let lists = |wanted: Subject| cardinality.is_none() && subject == wanted;
-        let (names, fields, tags) =
-            (lists(Subject::Measurements), lists(Subject::FieldKeys), lists(Subject::TagKeys));
+        let names = lists(Subject::Measurements);
+        let fields = lists(Subject::FieldKeys);
+        let tags = lists(Subject::TagKeys);
         let database = self.behind(Keyword::On, Self::name)?;
         let from = if names {
             self.behind(Keyword::With, Self::with_measurement)?.map(|only| vec![only])
