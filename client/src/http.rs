@@ -39,15 +39,15 @@ impl Trust {
 
     async fn secure(&self, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>, HttpError> {
         let secured = self.connector.connect(ServerName::try_from(host.to_owned())?, stream).await;
-        Ok(Box::new(secured.map_err(
-            |error| match error.get_ref().and_then(|it| it.downcast_ref()) {
+        Ok(Box::new(secured.map_err(|error| {
+            match error.get_ref().and_then(|inner| inner.downcast_ref()) {
                 Some(rustls::Error::InvalidCertificate(_)) => format!("{error}; {}", self.advice),
                 Some(rustls::Error::InvalidMessage(_)) => {
                     format!("{error}; the server may expect http://")
                 }
                 _ => error.to_string(),
-            },
-        )?))
+            }
+        })?))
     }
 }
 

@@ -21,13 +21,14 @@ pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Databa
 
 /// Refuses to write to a database that is being restored, or to delete from it. Nodes of earlier versions would allow that.
 pub(crate) fn check_changeable(database: &Database) -> Result<(), Error> {
-    Unfinished::of(database).map_or(Ok(()), |it| Err(Error::refused(Code::Invalid, it.advice())))
+    Unfinished::of(database)
+        .map_or(Ok(()), |unfinished| Err(Error::refused(Code::Invalid, unfinished.advice())))
 }
 
 /// The policy with this name, or the default policy.
 pub(crate) fn policy<'m>(database: &'m Database, name: Option<&str>) -> Result<&'m Policy, Error> {
     database.policy_named(name).ok_or_else(|| {
-        let name = name.map_or("the default".to_owned(), |it| format!("{it:?}"));
+        let name = name.map_or("the default".to_owned(), |name| format!("{name:?}"));
         Error::refused(Code::PolicyNotFound, format!("{name} in database {:?}", database.name))
     })
 }

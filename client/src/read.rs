@@ -188,7 +188,7 @@ pub(crate) async fn list(
     let Selection { measurement, condition, .. } = query.selection(query.output());
     let all_rows = Selection { measurement, condition, ..Selection::default() };
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;
-    let listed = (listed, keys.names_after.as_ref());
-    let start = |outset| names::start(core, query, &evaluator, listed, bytes, outset);
+    let after = keys.names_after.as_ref();
+    let start = |outset| names::start(core, query, &evaluator, listed, after, bytes, outset);
     prepared(core, query, "names", time, bytes, start).await
 }

@@ -266,7 +266,8 @@ impl Admin<'_> {
     #[boxed]
     pub async fn databases(self) -> Result<Vec<String>, Error> {
         let map = self.fresh_map().await?;
-        let mut names: Vec<String> = map.databases.iter().map(|it| it.name.clone()).collect();
+        let mut names: Vec<String> =
+            map.databases.iter().map(|database| database.name.clone()).collect();
         names.cold_sort();
         Ok(names)
     }

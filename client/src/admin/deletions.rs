@@ -229,7 +229,8 @@ impl Admin<'_> {
     ) -> Result<Arc<Deletions>, Error> {
         let database = of.id;
         let minor = ListNewDeletions::MINOR;
-        let is_spoken = self.core.pool.up().iter().all(|it| it.welcome().minor >= minor);
+        let is_spoken =
+            self.core.pool.up().iter().all(|connection| connection.welcome().minor >= minor);
         if let Some(known) = known.clone().filter(|_| is_spoken) {
             self.fresh_map().await?;
             let after = known.newest();
@@ -257,7 +258,8 @@ impl Admin<'_> {
         let database = lookup::database(&map, &query.database)?;
         lookup::check_changeable(database)?;
         let policy = query.policy.as_deref().map(|name| lookup::policy(database, Some(name)));
-        let predicate = Predicate { policy: policy.transpose()?.map(|it| it.id), ..predicate };
+        let predicate =
+            Predicate { policy: policy.transpose()?.map(|policy| policy.id), ..predicate };
         let nonce = self.core.next_batch_id().0;
         let wanted = DeletionRequest { nonce, database: database.id, predicate, drops };
         let payload = postcard::to_allocvec(&wanted);
@@ -280,7 +282,8 @@ impl Admin<'_> {
 }
 
 fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions>, Error> {
-    let inserted = new.into_iter().try_for_each(|it| Arc::make_mut(&mut set).insert(it));
+    let inserted =
+        new.into_iter().try_for_each(|deletion| Arc::make_mut(&mut set).insert(deletion));
     inserted.map(|()| set).map_err(|why| Error::refused(Code::Malformed, why.to_string()))
 }
 

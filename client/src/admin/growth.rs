@@ -28,7 +28,7 @@ impl Admin<'_> {
     #[doc(hidden)]
     #[boxed]
     pub async fn let_groups_grow(self, policy: PolicyId) -> Result<bool, Error> {
-        if self.core.pool.up().iter().any(|it| it.welcome().minor < MINOR) {
+        if self.core.pool.up().iter().any(|connection| connection.welcome().minor < MINOR) {
             return Ok(false);
         }
         match self.change_metadata(Change::LetGroupsGrow { policy }).await {
@@ -49,7 +49,10 @@ impl Admin<'_> {
         }
         let map = self.core.topology.map();
         let of = |policy: &Policy| {
-            Some((policy.id, known.list.iter().find_map(|it| it.growth_of(policy))?))
+            Some((
+                policy.id,
+                known.list.iter().find_map(|definition| definition.growth_of(policy))?,
+            ))
         };
         map.policies().filter_map(of).collect()
     }

@@ -87,22 +87,22 @@ impl Admin<'_> {
         let mut failing = Vec::from_iter(missed.map(own));
         let mut ways: Vec<Arc<Connection>> = self.core.ranked();
         // A node that this client does not reach is asked through the others.
-        ways.retain(|it| (it.node() == node) == failing.is_empty());
-        ways.retain(|it| it.welcome().minor >= Relay::MINOR);
+        ways.retain(|connection| (connection.node() == node) == failing.is_empty());
+        ways.retain(|connection| connection.welcome().minor >= Relay::MINOR);
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = Probe { from: node, forwarded: false, deadline_ms, to: all.to_vec() };
         let deadline = deadline_in(timeout) + GRACE;
         for way in ways {
             match way.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await {
                 Ok((probed, _)) => {
-                    failing.extend(probed.unreached.into_iter().map(|it| Direction {
-                        from: if it.by_gateway {
+                    failing.extend(probed.unreached.into_iter().map(|unreached| Direction {
+                        from: if unreached.by_gateway {
                             Dialler::Gateway(node)
                         } else {
                             Dialler::Node(node)
                         },
-                        to: it.node,
-                        reason: it.reason,
+                        to: unreached.node,
+                        reason: unreached.reason,
                     }));
                     break;
                 }

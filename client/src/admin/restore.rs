@@ -105,8 +105,9 @@ impl Admin<'_> {
     ) -> Result<Vec<Restore>, Error> {
         self.core.reached(Instant::now() + self.core.config.meta_timeout).await?;
         let mut created = Vec::new();
-        for source in sources {
-            created.push((source.0, self.create_restored(metadata, *source).await?));
+        for &(source, name, origin) in sources {
+            let database = self.create_restored(metadata, source, name, origin).await?;
+            created.push((source, database));
         }
         let owners = self.first_owners().await?;
         // Nodes go through all their shards after each new map, and concurrent commands share one.
@@ -129,13 +130,17 @@ impl Admin<'_> {
     async fn create_restored(
         self,
         metadata: &Metadata,
-        (source, name, origin): (&Database, &str, u64),
+        source: &Database,
+        name: &str,
+        origin: u64,
     ) -> Result<DatabaseId, Error> {
         // An earlier node would take such a deletion, and not know which measurements it is about.
         let minors = recorded_in(metadata, source).map(Deletion::minor);
-        let has_schemas = metadata.schemas.iter().any(|it| it.database == source.id);
+        let has_schemas = metadata.schemas.iter().any(|schema| schema.database == source.id);
         let minor = minors.chain(has_schemas.then_some(ListDefinitions::MINOR)).max().unwrap_or(0);
-        if let Some(earlier) = self.core.pool.up().iter().find(|it| it.welcome().minor < minor) {
+        if let Some(earlier) =
+            self.core.pool.up().iter().find(|connection| connection.welcome().minor < minor)
+        {
             let node = self.core.name_of(earlier.node());
             let detail =
                 format!("node {node} runs an earlier version than the backup needs; upgrade it");
@@ -167,17 +172,20 @@ impl Admin<'_> {
         let new = map.database(database).ok_or_else(changed)?;
         // The policies of a measurement may have more names together than this step takes. Their own lists bring the rest.
         // The higher limit needs every node to be upgraded, so it is used only if a policy needs it.
-        let own = metadata.schemas.iter().filter(|it| it.database == source.id);
-        let widest = own.flat_map(|it| &it.measurements).map(|it| it.fields.len()).max();
+        let own = metadata.schemas.iter().filter(|schema| schema.database == source.id);
+        let widest = own
+            .flat_map(|schema| &schema.measurements)
+            .map(|measurement| measurement.fields.len())
+            .max();
         let is_narrow = widest.is_some_and(|fields| fields <= MAX_FIELDS_AT_FIRST);
         let most = if is_narrow { MAX_FIELDS_AT_FIRST } else { MAX_FIELDS };
         let mut fields = Vec::new();
         for measurement in &source.measurements {
             let first = measurement.fields.iter().take(most);
-            fields.extend(first.map(|it| (measurement.name.clone(), it.clone())));
+            fields.extend(first.map(|field| (measurement.name.clone(), field.clone())));
         }
         self.take_steps(fields, |fields| RestoreStep::Fields { database, fields }).await?;
-        for schema in metadata.schemas.iter().filter(|it| it.database == source.id) {
+        for schema in metadata.schemas.iter().filter(|schema| schema.database == source.id) {
             let Some(policy) = same_policy(source, new, schema.policy) else { continue };
             let mut lists = split(owned_fields(schema.schema()));
             // A policy without fields has its own list too.
@@ -187,7 +195,10 @@ impl Admin<'_> {
             }
         }
         for old in &source.policies {
-            let grows = metadata.definitions.iter().any(|it| it.growth_of(old) == Some(true));
+            let grows = metadata
+                .definitions
+                .iter()
+                .any(|definition| definition.growth_of(old) == Some(true));
             let Some(policy) = same_policy(source, new, old.id).filter(|_| grows) else { continue };
             // A cluster with nodes of an earlier version takes the grown groups, and makes ordinary ones from then on.
             self.let_groups_grow(policy).await?;
@@ -233,17 +244,21 @@ impl Admin<'_> {
         let plan = self.moves(timeout).await?;
         let map = cluster::current::current_map(self.core, timeout).await?;
         let (_, not_whole) = self.export(timeout).await?;
-        let lacking: BTreeMap<_, _> = not_whole.iter().map(|it| (it.shard, &it.lacking)).collect();
+        let lacking: BTreeMap<_, _> =
+            not_whole.iter().map(|status| (status.shard, &status.lacking)).collect();
         let up = self.members_up();
         if restores.iter().any(|restore| map.database(restore.database).is_none()) {
             return Err(changed());
         }
-        let restored: BTreeSet<DatabaseId> = restores.iter().map(|it| it.database).collect();
+        let restored: BTreeSet<DatabaseId> =
+            restores.iter().map(|restore| restore.database).collect();
         let is_restored = |place: &ShardPlace<'_>| restored.contains(&place.database.id);
         // The first move of a shard is the one that runs, or is next.
-        let next: BTreeMap<_, _> = plan.moves.iter().rev().map(|it| (it.shard, it)).collect();
-        let to_live = plan.moves.iter().filter(|it| it.to.is_some_and(|to| up.contains(&to)));
-        let growing: BTreeSet<ShardId> = to_live.map(|it| it.shard).collect();
+        let next: BTreeMap<_, _> =
+            plan.moves.iter().rev().map(|planned| (planned.shard, planned)).collect();
+        let to_live =
+            plan.moves.iter().filter(|planned| planned.to.is_some_and(|to| up.contains(&to)));
+        let growing: BTreeSet<ShardId> = to_live.map(|planned| planned.shard).collect();
         let is_cut_short = plan.count > plan.moves.len() as u64;
         let mut count = 0;
         let mut waiting = Vec::new();
@@ -298,7 +313,7 @@ impl Admin<'_> {
         with_users: bool,
     ) -> Result<(), Error> {
         let map = self.core.topology.map();
-        let of_source = |id| restores.iter().find(|it| it.source == id);
+        let of_source = |id| restores.iter().find(|restore| restore.source == id);
         let renumber = |mut definition: Definition| {
             let is_job = !matches!(definition, Definition::StatedCopies { .. });
             let (database, policy) = match &mut definition {
@@ -307,16 +322,18 @@ impl Admin<'_> {
                     {
                         of_source(database)
                             .into_iter()
-                            .for_each(|it| rights.set(it.database, access));
+                            .for_each(|restore| rights.set(restore.database, access));
                     }
                     return with_users.then_some(definition);
                 }
                 Definition::Query(query) => (&mut query.database, None),
-                Definition::Subscription(it) => (&mut it.database, Some(&mut it.policy)),
+                Definition::Subscription(subscription) => {
+                    (&mut subscription.database, Some(&mut subscription.policy))
+                }
                 Definition::StatedCopies { database, policy } => (database, Some(policy)),
                 _ => return None,
             };
-            let source = metadata.databases.iter().find(|it| it.id == *database)?;
+            let source = metadata.databases.iter().find(|candidate| candidate.id == *database)?;
             let new = map.database(of_source(source.id)?.database)?;
             if let Some(policy) = policy {
                 *policy = same_policy(source, new, *policy)?;
@@ -324,14 +341,18 @@ impl Admin<'_> {
             *database = new.id;
             (Unfinished::of(new)?.name == source.name || !is_job).then_some(definition)
         };
-        let renumbered =
-            metadata.definitions.iter().filter_map(|it| renumber(Definition::clone(it)));
+        let renumbered = metadata
+            .definitions
+            .iter()
+            .filter_map(|definition| renumber(Definition::clone(definition)));
         for definitions in split(renumbered.collect()) {
             self.change_metadata(Change::RestoreDefinitions { definitions }).await?;
         }
         let states = metadata.query_states.iter().filter_map(|state| {
-            let query =
-                metadata.definitions.iter().find(|it| it.key() == DefinitionKey::Job(state.id))?;
+            let query = metadata
+                .definitions
+                .iter()
+                .find(|definition| definition.key() == DefinitionKey::Job(state.id))?;
             let query = renumber(Definition::clone(query))?.as_query()?.clone();
             Some((query.database, query.name, state.clone()))
         });
@@ -427,7 +448,13 @@ impl Admin<'_> {
     #[doc(hidden)]
     #[boxed]
     pub async fn stay_new(self) -> Result<bool, Error> {
-        if self.core.pool.up().iter().any(|it| it.welcome().minor < Change::StayNew.minor()) {
+        if self
+            .core
+            .pool
+            .up()
+            .iter()
+            .any(|connection| connection.welcome().minor < Change::StayNew.minor())
+        {
             return Ok(false);
         }
         match self.change_metadata(Change::StayNew).await {
@@ -467,18 +494,19 @@ fn hold_up(
         return Some(format!(" for node {}; start that node", map.name_of(*node)));
     }
     // A move that has not begun waits for a lacking owner as a matter of course.
-    let why = next.filter(|it| it.step.is_some() || lacking.is_empty())?.waits_for.as_ref()?;
+    let why =
+        next.filter(|planned| planned.step.is_some() || lacking.is_empty())?.waits_for.as_ref()?;
     Some(format!(": {why}; do what 'quorate node-ctl moves' says"))
 }
 
 /// The nodes that are not being drained, and have at least a quarter of the free space that the emptiest of them has. It
 /// returns all nodes if all are being drained.
 fn with_room(mut nodes: Vec<NodeId>, plan: &MovePlan) -> Vec<NodeId> {
-    let stays = |node: &NodeId| plan.draining.iter().all(|it| it.node != *node);
+    let stays = |node: &NodeId| plan.draining.iter().all(|draining| draining.node != *node);
     if nodes.iter().any(stays) {
         nodes.retain(stays);
     }
-    let free = |node: &NodeId| plan.nodes.iter().find(|it| it.node == *node)?.free_bytes;
+    let free = |node: &NodeId| plan.nodes.iter().find(|planned| planned.node == *node)?.free_bytes;
     let most = nodes.iter().filter_map(free).max().unwrap_or(0);
     nodes.retain(|node| free(node).is_none_or(|free| free >= most / 4));
     nodes
@@ -498,10 +526,14 @@ fn place(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGro
         let Some(policy) = new.policy_named(Some(&old.name)) else { continue };
         for group in &old.groups {
             let mut owners: Vec<NodeId> = turns.by_ref().take(group.shards.len()).collect();
-            let known = policy.group_at(group.start).into_iter().flat_map(|it| &it.shards);
+            let known = policy.group_at(group.start).into_iter().flat_map(|group| &group.shards);
             for (owner, shard) in owners.iter_mut().zip(known) {
-                *owner =
-                    shard.owners.iter().copied().find(|it| nodes.contains(it)).unwrap_or(*owner);
+                *owner = shard
+                    .owners
+                    .iter()
+                    .copied()
+                    .find(|candidate| nodes.contains(candidate))
+                    .unwrap_or(*owner);
             }
             let start = group.start;
             let end = group.end;
@@ -537,7 +569,7 @@ fn recorded_in<'m>(
     metadata: &'m Metadata,
     source: &'m Database,
 ) -> impl Iterator<Item = &'m Deletion> {
-    metadata.deletions.iter().filter(|it| it.request.database == source.id)
+    metadata.deletions.iter().filter(|deletion| deletion.request.database == source.id)
 }
 
 /// Divides the retired ids of a record among equal records, so that each fits into a command.

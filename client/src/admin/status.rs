@@ -54,7 +54,12 @@ impl Admin<'_> {
     /// The minor version of the protocol that a node speaks. `None` while the client has no connection to the node.
     #[must_use]
     pub fn minor_version(self, node: NodeId) -> Option<u16> {
-        self.core.pool.up().iter().find(|it| it.node() == node).map(|it| it.welcome().minor)
+        self.core
+            .pool
+            .up()
+            .iter()
+            .find(|connection| connection.node() == node)
+            .map(|connection| connection.welcome().minor)
     }
 
     /// Returns the status of one node.
@@ -81,12 +86,15 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
     let end = deadline_in(timeout);
     let mut known: Option<ClusterReport> = None;
     loop {
-        let unasked = || core.ranked().into_iter().filter(|it| !asked.contains(&it.node()));
+        let unasked =
+            || core.ranked().into_iter().filter(|connection| !asked.contains(&connection.node()));
         let may_add = |connection: &Arc<Connection>| {
             known.as_ref().is_none_or(|known| known.status_of(connection.node()).is_none())
         };
         let mut next = unasked().find(may_add);
-        let has_gap = known.as_ref().is_some_and(|it| it.members.iter().any(|it| it.1.is_err()));
+        let has_gap = known
+            .as_ref()
+            .is_some_and(|known| known.members.iter().any(|(_, status)| status.is_err()));
         if next.is_none() && has_gap && asked.len() == 1 {
             core.first_dials(end).await;
             next = unasked().next();

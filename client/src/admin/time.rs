@@ -114,7 +114,8 @@ impl Admin<'_> {
                 deadline = deadline.min(Instant::now() + PATIENCE);
             }
         }
-        let last = answers.iter().max_by_key(|it| it.median_ns.saturating_sub(it.trusted_ns));
+        let last =
+            answers.iter().max_by_key(|answer| answer.median_ns.saturating_sub(answer.trusted_ns));
         let last = last.filter(|_| answers.len() > half).ok_or(failure)?;
         Ok(ClusterTime { now_ns: last.median_ns, trusted_ns: last.trusted_ns })
     }

@@ -283,7 +283,10 @@ mod tests {
         let digits: BTreeSet<&str> = digits.collect();
         assert_eq!(digits.len(), secrets.len());
         for text in digits {
-            assert!(text.len() == 64 && text.bytes().all(|it| it.is_ascii_hexdigit()), "{text}");
+            assert!(
+                text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()),
+                "{text}"
+            );
         }
     }
 

@@ -86,7 +86,8 @@ impl Admin<'_> {
         timeout: Duration,
     ) -> impl Stream<Item = (NodeId, ArrivedTimesList, Vec<ArrivedTimes>)> + Unpin + use<> {
         let request = |node| {
-            let after = cursors.iter().find(|it| it.node == node).map(|it| it.position);
+            let after =
+                cursors.iter().find(|cursor| cursor.node == node).map(|cursor| cursor.position);
             (ListArrivedTimes { after }, Bytes::new())
         };
         self.ask_all(request, KeepTurn::MINOR, timeout).filter_map(|(node, list, payload)| {
@@ -105,13 +106,14 @@ impl Admin<'_> {
     {
         let deadline = deadline_in(timeout);
         let nodes = self.core.pool.up().into_iter();
-        let calls = nodes.filter(|it| it.welcome().minor >= minor).map(|connection| {
-            let (request, payload) = request(connection.node());
-            async move {
-                let answer = connection.exchange(&request, payload, deadline, MAX_ANSWER).await;
-                answer.ok().map(|(reply, payload)| (connection.node(), reply, payload))
-            }
-        });
-        FuturesUnordered::from_iter(calls).filter_map(std::future::ready).boxed()
+        let calls =
+            nodes.filter(|connection| connection.welcome().minor >= minor).map(|connection| {
+                let (request, payload) = request(connection.node());
+                async move {
+                    let answer = connection.exchange(&request, payload, deadline, MAX_ANSWER).await;
+                    answer.ok().map(|(reply, payload)| (connection.node(), reply, payload))
+                }
+            });
+        calls.collect::<FuturesUnordered<_>>().filter_map(std::future::ready).boxed()
     }
 }

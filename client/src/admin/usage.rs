@@ -131,7 +131,8 @@ impl Admin<'_> {
                 break;
             }
             let ask = |(node, request): (NodeId, Measure)| {
-                let has_others = |shard| wanted.get(shard).is_some_and(|it| !it.owners.is_empty());
+                let has_others =
+                    |shard| wanted.get(shard).is_some_and(|pending| !pending.owners.is_empty());
                 let is_replaceable = request.shards.iter().all(has_others);
                 async move {
                     let answer = tokio::select! {
@@ -159,7 +160,10 @@ impl Admin<'_> {
             deleted_bytes: footprint.deleted_bytes,
             unpurged_shards: footprint.unpurged_shards,
             shards: shards.len(),
-            unmeasured: wanted.into_iter().map(|(shard, it)| (shard, it.reason)).collect(),
+            unmeasured: wanted
+                .into_iter()
+                .map(|(shard, pending)| (shard, pending.reason))
+                .collect(),
             disk_bytes,
             uncounted_nodes,
         })
@@ -169,7 +173,7 @@ impl Admin<'_> {
     fn plan(self, shards: &[&Shard], report: &ClusterReport) -> BTreeMap<ShardId, Wanted> {
         let members = report.members.iter().filter_map(|(_, member)| member.as_ref().ok());
         let lacking = members.flat_map(|member| &member.lacking);
-        let behind: BTreeSet<_> = lacking.map(|it| (it.shard, it.owner)).collect();
+        let behind: BTreeSet<_> = lacking.map(|replica| (replica.shard, replica.owner)).collect();
         let wanted = |shard: &&Shard| {
             let (mut owners, down): (Vec<NodeId>, Vec<NodeId>) =
                 shard.owners.iter().partition(|node| report.status_of(**node).is_some());
@@ -212,7 +216,8 @@ impl Admin<'_> {
         let mut owners: BTreeSet<NodeId> =
             shards.iter().flat_map(|shard| &shard.owners).copied().collect();
         let members = owners.iter().filter_map(|node| report.status_of(*node));
-        let copies = members.flat_map(|member| &member.shards).filter(|it| ids.contains(&it.shard));
+        let copies =
+            members.flat_map(|member| &member.shards).filter(|copy| ids.contains(&copy.shard));
         let bytes = copies.fold(0, |sum: u64, copy| sum.saturating_add(copy.bytes));
         owners
             .retain(|node| report.status_of(*node).is_none() || self.is_of_earlier_release(*node));

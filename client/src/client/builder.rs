@@ -274,8 +274,8 @@ impl ClientBuilder {
             return Err(SetupError::NoRuntime.into());
         }
         let client = open(seeds, credentials, config.bounded(), translation, local_node, env)?;
-        if let Some(loaded) = loaded {
-            client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), loaded));
+        if let Some((directory, start)) = loaded {
+            client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), directory, start));
         }
         Ok(client)
     }
@@ -310,7 +310,7 @@ fn open(
 
 /// Reloads the certificates from their directory until the client is closed. Invalid files never end the client.
 /// `start` is the time from which they are valid, if the clock has not reached it yet.
-async fn reload_certificates(core: Arc<Core>, (mut directory, start): (Folder, Option<UnixTime>)) {
+async fn reload_certificates(core: Arc<Core>, mut directory: Folder, start: Option<UnixTime>) {
     if let Some(start) = start {
         let reopened = early_clock::reopen(&core, directory.dir(), start);
         directory = core.cancel.run_until_cancelled(reopened).await.flatten().unwrap_or(directory);

@@ -28,7 +28,7 @@ impl ClientBuilder {
         {
             if let Some(seeds) = get(CONNECT) {
                 invitation.seeds =
-                    seeds.to_string_lossy().split(',').map(|it| it.trim().to_owned()).collect();
+                    seeds.to_string_lossy().split(',').map(|seed| seed.trim().to_owned()).collect();
             }
             return Ok(builder.invitation(invitation));
         }

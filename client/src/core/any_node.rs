@@ -50,7 +50,7 @@ impl Core {
         }
         self.reached_idly(deadline).await?;
         self.any_up(deadline).await;
-        let old = self.pool.up().into_iter().find(|it| it.welcome().minor < minor);
+        let old = self.pool.up().into_iter().find(|connection| connection.welcome().minor < minor);
         let mut last = old.map(|connection| self.too_old(&connection));
         let attempt = |connection: Arc<Connection>| {
             let request = request(self.topology.map().index);
@@ -59,7 +59,7 @@ impl Core {
         let asking = Asking { minor, is_large: true, ..Asking::until(deadline) };
         let answer = self.first_answer(asking, attempt, |error| {
             last = Some(match error {
-                RequestError::Failure(it) => Error::refused(it.code, it.detail),
+                RequestError::Failure(failure) => Error::refused(failure.code, failure.detail),
                 other => Error::refused(other.code(), other.to_string()),
             });
             Instant::now() < deadline
@@ -165,7 +165,8 @@ impl Core {
             unwell.len() <= half
         });
         let well = well.await;
-        unwell.cold_sort_by_key(|(it, _)| (it.vitals.is_withdrawn, it.vitals.sync_ms));
+        unwell
+            .cold_sort_by_key(|(finding, _)| (finding.vitals.is_withdrawn, finding.vitals.sync_ms));
         well.or(unwell.into_iter().next().map(|(_, connection)| connection))
     }
 
@@ -215,7 +216,7 @@ impl Core {
 
     /// The error of a call whose last failure was this one. If no node is up any more, the reason for that says more.
     fn unanswered(&self, last: Option<Error>) -> Error {
-        let is_final = last.as_ref().is_some_and(|it| it.code().class() == Class::Never);
+        let is_final = last.as_ref().is_some_and(|error| error.code().class() == Class::Never);
         match self.last_failure().filter(|_| !is_final && self.pool.up().is_empty()) {
             Some(why) => Error::refused(Code::NoLeader, why),
             None => last.unwrap_or(Error::refused(Code::NoLeader, "no node answered in time")),

@@ -70,7 +70,7 @@ impl Core {
 
     /// Reads the cluster's time and its floor of versions. Returns whether a node has answered.
     pub(crate) async fn read_clock(&self) -> bool {
-        let newest = self.pool.up().iter().map(|it| it.welcome().minor).max();
+        let newest = self.pool.up().iter().map(|connection| connection.welcome().minor).max();
         let Some(newest) = newest else { return false };
         let deadline = Instant::now() + TIMEOUT;
         let asking = Asking { minor: newest.min(ReadTimes::MINOR), ..Asking::until(deadline) };

@@ -113,7 +113,9 @@ impl Core {
             }
             let turn = async {
                 match (due, open.last()) {
-                    (None, Some(last)) => self.overdue(last, asking, !tried.is_empty()).await,
+                    (None, Some((connection, begun))) => {
+                        self.overdue(connection, *begun, asking, !tried.is_empty()).await
+                    }
                     (due, _) => sleep_until(due.unwrap_or(asking.deadline)).await,
                 }
             };
@@ -153,25 +155,30 @@ impl Core {
         tried: &[NodeId],
     ) -> Option<Arc<Connection>> {
         let mut able = self.ranked();
-        able.retain(|it| it.welcome().minor >= asking.minor && !asking.except.contains(&it.node()));
-        able.retain(|it| open.iter().all(|(asked, _)| asked.node() != it.node()));
-        able.retain(|it| asking.persists || !tried.contains(&it.node()));
-        able.into_iter().min_by_key(|it| tried.iter().position(|node| *node == it.node()))
+        able.retain(|connection| {
+            connection.welcome().minor >= asking.minor
+                && !asking.except.contains(&connection.node())
+        });
+        able.retain(|connection| open.iter().all(|(asked, _)| asked.node() != connection.node()));
+        able.retain(|connection| asking.persists || !tried.contains(&connection.node()));
+        able.into_iter()
+            .min_by_key(|connection| tried.iter().position(|node| *node == connection.node()))
     }
 
     /// Returns when another node should be asked beside this attempt. Hedges are rationed unless something is known to be
     /// wrong, or the call would otherwise run out of time.
     async fn overdue(
         &self,
-        (connection, begun): &(Arc<Connection>, Instant),
+        connection: &Connection,
+        begun: Instant,
         asking: Asking<'_>,
         has_failed: bool,
     ) {
         let received = || if asking.is_large { connection.traffic().received_bytes } else { 0 };
         let node = connection.node();
         let mut seen = received();
-        let halfway = *begun + asking.deadline.saturating_duration_since(*begun) / 2;
-        let mut look = *begun + self.patience();
+        let halfway = begun + asking.deadline.saturating_duration_since(begun) / 2;
+        let mut look = begun + self.patience();
         let mut is_arriving = false;
         sleep_until(look).await;
         loop {
@@ -179,7 +186,7 @@ impl Core {
             let now = Instant::now();
             if now >= look {
                 let before = std::mem::replace(&mut seen, received());
-                look = next_look(*begun);
+                look = next_look(begun);
                 is_arriving = seen - before >= ARRIVING_BYTES;
             }
             let is_due = self.probes.with(|ranking| {

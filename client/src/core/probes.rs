@@ -100,7 +100,9 @@ impl Core {
     /// The nodes that probes have found slow or stalled. A finding says nothing about a node that is down or has started again.
     pub(crate) fn slow_nodes(&self) -> Vec<NodeId> {
         let mut sick = self.probes.with(|ranking| ranking.sick(Instant::now()));
-        sick.retain(|(node, id)| self.connection(*node).is_some_and(|it| it.stable_id() == *id));
+        sick.retain(|(node, id)| {
+            self.connection(*node).is_some_and(|connection| connection.stable_id() == *id)
+        });
         sick.into_iter().map(|(node, _)| node).collect()
     }
 
@@ -159,7 +161,9 @@ impl Core {
                 if nodes.insert(node) {
                     running.push(async move {
                         self.examine(node).await;
-                        if let Some(traffic) = self.connection(node).map(|it| it.traffic()) {
+                        if let Some(traffic) =
+                            self.connection(node).map(|connection| connection.traffic())
+                        {
                             self.probes.with(|ranking| ranking.forget_losses(traffic));
                         }
                         node
@@ -172,7 +176,9 @@ impl Core {
     /// Probes one node, and compares it with the others if it does not look well.
     async fn examine(&self, node: NodeId) {
         let up = self.ranked();
-        let Some(connection) = up.iter().find(|it| it.node() == node) else { return };
+        let Some(connection) = up.iter().find(|connection| connection.node() == node) else {
+            return;
+        };
         let usual = Finding { took: self.round_trip(), ..Finding::default() };
         let mut index = self.topology.map().index;
         let before = connection.traffic();
@@ -210,7 +216,8 @@ impl Core {
         let mut end = begun + TIMEOUT;
         while let Ok(Some(answer)) = timeout_at(end, probes.next()).await {
             found.extend(answer);
-            end = Finding::usual(&found, up.len()).map_or(end, |it| begun + tolerated(it.took));
+            end =
+                Finding::usual(&found, up.len()).map_or(end, |usual| begun + tolerated(usual.took));
         }
         let Some(mut usual) = Finding::usual(&found, up.len()) else { return };
         usual.vitals.meta_index = index.min(usual.vitals.meta_index);
@@ -224,10 +231,11 @@ impl Core {
             }
             self.promote(*node, finding.rank(&usual));
         }
-        if let Some(connection) = up.iter().find(|it| it.node() == suspect) {
-            let found = (rank, downloaded(&before, &connection.traffic()));
-            let over = (suspect, before.connection);
-            self.probes.with(|ranking| ranking.compared(over, found, Instant::now()));
+        if let Some(connection) = up.iter().find(|connection| connection.node() == suspect) {
+            let bytes = downloaded(&before, &connection.traffic());
+            self.probes.with(|ranking| {
+                ranking.compared(suspect, before.connection, rank, bytes, Instant::now())
+            });
         }
         self.rerank(suspect, |ranking| ranking.demote(suspect, rank, Instant::now()));
     }
@@ -280,8 +288,12 @@ impl Core {
 /// large and get no such answer, so they would hide a download over a narrow link.
 fn downloaded(before: &NodeTraffic, now: &NodeTraffic) -> u64 {
     let since = |count: fn(&NodeTraffic) -> u64| count(now).saturating_sub(count(before));
-    let sent = if since(|it| it.mtu_probes) > 0 { 0 } else { since(|it| it.sent_bytes) };
-    since(|it| it.received_bytes).saturating_sub(sent)
+    let sent = if since(|traffic| traffic.mtu_probes) > 0 {
+        0
+    } else {
+        since(|traffic| traffic.sent_bytes)
+    };
+    since(|traffic| traffic.received_bytes).saturating_sub(sent)
 }
 
 /// When a caller that has been waiting since `begun` looks at its node again. The pauses grow with the wait.

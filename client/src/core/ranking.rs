@@ -85,7 +85,8 @@ impl Finding {
     /// The rank of this node among nodes that are like `usual`.
     pub(super) fn rank(&self, usual: &Self) -> Rank {
         let exceeds = |ms: fn(&Vitals) -> u32| {
-            let [own, usual] = [self, usual].map(|it| Duration::from_millis(ms(&it.vitals).into()));
+            let [own, usual] =
+                [self, usual].map(|finding| Duration::from_millis(ms(&finding.vitals).into()));
             own > tolerated(usual)
         };
         let slow_download = MIN_DOWNLOAD_BYTES..self.took.as_millis() * NARROW_LINK_BYTES_PER_MS;
@@ -99,9 +100,15 @@ impl Finding {
         let is_lossy = self.losses.packets >= MIN_LOST_PACKETS
             && self.losses.rate() > usual.losses.rate() * u64::from(OUTLIER_FACTOR) + LOSS_MARGIN
             && usual.took < NARROW_LINK_MARGIN;
-        if self.vitals.is_withdrawn || is_late || is_lossy || exceeds(|it| it.blocked_read_ms) {
+        if self.vitals.is_withdrawn
+            || is_late
+            || is_lossy
+            || exceeds(|vitals| vitals.blocked_read_ms)
+        {
             Rank::Stalled
-        } else if exceeds(|it| it.sync_ms) || self.vitals.meta_index < usual.vitals.meta_index {
+        } else if exceeds(|vitals| vitals.sync_ms)
+            || self.vitals.meta_index < usual.vitals.meta_index
+        {
             Rank::Slow
         } else {
             Rank::Well
@@ -112,14 +119,21 @@ impl Finding {
     pub(super) fn usual(found: &[(NodeId, Self)], asked: usize) -> Option<Self> {
         let all = || found.iter().map(|(_, finding)| finding);
         let vitals = Vitals {
-            meta_index: median(all().map(|it| Reverse(it.vitals.meta_index)), asked)?.0,
-            sync_ms: median(all().map(|it| it.vitals.sync_ms), asked)?,
-            blocked_read_ms: median(all().map(|it| it.vitals.blocked_read_ms), asked)?,
+            meta_index: median(all().map(|finding| Reverse(finding.vitals.meta_index)), asked)?.0,
+            sync_ms: median(all().map(|finding| finding.vitals.sync_ms), asked)?,
+            blocked_read_ms: median(all().map(|finding| finding.vitals.blocked_read_ms), asked)?,
             ..Vitals::default()
         };
-        let losses =
-            Losses { packets: median(all().map(|it| it.losses.rate()), asked)?, bytes: MEGABYTE };
-        Some(Self { took: median(all().map(|it| it.took), asked)?, downloaded: 0, losses, vitals })
+        let losses = Losses {
+            packets: median(all().map(|finding| finding.losses.rate()), asked)?,
+            bytes: MEGABYTE,
+        };
+        Some(Self {
+            took: median(all().map(|finding| finding.took), asked)?,
+            downloaded: 0,
+            losses,
+            vitals,
+        })
     }
 }
 
@@ -130,7 +144,7 @@ pub(super) fn tolerated(usual: Duration) -> Duration {
 
 /// The lower median of `count` values, of which the lowest are given.
 pub(super) fn median<T: Ord>(lowest: impl Iterator<Item = T>, count: usize) -> Option<T> {
-    let mut values = Vec::from_iter(lowest);
+    let mut values: Vec<T> = lowest.collect();
     values.sort_unstable();
     values.into_iter().nth(count.checked_sub(1)? / 2)
 }
@@ -196,7 +210,7 @@ pub(super) struct Ranking {
 
 impl Ranking {
     pub(super) fn rank(&self, node: NodeId) -> Rank {
-        self.demoted.get(&node).map_or(Rank::Well, |it| it.rank)
+        self.demoted.get(&node).map_or(Rank::Well, |demotion| demotion.rank)
     }
 
     /// Counts an ordinary request, and wants the probes that are due. An idle client therefore probes nothing.
@@ -205,7 +219,8 @@ impl Ranking {
         self.hedges.add(1);
         for (node, demotion) in &mut self.demoted {
             if now - demotion.since >= demotion.pause {
-                (demotion.since, demotion.pause) = (now, LONGEST_PAUSE.min(demotion.pause * 2));
+                demotion.since = now;
+                demotion.pause = LONGEST_PAUSE.min(demotion.pause * 2);
                 self.wanted.push(*node);
             }
         }
@@ -214,8 +229,10 @@ impl Ranking {
     /// The nodes that were recently found slow or stalled, each with the connection that has shown it. A report must cause no
     /// probe, because a narrow link looks well while it is idle, and its node would regain its rank.
     pub(super) fn sick(&self, now: Instant) -> Vec<(NodeId, u64)> {
-        let is_sick = |it: &Demotion| it.rank >= Rank::Slow && now - it.since < 2 * LONGEST_PAUSE;
-        let all = self.comparisons.iter().map(|(node, it)| (*node, it.connection));
+        let is_sick = |demotion: &Demotion| {
+            demotion.rank >= Rank::Slow && now - demotion.since < 2 * LONGEST_PAUSE
+        };
+        let all = self.comparisons.iter().map(|(node, comparison)| (*node, comparison.connection));
         all.filter(|(node, _)| self.demoted.get(node).is_some_and(is_sick)).collect()
     }
 
@@ -253,8 +270,10 @@ impl Ranking {
     /// Records a comparison over a connection, with the rank that it has found and the bytes that were downloaded meanwhile.
     pub(super) fn compared(
         &mut self,
-        (node, connection): (NodeId, u64),
-        (rank, downloaded): (Rank, u64),
+        node: NodeId,
+        connection: u64,
+        rank: Rank,
+        downloaded: u64,
         now: Instant,
     ) {
         let comparison = self.comparisons.entry(node).or_default();
@@ -273,7 +292,7 @@ impl Ranking {
     /// One with a narrow link is doubted for longer, because such a link passes every probe while it is idle.
     pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
         let rank = self.rank(node);
-        let narrow = self.comparisons.get(&node).and_then(|it| it.narrow);
+        let narrow = self.comparisons.get(&node).and_then(|comparison| comparison.narrow);
         let is_narrow = narrow.is_some_and(|at| now - at < LONGEST_PAUSE);
         let found = if is_narrow { found.max(Rank::Doubted) } else { found };
         if found < rank {
@@ -286,12 +305,13 @@ impl Ranking {
 
     /// The recent losses of a connection with these counters.
     pub(super) fn losses(&self, now: &NodeTraffic) -> Losses {
-        let from = self.counted_from.get(&now.node).filter(|it| it.connection == now.connection);
+        let from =
+            self.counted_from.get(&now.node).filter(|start| start.connection == now.connection);
         let since =
             |count: fn(&NodeTraffic) -> u64| count(now).saturating_sub(from.map_or(0, count));
         Losses {
-            packets: since(|it| it.lost_packets),
-            bytes: since(|it| it.sent_bytes + it.received_bytes),
+            packets: since(|traffic| traffic.lost_packets),
+            bytes: since(|traffic| traffic.sent_bytes + traffic.received_bytes),
         }
     }
 

@@ -51,7 +51,10 @@ impl Core {
         if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LASTS) {
             return;
         }
-        let Some(newest) = self.pool.up().iter().map(|it| it.welcome().minor).max() else { return };
+        let Some(newest) = self.pool.up().iter().map(|connection| connection.welcome().minor).max()
+        else {
+            return;
+        };
         let asking = Asking { minor: newest.min(ReadTimes::MINOR), ..Asking::until(deadline) };
         let attempt = |connection: Arc<Connection>| async move {
             let asked = self.env.clock.steady_ns();

@@ -205,14 +205,16 @@ impl Versions {
 
     /// The time by which the cluster judges versions, unless its last reading is more than `max_age` ns old.
     fn read_time(&self, max_age: u64) -> Option<u64> {
-        self.last_reading().filter(|(_, age)| *age <= max_age).map(|(it, age)| it.time(age))
+        self.last_reading()
+            .filter(|(_, age)| *age <= max_age)
+            .map(|(reading, age)| reading.time(age))
     }
 
     /// The wall clock, or the time that the cluster vouches for if that is later.
     fn cluster_time(&self) -> u64 {
-        self.wall
-            .wall_ns()
-            .max(self.last_reading().map_or(0, |(it, age)| it.vouched.saturating_add(age)))
+        self.wall.wall_ns().max(
+            self.last_reading().map_or(0, |(reading, age)| reading.vouched.saturating_add(age)),
+        )
     }
 
     /// The later of a time and the floor.

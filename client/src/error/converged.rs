@@ -141,8 +141,8 @@ impl NotConverged {
     /// [`Client::map`](crate::Client::map).
     #[must_use]
     pub fn describe(&self, map: &ClusterMap) -> String {
-        let (owner, reason) =
-            (map.name_of(self.owner), self.reason.describe(&|node| map.name_of(node)));
+        let owner = map.name_of(self.owner);
+        let reason = self.reason.describe(&|node| map.name_of(node));
         format!("node {owner} lacks its copy for shard {}: {reason}", self.shard)
     }
 }

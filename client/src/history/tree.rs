@@ -12,7 +12,8 @@ use crate::certainty::Certainty;
 
 impl fmt::Display for WriteHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (entries, left_out) = (self.entries(), self.left_out());
+        let entries = self.entries();
+        let left_out = self.left_out();
         let recorder = &self.0;
         write!(f, "write to {:?}: ", recorder.database)?;
         write!(f, "{}, consistency {}", counted(recorder.rows, "row"), recorder.level)?;

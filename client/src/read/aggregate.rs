@@ -92,7 +92,8 @@ struct OpenWindows(Vec<FieldWindows>);
 impl OpenWindows {
     /// Adds windows. None of them may start before the last known window.
     fn append(&mut self, mut new: FieldWindows) {
-        let found = self.0.binary_search_by_key(&(new.field, new.kind), |it| (it.field, it.kind));
+        let found =
+            self.0.binary_search_by_key(&(new.field, new.kind), |field| (field.field, field.kind));
         let known = match found {
             Ok(at) => &mut self.0[at],
             Err(at) => return self.0.insert(at, new),

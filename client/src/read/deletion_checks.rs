@@ -91,8 +91,9 @@ impl DeleteQuery {
             let name = String::from_utf8_lossy(key);
             let own = self.measurement.as_ref();
             let measurements = database.measurements.iter();
-            let measurements = measurements.filter(|it| own.is_none_or(|own| *own == it.name));
-            for measurement in measurements.filter(|it| it.field(key).is_some()) {
+            let measurements =
+                measurements.filter(|measurement| own.is_none_or(|own| *own == measurement.name));
+            for measurement in measurements.filter(|measurement| measurement.field(key).is_some()) {
                 // A tag of another measurement is a plausible meaning only if this measurement keeps its points.
                 if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
                     let measurement = String::from_utf8_lossy(&measurement.name);
@@ -141,7 +142,7 @@ fn tested_keys<'c>(
         Condition::Not(inner) => tested_keys(inner, !is_negated, keys),
         Condition::TagIn { key, values } => add(key, values.iter().any(Bytes::is_empty)),
         Condition::TagMatches { key, pattern } => {
-            add(key, pattern::compile(pattern).is_ok_and(|it| it.is_match(b"")));
+            add(key, pattern::compile(pattern).is_ok_and(|regex| regex.is_match(b"")));
         }
         // Whether these hold depends on the other tag.
         Condition::TagsEqual(one, other) => keys.extend([(one, true), (other, true)]),

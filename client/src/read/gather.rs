@@ -92,8 +92,9 @@ impl Gathering {
                     let _wait = run.wait(|| {
                         format!("node {} to answer for {count} of its shards", core.name_of(node))
                     });
-                    let replacement =
-                        || others.iter().map(|it| it.rank(&core)).min().unwrap_or(Rank::Down);
+                    let replacement = || {
+                        others.iter().map(|owners| owners.rank(&core)).min().unwrap_or(Rank::Down)
+                    };
                     let done: Option<()> = tokio::select! {
                         biased;
                         () = core.stalled(node, replacement) => None,
@@ -121,7 +122,8 @@ async fn fetch(
         Question::Select { selection, .. } => selection.minor(),
         _ => Gather::MINOR,
     };
-    let connection = core.connection(node).filter(|it| it.welcome().minor >= since)?;
+    let connection =
+        core.connection(node).filter(|connection| connection.welcome().minor >= since)?;
     metrics::counter!("quorate_client_query_pages_total").increment(1);
     core.note_request();
     let deadline = Instant::now() + STREAM_TIMEOUT;

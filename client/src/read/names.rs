@@ -74,7 +74,8 @@ pub(super) fn start(
     core: &Arc<Core>,
     query: &Query,
     evaluator: &Evaluator,
-    (listed, after): (&Listed, Option<&Bytes>),
+    listed: &Listed,
+    after: Option<&Bytes>,
     bytes: Option<usize>,
     outset: Outset,
 ) -> Result<NameStream, Error> {

@@ -144,7 +144,7 @@ impl<T> Items<T> {
             }
         };
         self.ended = true;
-        take(&mut self.run).end(last.as_ref().and_then(|it| it.as_ref().err()));
+        take(&mut self.run).end(last.as_ref().and_then(|result| result.as_ref().err()));
         Poll::Ready(last)
     }
 }
@@ -248,7 +248,8 @@ impl<J: Join> Outlet<J> {
             if count == 0 {
                 return false;
             }
-            (self.left, self.sent) = (self.left - count, self.sent + count);
+            self.left -= count;
+            self.sent += count;
         }
         self.batch_bytes += size_of::<(Bytes, J::Item)>() + key.len() + J::bytes(&item);
         self.batch.push((key.clone(), item));

@@ -131,7 +131,10 @@ impl<R: Paged> Owners<R> {
 
     /// The series that [`Self::next`] will return without waiting for a page, each with the owners' entries.
     pub(super) fn ahead(&self) -> impl Iterator<Item = (&Bytes, Vec<Option<&R::Entry>>)> {
-        let pages = self.sources.iter().map(|it| (it.entries().iter().peekable(), it.is_last()));
+        let pages = self
+            .sources
+            .iter()
+            .map(|source| (source.entries().iter().peekable(), source.is_last()));
         let mut pages: Vec<_> = pages.collect();
         std::iter::from_fn(move || {
             if pages.iter().any(|(entries, is_last)| entries.len() == 0 && !is_last) {
@@ -139,7 +142,8 @@ impl<R: Paged> Owners<R> {
             }
             let heads = pages.iter_mut().filter_map(|(entries, _)| entries.peek().copied());
             let key = heads.map(R::key).min()?;
-            let entries = pages.iter_mut().map(|(page, _)| page.next_if(|it| R::key(it) == key));
+            let entries =
+                pages.iter_mut().map(|(page, _)| page.next_if(|entry| R::key(entry) == key));
             Some((key, entries.collect()))
         })
     }
@@ -191,7 +195,7 @@ impl<R: Paged> Owners<R> {
     ) -> Result<Option<(Bytes, T)>, (usize, OwnerFailure)> {
         let heads = self.sources.iter().map(|pages| pages.entries().front());
         let Some(key) = heads.clone().flatten().map(R::key).min() else { return Ok(None) };
-        let entries = Vec::from_iter(heads.map(|head| head.filter(|it| R::key(it) == key)));
+        let entries: Vec<_> = heads.map(|head| head.filter(|entry| R::key(entry) == key)).collect();
         let series = combine(&entries)
             .map_err(|(source, error)| (source, self.sources[source].unreadable(error)))?;
         // The key is a slice of a frame. Without a copy, a caller that keeps the key would keep the whole frame in memory.
@@ -231,7 +235,9 @@ impl<R: Paged> Owners<R> {
     /// Tells an owner that this read cannot do without it, so that no rate limit holds its repair back.
     fn demand_repair(&self, node: NodeId) {
         let Shard { core, id: shard, index: meta_index, .. } = self.shard.clone();
-        let connection = core.connection(node).filter(|it| it.welcome().minor >= ReadVitals::MINOR);
+        let connection = core
+            .connection(node)
+            .filter(|connection| connection.welcome().minor >= ReadVitals::MINOR);
         let Some(connection) = connection else { return };
         let deadline = Instant::now() + core.config.connect_timeout;
         let request = Recheck { shard, meta_index, from: i64::MIN, to: i64::MAX };

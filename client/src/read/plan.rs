@@ -71,7 +71,7 @@ impl OtherOwners {
     pub(super) fn rank(&self, core: &Core) -> Rank {
         let ranks = self.nodes.iter().map(|node| core.rank(*node));
         let suffices =
-            |worst: &Rank| ranks.clone().filter(|it| it <= worst).count() >= self.required;
+            |worst: &Rank| ranks.clone().filter(|rank| rank <= worst).count() >= self.required;
         ranks.clone().filter(suffices).min().unwrap_or(Rank::Down)
     }
 }
@@ -118,7 +118,8 @@ pub(super) fn replicas(map: &ClusterMap, query: &Query) -> usize {
 
 /// Whether the client is connected to all owners of a query's shards, as this map has them.
 pub(super) fn is_connected(core: &Core, map: &ClusterMap, query: &Query) -> bool {
-    let (Ok(policy), live) = (policy(map, query), core.live()) else { return false };
+    let Ok(policy) = policy(map, query) else { return false };
+    let live = core.live();
     let shards = groups(policy, query).flat_map(|group| &group.shards);
     shards.flat_map(|shard| &shard.owners).all(|owner| live.contains(owner))
 }

@@ -283,7 +283,10 @@ impl Paged for Select {
 
     fn for_page(&self, page: &Page) -> Self {
         let mut selection = self.selection.clone();
-        selection.grouping.iter_mut().for_each(|it| it.only_digests = page.only_confirms);
+        selection
+            .grouping
+            .iter_mut()
+            .for_each(|grouping| grouping.only_digests = page.only_confirms);
         Self {
             shard: page.shard,
             meta_index: page.index,

@@ -66,7 +66,7 @@ pub(crate) async fn reduce(
     query.check_without_rows()?;
     let by_series = compile(query.selection(by_series), 0)?;
     let start = |outset| {
-        let reading = groups::reading(core, &query, (&grouping, &by_series), bytes)?;
+        let reading = groups::reading(core, &query, &grouping, &by_series, bytes)?;
         // A sweep may stop and go on at any series, which would cut through a table.
         if reading.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
             let reading = super::pushdown::reading(core, &query, &by_series, bytes)?;

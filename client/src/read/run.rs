@@ -113,7 +113,8 @@ pub struct Wait(Deadline, u64);
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        self.0.0.waits.locked().open.remove(&self.1);
+        let Self(Deadline(timed), number) = &*self;
+        timed.waits.locked().open.remove(number);
     }
 }
 

@@ -144,7 +144,7 @@ fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
         return steps.ok_or((0, DecodeError::TooLarge(why).into()));
     }
     let step = |rows: Rows| if keeps_versions { rows } else { rows.collapse() };
-    let mut steps = Vec::from_iter(Rows::merge_in_steps(parts).map(step));
+    let mut steps: Vec<_> = Rows::merge_in_steps(parts).map(step).collect();
     if steps.len() > 1 {
         steps.retain(|rows| !rows.is_empty());
     }
@@ -187,8 +187,9 @@ fn keep_newest_ids(parts: &mut [Rows]) {
     for part in parts {
         // A column without a name is told apart by its id.
         let columns = part.columns.iter();
-        let kept = columns.filter(|it| it.name.is_empty() || newest[&it.name] == it.field);
-        let fields = Vec::from_iter(kept.map(|column| column.field));
+        let kept =
+            columns.filter(|column| column.name.is_empty() || newest[&column.name] == column.field);
+        let fields: Vec<_> = kept.map(|column| column.field).collect();
         if fields.len() < part.columns.len() {
             *part = part.select(&fields);
         }
@@ -261,7 +262,8 @@ impl Scanned {
             let Some((key, steps)) = self.owners.next(self.merge).await? else {
                 return Ok(None);
             };
-            (self.key, self.steps) = (key, steps.into_iter());
+            self.key = key;
+            self.steps = steps.into_iter();
         }
     }
 }

@@ -109,8 +109,8 @@ fn tag_map(tags: &Tags) -> Map<'_, Cow<'_, str>> {
 ///   `SHOW ... CARDINALITY` counts groups together if their tag values differ only in such bytes.
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields =
-            Vec::from_iter(self.cells().map(|(name, value)| (spelled(name), PlainValue(value))));
+        let mut fields: Vec<_> =
+            self.cells().map(|(name, value)| (spelled(name), PlainValue(value))).collect();
         // A name with several types has a value in only one of its columns, and that one must come first.
         fields.sort_by_key(|(_, value)| value.0.is_none());
         let mut row = serializer.serialize_struct("Row", 3 + usize::from(self.has_time()))?;

@@ -158,16 +158,16 @@ async fn read_all<R: Reader, J: Join<Piece = R::Piece>>(
     outlet: &mut Outlet<J>,
 ) -> Result<(), Error> {
     let Reading { mut shards, outline, first_pages, mut open } = reading;
-    let sweeping = shards.first().and_then(|it| it.budget.sweeping());
+    let sweeping = shards.first().and_then(|shard| shard.budget.sweeping());
     let way = if sweeping.is_some() { "sweeps" } else { "merge" };
     metrics::counter!("quorate_client_reads_total", "way" => way).increment(1);
     if let Some(size) = sweeping {
-        return Box::pin(sweep::run(shards, (first_pages, open), (size, limit), outlet)).await;
+        return Box::pin(sweep::run(shards, first_pages, open, size, limit, outlet)).await;
     }
     if let Some(question) = outline {
         shards = outline::refine(shards, question).await;
     }
-    let gathering = shards.first().zip(first_pages).map(|(it, ask)| Gathering::new(it, ask));
+    let gathering = shards.first().zip(first_pages).map(|(shard, ask)| Gathering::new(shard, ask));
     let readers = shards.into_iter().map(|shard| (shard.floor.clone(), open(shard)));
     Merge::new(readers.collect(), gathering).run(outlet).await
 }

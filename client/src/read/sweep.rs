@@ -38,8 +38,10 @@ struct Kept<P> {
 /// Reads the shards until they end or the outlet takes no more. `limit` is that of the query.
 pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
     mut shards: Vec<Shard>,
-    (first_pages, mut open): (Option<Question>, impl FnMut(Shard) -> R),
-    (size, limit): (Sweeping, Option<usize>),
+    first_pages: Option<Question>,
+    mut open: impl FnMut(Shard) -> R,
+    size: Sweeping,
+    limit: Option<usize>,
     outlet: &mut Outlet<J>,
 ) -> Result<(), Error> {
     let required = shards.iter().map(Shard::required).max().unwrap_or(1);
@@ -53,7 +55,8 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
         let mut has_more = Vec::with_capacity(shards.len());
         for some in shards.chunks(together) {
             let mut readers: Vec<_> = some.iter().cloned().map(&mut open).collect();
-            let mut gathering = first_pages.clone().map(|it| Gathering::new(&some[0], it));
+            let mut gathering =
+                first_pages.clone().map(|question| Gathering::new(&some[0], question));
             if let Some(gathering) = &mut gathering {
                 readers.iter_mut().for_each(|reader| reader.paging().enlist(gathering));
                 gathering.send();
@@ -128,7 +131,7 @@ impl<P> Kept<P> {
         while (self.bytes > most_bytes || self.series.len() > most_series)
             && let Some((key, (_, bytes))) = self.series.pop_last()
         {
-            self.bytes = self.bytes - bytes;
+            self.bytes -= bytes;
             self.end = Some(key);
         }
     }

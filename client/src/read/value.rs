@@ -62,7 +62,7 @@ macro_rules! from_value {
 
 from_value! {
     f64, "a number", |value| value.as_f64();
-    f32, "a number that fits f32", |value| Some(value.as_f64()? as Self).filter(|it| it.is_finite());
+    f32, "a number that fits f32", |value| Some(value.as_f64()? as Self).filter(|number| number.is_finite());
     i64, "an integer that fits i64", |value| value.as_i64();
     i32, "an integer that fits i32", |value| value.as_i64()?.try_into().ok();
     i16, "an integer that fits i16", |value| value.as_i64()?.try_into().ok();

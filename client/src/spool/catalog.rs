@@ -312,7 +312,8 @@ impl Catalog {
                 // Leftovers of a failed append are ignored.
                 Found::Record(_) | Found::End { .. } => return Ok(Ended::Over),
             };
-            (cursor.offset, cursor.sequence) = (reader.position(), reader.next_sequence());
+            cursor.offset = reader.position();
+            cursor.sequence = reader.next_sequence();
             let sequence = record.meta.sequence;
             let Some((entry, before)) = Entry::decode(&record.payload) else {
                 self.lost(segment, 1);

@@ -13,7 +13,8 @@ pub(crate) fn is_for_good(code: Code, target: &Target) -> bool {
         // A database has this answer to all points while it is being restored.
         Code::Invalid => {
             let map = target.core.topology.map();
-            map.database_named(&target.database).is_none_or(|it| check_changeable(it).is_ok())
+            map.database_named(&target.database)
+                .is_none_or(|database| check_changeable(database).is_ok())
         }
         // A limit could be raised, but the points that meet it must not hold up the others meanwhile.
         Code::LimitExceeded

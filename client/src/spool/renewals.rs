@@ -30,7 +30,9 @@ impl Renewals {
 
     /// The highest version that still counts, given the highest one in any record and the version of the last record.
     pub(super) fn highest(&self, recorded: Version, last: Version) -> Version {
-        let after = |highest, it: &Renewal| if it.covers(highest) { it.top } else { highest };
+        let after = |highest, renewal: &Renewal| {
+            if renewal.covers(highest) { renewal.top } else { highest }
+        };
         self.0.iter().fold(recorded, after).max(last)
     }
 
@@ -40,7 +42,10 @@ impl Renewals {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let numbers = self.0.iter().flat_map(|it| [it.limit.0, it.highest.0, it.end, it.top.0]);
+        let numbers = self
+            .0
+            .iter()
+            .flat_map(|renewal| [renewal.limit.0, renewal.highest.0, renewal.end, renewal.top.0]);
         let mut bytes: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
         bytes.extend(record::checksum(0, &bytes).to_le_bytes());
         bytes

@@ -117,9 +117,11 @@ impl Store {
         let last = opened.last;
         let highest =
             renewals.highest(opened.sum.highest, renewals.version(last.place, last.version));
-        let lowest = first.first().map(|it| renewals.version(it.place, it.entry.version));
+        let lowest =
+            first.first().map(|record| renewals.version(record.place, record.entry.version));
         let end = last.highest_place.max(renewals.last_place()).saturating_add(1);
-        let start = first.first().map_or(end, |it| it.place.saturating_sub(OVERTAKEN).min(end));
+        let start =
+            first.first().map_or(end, |record| record.place.saturating_sub(OVERTAKEN).min(end));
         let versions = lowest.unwrap_or(highest).min(highest)..=highest;
         let places = start..end;
         let max_bytes = spool.max_bytes;

@@ -98,7 +98,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
 
 /// The subscription's database. Maps share it for as long as it does not change.
 fn database_of<'m>(shared: &Shared, map: &'m ClusterMap) -> Option<&'m Arc<Database>> {
-    let at = map.databases.binary_search_by_key(&shared.database, |it| it.id).ok()?;
+    let at = map.databases.binary_search_by_key(&shared.database, |database| database.id).ok()?;
     map.databases.get(at)
 }
 
@@ -108,7 +108,7 @@ pub(super) fn shards_of<'m>(
     map: &'m ClusterMap,
 ) -> Result<impl Iterator<Item = &'m Shard> + use<'m>, Error> {
     // After a restore, the ids may stand for another database or policy.
-    let database = map.database(shared.database).filter(|it| it.name == shared.names.0);
+    let database = map.database(shared.database).filter(|database| database.name == shared.names.0);
     let database =
         database.ok_or_else(|| Error::refused(Code::DatabaseNotFound, "it was dropped"))?;
     let mut policies = database.policies.iter();

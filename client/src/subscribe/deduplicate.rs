@@ -74,7 +74,8 @@ impl Seen {
 
     /// Remembers a batch, and returns whether it is new.
     pub(super) fn insert(&mut self, name: Name) -> bool {
-        let (mut set, name) = (self.set.locked(), Name { member: self.member, ..name });
+        let mut set = self.set.locked();
+        let name = Name { member: self.member, ..name };
         if set.names.contains(&Name { member: ALL, ..name }) || !set.names.insert(name) {
             return false;
         }

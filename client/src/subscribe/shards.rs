@@ -217,7 +217,8 @@ impl Shards {
             }
             self.shards.insert(id, shard);
         }
-        let again = self.failed.values().map(|it| it.until).filter(|until| *until > now).min();
+        let again =
+            self.failed.values().map(|failure| failure.until).filter(|until| *until > now).min();
         (wanted, again)
     }
 
@@ -382,7 +383,7 @@ impl Shards {
     }
 
     /// Like [`Self::restart`], for one owner whose last record of a shard lies before what it has told earlier.
-    pub(super) fn check_end(&mut self, shard: ShardId, (node, end): (NodeId, Sequence)) {
+    pub(super) fn check_end(&mut self, shard: ShardId, node: NodeId, end: Sequence) {
         let owner = self.shards.get_mut(&shard).and_then(|shard| shard.owners.get_mut(&node));
         if let Some(owner) = owner.filter(|owner| owner.floor > Some(end)) {
             owner.restart();

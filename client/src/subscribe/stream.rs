@@ -71,8 +71,8 @@ async fn check_journal(shared: &Shared, node: NodeId, wanted: &Wanted) -> bool {
         };
         let shards: Vec<_> = shards.iter().map(names).collect();
         let index = core.topology.map().index;
-        for (shard, end) in positions(shared, node, index, &shards, deadline).await {
-            shared.shards.locked().check_end(shard, end);
+        for (shard, (owner, end)) in positions(shared, node, index, &shards, deadline).await {
+            shared.shards.locked().check_end(shard, owner, end);
             has_answered = true;
         }
     }
@@ -128,7 +128,7 @@ async fn follow_node(
     let calls = shards.chunks(MAX_FOLLOWED).map(|shards| {
         Box::pin(listen(shared, &connection, node, Follow { meta_index, shards: shards.to_vec() }))
     });
-    let calls = Vec::from_iter(calls);
+    let calls: Vec<_> = calls.collect();
     drop(shards);
     if calls.is_empty() {
         // The next plan is on its way, because these shards have left the node.

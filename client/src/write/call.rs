@@ -184,10 +184,16 @@ impl<'a> Call<'a> {
         while let Some(rows) = self.once_more().await {
             index = self.attempt(database, policy, Some(&rows)).await;
         }
-        let version = (self.version, self.ticket.as_deref().filter(|_| self.ends_ticket));
+        let ticket = self.ticket.as_deref().filter(|_| self.ends_ticket);
         let resends = &self.core.versions.resends;
-        let mut result =
-            self.outcomes.finish(version, resends, index, self.goal.level, &self.notes);
+        let mut result = self.outcomes.finish(
+            self.version,
+            ticket,
+            resends,
+            index,
+            self.goal.level,
+            &self.notes,
+        );
         if let Err(error) = &mut result {
             self.retries.doubt(&mut error.failed);
         }
@@ -351,7 +357,7 @@ impl<'a> Call<'a> {
             Dropped::join(&mut self.outcomes.dropped, dropped);
         }
         self.send(map, database, policy, shards, has_conversions).await;
-        (Rest::new((waiting, held), (database, policy), new_fields, new_times), refused)
+        (Rest::new(waiting, held, database, policy, new_fields, new_times), refused)
     }
 
     /// Waits a limited time for the first dials of the nodes. Returns whether all dials have finished.
@@ -418,7 +424,7 @@ impl<'a> Call<'a> {
         };
         let schema = map.schema(database, policy.id);
         let rules = FieldRules { drops: &self.drops, convert_integers: self.convert_integers };
-        let routed = route((database, schema), policy, self.batch, self.latest_time, rules, only);
+        let routed = route(database, schema, policy, self.batch, self.latest_time, rules, only);
         if !routed.new_fields.is_empty() && self.claim.is_none() {
             self.claim_fields(schema, policy.id);
         }

@@ -108,7 +108,10 @@ async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant
         CopyStatus::Never(Lacking::Abandoned)
     };
     // The copy is lost only if none of its hints can be delivered and the client is placing no new hint.
-    let hints = copy.hints.into_iter().map(|hint| follow(core, part, owner, hint, deadline));
+    let hints = copy
+        .hints
+        .into_iter()
+        .map(|(holder, sequence)| follow(core, part, owner, holder, sequence, deadline));
     let mut hints = concurrently(hints.collect(), CONCURRENCY);
     while let Some(found) = hints.next().await {
         match (found, &status) {
@@ -125,7 +128,8 @@ async fn follow(
     core: &Core,
     part: &PartReceipt,
     owner: NodeId,
-    (holder, sequence): (NodeId, Sequence),
+    holder: NodeId,
+    sequence: Sequence,
     deadline: Instant,
 ) -> CopyStatus {
     match Admin::new(core).hint_fate(holder, owner, sequence, request_timeout(deadline)).await {

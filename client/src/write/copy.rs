@@ -486,9 +486,10 @@ impl CopyTask {
     /// The goal of one attempt. Its deadline leaves enough time to distinguish a mute owner, which gets a hint, from a
     /// slow owner. The caller does not wait for this extra time.
     fn extended(&self, goal: Goal) -> Goal {
-        let rtt = self.core.connection(self.owner).map(|it| it.rtt()).unwrap_or_default();
-        let (usual, idle) =
-            (self.core.config.transport.mute_after, self.core.config.transport.idle_timeout);
+        let rtt =
+            self.core.connection(self.owner).map(|connection| connection.rtt()).unwrap_or_default();
+        let usual = self.core.config.transport.mute_after;
+        let idle = self.core.config.transport.idle_timeout;
         let known = Instant::now() + stretch(usual, rtt).min(idle.max(usual)) * 2;
         Goal { deadline: goal.deadline.max(known), ..goal }
     }

@@ -99,7 +99,9 @@ impl Call<'_> {
                 detail: REASON.to_owned(),
             });
             self.outcomes.failed.extend(failed);
-            self.outcomes.parts.extend(has_values(&receipt).then_some((receipt, None)));
+            if has_values(&receipt) {
+                self.outcomes.parts.push((receipt, None));
+            }
             again.extend(retired);
         }
         // The other fields of these rows are stored.
@@ -114,7 +116,10 @@ impl Call<'_> {
         let part = EncodedBatch::parse(covered.part.clone()).ok()?.decode().ok()?;
         let places: HashSet<(&[u8], i64)> =
             covered.rows.rows(&part).map(|(series, time)| (&series.key[..], time)).collect();
-        let stale = part.measurements.iter().filter(|it| has_retired_field(it, &part, &map));
+        let stale = part
+            .measurements
+            .iter()
+            .filter(|measurement| has_retired_field(measurement, &part, &map));
         let stale: BTreeSet<&[u8]> = stale.map(|measurement| &measurement.name[..]).collect();
         let mut named = Named::default();
         let mut sent = row_ids(rows).into_iter().peekable();

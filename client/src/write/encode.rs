@@ -41,7 +41,10 @@ impl Call<'_> {
         shards: Vec<ShardRows>,
         has_conversions: bool,
     ) {
-        let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
+        let Some(schema) = map.database(database).map(|database| map.schema(database, policy))
+        else {
+            return;
+        };
         let conversions = if has_conversions {
             Conversions::new(self.batch, schema)
         } else {
@@ -59,7 +62,8 @@ impl Call<'_> {
             }
             let pieces = narrow(self.batch, shard.selection).into_iter();
             let most = self.core.config.max_part_rows;
-            let mut todo: Vec<_> = pieces.flat_map(|it| split(self.batch, it, most)).collect();
+            let mut todo: Vec<_> =
+                pieces.flat_map(|piece| split(self.batch, piece, most)).collect();
             while let Some(selection) = todo.pop() {
                 let header = PartHeader {
                     batch: self.core.next_batch_id(),

@@ -71,7 +71,8 @@ impl HintInFlight {
 
 impl Drop for HintInFlight {
     fn drop(&mut self) {
-        self.0.0.locked().under_way -= 1;
+        let Self(Gate(state)) = &*self;
+        state.locked().under_way -= 1;
     }
 }
 

@@ -101,7 +101,8 @@ impl Call<'_> {
 
     /// Lets earlier writes register their types first, for at most half of the remaining time.
     async fn wait_for_rivals(&self) {
-        let (Some(claim), begun) = (&self.claim, Instant::now()) else { return };
+        let Some(claim) = &self.claim else { return };
+        let begun = Instant::now();
         if timeout_at(self.halfway_deadline(), claim.after_rivals()).await.unwrap_or(true) {
             let took = begun.elapsed();
             self.notes.add(|| Note::MetaAwaited { took });
@@ -347,8 +348,10 @@ fn note(told: &mut Option<Refusal>, refusal: Refusal) {
 impl Rest {
     /// Pairs these rows with the fields and group times that they lack.
     pub(super) fn new(
-        (rows, held): (Selection, Vec<RowId>),
-        (database, policy): (DatabaseId, PolicyId),
+        rows: Selection,
+        held: Vec<RowId>,
+        database: DatabaseId,
+        policy: PolicyId,
         fields: Vec<NewField>,
         times: Vec<i64>,
     ) -> Self {

@@ -121,7 +121,7 @@ pub(super) fn choose(
 /// The length of each row's strings. A part has them as they are.
 fn string_bytes(measurement: &MeasurementBuilder, rows: &[RowRef]) -> Vec<usize> {
     let mut bytes = vec![0; rows.len()];
-    for column in measurement.columns().iter().filter(|it| it.kind() == FieldType::String) {
+    for column in measurement.columns().iter().filter(|column| column.kind() == FieldType::String) {
         for row in column.rows() {
             if let Some(ValueRef::String(text)) = column.get(rows[row]) {
                 bytes[row] += text.len();
@@ -151,12 +151,13 @@ mod tests {
     /// The choice if all columns are new, and the measurement has room for so many fields.
     fn choice(batch: &Batch, room: usize) -> (String, Vec<(Fault, Vec<usize>)>) {
         let measurement = &batch.measurements()[0];
-        let new = Vec::from_iter(measurement.columns());
+        let new: Vec<_> = measurement.columns().iter().collect();
         let Choice { fields, refused } =
             choose(measurement, &new, MAX_FIELDS - room, vec![true; measurement.len()], false);
-        let text =
-            |it: &NewField| format!("{} {}", String::from_utf8_lossy(&it.field), it.kind.name());
-        (fields.iter().map(text).collect::<Vec<_>>().join(", "), Vec::from_iter(refused))
+        let text = |field: &NewField| {
+            format!("{} {}", String::from_utf8_lossy(&field.field), field.kind.name())
+        };
+        (fields.iter().map(text).collect::<Vec<_>>().join(", "), refused.into_iter().collect())
     }
 
     #[test]

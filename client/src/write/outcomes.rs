@@ -145,7 +145,8 @@ impl Outcomes {
     /// The result of a write that was first sent with `version`. With a `ticket`, the live write ends here.
     pub(super) fn finish(
         self,
-        (version, ticket): (Version, Option<&Ticket>),
+        version: Version,
+        ticket: Option<&Ticket>,
         resends: &Resends,
         meta_index: MetaIndex,
         level: Level,
@@ -169,8 +170,9 @@ impl Outcomes {
         if let Some(cause) = many_groups {
             // Callers show only the first retryable failure, and there can be thousands.
             let first = failed.iter_mut().find(|failed| failed.code.class() != Class::Never);
-            let is_late =
-                |it: &&mut FailedRows| matches!(it.code, Code::DeadlineExceeded | Code::Busy);
+            let is_late = |failed: &&mut FailedRows| {
+                matches!(failed.code, Code::DeadlineExceeded | Code::Busy)
+            };
             if let Some(first) = first.filter(is_late) {
                 first.detail = format!("{}: {cause}", first.detail);
             }
@@ -185,7 +187,9 @@ impl Outcomes {
         let mut error = WriteError { receipt: Box::new(receipt), failed };
         let raised = ticket.and_then(|ticket| ticket.version_for_resend(&error));
         error.receipt.version = raised.unwrap_or(version);
-        if let Some(resend) = ticket.and_then(|it| it.versions_for_resend(&error)).or(resend) {
+        if let Some(resend) =
+            ticket.and_then(|ticket| ticket.versions_for_resend(&error)).or(resend)
+        {
             resends.keep(&mut error.receipt, resend);
         }
         Err(error)

@@ -488,7 +488,8 @@ impl Collector {
 
     /// Whether no further answer can help the caller. If all other owners have refused the part for good, so would the last.
     fn is_decided(&self) -> bool {
-        let refused = self.states.iter().filter(|it| matches!(it, CopyState::Refused)).count();
+        let refused =
+            self.states.iter().filter(|state| matches!(state, CopyState::Refused)).count();
         self.caller.is_none()
             || self.tracker.verdict() != Verdict::Waiting
             || refused > 0 && refused + 1 >= self.states.len()

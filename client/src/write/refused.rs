@@ -94,7 +94,10 @@ impl Refused {
     ) -> BTreeMap<Vec<(NodeId, Fault)>, Vec<RowId>> {
         let part = EncodedBatch::parse_verified(self.part.clone()).and_then(|part| part.decode());
         let mut new_series = HashSet::new();
-        let series = part.iter().flat_map(|part| &part.measurements).flat_map(|it| &it.series);
+        let series = part
+            .iter()
+            .flat_map(|part| &part.measurements)
+            .flat_map(|measurement| &measurement.series);
         for (at, series) in series.enumerate() {
             let nodes = self.named.iter().filter(|(_, named)| named.has_series(at));
             new_series.extend(nodes.map(|(node, _)| (*node, series.hash)));
@@ -123,8 +126,11 @@ impl Call<'_> {
         policy: PolicyId,
     ) -> bool {
         if !self.outcomes.refused.is_empty() {
-            let of = |it: &MeasurementBuilder| -> Vec<Place> {
-                it.rows().map(|(_, series, time)| (it.series_hash(series), time)).collect()
+            let of = |measurement: &MeasurementBuilder| -> Vec<Place> {
+                measurement
+                    .rows()
+                    .map(|(_, series, time)| (measurement.series_hash(series), time))
+                    .collect()
             };
             let places: Vec<_> = self.batch.measurements().iter().map(of).collect();
             for (receipt, failed, refused) in mem::take(&mut self.outcomes.refused) {

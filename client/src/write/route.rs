@@ -75,7 +75,8 @@ pub(crate) struct FieldRules<'a> {
 
 /// Routes all rows of `batch`, or only those in `only`.
 pub(crate) fn route(
-    (database, schema): (&Database, Schema<'_>),
+    database: &Database,
+    schema: Schema<'_>,
     policy: &Policy,
     batch: &Batch,
     now_ns: u64,
@@ -96,9 +97,9 @@ pub(crate) fn route(
     };
     // A batch that is filled again keeps the measurements of earlier rows.
     for (index, measurement) in
-        batch.measurements().iter().enumerate().filter(|it| !it.1.is_empty())
+        batch.measurements().iter().enumerate().filter(|(_, measurement)| !measurement.is_empty())
     {
-        let fates = fates((database, policy, schema), measurement, index, rules, only, &mut router);
+        let fates = fates(database, schema, measurement, index, rules, only, &mut router);
         if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -120,7 +121,8 @@ pub(crate) fn route(
 
 /// Returns the fate of each row if some rows have new or conflicting fields, and `None` if all rows can be sent.
 fn fates(
-    (database, policy, schema): (&Database, &Policy, Schema<'_>),
+    database: &Database,
+    schema: Schema<'_>,
     measurement: &MeasurementBuilder,
     index: usize,
     rules: FieldRules<'_>,
@@ -165,10 +167,16 @@ fn fates(
         }
         match field {
             Some(field) if !rows.is_empty() => {
-                let of = (database, policy, is_shared());
-                let detail =
-                    conflict(of, measurement, field, column.kind(), rules.convert_integers);
-                router.refuse(rows, (Code::TypeConflict, detail));
+                let detail = conflict(
+                    database,
+                    router.policy,
+                    is_shared(),
+                    measurement,
+                    field,
+                    column.kind(),
+                    rules.convert_integers,
+                );
+                router.refuse(rows, Code::TypeConflict, detail);
             }
             Some(_) => {}
             None => new.push(column),
@@ -184,7 +192,8 @@ fn fates(
         router.out.new_fields.extend(choice.fields);
         for (fault, rows) in choice.refused {
             rows.iter().for_each(|row| fates[*row] = Fate::Refused);
-            router.refuse(rows.into_iter().map(id).collect(), fault.reason());
+            let (code, detail) = fault.reason();
+            router.refuse(rows.into_iter().map(id).collect(), code, detail);
         }
     }
     if fates.contains(&Fate::Go) {
@@ -201,7 +210,9 @@ fn fates(
 
 /// Describes a type conflict, and says how to end it.
 fn conflict(
-    (database, policy, is_shared): (&Database, &Policy, bool),
+    database: &Database,
+    policy: &Policy,
+    is_shared: bool,
     measurement: &MeasurementBuilder,
     field: &Field,
     given: FieldType,
@@ -210,7 +221,8 @@ fn conflict(
     let [of, name] = [measurement.name(), &field.name].map(|name| String::from_utf8_lossy(name));
     // People paste the command into a shell, so it has only names that mean nothing special there.
     let is_plain = |name: &&str| {
-        let is_safe = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+        let is_safe =
+            |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
         name.chars().all(is_safe)
     };
     // The policy comes first, so that a message that is cut short never names a command for all policies.
@@ -293,7 +305,7 @@ impl Router<'_> {
         true
     }
 
-    fn refuse(&mut self, rows: Vec<RowId>, (code, detail): (Code, String)) {
+    fn refuse(&mut self, rows: Vec<RowId>, code: Code, detail: String) {
         let certainty = Certainty::Definite;
         self.out.refused.push(FailedRows { rows, shard: None, code, certainty, detail });
     }

@@ -39,7 +39,8 @@ const fn is_too_wide(rows: usize, fields: usize, values: usize) -> bool {
 }
 
 fn is_sparse(measurement: &MeasurementBuilder) -> bool {
-    let used = || measurement.columns().iter().map(|it| it.len()).filter(|values| *values > 0);
+    let used =
+        || measurement.columns().iter().map(|column| column.len()).filter(|values| *values > 0);
     measurement.columns().len() > NARROW
         && is_too_wide(measurement.len(), used().count(), used().sum())
 }
@@ -75,8 +76,8 @@ fn by_fields(measurement: &MeasurementBuilder, mut rows: Vec<u32>) -> Vec<Vec<u3
             values = 0;
         }
         group.extend_from_slice(point);
-        points = points + 1;
-        values = values + own.len();
+        points += 1;
+        values += own.len();
         taken.extend(own);
     }
     groups.push(group);
@@ -201,7 +202,10 @@ mod tests {
             narrow(&batch, vec![(0..1_000).collect()])
         };
         let pieces = pieces_of(|n| n);
-        assert_eq!(pieces.iter().map(|it| it[0].len()).collect::<Vec<_>>(), [256, 256, 256, 232]);
+        assert_eq!(
+            pieces.iter().map(|piece| piece[0].len()).collect::<Vec<_>>(),
+            [256, 256, 256, 232]
+        );
         assert!(pieces.concat().concat().into_iter().eq(0..1_000));
         assert_eq!(pieces_of(|_| 0).len(), 1, "the rows of one point stay together");
     }

@@ -85,10 +85,16 @@ impl Sent {
             self.version = raised.unwrap_or(self.version);
         }
         self.outcomes.give_up(refused.into_iter().map(|(part, rows, _)| (part, rows)).collect());
-        let version = (self.version, self.ticket.as_deref());
+        let ticket = self.ticket.as_deref();
         let resends = &self.versions.resends;
-        let result =
-            self.outcomes.finish(version, resends, self.meta_index, self.level, &self.notes);
+        let result = self.outcomes.finish(
+            self.version,
+            ticket,
+            resends,
+            self.meta_index,
+            self.level,
+            &self.notes,
+        );
         self.report.end(&result);
         result
     }

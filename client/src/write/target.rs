@@ -42,7 +42,9 @@ impl Target {
     ) -> Result<Receipt, WriteError> {
         let mut call = Call::new(&self.core, &self.database, batch, only, options, Full::Wait);
         let create = self.create.as_ref().filter(|_| !self.was_found.load(Ordering::Relaxed));
-        (call.create, call.ticket, call.ends_ticket) = (create, ticket.cloned(), false);
+        call.create = create;
+        call.ticket = ticket.cloned();
+        call.ends_ticket = false;
         let result = call.reported(&self.database, only, options).await;
         if create.is_some() && self.core.topology.map().database_named(&self.database).is_some() {
             self.was_found.store(true, Ordering::Relaxed);

@@ -114,8 +114,8 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
         failed.into_iter().partition(|(_, error)| is_for_good(error.code, &shared.target));
     if !refused.is_empty() {
         // Covered rows must keep the version with which they were sent.
-        let sent = (version.min(ticket.version()), ticket.number());
-        set_aside(&shared, &store, &batch, sent, refused).await;
+        let sent = version.min(ticket.version());
+        set_aside(&shared, &store, &batch, sent, ticket.number(), refused).await;
         slot.waiting = failed.len();
     }
     if !failed.is_empty() {
@@ -154,7 +154,8 @@ async fn set_aside(
     shared: &Shared,
     store: &Store,
     batch: &Batch,
-    (version, ticket): (Version, u64),
+    version: Version,
+    ticket: u64,
     mut refused: Vec<(Push, PushError)>,
 ) {
     let policy = shared.config.options.retention_policy.as_deref();
@@ -164,7 +165,9 @@ async fn set_aside(
     let reasons: Vec<_> = refused
         .iter()
         .map(|(_, error)| {
-            Arc::clone(known.entry(error.to_string()).or_insert_with_key(|it| it.as_str().into()))
+            Arc::clone(
+                known.entry(error.to_string()).or_insert_with_key(|text| text.as_str().into()),
+            )
         })
         .collect();
     let rows = rows_of(batch, refused.iter().map(|(push, _)| push));

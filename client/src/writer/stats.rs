@@ -57,9 +57,11 @@ impl Counters {
     pub(super) fn snapshot(&self) -> WriterStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         // Read the results before `pushed`, so that they do not include points that `pushed` lacks.
-        let (written, dropped, failed) =
-            (read(&self.written), read(&self.dropped), read(&self.failed));
-        let (spooled, given_up) = (read(&self.spooled), read(&self.given_up));
+        let written = read(&self.written);
+        let dropped = read(&self.dropped);
+        let failed = read(&self.failed);
+        let spooled = read(&self.spooled);
+        let given_up = read(&self.given_up);
         WriterStats {
             pushed: read(&self.pushed),
             written,

@@ -47,8 +47,11 @@ impl Writer {
         }
         for (point, key) in points.iter().zip(keys) {
             // A point with a new field is stored later. In one batch, it still has the version of the others.
-            let key =
-                key.shard().map(Key::Fields).filter(|it| batches.contains_key(it)).unwrap_or(key);
+            let key = key
+                .shard()
+                .map(Key::Fields)
+                .filter(|fields_key| batches.contains_key(fields_key))
+                .unwrap_or(key);
             let bytes = shares.num_permits().min(shared.cost(point) as usize);
             let (done, result) = oneshot::channel();
             let share = shares.split(bytes).ok_or_else(full)?;

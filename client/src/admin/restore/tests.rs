@@ -32,8 +32,8 @@ fn a_drop_of_many_fields_is_restored_in_records_that_fit_a_command() {
         next_group: 1.into(),
     };
     let parts = split_retired(whole.clone());
-    assert_eq!(parts.iter().map(|it| it.request.nonce).collect::<BTreeSet<_>>().len(), 3);
-    assert!(parts.iter().flat_map(|it| &it.retired).eq(&whole.retired));
+    assert_eq!(parts.iter().map(|part| part.request.nonce).collect::<BTreeSet<_>>().len(), 3);
+    assert!(parts.iter().flat_map(|part| &part.retired).eq(&whole.retired));
 }
 
 #[test]

@@ -122,7 +122,7 @@ async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
     };
     let mut worst: Option<Unconfirmed> = None;
     let confirmed = core.first_answer(asking, ask, |unconfirmed| {
-        worst = worst.take().filter(|it| it.is_pending).or(Some(unconfirmed));
+        worst = worst.take().filter(|earlier| earlier.is_pending).or(Some(unconfirmed));
         true
     });
     if confirmed.await.is_some() {
@@ -131,7 +131,8 @@ async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
     let nobody = || core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
     let worst = worst.unwrap_or_else(|| Unconfirmed::new(nobody()));
     let up = core.pool.up();
-    if up.iter().any(|it| it.welcome().minor < MetaSync::MINOR) && !worst.is_pending {
+    if up.iter().any(|connection| connection.welcome().minor < MetaSync::MINOR) && !worst.is_pending
+    {
         return newest_of_majority(core, &up, Instant::now() + timeout + GRACE).await;
     }
     Err(worst)

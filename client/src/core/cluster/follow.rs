@@ -93,7 +93,8 @@ fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<
     }
     let offset = offset.checked_rem(up.len())?;
     up.rotate_left(offset);
-    up.into_iter().min_by_key(|it| (tried.contains(&it.node()), core.rank(it.node())))
+    up.into_iter()
+        .min_by_key(|connection| (tried.contains(&connection.node()), core.rank(connection.node())))
 }
 
 /// Watches the map on one node, until the stream ends or the node falls behind the others.
@@ -139,7 +140,7 @@ async fn certificate_renewed(core: &Core, old: &Connection) {
     core.pool.dialer().replaced(old.own()).await;
     let mut changes = core.pool.changes();
     let is_renewed = |up: &[Arc<Connection>]| {
-        2 * up.iter().filter(|it| it.own() != old.own()).count() > up.len()
+        2 * up.iter().filter(|connection| connection.own() != old.own()).count() > up.len()
     };
     while !is_renewed(&core.pool.up()) {
         if changes.changed().await.is_err() {

@@ -51,7 +51,9 @@ impl Lineage {
 
 /// A node of minor version 0 does not introduce itself, so each connection to it counts as another process.
 fn process(connection: &Connection) -> u128 {
-    connection.introduction().map_or_else(|| connection.stable_id().into(), |it| it.start)
+    connection
+        .introduction()
+        .map_or_else(|| connection.stable_id().into(), |introduction| introduction.start)
 }
 
 impl Core {
@@ -80,9 +82,10 @@ impl Core {
         loop {
             changes.mark_unchanged();
             let mut doubtful = self.pool.up();
-            doubtful.retain(|it| it.node() != NodeId(0) && !self.continues(it));
+            doubtful
+                .retain(|connection| connection.node() != NodeId(0) && !self.continues(connection));
             if !doubtful.is_empty() {
-                join_all(doubtful.iter().map(|it| self.verify(it))).await;
+                join_all(doubtful.iter().map(|connection| self.verify(connection))).await;
                 sleep(PAUSE).await;
             } else if changes.changed().await.is_err() {
                 return std::future::pending().await;
@@ -97,7 +100,7 @@ impl Core {
             return true;
         }
         let mut known = self.pool.up();
-        known.retain(|it| it.node() != connection.node() && self.lineage.has(it));
+        known.retain(|witness| witness.node() != connection.node() && self.lineage.has(witness));
         let is_first = !self.lineage.0.locked().contains_key(&connection.node());
         let is_witnessed = !self.topology.is_known()
             || is_first && !known.is_empty()
@@ -112,9 +115,9 @@ impl Core {
         let mut voters = self.topology.map().nodes.clone();
         voters.retain(|node| node.state == NodeState::Active);
         let needed = voters.len() / 2 + 1;
-        connections.retain(|it| voters.iter().any(|node| node.id == it.node()));
-        connections.cold_sort_by_key(|it| it.node());
-        connections.dedup_by_key(|it| it.node());
+        connections.retain(|connection| voters.iter().any(|node| node.id == connection.node()));
+        connections.cold_sort_by_key(|connection| connection.node());
+        connections.dedup_by_key(|connection| connection.node());
         if connections.len() < needed {
             return false;
         }

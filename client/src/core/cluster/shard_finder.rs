@@ -23,18 +23,16 @@ impl ShardFinder {
             return Some(place);
         }
         let place = map.shard(id)?;
-        let address =
-            |it: ShardPlace<'_>| (it.shard.id, (it.database.id, it.policy.id, it.group.start));
+        let address = |place: ShardPlace<'_>| {
+            (place.shard.id, (place.database.id, place.policy.id, place.group.start))
+        };
         *index = map.shards().map(address).collect();
         Some(place)
     }
 }
 
-fn look_at(
-    map: &ClusterMap,
-    (database, policy, start): Address,
-    id: ShardId,
-) -> Option<ShardPlace<'_>> {
+fn look_at(map: &ClusterMap, address: Address, id: ShardId) -> Option<ShardPlace<'_>> {
+    let (database, policy, start) = address;
     let database = map.database(database)?;
     let policy = database.policy(policy)?;
     let group = policy.group_at(start)?;

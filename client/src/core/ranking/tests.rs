@@ -52,7 +52,7 @@ fn a_node_with_a_narrow_link_stays_doubted_for_a_while_although_its_probes_are_g
     for (downloaded, rank) in [(0, Rank::Well), (5_000, Rank::Doubted)] {
         let mut ranking = Ranking::default();
         let now = Instant::now();
-        ranking.compared((NODE, 1), (Rank::Stalled, downloaded), now);
+        ranking.compared(NODE, 1, Rank::Stalled, downloaded, now);
         ranking.demote(NODE, Rank::Stalled, now);
         (1..4).for_each(|step| ranking.promote(NODE, Rank::Well, now + FIRST_PAUSE * step));
         assert_eq!(ranking.rank(NODE), rank);

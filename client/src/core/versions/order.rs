@@ -336,7 +336,8 @@ mod tests {
         assert_eq!(order.renew(now + 2 * HOUR, now), None, "the clock is still wrong");
         order.renew(now + IDLE, now + IDLE).unwrap();
         let late = order.begin(now + IDLE, false);
-        let versions = [early, wrong[0], wrong[1], late].map(|it| order.version(it, None).0);
+        let versions =
+            [early, wrong[0], wrong[1], late].map(|ticket| order.version(ticket, None).0);
         assert_eq!(versions, [now, now + IDLE - 2, now + IDLE - 1, now + IDLE + 1]);
         // Nodes that tolerate more than this client expects have accepted a version.
         let accepted = order.begin(now + HOUR, false);

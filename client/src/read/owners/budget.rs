@@ -274,9 +274,9 @@ mod tests {
     #[test]
     fn owners_that_have_ended_leave_their_memory_to_the_others() {
         let within = |owners| Budget::within(Some(8 << 20), 0, owners, false);
-        let sizes = |it: &Budget| {
-            let ahead = Vec::from_iter(std::iter::from_fn(|| it.try_reserve()));
-            (it.next(1), it.cut(), ahead.len())
+        let sizes = |budget: &Budget| {
+            let ahead: Vec<_> = std::iter::from_fn(|| budget.try_reserve()).collect();
+            (budget.next(1), budget.cut(), ahead.len())
         };
         let budget = within(100);
         assert_eq!(sizes(&budget), (6_990, Some(10_485), 50));
@@ -290,13 +290,13 @@ mod tests {
     fn a_read_of_many_shards_opens_as_many_as_its_size_allows() {
         let least = |owners| *Budget::useful(owners, 64 << 20).start();
         let open = |bytes, owners| {
-            Budget::within(Some(bytes), 0, owners, false).sweeping().map(|it| it.owners)
+            Budget::within(Some(bytes), 0, owners, false).sweeping().map(|sweeping| sweeping.owners)
         };
         assert!(least(10_000) < 7 << 20 && size_of::<crate::read::plan::Shard>() + 32 <= SWEPT.1);
         assert_eq!([open(0, 128), open(0, 129), open(0, 10_000)], [None, Some(37), Some(37)]);
         assert_eq!([open(64 << 20, 1_000), open(64 << 20, 10_000)], [None, Some(128)]);
         let by_default = Budget::within(None, 64 << 20, 10_000, false);
-        assert_eq!(by_default.sweeping().map(|it| it.owners), Some(128));
+        assert_eq!(by_default.sweeping().map(|sweeping| sweeping.owners), Some(128));
     }
 
     #[test]

@@ -69,7 +69,8 @@ pub(in crate::read) trait Paged:
 /// Splits a length-prefixed piece off a payload, if the payload has all of it.
 pub(crate) fn piece(payload: &mut Bytes) -> Option<Bytes> {
     let (prefix, rest) = payload.split_first_chunk()?;
-    let length = Some(u32::from_le_bytes(*prefix) as usize).filter(|it| *it <= rest.len())?;
+    let length =
+        Some(u32::from_le_bytes(*prefix) as usize).filter(|length| *length <= rest.len())?;
     payload.advance(size_of::<u32>());
     Some(payload.split_to(length))
 }

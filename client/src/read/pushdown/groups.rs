@@ -51,7 +51,8 @@ const DECODED: u32 = 4;
 pub(in crate::read) fn reading(
     core: &Arc<Core>,
     query: &Query,
-    (grouping, by_series): (&Grouping, &Evaluator),
+    grouping: &Grouping,
+    by_series: &Evaluator,
     bytes: Option<usize>,
 ) -> Result<Reading<impl FnMut(Shard) -> Reducing + Send + use<>>, Error> {
     let shards =
@@ -202,8 +203,8 @@ impl Reader for Reducing {
                     Some(span) => self.read_on(span)?,
                     None => return Ok(None),
                 },
-                Ok(Some((last, Ok(compared)))) if compared.0.fits(&self.shared.grouping) => {
-                    let table = self.corrected(compared, shard, after.as_ref(), &last)?;
+                Ok(Some((last, Ok((table, differences))))) if table.fits(&self.shared.grouping) => {
+                    let table = self.corrected(table, differences, shard, after.as_ref(), &last)?;
                     let place = after.unwrap_or_default().max(self.place.clone());
                     return Ok(Some((self.reach(place), Reduced::Groups(table))));
                 }
@@ -284,7 +285,8 @@ impl Reducing {
     /// Empties the cells that differ in a table of the series after `after` up to `last`, and plans to read them again.
     fn corrected(
         &mut self,
-        (mut table, differences): Compared,
+        mut table: Table,
+        differences: Vec<(i64, Bytes)>,
         shard: Shard,
         after: Option<&Bytes>,
         last: &Bytes,
@@ -319,7 +321,9 @@ impl Reducing {
 
 impl Correction {
     async fn next(&mut self) -> Result<Option<Reduced>, Error> {
-        while let Some((key, content)) = self.reader.read().await?.filter(|it| it.0 <= self.last) {
+        while let Some((key, content)) =
+            self.reader.read().await?.filter(|(key, _)| *key <= self.last)
+        {
             if self.groups.contains(self.grouper.of(&key))
                 && let Some(piece) = piece(&key, content)
             {
@@ -351,7 +355,7 @@ fn compare(
         return Ok(Err(NoTable::OtherSeries));
     };
     let decode = |source: usize| entries[source].table().map_err(|error| (source, error.into()));
-    let Some(first) = entries.iter().position(|it| !it.has_only_digests()) else {
+    let Some(first) = entries.iter().position(|table| !table.has_only_digests()) else {
         return Ok(Err(NoTable::OtherSeries));
     };
     let Some(table) = decode(first)? else { return Ok(Err(NoTable::Declined)) };
@@ -372,7 +376,7 @@ fn ranges(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSe
     cells.sort_unstable();
     let end = |at: usize| grid.bounds(cells[at].0).1;
     let gaps = (1..cells.len()).filter(|at| end(at - 1) < cells[*at].0);
-    let mut cuts = Vec::from_iter(gaps);
+    let mut cuts: Vec<usize> = gaps.collect();
     cuts.sort_by_cached_key(|at| !cells[*at].0.abs_diff(end(at - 1)));
     cuts.truncate(RANGES - 1);
     cuts.extend([0, cells.len()]);

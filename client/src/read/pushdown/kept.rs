@@ -17,10 +17,13 @@ const OVERHEAD: usize = 256;
 pub(in crate::read) fn bytes(piece: &Content) -> usize {
     let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
     let of_field = |field: &FieldWindows| {
-        let has_text =
-            field.windows.first().is_some_and(|it| matches!(it.1.last.1, Value::String(_)));
+        let has_text = field
+            .windows
+            .first()
+            .is_some_and(|(_, partial)| matches!(partial.last.1, Value::String(_)));
         let windows = field.windows.iter().take_while(|_| has_text);
-        let texts: usize = windows.map(|(_, it)| text(&it.first.1) + text(&it.last.1)).sum();
+        let texts: usize =
+            windows.map(|(_, partial)| text(&partial.first.1) + text(&partial.last.1)).sum();
         OVERHEAD + field.name.len() + field.windows.capacity() * size_of::<(i64, Partial)>() + texts
     };
     OVERHEAD
@@ -68,7 +71,7 @@ fn continues(known: &[FieldWindows], new: &[FieldWindows]) -> bool {
 }
 
 fn merge_window(known: &mut Vec<FieldWindows>, new: FieldWindows) {
-    match known.binary_search_by_key(&(new.field, new.kind), |it| (it.field, it.kind)) {
+    match known.binary_search_by_key(&(new.field, new.kind), |field| (field.field, field.kind)) {
         Err(at) => known.insert(at, new),
         Ok(at) => {
             for (start, more) in new.windows {

@@ -164,7 +164,8 @@ fn first_limit(evaluator: &Evaluator) -> u64 {
 fn merge(copies: &[Option<&EncodedAnswer>]) -> Result<Piece, (usize, BlockError)> {
     let mut parts = Vec::with_capacity(copies.len());
     for (source, copy) in copies.iter().enumerate() {
-        let answer = copy.map(EncodedAnswer::decode).transpose().map_err(|it| (source, it))?;
+        let answer =
+            copy.map(EncodedAnswer::decode).transpose().map_err(|error| (source, error))?;
         if let Some(SeriesAnswer { content: Content::Rows(rows), .. }) = answer {
             parts.push(rows);
         }

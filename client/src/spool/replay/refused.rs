@@ -130,7 +130,7 @@ impl Refusals {
     /// are truncated.
     pub(super) fn lines(&self) -> Vec<u8> {
         // Records are appended and answered in any order.
-        let mut records = Vec::from_iter(&self.records);
+        let mut records: Vec<&Delivery> = self.records.iter().collect();
         records.cold_sort_by_key(|sent| (sent.place, sent.sequence));
         let mut lines = Vec::<(&str, &Line)>::new();
         let mut room = BLOCK;
@@ -187,7 +187,7 @@ mod tests {
         let mut batch = Batch::new();
         let mut reasons = reasons.iter().copied().cycle();
         line::parse_into(&mut batch, lines.as_bytes(), line::Options::default());
-        let rows = vec![Vec::from_iter(0..batch.rows() as u32)];
+        let rows = vec![(0..batch.rows() as u32).collect::<Vec<_>>()];
         let entry = Entry::new(&batch, &rows, Version(1), policy);
         let refused = Refused::rows(&entry, &batch, |_| reasons.next().map(Arc::from));
         let points = entry.points;

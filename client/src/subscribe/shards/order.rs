@@ -57,9 +57,8 @@ impl Shards {
 
     /// Releases the batches whose turn has come, and so many more that at most `most` bytes stay.
     pub(in crate::subscribe) fn release(&mut self, now: Instant, most: usize) -> Vec<StoredBatch> {
-        let (Some(mut held), mut released) = (self.held.take(), Vec::new()) else {
-            return Vec::new();
-        };
+        let Some(mut held) = self.held.take() else { return Vec::new() };
+        let mut released = Vec::new();
         while let Some(&(at, shard, key)) = held.arrivals.front() {
             if held.batches.contains_key(&key) {
                 // A change of the source brings a missing batch well within this time.
@@ -67,13 +66,14 @@ impl Shards {
                 if !(is_due || at + LINGER <= now && self.has_all_before(shard, key, &held)) {
                     break;
                 }
-                while let Some(first) = held.batches.first_entry().filter(|it| it.key().0 <= key.0)
+                while let Some(first) =
+                    held.batches.first_entry().filter(|entry| entry.key().0 <= key.0)
                 {
                     let ((_, name), batch) = first.remove_entry();
                     held.bytes -= cost(&batch);
                     self.seen.insert(name);
                     let owners =
-                        self.shards.get_mut(&batch.shard()).map(|it| it.owners.values_mut());
+                        self.shards.get_mut(&batch.shard()).map(|shard| shard.owners.values_mut());
                     owners.into_iter().flatten().for_each(|owner| owner.drop_seen(&self.seen));
                     released.push(batch);
                 }
@@ -87,15 +87,18 @@ impl Shards {
     }
 
     /// Whether every batch is here that was acknowledged at quorum before this one began, as far as the live owners can tell.
-    fn has_all_before(&self, shard: ShardId, (version, name): Key, held: &Held) -> bool {
+    fn has_all_before(&self, shard: ShardId, batch_key: Key, held: &Held) -> bool {
+        let (version, name) = batch_key;
         let Some(shard) = self.shards.get(&shard) else { return true };
         let is_missing = |key: Key| {
             key.0 < version && !held.batches.contains_key(&key) && !self.seen.contains(&key.1)
         };
-        let live = shard.owners.values().filter(|it| it.usable);
+        let live = shard.owners.values().filter(|owner| owner.usable);
         let mut naming = 0;
         for Owner { pending, .. } in live.clone() {
-            let Some(at) = pending.iter().take(SEARCHED).position(|it| it.1 == name) else {
+            let Some(at) =
+                pending.iter().take(SEARCHED).position(|(_, announced, ..)| *announced == name)
+            else {
                 continue;
             };
             if pending.range(..at).any(|(_, name, _, version)| is_missing((*version, *name))) {

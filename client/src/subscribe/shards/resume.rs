@@ -18,7 +18,8 @@ impl Shard {
     /// Whether all owners are followed, and one of them is proven.
     fn can_prove(&self) -> bool {
         let mut owners = self.owners.values();
-        owners.clone().all(|it| it.usable && it.begun) && owners.any(|it| !it.unproven)
+        owners.clone().all(|owner| owner.usable && owner.begun)
+            && owners.any(|owner| !owner.unproven)
     }
 }
 
@@ -28,7 +29,8 @@ impl Shards {
         &mut self,
         position: Option<&[(NodeId, ShardPosition)]>,
     ) {
-        (self.held, self.starting) = (Some(Held::default()), position.is_none());
+        self.held = Some(Held::default());
+        self.starting = position.is_none();
         for (node, at) in position.unwrap_or_default() {
             let owner =
                 Owner { floor: Some(at.sequence), unproven: !at.is_proven, ..Owner::default() };
@@ -56,8 +58,9 @@ impl Shards {
         let mut gaps = Vec::new();
         for (id, shard) in &mut self.shards {
             let from_start = self.starting || shard.is_new;
-            let mut live = shard.owners.values().filter(|it| it.usable);
-            if live.clone().any(|it| it.begun) && live.all(|it| it.is_late(from_start)) {
+            let mut live = shard.owners.values().filter(|owner| owner.usable);
+            if live.clone().any(|owner| owner.begun) && live.all(|owner| owner.is_late(from_start))
+            {
                 shard.owners.values_mut().for_each(|owner| owner.unproven = false);
                 gaps.push(Gap { shard: *id, reason: GapReason::Unknown, missed: None });
             }

@@ -241,7 +241,7 @@ fn forwarding_has_a_gap_only_when_no_followed_owner_is_proven() {
     shards.take(THREE, &Followed { gap: true, ..notice(0, 0) }, false, Instant::now());
     shards.end_proof();
     assert_eq!(
-        shards.position().iter().map(|it| it.1.is_proven).collect::<Vec<_>>(),
+        shards.position().iter().map(|(_, position)| position.is_proven).collect::<Vec<_>>(),
         [true, true, false]
     );
     assert_eq!(gaps_without_the_first(&mut shards), 0);

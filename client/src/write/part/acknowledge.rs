@@ -41,7 +41,7 @@ impl Collector {
     /// Its acknowledgement therefore waits until the clock has reached it.
     pub(super) fn answer(&self, caller: Caller, result: PartResult) {
         let versions = &self.core.versions;
-        if result.failure.as_ref().is_some_and(|it| it.code == Code::ClockSkew) {
+        if result.failure.as_ref().is_some_and(|failure| failure.code == Code::ClockSkew) {
             versions.note_refused(self.part.version);
         }
         let lead = versions.lead(self.part.version);

@@ -56,7 +56,8 @@ fn strict(drops: &Drops) -> FieldRules<'_> {
 
 fn run(database: &Database, batch: &Batch, now_ns: u64) -> Routed {
     route(
-        (database, database.schema()),
+        database,
+        database.schema(),
         &database.policies[0],
         batch,
         now_ns,
@@ -79,7 +80,8 @@ fn rows_that_are_routed_at_once_go_where_each_would_go() {
             format!(
                 "{:?}",
                 route(
-                    (&database, database.schema()),
+                    &database,
+                    database.schema(),
                     &database.policies[0],
                     &batch,
                     now_ns,
@@ -123,10 +125,16 @@ fn a_row_that_is_refused_dropped_or_not_selected_asks_for_no_field() {
     batch.push(&point(Value::Integer(1)).field("g", true).field("h", true).at(50).unwrap());
     batch.push(&point(Value::Float(1.0)).field("i", true).at(51).unwrap());
     batch.push(&point(Value::Float(1.0)).field("g", 1.0).at(52).unwrap());
-    let of = (&database, database.schema());
     let only = vec![vec![0, 1, 3]];
-    let routed =
-        route(of, &database.policies[0], &batch, 150, strict(&Drops::default()), Some(&only));
+    let routed = route(
+        &database,
+        database.schema(),
+        &database.policies[0],
+        &batch,
+        150,
+        strict(&Drops::default()),
+        Some(&only),
+    );
     let new = NewField { measurement: "m".into(), field: "g".into(), kind: FieldType::Float };
     assert_eq!((routed.new_fields, routed.waiting), (vec![new], vec![vec![3]]));
 }
@@ -150,7 +158,9 @@ fn a_conflict_names_a_command_that_is_safe_to_paste() {
     database.name = "-db".to_owned();
     let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Float };
     let text = conflict(
-        (&database, &database.policies[0], false),
+        &database,
+        &database.policies[0],
+        false,
         &batch.measurements()[0],
         &field,
         FieldType::Integer,
@@ -225,7 +235,8 @@ fn a_second_pass_routes_only_what_waited() {
     let only = vec![vec![2]];
     let policy = &database.policies[0];
     let routed = route(
-        (&database, database.schema()),
+        &database,
+        database.schema(),
         policy,
         &batch,
         1,

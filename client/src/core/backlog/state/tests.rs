@@ -29,7 +29,8 @@ fn let_go(state: &mut BacklogState, now: Instant) {
 
 #[tokio::test(start_paused = true)]
 async fn the_oldest_go_as_many_as_needed_and_none_in_time() {
-    let (mut state, begun) = (state(), Instant::now());
+    let mut state = state();
+    let begun = Instant::now();
     let parts: Vec<_> = (0..5).map(|_| part(&mut state, begun, true)).collect();
     let unreached = part(&mut state, begun, false);
     state.enter(SHARD, 40, begun);
@@ -54,7 +55,8 @@ async fn the_oldest_go_as_many_as_needed_and_none_in_time() {
 
 #[tokio::test(start_paused = true)]
 async fn of_a_slow_owner_the_oldest_stays_until_it_was_slow_itself() {
-    let (mut state, begun) = (state(), Instant::now());
+    let mut state = state();
+    let begun = Instant::now();
     let first = part(&mut state, begun, true);
     let late = begun + SLOW_AFTER * 2;
     let mut parts: Vec<_> = (0..3).map(|_| part(&mut state, late, true)).collect();
@@ -85,7 +87,8 @@ async fn of_a_slow_owner_the_oldest_stays_until_it_was_slow_itself() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_node_keeps_its_share_and_no_more_though_nobody_waits() {
-    let (mut state, begun) = (state(), Instant::now());
+    let mut state = state();
+    let begun = Instant::now();
     // Slow as well, but within its share.
     let other = state.enter(SHARD, 10, begun);
     let of_other = state.wait(other, NodeId(2));
