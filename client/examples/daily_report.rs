@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The report of a day, counted from 1970.
+/// Builds the report for a day, which is given in days since 1970.
 pub(crate) async fn run(client: &Client, day: i64) -> Result<String, Box<dyn Error>> {
     let query = Query::builder("metrics")
         .measurement("weather")

@@ -2,7 +2,7 @@
 //!
 //! Usage: `gateway [ADDRESS]`, 127.0.0.1:7000 by default. Needs a database `metrics`, `QUORATE_CONNECT` and
 //! `QUORATE_CERTS` as in `quickstart`. A device connects over TCP and sends a line for each reading, a name and a
-//! number; `nc 127.0.0.1 7000` is one, too:
+//! number; you can play a device with `nc 127.0.0.1 7000`:
 //!
 //! ```text
 //! cellar 11.5
@@ -10,7 +10,7 @@
 //! ```
 //!
 //! While the cluster is away, readings are kept in the directory `readings.spool`, for as long as that takes. On Ctrl-C
-//! or SIGTERM the gateway takes no more readings, answers those that it has taken, and sends what it can.
+//! or SIGTERM the gateway takes no more readings, answers those that it has taken, and tries to empty the spool.
 
 #![allow(clippy::print_stdout)]
 
@@ -32,7 +32,7 @@ const LONGEST_LINE: u64 = 256;
 /// How long a stop waits for the answers to the last readings.
 const LAST_ANSWERS: Duration = Duration::from_secs(15);
 
-/// It has no time, so the writer gives it the time of its arrival.
+/// A reading has no time field, so the writer gives it the time of its arrival.
 #[derive(ToPoint)]
 struct Weather<'a> {
     #[point(tag)]

@@ -58,7 +58,7 @@ pub(crate) async fn run(
         match client.write("metrics", &batch, client.options()).await {
             Ok(receipt) => {
                 written += receipt.rows();
-                // This keeps the series, so they need not be added again.
+                // Clearing the rows keeps the series, so they need not be added again.
                 batch.clear_rows();
             }
             Err(error) => {

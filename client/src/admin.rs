@@ -117,9 +117,9 @@ impl<'a> Admin<'a> {
         cluster::propose(self.core, change, deadline).await.map(|proposed| proposed.outcome)
     }
 
-    /// How often the client has fetched its whole map again, because the nodes may have been restored from copies. When
-    /// this number changes, whatever was remembered by the index of a map is out of date, and the index may have gone back.
-    /// [`Client::watch`](crate::Client::watch) reports each such map.
+    /// How many times the client has fetched its whole map again, because the nodes may have been restored from copies.
+    /// When this number changes, anything that was cached by map index is out of date, and the index may have
+    /// decreased. [`Client::watch`](crate::Client::watch) reports each such map.
     #[must_use]
     pub fn map_reloads(self) -> u64 {
         self.core.topology.reloads()

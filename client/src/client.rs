@@ -1,4 +1,5 @@
-//! [`Client`], with its documented methods; those that read are in `reading`. Each hands its work to the module for that job.
+//! [`Client`] and its public methods, apart from the read methods in `reading`. Each method delegates to the module for
+//! its job.
 //!
 //! Invariant: the background tasks run until the client is closed, or until its last clone, writer and subscription
 //! are gone.
@@ -121,9 +122,13 @@ impl Client {
     /// progress. Both together take at most [`close_timeout`](crate::config::ClientConfig::close_timeout); unfinished
     /// work is then given up. Then it closes this client and all of its clones.
     ///
-    /// Returns true only if nothing was given up: every copy was stored, hinted or marked for repair, no point of a
-    /// writer failed during this call, and none failed earlier after its [`Pending`](crate::writer::Pending) was
-    /// dropped. Points in a spool are not given up: the next writer that opens its directory sends them.
+    /// Returns true only if nothing was given up:
+    ///
+    /// - Every copy was stored, hinted or marked for repair.
+    /// - No point of a writer failed during this call.
+    /// - No point failed earlier after its [`Pending`](crate::writer::Pending) was dropped.
+    ///
+    /// Points in a spool are not given up: the next writer that opens its directory sends them.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the writers stay closed, and the client may be closed. Call it again to finish closing.
@@ -131,7 +136,7 @@ impl Client {
     pub async fn close(&self) -> bool {
         let deadline = deadline_in(self.core.config.close_timeout);
         let writers = self.writers.close();
-        // Points that are left at the deadline fail below, or go to their spool.
+        // Points that are still pending at the deadline fail below, or go to their spool.
         let _ = tokio::time::timeout_at(deadline, writers.flush()).await;
         let settled = tokio::select! {
             biased;
@@ -169,7 +174,8 @@ impl Client {
     /// [`Self::resend`] sends them again. Rows beyond retention are not an error: the receipt reports them.
     ///
     /// # Cancel safety
-    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
+    /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were already sent are finished
+    /// in the background.
     #[boxed]
     pub async fn write(
         &self,
@@ -183,10 +189,11 @@ impl Client {
     /// Like [`Self::write`], but fails at once if the client's write budget is full.
     ///
     /// # Errors
-    /// As [`Self::write`]. Rows for which there is no room fail with [`Code::Busy`](crate::error::Code::Busy).
+    /// As [`Self::write`]. Rows that do not fit into the budget fail with [`Code::Busy`](crate::error::Code::Busy).
     ///
     /// # Cancel safety
-    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
+    /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were already sent are finished
+    /// in the background.
     #[boxed]
     pub async fn try_write(
         &self,
@@ -207,7 +214,8 @@ impl Client {
     /// As [`Self::write`]. The error has the batch of the valid lines, so that its rows can be sent again.
     ///
     /// # Cancel safety
-    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
+    /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were already sent are finished
+    /// in the background.
     pub async fn write_lines(
         &self,
         database: &str,
@@ -218,15 +226,19 @@ impl Client {
     }
 
     /// Starts a write, and returns as soon as the rows are encoded and on their way. The batch can then be filled again
-    /// while the cluster stores the rows. Like [`Self::write`], this waits for metadata and for room in the budget.
+    /// while the cluster stores the rows. Like [`Self::write`], this waits for metadata and for free budget.
     ///
     /// Use it only if you can produce the rows again. The write is attempted once, whatever `options.retry_for` says.
-    /// Rows whose shard has just been replaced fail with a code that allows another attempt. So do all rows of a part of
-    /// which a deletion covers some; [`Self::resend`] then names the covered rows. A series beyond the limit or a time too
-    /// far in the future fails its whole part too, and [`Self::resend`] then stores the other rows.
+    ///
+    /// - Rows whose shard has just been replaced fail with a retryable code.
+    /// - If a deletion covers some rows of a part, all rows of the part fail with a retryable code. [`Self::resend`]
+    ///   then reports which rows are covered.
+    /// - A series beyond the limit, or a time too far in the future, also fails its whole part. [`Self::resend`] then
+    ///   stores the other rows.
     ///
     /// # Cancel safety
-    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
+    /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were already sent are finished
+    /// in the background.
     #[boxed]
     pub async fn send(&self, database: &str, batch: &Batch, options: &WriteOptions) -> Sent {
         write::send(&self.core, database, batch, options).await
@@ -242,7 +254,8 @@ impl Client {
     /// [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch does not have.
     ///
     /// # Cancel safety
-    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
+    /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were already sent are finished
+    /// in the background.
     #[boxed]
     pub async fn resend(
         &self,
@@ -295,8 +308,9 @@ impl Client {
         self.core.observe(receipt.version, receipt.meta_index)
     }
 
-    /// The default settings of a writer, with the policy, the level and the other [write options](Self::options) of this
-    /// client. If those have no `retry_for`, the writer keeps its two minutes.
+    /// Returns the default settings of a writer, with the policy, the level and the other [write
+    /// options](Self::options) of this client. If those options have no `retry_for`, the writer's default of two
+    /// minutes applies.
     #[must_use]
     pub fn writer_config(&self) -> WriterConfig {
         self.options().into()
@@ -312,21 +326,24 @@ impl Client {
         self.writers.open(database.into(), None, config)
     }
 
-    /// A version that is higher than that of every write which this client has begun, for [`WriteOptions::version`]. A program
-    /// that takes it before it reads cannot overwrite a result that was computed later, however long it is paused.
+    /// Returns a version that is higher than that of every write which this client has begun, for
+    /// [`WriteOptions::version`]. A program that takes the version before it reads its inputs cannot overwrite a result
+    /// that was computed later, however long it is paused.
     #[must_use]
     pub fn new_version(&self) -> quorate_protocol::id::Version {
         self.core.versions.begin().send()
     }
 
-    /// Asks a node for the floor of versions. Without an answer, the last reading stays in use.
+    /// Asks a node for the cluster's floor, which is its high-water mark of versions. Without an answer, the last
+    /// reading stays in use.
     #[doc(hidden)]
     #[boxed]
     pub async fn read_version_floor(&self) {
         self.core.read_clock().await;
     }
 
-    /// The version that stands for the present time `now_ns`. That is the time itself, unless the floor leads.
+    /// The version that corresponds to the present time `now_ns`. That is the time itself, or the cluster's floor of
+    /// versions if the floor is later.
     #[doc(hidden)]
     #[must_use]
     pub fn version_at(&self, now_ns: u64) -> quorate_protocol::id::Version {

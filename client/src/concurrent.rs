@@ -2,11 +2,12 @@
 
 use futures_util::{Stream, StreamExt, stream};
 
-/// Runs at most `most` futures at a time, and at least one. The results come as they finish.
+/// Runs the futures with at most `most` of them at a time (0 counts as 1). Yields the results in order of completion.
 pub(crate) fn concurrently<F: Future>(
     futures: Vec<F>,
     most: usize,
 ) -> impl Stream<Item = F::Output> + Unpin {
-    // This takes no iterator, because a closure that is held across an await can make the caller's future lose `Send`.
+    // The parameter is a `Vec` and not an iterator, because a closure that is held across an await can make the
+    // caller's future lose `Send`.
     stream::iter(futures).buffer_unordered(most.max(1))
 }

@@ -15,7 +15,8 @@ pub use quorate_transport::{
     translation::Translation,
 };
 
-/// Longer than any process runs; unlike [`Duration::MAX`], it can be added to a time.
+/// A duration that is longer than any process runs. Unlike [`Duration::MAX`], it can be added to a time without
+/// overflow.
 pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// The deadline for a timeout that the application has chosen.
@@ -23,7 +24,7 @@ pub(crate) fn deadline_in(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(FOREVER)
 }
 
-/// Shortens these durations so far that they can be added to a time.
+/// Caps these durations, so that adding them to a time cannot overflow.
 pub(crate) fn bound<const N: usize>(durations: [&mut Duration; N]) {
     for duration in durations {
         *duration = FOREVER.min(*duration);
@@ -93,8 +94,8 @@ pub struct ClientConfig {
     /// sooner when no node is reachable, but gives up the copies that are still in flight.
     pub close_timeout: Duration,
     /// Bytes of the buffers of one query, including prefetched pages. Default 64 MiB. A higher limit reads many shards
-    /// faster, and [`Client::read_bytes`](crate::Client::read_bytes) tells the least that a query takes. A query of plain
-    /// rows, with nothing for the nodes to compute, takes a page of at least 256 KiB for each replica.
+    /// faster, and [`Client::read_bytes`](crate::Client::read_bytes) returns the minimum that a query needs. A query of
+    /// plain rows, with nothing for the nodes to compute, takes a page of at least 256 KiB for each replica.
     pub query_bytes: usize,
     /// Bytes of decoded rows that a query buffers for its reader. Default 8 MiB. A larger buffer helps a reader that
     /// works in bursts. A series that exceeds the limit is buffered alone.
@@ -105,7 +106,7 @@ pub struct ClientConfig {
     pub write: WriteOptions,
     /// How the client reloads its certificates, if the builder was given their directory.
     pub certificates: CertificatesConfig,
-    /// Connections, lanes and windows.
+    /// The settings of the QUIC connections, their lanes and their flow-control windows.
     pub transport: TransportConfig,
 }
 
@@ -155,9 +156,9 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
-    /// The same settings, with values that the client can compute with.
+    /// Caps the settings at values that cannot overflow in the client's arithmetic.
     pub(crate) fn bounded(mut self) -> Self {
-        // Closing waits for the whole budget, and a semaphore lends no more than this at once.
+        // Closing acquires the whole budget at once, and a semaphore cannot hand out more permits than this.
         self.budget_bytes = self.budget_bytes.min(u32::MAX as usize).min(Semaphore::MAX_PERMITS);
         bound([
             &mut self.max_clock_skew,
@@ -188,11 +189,11 @@ impl ClientConfig {
 pub struct WriteOptions {
     /// How many durable copies to wait for. Default quorum.
     pub consistency: Level,
-    /// How long to wait for those copies. Default 10 s.
+    /// How long to wait for the consistency level to be reached. Default 10 s.
     pub timeout: Duration,
     /// How long a write is retried, counted from its start; `timeout` then limits each attempt. Only rows with a
-    /// retryable error are sent again, with the version of the first attempt. So are those of a client that is locked out,
-    /// because its certificate may be renewed meanwhile. The default, 0, makes one attempt.
+    /// retryable error are sent again, with the version of the first attempt. Rows of a locked-out client are retried
+    /// too, because its certificate may be renewed meanwhile. The default, 0, makes one attempt.
     pub retry_for: Duration,
     /// The retention policy. `None` means the database's default policy.
     pub retention_policy: Option<String>,
@@ -249,7 +250,7 @@ impl WriteOptions {
         Self { retention_policy: Some(name.into()), ..self }
     }
 
-    /// These options, with a history of 64 KiB.
+    /// Returns these options with `history_bytes` set to 64 KiB.
     #[must_use]
     pub fn with_history(self) -> Self {
         Self { history_bytes: 64 << 10, ..self }

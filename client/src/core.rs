@@ -64,11 +64,11 @@ pub(crate) struct Core {
     pub(crate) config: ClientConfig,
     pub(crate) pool: Pool,
     pub(crate) topology: Arc<Topology>,
-    /// The processes of nodes whose updates apply to the map.
+    /// The node processes that are known to share the history of the client's map. Only their updates are applied.
     lineage: Lineage,
-    /// The confirmations of the map that calls share.
+    /// Lets concurrent calls share one confirmation that the map is current.
     confirmations: Confirmations,
-    /// For calls that borrow this state and start a task.
+    /// A weak reference to this state, so that a method with only `&self` can spawn a task that owns it.
     this: Weak<Self>,
     lockout: Lockout,
     /// The seed addresses, as the application gave them.
@@ -77,23 +77,23 @@ pub(crate) struct Core {
     pub(crate) foreign_seeds: OnceLock<Vec<String>>,
     /// Metadata requests in progress, so that concurrent writes ask for a new field or group only once.
     pub(crate) metadata_requests: MetadataRequests,
-    /// The types that writes have for new fields, so that the earliest write registers its own.
+    /// The types that pending writes want for new fields. If they disagree, the earliest write decides the type.
     pub(crate) field_claims: FieldClaims,
     pub(crate) versions: Arc<Versions>,
     pub(crate) digest_seed: DigestSeed,
     clock_check: ClockCheck,
     trusted_time: TrustedTime,
-    /// The write budget: bytes of encoded parts that may still be sent.
+    /// The write budget: a semaphore with one permit for each byte of encoded parts that may be in flight.
     pub(crate) budget: Arc<Semaphore>,
-    /// The shares of the budget that wait for slow owners.
+    /// Tracks the parts that hold budget while they wait for slow owners.
     pub(crate) backlog: Arc<Backlog>,
-    /// Bytes beyond the budget, for small writes while large ones fill it.
+    /// A reserve beyond the budget, in bytes. Small writes use it while large writes fill the budget.
     pub(crate) spare: Arc<Semaphore>,
     /// Nodes that have recently refused a write because of their disks.
     pub(crate) refusals: Refusals,
-    /// How well the nodes have answered.
+    /// The ranking of the nodes by health, and the state of the probes that maintain it.
     probes: Probes,
-    /// What the subscriptions do only once for all of them.
+    /// The pings and map fetches that all subscriptions of this client share.
     pub(crate) subscribers: Subscribers,
     /// Set when a point or a copy was lost and the application may not know of it.
     pub(crate) gave_up: AtomicBool,
@@ -161,14 +161,14 @@ impl Core {
     /// the process was suspended, waits for a new connection.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] with the seeds and the reason of one that failed; [`Error::Closed`]; [`Error::Refused`] if
-    /// the cluster has locked the client out since.
+    /// [`Error::Unreachable`] if no seed answered; it lists the seeds and why one of them failed. [`Error::Closed`] if
+    /// the client was closed. [`Error::Refused`] if the cluster has since locked the client out.
     pub(crate) fn reached(&self, deadline: Instant) -> impl Future<Output = Result<(), Error>> {
         self.pool.wake();
         self.reached_idly(deadline)
     }
 
-    /// Like [`Self::reached`], but the client still counts as idle.
+    /// Like [`Self::reached`], but does not wake the connection pool from its idle state.
     async fn reached_idly(&self, deadline: Instant) -> Result<(), Error> {
         if self.cancel.is_cancelled() {
             return Err(Error::Closed);
@@ -193,7 +193,7 @@ impl Core {
 
     /// Waits for a new connection if the process has just been resumed.
     pub(crate) async fn redialled(&self, deadline: Instant) {
-        // At the deadline the caller finds the nodes down, and reports that.
+        // Ignore a timeout. The caller then finds the nodes down, and reports that.
         let _ = timeout_at(deadline, self.pool.redialled()).await;
     }
 
@@ -220,8 +220,8 @@ impl Core {
         self.topology.map().name_of(node)
     }
 
-    /// Records a version and a map index that another party has reported. Returns whether later versions of this client
-    /// will be higher than `version`.
+    /// Records a version and a map index that a node or a receipt has reported. Returns whether later versions of this
+    /// client will be higher than `version`.
     pub(crate) fn observe(&self, version: Version, index: MetaIndex) -> bool {
         self.topology.want(index);
         self.versions.observe(version)

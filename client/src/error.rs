@@ -88,7 +88,7 @@ pub enum Error {
     /// Too few owners of a shard answered for the read level.
     #[error("shard {shard} has {answered} of {required} owners readable: {reason}")]
     ReadLevel {
-        /// The shard.
+        /// The shard that could not be read.
         shard: ShardId,
         /// The number of owners that answered.
         answered: usize,
@@ -123,7 +123,7 @@ pub enum Error {
     /// A point of a writer did not reach its level.
     #[error(transparent)]
     Push(#[from] PushError),
-    /// A writer has given points up.
+    /// A writer has given up on some points.
     #[error(transparent)]
     GivenUp(#[from] GivenUp),
     /// A spool cannot be opened.
@@ -210,14 +210,14 @@ impl Error {
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
-            // A new query reads the shards of a newer map.
+            // A new query would use a newer map, which no longer has the shard.
             Self::ReadLevel { code: Code::ShardGone, .. } => true,
             Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.retryable(),
             Self::NotConverged(error) => error.reason.pending(),
             Self::Push(error) => error.retryable(),
-            // The writer is closed, and no longer has the points.
+            // Not retryable: the writer is closed, and no longer has the points.
             Self::GivenUp(_) => false,
-            // The other writer may be a process that is just ending.
+            // A spool in use may become free, because the other writer may be in a process that is just exiting.
             Self::Spool(error) => matches!(error, SpoolError::InUse { .. }),
             other => other.code().class() != Class::Never && other.blocked().is_none(),
         }

@@ -1,4 +1,4 @@
-//! What a write did, step by step, if `WriteOptions::history_bytes` asks for it.
+//! The history of a write: a step-by-step record that is kept if `WriteOptions::history_bytes` asks for it.
 //!
 //! Invariants: memory is bounded, and steps that do not fit are counted. A write without a history allocates nothing
 //! and pays one `Option` check per step. Background work keeps adding steps after the write has returned. The write
@@ -43,21 +43,21 @@ pub enum Step {
     },
     /// The write asked the cluster to create the fields and shard groups that some rows need.
     MetaAsked {
-        /// New fields.
+        /// The number of new fields.
         fields: usize,
-        /// Times without a shard group.
+        /// The number of new shard groups.
         groups: usize,
     },
-    /// The cluster has answered that request, and the client's map reflects the answer.
+    /// The cluster has answered the request for new fields and groups, and the client's map reflects the answer.
     MetaAnswered {
         /// Why some fields or groups were not created, if so.
         refused: Option<Code>,
     },
-    /// The write waited for room in the client's budget.
+    /// The write waited for free space in the client's budget.
     RoomAwaited {
         /// How long the write waited.
         took: Duration,
-        /// Whether there was room in the end.
+        /// Whether the write got its share of the budget in the end.
         found: bool,
     },
     /// Rows failed before they were sent.
@@ -74,7 +74,7 @@ pub enum Step {
     },
     /// The part has reached its level, but an earlier write may have a higher version. So it is sent again.
     NewVersion {
-        /// The version that it gets.
+        /// The new version of the part.
         version: Version,
     },
     /// The write returned to its caller.
@@ -84,11 +84,11 @@ pub enum Step {
     },
     /// A part was encoded; it is sent unless its level is known to be out of reach.
     Started {
-        /// Its shard.
+        /// The part's shard.
         shard: ShardId,
-        /// Its rows.
+        /// The number of rows in the part.
         rows: usize,
-        /// Its encoded size.
+        /// The encoded size of the part, in bytes.
         bytes: usize,
     },
     /// The part has reached its level.
@@ -148,7 +148,7 @@ pub enum Step {
     Hinted {
         /// The node that keeps the hint.
         holder: NodeId,
-        /// Position in its queue for the owner.
+        /// The hint's position in the holder's queue for the owner.
         sequence: Sequence,
     },
     /// A node did not store the hint.
@@ -160,8 +160,8 @@ pub enum Step {
     },
     /// No live node takes a hint for the owner at the moment.
     NoHolder,
-    /// The level is reached, the owner is slow, and other writes need the room: the client no longer waits for this
-    /// copy.
+    /// The client has stopped waiting for this copy, because the level is reached, the owner is slow, and other writes
+    /// need the budget.
     LetGo,
     /// The client asked co-owners to store a repair mark for the owner.
     MarkAsked,
@@ -200,7 +200,7 @@ pub struct HistoryEntry {
     pub part: Option<u32>,
     /// The owner whose copy the step concerns. `None` means the part as a whole.
     pub owner: Option<NodeId>,
-    /// What happened.
+    /// The step that happened.
     pub step: Step,
 }
 
@@ -230,7 +230,7 @@ struct Recorder {
 pub struct WriteHistory(Arc<Recorder>);
 
 impl WriteHistory {
-    /// What has happened until now.
+    /// Returns the steps that were recorded so far.
     #[must_use]
     pub fn entries(&self) -> Vec<HistoryEntry> {
         self.0.kept.locked().entries.clone()
@@ -242,8 +242,8 @@ impl WriteHistory {
         self.0.kept.locked().left_out
     }
 
-    /// The time from the start of the write until its caller had the answer. None before that, or if there was no room
-    /// for that step.
+    /// The time from the start of the write until it returned to its caller. `None` before that, or if that step did
+    /// not fit into the history.
     #[must_use]
     pub fn took(&self) -> Option<Duration> {
         let kept = self.0.kept.locked();
@@ -291,7 +291,7 @@ impl Notes {
         Self { recorder, part: None }
     }
 
-    /// The notes of the next part.
+    /// Returns the recorder for the write's next part.
     pub(crate) fn part(&self) -> Self {
         let number = self.recorder.as_ref().map(|recorder| {
             let mut kept = recorder.kept.locked();

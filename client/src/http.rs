@@ -20,7 +20,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Why a server was not reached, in words for its user.
+/// Why a server could not be reached, as a message for the user.
 pub type HttpError = Box<dyn Error + Send + Sync>;
 
 /// The certificates that HTTPS trusts.
@@ -51,12 +51,12 @@ impl Trust {
     }
 }
 
-/// A stream behind a pointer, so that hyper's client is compiled once.
+/// A TCP or TLS stream as a trait object, so that hyper's client is compiled only once.
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A connection of HTTP/1.1. Dropping it closes it, so it must outlive the bodies of its answers.
+/// An HTTP/1.1 connection. Dropping it closes the connection, so it must outlive the bodies of its responses.
 pub struct HttpConnection {
     /// Sends one request at a time.
     pub sender: SendRequest<Full<Bytes>>,
@@ -81,7 +81,7 @@ impl HttpConnection {
     }
 }
 
-/// The value of the header `Authorization` for a login.
+/// Builds the `Authorization` header value for HTTP basic authentication.
 pub fn basic(user: &[u8], password: &[u8]) -> String {
     format!("Basic {}", BASE64_STANDARD.encode([user, b":", password].concat()))
 }

@@ -1,4 +1,4 @@
-//! Turns the names and times that a caller gives into those of the cluster.
+//! Resolves a caller's database and policy names against the map, and normalises its time ranges.
 //!
 //! Invariant: the error for a missing name quotes that name.
 
@@ -33,7 +33,8 @@ pub(crate) fn policy<'m>(database: &'m Database, name: Option<&str>) -> Result<&
     })
 }
 
-/// The first time of a range, and the time after its last. `i64::MIN` and `i64::MAX` stand for missing ends.
+/// Converts a range of times to an inclusive start and an exclusive end. `i64::MIN` and `i64::MAX` stand for unbounded
+/// ends.
 pub(crate) fn half_open(times: impl RangeBounds<i64>) -> (i64, i64) {
     let from = match times.start_bound() {
         Bound::Unbounded => i64::MIN,

@@ -110,12 +110,12 @@ use crate::{
     error::{Error, QueryError},
 };
 
-/// The sizes to which the memory of a query may be limited.
+/// The range of sensible memory limits for this query, in bytes.
 pub(crate) fn useful_bytes(core: &Core, query: &Query) -> RangeInclusive<usize> {
     Budget::useful(plan::replicas(&core.topology.map(), query), core.config.query_bytes)
 }
 
-/// The keys to which a clone of the client keeps its reads.
+/// Restricts the reads of a client handle to certain series, or to the names after a given one.
 #[derive(Clone, Default)]
 pub(crate) struct Keys {
     /// The series whose rows and windows are read; empty for all.
@@ -130,7 +130,8 @@ impl Keys {
     }
 }
 
-/// Reads rows. Here and below, `bytes` limits all memory of the read; without it, the client's settings apply.
+/// Reads rows. In this function and the following ones, `bytes` limits the total memory of the read. If it is `None`,
+/// the client's settings apply.
 pub(crate) async fn query(
     core: &Arc<Core>,
     query: &Query,
@@ -140,7 +141,8 @@ pub(crate) async fn query(
 ) -> Result<RowStream, Error> {
     let evaluator = match query.check_rows()? {
         _ if !keys.series.is_empty() => Some(keys.compile(query, query.output())?),
-        // A scan delivers each series of a shard whole, however large it is.
+        // Use a selection to respect the memory limit. A plain scan delivers each series of a shard whole, however
+        // large it is.
         None if bytes.is_some() => Some(compile(query.selection(query.output()), 0)?),
         evaluator => evaluator,
     };
@@ -184,7 +186,8 @@ pub(crate) async fn list(
     time: &TimeLimit,
 ) -> Result<NameStream, Error> {
     query.check_without_rows()?;
-    // The index knows neither times nor fields, and a scan in its place must give the same names.
+    // Ignore the query's times and fields. The index does not know them, and a scan that replaces it must return the
+    // same names.
     let Selection { measurement, condition, .. } = query.selection(query.output());
     let all_rows = Selection { measurement, condition, ..Selection::default() };
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;

@@ -1,6 +1,6 @@
 //! The receipt of a write: where each part is durable, and which points were dropped.
 //!
-//! Invariant: a receipt reports only what nodes have answered and which copies were never sent. Every other copy is
+//! Invariant: a receipt reports only the nodes' answers and the copies that were never sent. Every other copy is
 //! [`CopyState::Outstanding`].
 
 pub(crate) mod copy_progress;
@@ -73,7 +73,7 @@ impl CopyState {
 pub struct OwnerCopy {
     /// The owner.
     pub owner: NodeId,
-    /// Where its copy is.
+    /// The state of the owner's copy.
     pub state: CopyState,
 }
 
@@ -84,13 +84,13 @@ pub struct PartReceipt {
     pub batch: BatchId,
     /// The shard.
     pub shard: ShardId,
-    /// Rows in the part, without those that a deletion covers.
+    /// The number of rows in the part, not counting rows that a deletion covers.
     pub rows: usize,
     /// Whether the part reached the write's level.
     pub reached: bool,
     /// One copy per owner of the shard.
     pub copies: Vec<OwnerCopy>,
-    /// What became of the copies after the receipt was returned.
+    /// Tracks the progress of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
     /// The first part of a failed write may carry the versions for its resend.
     pub(crate) resend: Option<Box<ResendVersions>>,
@@ -126,15 +126,17 @@ impl Dropped {
 /// The result of a write. `{}` and `{:?}` are one line, `{:#?}` is everything.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Receipt {
-    /// The version of its rows. If some took a new version to win over an earlier write, this is the highest. In a
-    /// [`WriteError`](crate::WriteError) it is the version with which the failed rows may be sent again. If that
+    /// The version of the written rows. If some rows took a new version to win over an earlier write, this is the
+    /// highest one.
+    ///
+    /// In a [`WriteError`](crate::WriteError) it is the version with which the failed rows may be sent again. If that
     /// differs between shards, this is the lowest, and [`Client::resend`](crate::Client::resend) knows the others.
     pub version: Version,
     /// The index of the cluster map that routed the write.
     pub meta_index: MetaIndex,
     /// The level that was asked for.
     pub level: Level,
-    /// Its parts: one per shard, or several for a shard with many rows.
+    /// The parts of the write: one per shard, or several for a shard with many rows.
     pub parts: Vec<PartReceipt>,
     /// Points that were past their retention, if any.
     pub dropped: Option<Dropped>,
@@ -156,20 +158,20 @@ impl Receipt {
         }
     }
 
-    /// Rows that reached the level.
+    /// The number of rows that reached the level.
     #[must_use]
     pub fn rows(&self) -> usize {
         self.parts.iter().filter(|part| part.reached).map(|part| part.rows).sum()
     }
 
-    /// Copies that their owners have not synced yet, as far as known.
+    /// The number of copies that their owners had not synced yet when the receipt was made.
     #[must_use]
     pub fn buffered(&self) -> usize {
         let copies = self.parts.iter().flat_map(|part| &part.copies);
         copies.filter(|copy| matches!(copy.state, CopyState::Buffered { .. })).count()
     }
 
-    /// Hints that stand in for copies, as far as known.
+    /// The number of copies that were kept as hints when the receipt was made.
     #[must_use]
     pub fn hints(&self) -> usize {
         let copies = self.parts.iter().flat_map(|part| &part.copies);

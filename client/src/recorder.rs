@@ -150,7 +150,7 @@ impl Recorder {
         self.push_report(writer).await
     }
 
-    /// Does not wait for the results, so that reports keep their interval while the writer retries.
+    /// Pushes a report without waiting for the results, so that reports keep their interval while the writer retries.
     fn report_in_background(&self, writer: &Writer) {
         let results = self.push_report(writer);
         // The future logs and counts its own failures.
@@ -160,7 +160,8 @@ impl Recorder {
     /// Pushes the points of a report before it returns. The future waits for their results.
     fn push_report(&self, writer: &Writer) -> impl Future<Output = Result<(), PushError>> + use<> {
         let registry = Arc::clone(&self.0);
-        // The registry is unlocked here, because a push records the client's own metrics.
+        // Take the points first and push them afterwards, without the registry's lock, because a push records the
+        // client's own metrics.
         let points = registry.take_points(writer.now());
         let pushes: Vec<_> = points.into_iter().map(|point| writer.try_push(&point?)).collect();
         async move {

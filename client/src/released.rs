@@ -1,6 +1,6 @@
 //! The released paths of items that are now documented in another module. The crate's root re-exports all of them.
 //!
-//! Invariant: every public path of a release still names the same item.
+//! Invariant: every public path of an earlier release still refers to the same item.
 //!
 //! Each re-export is hidden by itself, because rustdoc would otherwise list the items of other crates on the front page.
 

@@ -29,8 +29,8 @@
 //! what to do. Their push fails too, unless it has already returned `Spooled`.
 //!
 //! Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
-//! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster. `refusal` decides
-//! which points wait, `renewals` has their new versions, and `room` divides the disk.
+//! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster. `refusal` decides which points
+//! wait, `renewals` has their new versions, and `room` decides how much of the disk the spool may use.
 //!
 //! [`Pushed::Written`]: crate::Pushed::Written
 //! [`Pushed::Spooled`]: crate::Pushed::Spooled
@@ -146,7 +146,7 @@ impl Spool {
     }
 }
 
-/// The size of a spool, and its losses.
+/// Statistics of a spool: its size, and the points that it could not deliver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SpoolStats {

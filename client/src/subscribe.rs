@@ -28,8 +28,8 @@
 //! owner late, as hints. Batches that were in flight at the start may arrive too.
 //!
 //! For each shard, one owner, the source, sends the batches in the order in which it stored them. That is not the order
-//! of their versions. The other owners send only the names of their batches. If the source lacks a batch for longer
-//! than [`SubscribeOptions::patience`] while another owner has it, that owner becomes the source.
+//! of their versions. The other owners send only the names (identifiers) of their batches. If the source lacks a batch
+//! for longer than [`SubscribeOptions::patience`] while another owner has it, that owner becomes the source.
 //!
 //! # Duplicates
 //!
@@ -46,13 +46,14 @@
 //! - the new owner was down, or unknown, when the subscription began to follow the shard;
 //! - the new owner no longer keeps all batches that this client may lack: it has folded them before a restart, or has
 //!   stored more than its limit (`[feed]` in its settings) while this client did not reach it;
-//! - the new owner has named more than [`SubscribeOptions::pending`] batches that no source has sent;
+//! - the new owner has announced more than [`SubscribeOptions::pending`] batches that no source has sent;
 //! - the shard is new, and its first batches were folded before the subscription followed it;
 //! - the journal of the new owner was damaged.
 //!
-//! A subscription also reports a gap if the cluster was restored from copies of its directories. It concludes that after a
-//! restart of the cluster if its database has changed, or if the map or an owner's journal has gone back. It cannot notice a
-//! restore whose journals have passed their old ends before the client is back, if the database is still the same.
+//! A subscription also reports a gap if the cluster was restored from copies of its directories. It assumes a restore
+//! if, after a restart of the cluster, its database has changed, or the map or an owner's journal has gone back to an
+//! earlier position. It misses a restore if the database is unchanged and the journals have grown past their old ends
+//! before the client reconnects.
 //!
 //! To read the missed rows, query the times that [`Subscription::take_missing_times`] returns.
 //!
@@ -64,12 +65,13 @@
 //!
 //! # Many subscriptions
 //!
-//! A client may have thousands of subscriptions. They share one stream to each node, and take no places of writes or
-//! queries. Each one gets its own copy of a batch, so tasks that follow the same policy should share a subscription.
+//! A client may have thousands of subscriptions. They share one stream to each node, and do not count against the
+//! limits on concurrent writes or queries. Each one gets its own copy of a batch, so tasks that follow the same policy
+//! should share a subscription.
 //!
-//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one call per node, and `assign` reacts
-//! to changes of the map and the connections. `catch_up` waits for what the owners have. None of them waits for the
-//! consumer, except in the subscriptions of a gateway, which `forwarding` describes.
+//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one call per node, and `assign` reacts to
+//! changes of the map and the connections. `catch_up` waits until all batches that the owners have stored have arrived.
+//! None of them waits for the consumer, except in the subscriptions of a gateway, which `forwarding` describes.
 
 mod assign;
 mod batch;
@@ -138,7 +140,7 @@ pub struct SubscribeOptions {
     /// Number of delivered batches, over all shards, that the subscription remembers in order to skip duplicates.
     /// Default 65,536. Owners that lag for longer need a higher number.
     pub remembered: usize,
-    /// Maximum number of batches, per shard and owner, that this owner has named and the source has not sent yet.
+    /// Maximum number of batches, per shard and owner, that this owner has announced and the source has not sent yet.
     /// Default 4,096. With a higher limit, the source may lag for longer without causing a gap.
     pub pending: usize,
     /// How long the source may lack a batch that another owner has, before that owner becomes the source. Default 2 s.
@@ -184,8 +186,9 @@ impl SubscribeOptions {
     }
 }
 
-/// Starts subscriptions that have the same options, and remember [`SubscribeOptions::remembered`] batches together. Their
-/// memory then does not grow with their number, and the busy ones get most of it. A group keeps its client alive.
+/// Starts subscriptions that have the same options and share one set of [`SubscribeOptions::remembered`] batches. The
+/// memory of that set therefore does not grow with the number of subscriptions, and the busy ones use most of it. A
+/// group keeps its client alive.
 #[derive(Debug)]
 pub struct Group {
     client: Client,
@@ -289,8 +292,8 @@ impl Subscription {
         Boxed::new(catch_up::run(Arc::clone(&self.shared), deadline_in(timeout)))
     }
 
-    /// Why no owner sends the batches of some shard at this moment, if that is so. The subscription keeps trying, and
-    /// reports a gap if it has missed anything meanwhile.
+    /// Returns the reason if, at this moment, no owner sends the batches of some shard. The subscription keeps trying,
+    /// and reports a gap if it has missed anything meanwhile.
     #[must_use]
     pub fn interruption(&self) -> Option<Error> {
         self.shared.shards.locked().waits(|node| self.shared.core.is_live(node))?.refused()
@@ -312,7 +315,7 @@ impl Stream for Subscription {
     }
 }
 
-/// What the tasks of a subscription share.
+/// The state that the tasks of a subscription share.
 struct Shared {
     core: Arc<Core>,
     database: DatabaseId,
@@ -328,9 +331,9 @@ struct Shared {
     changed: Notify,
     /// Notified when an owner starts to answer for a shard, or a node fails.
     progress: Notify,
-    /// Notified when an owner has named a batch without sending it.
+    /// Notified when an owner has announced a batch by name, without sending it.
     named: Notify,
-    /// Notified when a batch is held back.
+    /// Notified when a batch is held back to be delivered in order.
     held: Notify,
 }
 
@@ -384,7 +387,7 @@ async fn start(
     let mut limit = options.buffer_bytes;
     if let Kind::Forwarding(position) = kind {
         shards.forward_from(position);
-        // The sources pause instead.
+        // A forwarding subscription never drops batches. It pauses its sources instead.
         limit = usize::MAX;
     }
     let shared = Arc::new(Shared {
@@ -427,7 +430,7 @@ async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         () = assign::run(&shared, &stop) => {}
         () = forwarding::run(&shared), if shared.is_forwarding => {}
     }
-    // An error that was recorded earlier is kept.
+    // `end` keeps an error that was recorded earlier.
     shared.end(None);
     stop.cancel();
 }
@@ -445,7 +448,8 @@ async fn begun(shared: &Shared, deadline: Instant) -> Result<(), Error> {
         if waits.all_refuse || timeout_at(deadline, progress).await.is_err() {
             return match waits.refused() {
                 Some(error) => Err(error),
-                // Every shard has a source. Owners that have not started to send names count as late.
+                // Every shard has a source, so the subscription can start. Owners that have not begun to send names are
+                // treated as late joiners.
                 None => Ok(()),
             };
         }

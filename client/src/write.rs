@@ -26,10 +26,11 @@
 //! [`Client::write`]: crate::Client::write
 //! [`Client::write_lines`]: crate::Client::write_lines
 
-// Reading order: `call` runs one write. `route` splits its batch by shard, `encode` makes the parts, and `part` and `copy`
-// send a part to its owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again. `covered`
-// and `dropped_fields` handle the rows that meet a deletion, and `refused` those beside a row that nodes refuse. `new_fields`
-// chooses the fields to register, and `metadata` creates them and the shard groups.
+// Reading order: `call` runs one write. `route` splits its batch by shard, `encode` makes the parts, and `part` and
+// `copy` send a part to its owners. `converged` follows the copies afterwards, and `resend` sends the failed rows
+// again. `covered` and `dropped_fields` handle the rows that meet a deletion, and `refused` resends the valid rows of a
+// part that nodes refuse. `new_fields` chooses the fields to register, and `metadata` creates them and the shard
+// groups.
 
 mod backpressure;
 mod budget;

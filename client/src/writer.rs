@@ -114,7 +114,7 @@ pub enum Pushed {
     /// The point reached its level, with this version.
     Written(Version),
     /// The point is synced in the writer's [spool](crate::spool), which will send it to the cluster with this version.
-    /// It gets a lower one if this one comes from a clock that was too far ahead.
+    /// If the clock turns out to have been too far ahead, the point gets a lower version instead.
     Spooled(Version),
     /// The point was older than its policy's retention, and was dropped.
     Dropped,
@@ -138,14 +138,14 @@ impl Future for Pending {
     }
 }
 
-/// What all handles and all batches of a writer share.
+/// The state that all handles and all batches of a writer share.
 struct Shared {
     core: Arc<Core>,
     /// Keeps the background tasks of the client running.
     _alive: Arc<DropGuard>,
     target: Arc<Target>,
     config: WriterConfig,
-    /// Bytes of points that the writer can still accept.
+    /// The memory budget, with one permit for each byte of points that the writer can still accept.
     budget: Arc<Semaphore>,
     state: Mutex<ShardQueues>,
     counters: Counters,
@@ -320,15 +320,15 @@ impl fmt::Debug for Writer {
     }
 }
 
-/// A point, the receiver of its result, and its share of the budget.
+/// A point, the channel for its result, and its share of the budget.
 type NewPoint<'p> = (&'p Point, oneshot::Sender<Result<Pushed, PushError>>, OwnedSemaphorePermit);
 
-/// What is left to do after points were added to a batch.
+/// The work that remains, outside the lock, after points were added to a batch.
 struct Added {
     count: usize,
     jobs: Vec<Job>,
     must_open: bool,
-    /// The batch, if it is new and waits for more points.
+    /// The batch's key, number and end token, if the batch is new and needs a linger timer.
     waiting: Option<(Key, u64, CancellationToken)>,
 }
 
@@ -429,7 +429,8 @@ impl Shared {
         }
     }
 
-    /// Spawns a task per batch. The caller must not hold the lock: a stopped runtime drops the task here, which locks.
+    /// Spawns a task per batch. The caller must not hold the state lock: a stopped runtime drops the task at once, and
+    /// dropping it takes that lock.
     fn start(&self, jobs: Vec<Job>) {
         for (slot, points) in jobs {
             match &self.store {

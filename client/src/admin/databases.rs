@@ -290,7 +290,7 @@ impl Admin<'_> {
             return known;
         }
         match self.change_metadata(change).await {
-            // Another client has created it in the meantime.
+            // Another client has created the database or policy in the meantime.
             Err(error) if error.code() == Code::AlreadyExists => {
                 let map = self.fresh_map().await?;
                 known(&map).unwrap_or(Err(error))

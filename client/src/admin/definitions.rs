@@ -23,11 +23,11 @@ use crate::{config::deadline_in, error::Error};
 /// The longest password, in bytes.
 const MAX_PASSWORD: usize = 1 << 10;
 
-/// The definitions that concern a client. Without the role admin, those are the users who share a right with it, and the
-/// continuous queries of the databases that it may read.
+/// The users, continuous queries, subscriptions and certificates that a client may see. Without the role admin, it sees
+/// only the users who share a right with it, and the continuous queries of the databases that it may read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Definitions {
-    /// The index of the map that has them.
+    /// The index of the map that these definitions belong to.
     pub index: MetaIndex,
     /// The cluster's time when it answered, in ns since the Unix epoch.
     pub now_ns: u64,
@@ -35,7 +35,7 @@ pub struct Definitions {
     pub is_admin: bool,
     /// Users by name, and then queries and subscriptions in the order of their creation. Certificates come last.
     pub list: Vec<Definition>,
-    /// Which gateway runs them, and how far they are.
+    /// Which gateway runs the queries and subscriptions, and their progress.
     pub runs: Runs,
     /// A number that identifies `list`, or 0 before the first answer.
     pub edition: u64,
@@ -100,8 +100,8 @@ impl Admin<'_> {
         Ok(known)
     }
 
-    /// Brings definitions up to date, for polling. The list travels only if it has changed, and goes back only with the
-    /// cluster's history. Nodes of earlier versions have no definitions.
+    /// Brings definitions up to date, for polling. The list is transferred only if it has changed. It returns to an
+    /// older state only if the cluster was restored. Nodes of earlier versions have no definitions.
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, or [`Code::Unavailable`] if none is up in time.

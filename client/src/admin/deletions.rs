@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::Admin;
 use crate::{error::Error, lookup};
 
-/// A copy of the records is fetched anew once the cluster has forgotten more than one in this many.
+/// A cached set of deletions is fetched anew once the cluster has forgotten more than 1/`FORGOTTEN_SHARE` of them.
 const FORGOTTEN_SHARE: u64 = 64;
 
 /// Selects the values to delete. Names and values are unescaped.
@@ -44,45 +44,45 @@ pub struct DeleteQuery {
     pub field: Option<Bytes>,
     /// The condition that a series must meet. It may test only tags.
     pub condition: Condition,
-    /// First time, in ns.
+    /// The start of the time range, in ns, inclusive.
     pub from: i64,
-    /// The end, in ns, which is not included; `i64::MAX` for no end.
+    /// The end of the time range, in ns, exclusive. `i64::MAX` means no end.
     pub to: i64,
 }
 
 impl DeleteQuery {
-    /// Every value in all policies of a database. The other methods narrow this down.
+    /// Selects every value in all policies of a database. The other methods narrow the selection.
     pub fn all(database: impl Into<String>) -> Self {
         let Predicate { measurement, field, tags: condition, from, to, .. } = Predicate::default();
         Self { database: database.into(), policy: None, measurement, field, condition, from, to }
     }
 
-    /// Only the values in this retention policy.
+    /// Deletes only the values in this retention policy.
     pub fn policy(self, name: impl Into<String>) -> Self {
         Self { policy: Some(name.into()), ..self }
     }
 
-    /// Only the values of this measurement.
+    /// Deletes only the values of this measurement.
     pub fn measurement(self, name: impl AsRef<[u8]>) -> Self {
         Self { measurement: Some(Bytes::copy_from_slice(name.as_ref())), ..self }
     }
 
-    /// Only the values of this field. The field keeps its type, unlike with [`Admin::drop_field`].
+    /// Deletes only the values of this field. The field keeps its type, unlike with [`Admin::drop_field`].
     pub fn field(self, name: impl AsRef<[u8]>) -> Self {
         Self { field: Some(Bytes::copy_from_slice(name.as_ref())), ..self }
     }
 
-    /// Only series with this tag value. An empty value selects the series without the tag.
+    /// Deletes only from series with this tag value. An empty value selects the series without the tag.
     pub fn tag(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.condition(Condition::tag(key, value))
     }
 
-    /// Only series that meet this condition on tags. If you call it again, all conditions must hold.
+    /// Deletes only from series that meet this condition on tags. If you call it again, all conditions must hold.
     pub fn condition(self, condition: Condition) -> Self {
         Self { condition: self.condition.and(condition), ..self }
     }
 
-    /// Only these times, in ns since the Unix epoch: `from..to`, `from..`, `..=last`.
+    /// Deletes only these times, in ns since the Unix epoch: `from..to`, `from..`, `..=last`.
     pub fn range(self, times: impl RangeBounds<i64>) -> Self {
         let (from, to) = lookup::half_open(times);
         Self { from, to, ..self }
@@ -98,9 +98,9 @@ impl DeleteQuery {
 }
 
 impl Admin<'_> {
-    /// Deletes values for good. Once this has returned, no read at quorum shows a selected value that was acknowledged
-    /// before the call, and points can be written to the same series and times again. The nodes free the space in the
-    /// background. [`Client::preview_delete`](crate::Client::preview_delete) is the dry run.
+    /// Deletes values permanently. Once this has returned, no read at quorum shows a selected value that was
+    /// acknowledged before the call, and points can be written to the same series and times again. The nodes free the
+    /// space in the background. [`Client::preview_delete`](crate::Client::preview_delete) is the dry run.
     ///
     /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. The dry run does not know that
     /// key, and no member may run a version before protocol 1.4.
@@ -215,8 +215,9 @@ impl Admin<'_> {
         self.decode(connection.node(), &list)
     }
 
-    /// The indexed records of a database. Given an earlier answer of the same cluster, it fetches only the newer records.
-    /// A large set may then keep a few that the cluster has replaced, or forgotten with their times.
+    /// Returns the deletions of a database as an indexed set. Given an earlier result from the same cluster, it fetches
+    /// only the newer deletions. A large set may then keep a few that the cluster has since replaced, or forgotten
+    /// because their times have expired.
     ///
     /// # Errors
     /// As [`Self::deletions`].
@@ -272,10 +273,10 @@ impl Admin<'_> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         self.core.versions.move_past(deleted.version, &connection, timeout).await;
         if self.core.topology.map().index < deleted.index {
-            // The stream of the map may come from a sick node.
+            // Fetch the map directly, because the node that streams it may be slow.
             crate::core::cluster::refresh(self.core, deadline).await;
         }
-        // The deletion is in force even if the map arrives later.
+        // The deletion has taken effect even if the new map does not arrive in time.
         self.core.topology.reach(deleted.index, deadline).await;
         Ok(deleted)
     }
@@ -287,7 +288,7 @@ fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions
     inserted.map(|()| set).map_err(|why| Error::refused(Code::Malformed, why.to_string()))
 }
 
-/// Adds what to do after a deletion has failed.
+/// Adds advice to the error of a failed deletion.
 fn explain(error: Error) -> Error {
     let advice = match error.code() {
         Code::Unsupported => "this deletion needs all nodes upgraded",

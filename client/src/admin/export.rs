@@ -1,6 +1,6 @@
 //! Exports the metadata that a backup keeps.
 //!
-//! Invariant: the export is of one index, and has every change that was complete before the call.
+//! Invariant: the export is a snapshot at one map index, and has every change that was complete before the call.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ impl Admin<'_> {
         self.export(timeout).await.map(|(metadata, _)| metadata)
     }
 
-    /// The metadata and the shards that are not whole, by a map that is at least as new as the client's.
+    /// Exports the metadata and lists the shards that are not fully replicated, from a map that is at least as new as
+    /// the client's.
     pub(super) async fn export(
         self,
         timeout: Duration,
@@ -35,7 +36,7 @@ impl Admin<'_> {
             |why| Error::refused(Code::Malformed, format!("the metadata cannot be read: {why}"));
         let ((mut metadata, not_whole), later): ((Metadata, _), _) =
             postcard::take_from_bytes(&payload).map_err(malformed)?;
-        // Nodes before minor 4 send nothing more.
+        // Nodes before minor version 4 do not send the following lists.
         if !later.is_empty() {
             let states;
             ((metadata.schemas, metadata.definitions), states) =

@@ -1,4 +1,5 @@
-//! Asks which format of shards a cluster takes, and has nodes convert their finished shards to the newest one.
+//! Checks which file formats of shards a cluster accepts, and has nodes convert their finished shards to the newest
+//! one.
 //!
 //! Invariant: the nodes decide. They refuse a format for as long as a member cannot read it.
 
@@ -16,7 +17,7 @@ use super::Admin;
 use crate::error::Error;
 
 impl Admin<'_> {
-    /// Checks that the cluster takes files of shards in this format, such as that of an
+    /// Checks that the cluster accepts shard files in this format, such as that of an
     /// [image](super::ImageDownload::format). It asks `node`, or else any member.
     ///
     /// # Errors
@@ -29,7 +30,7 @@ impl Admin<'_> {
         let request = CheckFormat { format };
         let timeout = self.core.config.meta_timeout;
         match node {
-            // Every version takes the first format, and the earlier ones cannot be asked.
+            // Every version accepts format 1, and the earliest versions do not support this request.
             _ if format <= 1 => Ok(()),
             Some(node) => {
                 self.check_knows_formats(node).await?;
@@ -39,8 +40,8 @@ impl Admin<'_> {
         }
     }
 
-    /// Has one owner rewrite its copy of a finished shard in the newest format, while it goes on serving it. The node
-    /// compares the new file with the old one before it deletes that. A large shard takes many minutes.
+    /// Has one owner rewrite its copy of a finished shard in the newest format, while it keeps serving the shard. The
+    /// node compares the new file with the old one before it deletes the old one. A large shard takes many minutes.
     ///
     /// # Errors
     /// As [`Self::shard_digest`] and [`Self::check_shard_format`].

@@ -1,6 +1,7 @@
-//! Tells which policies let their small groups grow, and makes the groups for a load whose whole history is known.
+//! Reports which policies let their small shard groups grow, and creates the groups in advance for a bulk load whose
+//! time range is known.
 //!
-//! Invariant: a load never depends on these groups. Without them its writes make ordinary ones.
+//! Invariant: a load never depends on these groups. Without them, its writes create ordinary groups.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,12 +17,12 @@ use quorate_protocol::{
 use super::{Admin, definitions::Definitions};
 use crate::error::Error;
 
-/// How long the nodes may take to say which policies grow.
+/// The timeout for asking the nodes which policies grow.
 const ANSWER: Duration = Duration::from_secs(2);
 
 impl Admin<'_> {
-    /// Proposes [`Change::LetGroupsGrow`], and returns whether the cluster has taken it. It does not while a member runs an
-    /// earlier version.
+    /// Proposes [`Change::LetGroupsGrow`], and returns whether the cluster has accepted it. It is not accepted while a
+    /// member runs an earlier version.
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
@@ -32,7 +33,7 @@ impl Admin<'_> {
             return Ok(false);
         }
         match self.change_metadata(Change::LetGroupsGrow { policy }).await {
-            // An earlier node cannot even read the command.
+            // A node of an earlier version cannot decode the command.
             Err(error) if matches!(error.code(), Code::Unsupported | Code::Malformed) => Ok(false),
             taken => taken.map(|_| true),
         }
@@ -57,7 +58,7 @@ impl Admin<'_> {
         map.policies().filter_map(of).collect()
     }
 
-    /// Makes the groups for a load into a policy that [grows](Self::growth).
+    /// Creates the shard groups for a bulk load into a policy that [grows](Self::growth).
     #[doc(hidden)]
     #[boxed]
     pub async fn create_groups_for(self, policy: PolicyId, history: &History, now: i64) {

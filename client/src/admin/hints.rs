@@ -1,7 +1,7 @@
 //! Lists, verifies, retries, drops and transfers the hints and repair marks of one node.
 //!
-//! Invariants: a list of hints is streamed in constant memory, one frame and one hint at a time. A length in the list
-//! reserves no memory before its bytes have arrived.
+//! Invariants: a list of hints is streamed in constant memory, one frame and one hint at a time. No memory is allocated
+//! for a length prefix before its bytes have arrived.
 
 use std::{
     future::poll_fn,
@@ -165,7 +165,7 @@ pub struct HintStream {
     done: bool,
 }
 
-/// Why no entry can be taken from the front of a buffer.
+/// Why no entry can be parsed from the front of the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EntryError {
     Incomplete,

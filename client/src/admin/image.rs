@@ -25,7 +25,7 @@ use crate::error::Error;
 /// How long a node may take for one frame of rows, including the wait for its merges.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The file of a shard on its way out of a node; see [`Admin::download_image`].
+/// A download of a shard's file from a node; see [`Admin::download_image`].
 #[derive(Debug)]
 pub struct ImageDownload {
     node: String,
@@ -59,7 +59,7 @@ impl ImageDownload {
     }
 }
 
-/// The file of a shard on its way into a node; see [`Admin::upload_image`].
+/// An upload of a shard's file to a node; see [`Admin::upload_image`].
 #[derive(Debug)]
 pub struct ImageUpload {
     node: String,
@@ -79,7 +79,8 @@ impl ImageUpload {
         self.upload.write(bytes).await.map_err(|error| node_error(&self.node, error))
     }
 
-    /// Has the node verify the file, and make it that of its shard. Without this call, the shard does not change.
+    /// Has the node verify the file, and install it as its copy of the shard. Without this call, the shard does not
+    /// change.
     ///
     /// # Errors
     /// [`Code::Corrupt`] if the file is damaged or does not belong into the shard, [`Code::ClockSkew`] if it has versions
@@ -120,7 +121,7 @@ impl Admin<'_> {
     /// for example from an earlier upload. The node must [take the file's format](Self::check_shard_format).
     ///
     /// # Errors
-    /// As [`Self::shard_digest`], and [`Code::DiskFull`] if the node has no room for the file.
+    /// As [`Self::shard_digest`], and [`Code::DiskFull`] if the node has too little disk space for the file.
     ///
     /// # Cancel safety
     /// Cancel safe. The shard does not change before the upload is finished.
@@ -163,7 +164,7 @@ impl Admin<'_> {
         Ok(())
     }
 
-    /// The connection to a node that knows the ops of backups and restores.
+    /// Returns the connection to a node, after checking that the node supports the requests for backups and restores.
     pub(super) async fn connection_for_backups(
         self,
         node: NodeId,

@@ -18,7 +18,7 @@ pub struct PeerUsage {
     pub node: NodeId,
     /// Whether the node is connected, and if not, why.
     pub state: PeerState,
-    /// The usage of its connection, if it has one.
+    /// The resource usage of the connection to the node, if there is one.
     pub connection: Option<ConnectionUsage>,
 }
 
@@ -29,7 +29,7 @@ pub struct Usage {
     pub budget_bytes: usize,
     /// Background tasks: copies, writers' batches, and the task that follows the map.
     pub tasks: usize,
-    /// Connections of its endpoint, including those that are being opened or closed.
+    /// The number of connections of the client's endpoint, including those that are being opened or closed.
     pub connections: usize,
     /// The state of each node, in order of id.
     pub peers: Vec<PeerUsage>,
@@ -55,8 +55,8 @@ impl<'a> Admin<'a> {
         }
     }
 
-    /// Returns when this client finds that a node's disk or link holds up its answers. Run this beside a call to that node, if
-    /// other nodes can take its place.
+    /// Returns an error once this client finds that a node's disk or link delays its answers. Run this concurrently
+    /// with a call to that node, if other nodes can replace it.
     #[doc(hidden)]
     #[boxed]
     pub async fn stalled(self, node: NodeId) -> Error {

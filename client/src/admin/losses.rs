@@ -1,4 +1,4 @@
-//! Tells the nodes of the losses of a gateway's listeners, and of the writes that it has refused.
+//! Reports to the nodes which data a gateway's listeners have lost, and which writes the gateway has refused.
 //!
 //! Invariant: a report ends within its timeout, and leaves out the nodes that are down or of an earlier version.
 
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::Admin;
 use crate::config::deadline_in;
 
-/// A report with the flag that stands behind it. Nodes up to 0.1.5 pass over the flag.
+/// A loss report with a flag appended. Nodes up to 0.1.5 ignore the flag.
 #[derive(Serialize, Deserialize)]
 struct Flagged {
     report: ReportLoss,
@@ -32,8 +32,8 @@ impl Request for Flagged {
 }
 
 impl Admin<'_> {
-    /// Has every node raise a notice. The caller repeats the report, so failures are ignored. With `is_refusal`, the notice is
-    /// about a write whose sender was answered.
+    /// Has every node raise a notice for operators. The caller repeats the report, so failures are ignored. With
+    /// `is_refusal`, the notice is about a refused write whose sender got an error response.
     #[doc(hidden)]
     #[boxed]
     pub async fn report_loss(self, report: &ReportLoss, is_refusal: bool, timeout: Duration) {

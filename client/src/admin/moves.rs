@@ -1,6 +1,7 @@
 //! Drains nodes, rebalances the cluster, changes the copies of existing data, and lists the moves of shards.
 //!
-//! Invariant: a call only records a wish. The nodes fulfil it, whether or not this client keeps running.
+//! Invariant: a call only records a *wish*, which is the desired state. The nodes carry it out, whether or not this
+//! client keeps running.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::Admin;
 use crate::error::Error;
 
 impl Admin<'_> {
-    /// Asks the cluster to move shards, and returns all that is to be moved. The call does not wait for the moves:
+    /// Asks the cluster to move shards, and returns the plan of all moves. The call does not wait for the moves:
     /// [`Self::moves`] shows their progress.
     ///
     /// ```no_run
@@ -84,7 +85,7 @@ impl Admin<'_> {
         let request = |meta_index, deadline_ms| MakeWish { meta_index, deadline_ms, wish, dry_run };
         let (connection, (made, plan)) =
             self.core.ask_one_at_a_time(MakeWish::MINOR, request, Bytes::new(), deadline).await?;
-        // The wish is in force even if the map arrives later.
+        // The wish has taken effect even if the new map does not arrive in time.
         self.core.topology.reach(made.index, deadline).await;
         self.decode(connection.node(), &plan)
     }

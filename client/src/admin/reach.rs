@@ -1,4 +1,5 @@
-//! Finds the directions in which nodes are not reached: from this client, from other nodes, and from their gateways.
+//! Diagnoses connectivity: finds which nodes cannot be reached from this client, from other nodes, and from their
+//! gateways.
 //!
 //! Invariant: a direction counts as failing only if it was tried just now. A node of an earlier version cannot try, so
 //! the directions from it never fail.
@@ -28,7 +29,7 @@ const GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Dialler {
-    /// The client that has asked.
+    /// The client that runs the check.
     Client,
     /// A node, from the port that it listens on.
     Node(NodeId),
@@ -36,12 +37,12 @@ pub enum Dialler {
     Gateway(NodeId),
 }
 
-/// A direction in which a node is not reached.
+/// A failed attempt to reach a node from one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Direction {
-    /// The side that has tried.
+    /// The side that tried to connect.
     pub from: Dialler,
-    /// The node that it has not reached.
+    /// The node that could not be reached.
     pub to: NodeId,
     /// The reason, in one line for people. It is `None` if nothing has answered at the advertised address.
     pub reason: Option<String>,
@@ -62,7 +63,7 @@ impl Admin<'_> {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Says so if the node of this host answers only at its local address, which no other host can use.
+    /// Returns a reason if the node on this host answers only at its local address, which no other host can use.
     async fn only_locally(self, node: NodeId) -> Option<String> {
         let peer = self.peer(node)?;
         let dialer = self.core.pool.dialer();
@@ -71,7 +72,7 @@ impl Admin<'_> {
         Some(format!("it answers only at {}; {error}", connection.remote_addr()))
     }
 
-    /// The failing directions from this client to a node, and from there to `all`.
+    /// Tests the connection from this client to `node`, and from `node` to `all`. Returns the directions that fail.
     async fn directions_of(
         self,
         node: NodeId,
@@ -86,7 +87,7 @@ impl Admin<'_> {
         };
         let mut failing = Vec::from_iter(missed.map(own));
         let mut ways: Vec<Arc<Connection>> = self.core.ranked();
-        // A node that this client does not reach is asked through the others.
+        // Ask the node directly if this client reaches it, and otherwise through the other nodes.
         ways.retain(|connection| (connection.node() == node) == failing.is_empty());
         ways.retain(|connection| connection.welcome().minor >= Relay::MINOR);
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
@@ -135,7 +136,7 @@ impl Admin<'_> {
         Ok(answer.unreached)
     }
 
-    /// This client's handle of a node, for the node that has a gateway in its process.
+    /// This client's peer handle for a node. A node that runs a gateway in its process uses it.
     #[doc(hidden)]
     #[must_use]
     pub fn peer(self, node: NodeId) -> Option<PeerHandle> {

@@ -21,9 +21,9 @@ const SILENCE: Duration = Duration::from_secs(30);
 /// Selects the part of a shard to repair, and the mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepairRange {
-    /// The first time, in ns.
+    /// The start of the time range, in ns, inclusive.
     pub from: i64,
-    /// The end, in ns, which is not included.
+    /// The end of the time range, in ns, exclusive.
     pub to: i64,
     /// Values with a later version are not compared, because they may still be on their way to some owner.
     pub up_to: Version,
@@ -81,7 +81,7 @@ impl RepairRange {
 /// The result of the repair of one node's copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairReport {
-    /// What was compared, what was missing, and what was fetched.
+    /// The counts of the data that was compared, found missing, and fetched.
     pub done: Repaired,
     /// Owners with which the copy could not be compared, and why.
     pub unheard: Vec<(NodeId, String)>,

@@ -32,11 +32,12 @@ use tokio::time::Instant;
 use super::Admin;
 use crate::{concurrent::concurrently, core::cluster, error::Error};
 
-/// The size at which a list continues in the next command, in bytes. Nodes take four times as much by default.
+/// The size in bytes at which a list is split into a further command. By default, nodes accept commands four times as
+/// large.
 const COMMAND_BYTES: usize = 256 << 10;
 /// The number of databases whose commands are under way together.
 const DATABASES_AT_ONCE: usize = 16;
-/// The most retired field ids in a restored deletion. An id takes at most five bytes.
+/// The maximum number of retired field ids in one restored deletion. An id takes at most five bytes.
 const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 
 /// A database that is being restored; see [`Admin::begin_restore`].
@@ -44,7 +45,7 @@ const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 pub struct Restore {
     /// The id of the new database.
     pub database: DatabaseId,
-    /// Its shards, in the order of the source's policies, groups and shards.
+    /// The shards of the new database, in the order of the source's policies, groups and shards.
     pub shards: Vec<RestoredShard>,
     source: DatabaseId,
     durations: Vec<(PolicyId, u64)>,
@@ -53,20 +54,20 @@ pub struct Restore {
 /// A shard of a database that is being restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoredShard {
-    /// The shard whose rows it gets.
+    /// The shard of the source database whose rows this shard receives.
     pub source: ShardId,
     /// The new shard.
     pub id: ShardId,
     /// The owner that the rows are to be sent to.
     pub owner: NodeId,
-    /// Whether [`Admin::mark_loaded`] was called for it.
+    /// Whether [`Admin::mark_loaded`] was called for this shard.
     pub is_loaded: bool,
 }
 
 impl Admin<'_> {
-    /// Begins or continues to restore `source`, a database of `metadata`, under the name `name`. `origin` stands for the
-    /// data, such as a snapshot: only a call with the same origin continues an unfinished restore. Shards that
-    /// are not loaded then move away from nodes that are down, full or being drained.
+    /// Begins or continues to restore `source`, a database of `metadata`, under the name `name`. `origin` identifies
+    /// the data, such as a snapshot: only a call with the same origin continues an unfinished restore. Shards that are
+    /// not loaded then move away from nodes that are down, full or being drained.
     ///
     /// Send the rows of each shard to its owner with [`Self::upload_image`] or [`Self::ingest_rows`], and call
     /// [`Self::mark_loaded`]. The database appears under its name with [`Self::finish_restores`]. Until then it has a
@@ -89,8 +90,8 @@ impl Admin<'_> {
         restores.pop().ok_or_else(changed)
     }
 
-    /// Like [`Self::begin_restore`] for several databases, each with its name and its origin. It asks only once which nodes
-    /// have room, because they answer that with a plan for all shards.
+    /// Like [`Self::begin_restore`] for several databases, each with its name and its origin. It asks only once which
+    /// nodes have free space, because the answer is an expensive plan for all shards.
     ///
     /// # Errors
     /// As [`Self::begin_restore`].
@@ -110,7 +111,8 @@ impl Admin<'_> {
             created.push((source, database));
         }
         let owners = self.first_owners().await?;
-        // Nodes go through all their shards after each new map, and concurrent commands share one.
+        // Fill the databases concurrently. Each new map makes the nodes visit all their shards, and concurrent commands
+        // share one new map.
         let owners = &owners[..];
         let mut filling = Vec::new();
         for (at, (source, database)) in created.into_iter().enumerate() {
@@ -134,7 +136,8 @@ impl Admin<'_> {
         name: &str,
         origin: u64,
     ) -> Result<DatabaseId, Error> {
-        // An earlier node would take such a deletion, and not know which measurements it is about.
+        // Check the nodes' versions first. An older node would accept a newer kind of deletion without knowing which
+        // measurements it covers.
         let minors = recorded_in(metadata, source).map(Deletion::minor);
         let has_schemas = metadata.schemas.iter().any(|schema| schema.database == source.id);
         let minor = minors.chain(has_schemas.then_some(ListDefinitions::MINOR)).max().unwrap_or(0);
@@ -170,8 +173,9 @@ impl Admin<'_> {
     ) -> Result<Restore, Error> {
         let map = self.core.topology.map();
         let new = map.database(database).ok_or_else(changed)?;
-        // The policies of a measurement may have more names together than this step takes. Their own lists bring the rest.
-        // The higher limit needs every node to be upgraded, so it is used only if a policy needs it.
+        // Across all policies, a measurement may have more fields than this step accepts. The policies' own field
+        // lists, which are sent next, add the rest. The higher limit needs every node to be upgraded, so it is used
+        // only if a policy needs it.
         let own = metadata.schemas.iter().filter(|schema| schema.database == source.id);
         let widest = own
             .flat_map(|schema| &schema.measurements)
@@ -188,7 +192,7 @@ impl Admin<'_> {
         for schema in metadata.schemas.iter().filter(|schema| schema.database == source.id) {
             let Some(policy) = same_policy(source, new, schema.policy) else { continue };
             let mut lists = split(owned_fields(schema.schema()));
-            // A policy without fields has its own list too.
+            // Send one list even if it is empty, because a policy without fields also has its own list.
             lists.resize_with(lists.len().max(1), Vec::new);
             for fields in lists {
                 self.change_metadata(Change::RestoreSchema { database, policy, fields }).await?;
@@ -200,7 +204,8 @@ impl Admin<'_> {
                 .iter()
                 .any(|definition| definition.growth_of(old) == Some(true));
             let Some(policy) = same_policy(source, new, old.id).filter(|_| grows) else { continue };
-            // A cluster with nodes of an earlier version takes the grown groups, and makes ordinary ones from then on.
+            // A cluster with older nodes declines this. It still accepts the restored groups, but creates ordinary ones
+            // from then on.
             self.let_groups_grow(policy).await?;
         }
         let groups = place(source, new, owners);
@@ -224,8 +229,8 @@ impl Admin<'_> {
         self.take_steps(shards.to_vec(), |shards| RestoreStep::Loaded { shards }).await
     }
 
-    /// Counts the shards of these restores that cannot be read at quorum yet, or will get another copy on a node that is
-    /// up. A copy that the cluster does not plan, for example for lack of room, is not waited for.
+    /// Counts the shards of these restores that cannot be read at quorum yet, or will get another copy on a node that
+    /// is up. A copy that the cluster does not plan, for example for lack of disk space, is not waited for.
     ///
     /// # Errors
     /// [`Code::Unavailable`] with the reason if all of these shards wait, for example for owners that are down.
@@ -239,8 +244,9 @@ impl Admin<'_> {
         restores: &[Restore],
         timeout: Duration,
     ) -> Result<usize, Error> {
-        // The map follows the plan, so that it has the owners of the moves that the plan no longer lists. The export comes
-        // last, because a new owner is lacking from the moment at which a map names it.
+        // The order matters. The map is read after the plan, so that it has the owners from moves that the plan no
+        // longer lists. The export comes last, because a new owner counts as lacking from the moment at which a map
+        // names it.
         let plan = self.moves(timeout).await?;
         let map = cluster::current::current_map(self.core, timeout).await?;
         let (_, not_whole) = self.export(timeout).await?;
@@ -428,20 +434,22 @@ impl Admin<'_> {
         map.active_nodes().map(|node| node.id).filter(|node| live.contains(node)).collect()
     }
 
-    /// The members that can take the first copies of shards.
+    /// Returns the members that may receive the first copies of the restored shards.
     async fn first_owners(self) -> Result<Vec<NodeId>, Error> {
         self.core.first_dials(Instant::now() + self.core.config.connect_timeout).await;
         let up = self.members_up();
         if up.is_empty() {
             return Err(Error::refused(Code::Unavailable, "no node is up"));
         }
-        // Without a report, a full node refuses its uploads, and the next run asks again.
+        // Without the plan's figures on free space, all nodes are used. A full node then refuses its uploads, and the
+        // next run asks again.
         let plan = self.moves(self.core.config.connect_timeout).await.unwrap_or_default();
         Ok(with_room(up, &plan))
     }
 
-    /// Keeps a cluster new through restores that are given up, and returns whether it has taken [`Change::StayNew`]. A cluster
-    /// with a member of an earlier version gets no such command, and restores work there without it.
+    /// Makes a cluster still count as new after a restore is abandoned. Returns whether the cluster has accepted
+    /// [`Change::StayNew`]. The command is not sent if a member runs an earlier version; restores work there without
+    /// it.
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
@@ -458,7 +466,7 @@ impl Admin<'_> {
             return Ok(false);
         }
         match self.change_metadata(Change::StayNew).await {
-            // An earlier leader cannot even read the command.
+            // A leader of an earlier version cannot decode the command.
             Err(error)
                 if matches!(error.code(), Code::Invalid | Code::Unsupported | Code::Malformed) =>
             {
@@ -482,7 +490,8 @@ fn is_filled(shard: &Shard, lacking: &[NodeId], up: &[NodeId]) -> bool {
         && answering >= Level::Quorum.required(shard.owners.len())
 }
 
-/// Why the copies of a shard do not advance, in words that follow "waits". `next` is its next move.
+/// Explains why the replication of a shard makes no progress, as text to append after "waits". `next` is the shard's
+/// next move.
 fn hold_up(
     map: &ClusterMap,
     shard: &Shard,
@@ -493,7 +502,7 @@ fn hold_up(
     if let Some(node) = shard.owners.iter().find(|owner| !up.contains(owner)) {
         return Some(format!(" for node {}; start that node", map.name_of(*node)));
     }
-    // A move that has not begun waits for a lacking owner as a matter of course.
+    // It is normal for a move that has not begun to wait for a lacking owner, so that is not reported.
     let why =
         next.filter(|planned| planned.step.is_some() || lacking.is_empty())?.waits_for.as_ref()?;
     Some(format!(": {why}; do what 'quorate node-ctl moves' says"))
@@ -517,8 +526,8 @@ fn spec_of(policy: &Policy) -> PolicySpec {
     PolicySpec { name: policy.name.clone(), duration, group_duration, replication }
 }
 
-/// The groups of a database, with their shards dealt out to the `nodes` in turn. A shard that the `new` database has
-/// already stays with its owner if that is among them.
+/// Assigns the shards of a database's groups to `nodes` round-robin. A shard that the `new` database already has keeps
+/// its owner, if that owner is among `nodes`.
 fn place(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGroup> {
     let mut turns = nodes.iter().copied().cycle();
     let mut groups = Vec::new();
@@ -543,7 +552,8 @@ fn place(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGro
     groups
 }
 
-/// The deletions of a database, with the ids of the new one. Those of dropped policies cover nothing any more.
+/// Returns the deletions of `source`, rewritten with the ids of the `new` database. Deletions in dropped policies are
+/// left out, because they cover nothing.
 fn deletions_of(metadata: &Metadata, source: &Database, new: &Database) -> Vec<Deletion> {
     let renumber = |old: &Deletion| {
         let mut deletion = old.clone();
@@ -556,7 +566,7 @@ fn deletions_of(metadata: &Metadata, source: &Database, new: &Database) -> Vec<D
     recorded_in(metadata, source).filter_map(renumber).flat_map(split_retired).collect()
 }
 
-/// The policy of a restored database that has the name of this policy of its source.
+/// Finds the policy in the restored database that has the same name as `policy` has in the source.
 fn same_policy(source: &Database, new: &Database, policy: PolicyId) -> Option<PolicyId> {
     Some(new.policy_named(Some(&source.policy(policy)?.name))?.id)
 }
@@ -572,7 +582,8 @@ fn recorded_in<'m>(
     metadata.deletions.iter().filter(|deletion| deletion.request.database == source.id)
 }
 
-/// Divides the retired ids of a record among equal records, so that each fits into a command.
+/// Splits a deletion with many retired field ids into several otherwise equal deletions, so that each fits into a
+/// command.
 fn split_retired(mut deletion: Deletion) -> Vec<Deletion> {
     let retired = std::mem::take(&mut deletion.retired);
     if retired.is_empty() {

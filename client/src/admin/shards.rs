@@ -23,9 +23,9 @@ const BUCKET_BYTES: usize = 32;
 /// Selects the values that a digest covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DigestRange {
-    /// The first time, in ns.
+    /// The start of the time range, in ns, inclusive.
     pub from: i64,
-    /// The end, in ns, which is not included.
+    /// The end of the time range, in ns, exclusive.
     pub to: i64,
     /// Length of the buckets, in ns, aligned as shard groups are; 0 for a single bucket.
     pub bucket: u64,
@@ -34,7 +34,7 @@ pub struct DigestRange {
 }
 
 impl Default for DigestRange {
-    /// The whole shard as one bucket.
+    /// Covers the whole shard with one bucket.
     fn default() -> Self {
         Self { from: i64::MIN, to: i64::MAX, bucket: 0, up_to: Version(u64::MAX) }
     }
@@ -138,7 +138,7 @@ impl Admin<'_> {
         self.buckets(node, answer.map_err(|error| node_error(&self.core.name_of(node), error))?)
     }
 
-    /// Returns the times between which one node's rows of a shard lie, and about how many there are.
+    /// Returns the time range and the approximate number of one node's rows in a shard.
     ///
     /// # Errors
     /// As [`Self::shard_digest`]. Nodes of earlier versions answer only other nodes.

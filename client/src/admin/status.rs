@@ -29,7 +29,7 @@ const GRACE: Duration = Duration::from_secs(1);
 pub struct ClusterReport {
     /// The node that asked the others.
     pub node: NodeId,
-    /// The index of its map.
+    /// The index of that node's map.
     pub meta_index: MetaIndex,
     /// The members in that map, by id.
     pub members: Vec<(NodeId, Result<MemberReport, String>)>,
@@ -125,9 +125,9 @@ async fn ask(
     let asked = connection.node();
     let (surveyed, payload) = answer.map_err(|error| node_error(&core.name_of(asked), error))?;
     let report = report(surveyed, admin.decode(asked, &payload)?);
-    // The client may be following the map of a node that is cut off.
+    // Note the reported index, because the client may be following the stale map of a node that is cut off.
     core.topology.want(report.meta_index);
-    // A member that has answered another node is alive.
+    // A member that has answered another node is alive, so redial it now if it is disconnected.
     for (node, _) in report.members.iter().filter(|(_, status)| status.is_ok()) {
         core.pool.nudge(*node);
     }

@@ -1,7 +1,7 @@
 //! Reads the cluster's time, and confirms it after a jump of the clocks.
 //!
-//! Invariants: a confirmation names its time, so it does not cover a jump that comes after the operator has looked. Both
-//! calls need more than half of the members, and wait only a moment for the others.
+//! Invariants: a confirmation states the time that it confirms, so it does not cover a jump that happens after the
+//! operator has checked. Both calls need more than half of the members, and wait only briefly for the others.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use tokio::time::{Instant, timeout_at};
 use super::Admin;
 use crate::{config::deadline_in, error::Error};
 
-/// How much later than the confirmed time the cluster's may be, in ns. Nodes believe a step of this size anyway.
+/// How much later than the confirmed time the cluster's time may be, in ns. Nodes accept a jump of this size without
+/// confirmation anyway.
 const LEEWAY_NS: u64 = 3_600_000_000_000;
 /// How long the other members may take once a majority has answered.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -28,7 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 pub struct ClusterTime {
     /// The median of the members' clocks.
     pub now_ns: u64,
-    /// The time by which data expires. It is earlier than `now_ns` while a member does not believe a jump of the clocks yet.
+    /// The time by which data expires. It is earlier than `now_ns` while a member does not trust a jump of the clocks
+    /// yet.
     pub trusted_ns: u64,
 }
 
@@ -36,7 +38,7 @@ impl Admin<'_> {
     /// Has the members compare their clocks, and returns the time of the one whose trusted time lags most.
     ///
     /// # Errors
-    /// The failure of a member, unless more than half of them answer. The call needs the role `admin`.
+    /// The error of a member, if no more than half of the members answer. The call needs the role `admin`.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
@@ -45,8 +47,8 @@ impl Admin<'_> {
         self.confirm_up_to(0).await
     }
 
-    /// Confirms that the time is `now_ns`, so that the cluster believes a jump of its clocks without waiting for a day. The
-    /// data that has expired by that time is then deleted.
+    /// Confirms that the time is `now_ns`, so that the cluster trusts a jump of its clocks without waiting for a day.
+    /// The data that has expired by that time is then deleted.
     ///
     /// # Errors
     /// [`Error::Refused`] with [`Code::Invalid`] if the clocks have jumped to more than an hour after `now_ns`. Otherwise
@@ -65,16 +67,17 @@ impl Admin<'_> {
         Ok(time)
     }
 
-    /// The time by which anything may be given up for its age, from a reading that is renewed every ten seconds. Returns `None`
-    /// if no node has ever told it. Every role may call this.
+    /// Returns the time against which data may be expired, in ns, from a reading that is renewed every ten seconds.
+    /// Returns `None` if no node has ever reported it. Every role may call this.
     #[doc(hidden)]
     #[boxed]
     pub async fn trusted_time(self, timeout: Duration) -> Option<u64> {
         self.core.trusted_time(deadline_in(timeout)).await
     }
 
-    /// Lets later writes and deletions win over the values that a node has taken under a wrong clock, by raising the versions of
-    /// the whole cluster. Returns the highest version of those values, or `None` if the node has none.
+    /// Lets later writes and deletions win over the values that a node has accepted while its clock was wrong, by
+    /// raising the versions of the whole cluster. Returns the highest version of those values, or `None` if the node
+    /// has none.
     ///
     /// # Errors
     /// The node does not answer, or a member runs an earlier release. The call needs the role `admin`.
@@ -126,7 +129,7 @@ impl Admin<'_> {
         if connection.welcome().minor >= ConfirmTime::MINOR {
             return self.request(node, &ConfirmTime { up_to_ns }, timeout).await;
         }
-        // An earlier node believes its median at once.
+        // An older node has no separate trusted time, and uses the median of the clocks.
         let median_ns = self.request(node, &ReadClock {}, timeout).await?.median_ns;
         Ok(TimeConfirmed { median_ns, trusted_ns: median_ns })
     }

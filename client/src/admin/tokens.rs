@@ -84,8 +84,8 @@ pub fn token_hash(secret: &str) -> TokenHash {
 pub struct TokenNews {
     /// The index of the map with these tokens.
     pub index: MetaIndex,
-    /// Whether gateways require a token: the cluster has one, even if this client cannot see it, or has had one and
-    /// was not [opened](Admin::open_gateways) since.
+    /// Whether gateways require a token. They do if the cluster has a token, even one that this client cannot see, or
+    /// if it had one and was not [opened](Admin::open_gateways) since.
     pub any: bool,
     /// A number that identifies the set of tokens that is visible to this client.
     pub edition: u64,
@@ -160,7 +160,8 @@ impl Admin<'_> {
     /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn revoke_token(self, name: &str) -> Result<(), Error> {
-        // Nodes create the lock themselves, except for those of earlier releases.
+        // Before revoking the last token, create the lock that keeps the gateways closed. Only nodes of earlier
+        // releases do not create it themselves.
         let tokens = self.tokens(self.core.config.meta_timeout).await?;
         if matches!(&tokens[..], [last] if last.name == name) {
             self.change_metadata(create_lock()).await?;
@@ -180,7 +181,7 @@ impl Admin<'_> {
     #[boxed]
     pub async fn open_gateways(self) -> Result<(), Error> {
         let timeout = self.core.config.meta_timeout;
-        // The list of tokens is at least as new as the client's map.
+        // Refresh the map first, because the list of tokens is only guaranteed to be as new as the client's map.
         self.fresh_map().await?;
         self.core.pool.wake();
         let news = self.tokens_if_changed(0, timeout).await?;
@@ -189,7 +190,7 @@ impl Admin<'_> {
             return Err(Error::refused(Code::Invalid, detail));
         }
         match self.change_metadata(Change::RevokeToken { name: LOCK.to_owned() }).await {
-            // There is no lock.
+            // There is no lock to remove, so the gateways are already open.
             Err(error) if error.code() == Code::Invalid => Ok(()),
             done => done.map(drop).map_err(explain_old_node),
         }
@@ -227,7 +228,7 @@ impl Admin<'_> {
     ) -> Result<TokenNews, Error> {
         let request = |meta_index| Tokens { meta_index, edition };
         let (reply, list) = self.core.ask_any(Tokens::MINOR, request, timeout).await?;
-        // Nodes of earlier releases list the lock too.
+        // Filter out the lock, a placeholder token that nodes of earlier releases include in the list.
         let read = || {
             let tokens = postcard::from_bytes::<Vec<Token>>(&list);
             tokens.map(|tokens| tokens.into_iter().filter(|token| !token.is_lock()).collect())

@@ -19,8 +19,8 @@ use super::{Admin, MAX_ANSWER};
 use crate::config::deadline_in;
 
 impl Admin<'_> {
-    /// Renews the turn of `runner` on every node, or learns whether another gateway's has ended. The answers come as they
-    /// arrive.
+    /// Renews the turn (the lease) of the gateway `runner` on every node, or learns whether another gateway's turn has
+    /// ended. The stream yields the answers as they arrive.
     #[doc(hidden)]
     pub fn keep_turn(
         self,
@@ -31,7 +31,7 @@ impl Admin<'_> {
         self.keep_turn_with(runner, (progress, &BTreeMap::new()), timeout)
     }
 
-    /// Like [`Self::keep_turn`], and leaves a handover with each of these nodes.
+    /// Like [`Self::keep_turn`], but also stores a handover for the next gateway on each of the nodes in `handovers`.
     #[doc(hidden)]
     pub fn keep_turn_with(
         self,
@@ -49,7 +49,8 @@ impl Admin<'_> {
         self.ask_all(request, KeepTurn::MINOR, timeout).map(|(node, kept, _)| (node, kept))
     }
 
-    /// The handover that each node has, which may be empty, and the node's last record when that came.
+    /// Reads the handover stored on each node, which may be empty, with the position of the node's last record when the
+    /// handover arrived.
     #[doc(hidden)]
     pub fn handovers(
         self,
@@ -78,7 +79,7 @@ impl Admin<'_> {
             .filter_map(|(_, _, payload)| std::future::ready(postcard::from_bytes(&payload).ok()))
     }
 
-    /// The times of the rows that have entered each node behind its cursor.
+    /// Lists, for each node, the times of the rows that it has received after its cursor.
     #[doc(hidden)]
     pub fn arrived_times(
         self,

@@ -1,4 +1,4 @@
-//! Finds out what takes the space in a database.
+//! Measures the disk usage of a database by measurement.
 //!
 //! Invariants: each shard is measured on exactly one of its owners, or is reported as unmeasured with the reason. An owner
 //! that is known to be behind is asked last. Answers are added up as they come, so memory does not grow with the shards.
@@ -29,7 +29,7 @@ use crate::{concurrent::concurrently, error::Error, lookup};
 const ALIVE: Duration = Duration::from_secs(2);
 /// How long a node may work on one request. A node that falls silent is given up much earlier.
 const MEASURING: Duration = Duration::from_secs(600);
-/// The shards of one request, and the requests that run at once.
+/// The maximum number of shards in one request, and of concurrent requests.
 const SHARDS: usize = 32;
 const AT_ONCE: usize = 4;
 
@@ -42,7 +42,7 @@ pub struct Figure {
     pub is_estimate: bool,
 }
 
-/// What takes the space in a database, over all its retention policies.
+/// The disk usage of a database, over all its retention policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DatabaseUsage {
@@ -71,15 +71,15 @@ pub struct DatabaseUsage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MeasurementUsage {
-    /// The name.
+    /// The name of the measurement.
     pub name: Bytes,
-    /// Its series. A series that many shards have counts once.
+    /// The number of series. A series that occurs in many shards counts once.
     pub series: Figure,
-    /// Its stored values, including overwritten ones that still take space.
+    /// The number of stored values, including overwritten ones that still take space.
     pub values: Figure,
-    /// Its share of one copy's files, index included.
+    /// The measurement's bytes in the files of one copy, including the index.
     pub bytes: u64,
-    /// Its tag keys, each with the number of its values. The key with the most values is first.
+    /// The tag keys, each with its number of distinct values. The key with the most values is first.
     pub tags: Vec<(Bytes, Figure)>,
 }
 
@@ -169,7 +169,8 @@ impl Admin<'_> {
         })
     }
 
-    /// Orders the owners of each shard that are up. Among equals the shard's id decides, which spreads the work.
+    /// Decides in which order the live owners of each shard are asked. The shard's id breaks ties, which spreads the
+    /// work.
     fn plan(self, shards: &[&Shard], report: &ClusterReport) -> BTreeMap<ShardId, Wanted> {
         let members = report.members.iter().filter_map(|(_, member)| member.as_ref().ok());
         let lacking = members.flat_map(|member| &member.lacking);
@@ -225,7 +226,7 @@ impl Admin<'_> {
     }
 }
 
-/// The requests that ask the next owner of each wanted shard. They alternate between the nodes.
+/// Builds the requests to the next owner of each unmeasured shard, ordered so that they alternate between the nodes.
 fn next_requests(
     wanted: &mut BTreeMap<ShardId, Wanted>,
     meta_index: MetaIndex,

@@ -24,7 +24,7 @@ enum CredentialSource {
     Invited(Invitation),
 }
 
-/// Collects the settings of a client; [`Self::connect`] creates it, or [`Self::connect_lazy`].
+/// Collects the settings of a client. [`Self::connect`] or [`Self::connect_lazy`] then creates the client.
 ///
 /// ```no_run
 /// use quorate_client::{Client, Level, WriteOptions};
@@ -137,7 +137,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Makes the node of this process or host the first seed, and reaches it also where its advertised address fails.
+    /// Makes the node in this process or on this host the first seed. The client also dials it locally, in case its
+    /// advertised address is unreachable.
     #[doc(hidden)]
     pub fn local_node(mut self, node: LocalNode) -> Self {
         self.seeds.insert(0, node.seed());
@@ -218,7 +219,8 @@ impl ClientBuilder {
     /// [`Error::Unreachable`]; a write fails with the same text. [`Client::connected`] waits for the first connection.
     /// Must be called within a Tokio runtime.
     ///
-    /// This machine's clock may lie before the start of the certificate. The client then connects once the clock is right.
+    /// This machine's clock may be earlier than the start of the certificate's validity. The client then connects once
+    /// the clock has been corrected.
     ///
     /// ```no_run
     /// # async fn example(batch: quorate_client::Batch) -> Result<(), Box<dyn std::error::Error>> {
@@ -237,7 +239,7 @@ impl ClientBuilder {
         self.start(true)
     }
 
-    /// Creates the client. If it `may_wait`, its certificates need not be valid yet.
+    /// Creates the client. With `may_wait`, certificates that are not valid yet are accepted.
     fn start(self, may_wait: bool) -> Result<Client, Error> {
         let Self { seeds, identity, config, translation, local_node, env } = self;
         let env = env.unwrap_or_else(Env::system);
@@ -258,7 +260,7 @@ impl ClientBuilder {
                 let (credentials, _) = early_clock::load(env.unix_time(), may_wait, load)
                     .map_err(SetupError::Invitation)?;
                 let credentials = credentials.with_time(env.certificate_time());
-                // Each poll reads the file again until it is valid, so nothing has to wait for its start.
+                // The reload task polls the invitation file until it is valid, so it needs no start time.
                 let follow = |file| (Folder::of_invitation(file, credentials.clone()), None);
                 let followed = invitation.file().map(follow);
                 (credentials, followed)
@@ -308,7 +310,7 @@ fn open(
     Ok(Client::new(core))
 }
 
-/// Reloads the certificates from their directory until the client is closed. Invalid files never end the client.
+/// Reloads the certificates from their directory until the client is closed. Invalid files never stop the client.
 /// `start` is the time from which they are valid, if the clock has not reached it yet.
 async fn reload_certificates(core: Arc<Core>, mut directory: Folder, start: Option<UnixTime>) {
     if let Some(start) = start {

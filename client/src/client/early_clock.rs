@@ -1,7 +1,8 @@
-//! Lets a client start while this machine's clock lies before the start of its certificates, as on a device without a
-//! real-time clock.
+//! Lets a client start while this machine's clock is earlier than the start of its certificates' validity, as on a
+//! device without a real-time clock.
 //!
-//! Invariant: this relaxes only the check of the client's own files. Handshakes judge certificates by the clock as ever.
+//! Invariant: this relaxes only the check of the client's own files. TLS handshakes still check certificates against
+//! the clock.
 
 use std::{error::Error, path::Path, time::Duration};
 
@@ -11,12 +12,12 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::core::Core;
 
-/// The time between two looks at the clock.
+/// The interval at which the clock is checked.
 const POLL: Duration = Duration::from_secs(1);
 
 /// An error that may say that a certificate is not valid yet.
 pub(super) trait Early: Error {
-    /// The start of that certificate.
+    /// The time from which the certificate is valid, if this error says that it is not valid yet.
     fn start(&self) -> Option<UnixTime>;
 }
 
@@ -39,15 +40,15 @@ impl Early for InvitationError {
     }
 }
 
-/// Loads credentials as of `now`. If they are not valid yet and the client `may_wait`, loads them as of their start instead,
-/// and returns that time too.
+/// Loads credentials as of `now`. If they are not valid yet and `may_wait` is set, loads them as of the start of their
+/// validity instead, and returns that time too.
 pub(super) fn load<T, E: Early>(
     now: UnixTime,
     may_wait: bool,
     load: impl Fn(UnixTime) -> Result<T, E>,
 ) -> Result<(T, Option<UnixTime>), E> {
     let mut start = None;
-    // The certificate and its authority may start at different times.
+    // Loop, because the certificate and its authority may become valid at different times.
     loop {
         let time = start.unwrap_or(now);
         let error = match load(time) {
@@ -73,7 +74,7 @@ pub(super) async fn reopen(core: &Core, directory: &Path, start: UnixTime) -> Op
     let time = Some(core.env.certificate_time());
     let folder = spawn_blocking(move || Folder::open(&directory, now, time)).await.ok()?.ok()?;
     let dialer = core.pool.dialer();
-    // The usual reload reports files that are unusable, or belong to another holder.
+    // Ignore files that are unusable or belong to another identity. The regular reload reports them.
     (*folder.credentials().identity() == dialer.identity()).then_some(())?;
     dialer.set_credentials(folder.credentials().clone()).ok()?;
     Some(folder)

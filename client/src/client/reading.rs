@@ -1,6 +1,6 @@
-//! The methods of [`Client`] that read. Each hands its work to `read` or `subscribe`.
+//! The methods of [`Client`] that read. Each delegates to `read` or `subscribe`.
 //!
-//! Invariant: the settings of a clone apply to its own reads, and to those of no other handle.
+//! Invariant: the settings of a clone apply only to the reads of that clone.
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -107,11 +107,12 @@ impl Client {
     }
 
     /// Aggregates the rows of a query by group of series and by window. For many series this costs far less than
-    /// [`Self::aggregate_by`], but the caller has to merge the shares of different shards and series.
+    /// [`Self::aggregate_by`], but the caller has to merge the partial aggregates of different shards and series.
     ///
-    /// The nodes answer in tables. What the owners cannot answer that way, or differ in, comes by series: as the rows of the
-    /// query's pick, which must then have the same windows, or else as windows. With a pick, only the selected values of
-    /// a table have a meaning. The limits of the query are ignored.
+    /// The nodes answer with tables. Data that the owners cannot put into a table, or in which they differ, comes
+    /// series by series: as picked rows if the query has a pick, and otherwise as windows. A pick must use the same
+    /// windows as the grouping, and only the values that it selects are meaningful in a table. The limits of the query
+    /// are ignored.
     ///
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query reads newest first.
@@ -154,12 +155,14 @@ impl Client {
     /// arrived. That includes the time for which a read waits for the application to take earlier results. It covers
     /// queries, aggregates, lists, previews of deletions, stored rows and InfluxQL, but no subscriptions.
     ///
-    /// A read that is late stops, also on the nodes. The call or the stream then fails with
-    /// [`Code::DeadlineExceeded`](crate::error::Code::DeadlineExceeded), and the error says what the read was waiting for.
-    /// Results that were ready by then are delivered first; they are right, but they may not be all. A read that has
-    /// finished in time never fails afterwards, however late you take its results. But a read works only
-    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes) ahead of you, and InfluxQL one chunk, so a larger
-    /// result has to be taken in time. With [`Self::with_read_bytes`], and for stored rows, a read works only while you wait for it.
+    /// A read that times out stops, on the nodes too. The call or the stream then fails with
+    /// [`Code::DeadlineExceeded`](crate::error::Code::DeadlineExceeded), and the error says what the read was waiting
+    /// for. Results that were ready by then are delivered first; they are correct, but may be incomplete.
+    ///
+    /// A read that has finished in time never fails afterwards, however late you take its results. But a read works
+    /// only [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes) ahead of you, and InfluxQL one chunk,
+    /// so a larger result has to be taken in time. With [`Self::with_read_bytes`], and for stored rows, a read works
+    /// only while you wait for it.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -190,7 +193,8 @@ impl Client {
         Self { read_time: TimeLimit::Shared(deadline), ..self.clone() }
     }
 
-    /// Tells the deadline of [`Self::with_deadline`] what its query waits for, until the result is dropped.
+    /// Records what the query is waiting for, until the result is dropped. The timeout error of [`Self::with_deadline`]
+    /// reports it.
     #[doc(hidden)]
     #[must_use]
     pub fn note_wait(&self, what: &str) -> Option<read::Wait> {
@@ -199,7 +203,8 @@ impl Client {
 
     /// Returns a clone whose queries, aggregates and lists each keep all their buffers within `bytes`, in place of
     /// [`query_bytes`](crate::config::ClientConfig::query_bytes) and
-    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes). [`Self::read_bytes`] tells which sizes make sense.
+    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes). [`Self::read_bytes`] returns the sensible
+    /// range of sizes.
     ///
     /// A long series then always comes in pieces, and rows have no versions. A read takes more than `bytes` only if a single
     /// row or window is larger than its share, or if a node speaks a protocol before 1.4 and so sends pieces of 1 MiB.
@@ -224,9 +229,9 @@ impl Client {
         Self { keys: Arc::new(keys), ..self.clone() }
     }
 
-    /// The sizes for [`Self::with_read_bytes`] that suit a query: from the least that it can keep to, to the size above
-    /// which it gets no faster. The least is 48 KiB for each replica that is read, or about 4 MiB and 256 bytes for each if
-    /// there are more than 128. Such a read visits its shards a few at a time.
+    /// Returns the sensible range of [`Self::with_read_bytes`] for a query: from the minimum that it needs, to the size
+    /// above which it gets no faster. The minimum is 48 KiB for each replica that is read. With more than 128 replicas
+    /// it is about 4 MiB plus 256 bytes for each, and the read visits its shards a few at a time.
     #[must_use]
     pub fn read_bytes(&self, query: &Query) -> RangeInclusive<usize> {
         read::useful_bytes(&self.core, query)

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the answer comes from a map that is at least as new as the client's, so a caller sees its own changes.
 //! Grants, tokens and deletions are read this way, because they are not part of the map. A request that could do harm
-//! if it were applied late is never with two nodes at once.
+//! if it were applied late is never in flight on two nodes at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,13 +20,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{Asking, Core, Rank, hedge::RETRY_PAUSE, probes::read_vitals, ranking::Finding};
 use crate::{config::deadline_in, error::Error};
 
-/// An answer, with the connection that it has come over.
+/// A reply, and the connection on which it arrived.
 type Answered<R> = (Arc<Connection>, Reply<R>);
 
-/// Why a node has not given the answer.
+/// Why a request to one node has failed.
 struct Missed {
     error: Error,
-    /// The node has fallen silent with the request, and may still act on it.
+    /// Whether the node stopped responding after it was sent the request. It may then still apply the request.
     is_silent: bool,
 }
 
@@ -44,7 +44,7 @@ impl Core {
         timeout: Duration,
     ) -> Result<(R::Reply, Bytes), Error> {
         let deadline = deadline_in(timeout);
-        // An idle gateway polls these two all the time.
+        // An idle gateway polls tokens and definitions constantly, so these two requests must not wake the pool.
         if R::OP != Tokens::OP && R::OP != ListDefinitions::OP {
             self.pool.wake();
         }
@@ -72,8 +72,8 @@ impl Core {
     /// the time that is left, in milliseconds.
     ///
     /// # Errors
-    /// [`Error::Refused`] with the code of the last failure. [`Code::Unsupported`] as soon as one node is too old, for
-    /// requests that need all members to know them.
+    /// [`Error::Refused`] with the code of the last failure. The call fails with [`Code::Unsupported`] as soon as it
+    /// meets a node that is too old, because these requests need support from all members.
     pub(crate) async fn ask_until<R: Request<Reply: Send> + Send + Sync>(
         &self,
         minor: u16,
@@ -96,8 +96,9 @@ impl Core {
         answer.ok_or_else(|| self.unanswered(last))
     }
 
-    /// Like [`Self::ask_until`], for a request that could do harm if a node applied it after the call has returned. It goes
-    /// to a node that has just shown itself well, and to another only once that one has failed it.
+    /// Like [`Self::ask_until`], for a request that could do harm if a node applied it after the call has returned. The
+    /// request goes to a node that has just passed a health check. Another node is tried only after the first has
+    /// failed.
     pub(crate) async fn ask_one_at_a_time<R: Request>(
         &self,
         minor: u16,
@@ -133,8 +134,8 @@ impl Core {
         }
     }
 
-    /// Finds a node whose vitals are good now, or else the one whose vitals are best. Nodes take turns: those in `tried`
-    /// are left out while another one is well.
+    /// Finds a node that reports good health now, or else the least unhealthy node. Nodes in `tried` are skipped as
+    /// long as another node is healthy.
     async fn well_node(
         &self,
         tried: &mut Vec<NodeId>,
@@ -158,7 +159,8 @@ impl Core {
             }
             tried.clear();
         }
-        // If most nodes have slow disks, the rest are not worth waiting for.
+        // Stop once more than half of the nodes have turned out unhealthy. The remaining ones are not worth waiting
+        // for.
         let half = self.ranked().len() / 2;
         let well = self.first_answer(Asking::until(deadline), attempt, |found| {
             unwell.extend(found);
@@ -193,7 +195,7 @@ impl Core {
         );
         let error = match error {
             RequestError::Failure(failure) => Error::refused(failure.code, failure.detail),
-            // No node could be sent this request.
+            // The request itself cannot be sent, so trying another node would not help.
             error if error.not_sent() && !error.retryable() => {
                 Error::refused(error.code(), error.to_string())
             }
@@ -214,7 +216,8 @@ impl Core {
         reply.inspect_err(|error| self.note_failure(connection.node(), error.code()))
     }
 
-    /// The error of a call whose last failure was this one. If no node is up any more, the reason for that says more.
+    /// Builds the error of a call that got no answer, from its `last` failure. If no node is connected any more,
+    /// reports the reason for that instead, unless `last` is permanent.
     fn unanswered(&self, last: Option<Error>) -> Error {
         let is_final = last.as_ref().is_some_and(|error| error.code().class() == Class::Never);
         match self.last_failure().filter(|_| !is_final && self.pool.up().is_empty()) {

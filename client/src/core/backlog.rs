@@ -1,19 +1,22 @@
-//! Tracks the copies that wait for slow owners, and decides which of them give up their budget for new writes.
+//! Tracks the copies that wait for slow owners, and decides which parts to *release*. A released part stops waiting and
+//! leaves a repair mark instead, which frees its share of the write budget for new writes.
 //!
 //! Invariants:
 //!
 //! - A part is released only if it has reached its level, and every owner that it still waits for is slow. An owner is
 //!   slow if it has not answered within `slow_after`, for this copy or for an older copy of the same shard. So an owner
 //!   that answers in time is always awaited, however full the budget is. A slow owner first causes back-pressure for
-//!   that time, which is also long enough to tell it from a mute one.
+//!   `slow_after`, which is long enough to distinguish it from an unresponsive owner.
 //! - No more parts are released than needed, oldest first. The oldest copy of each slow owner and shard stays until it
-//!   has waited `slow_after` itself, because its answer shows when the owner has recovered.
-//! - A client that is closing also releases the parts that wait only for owners which a probe has found sick.
+//!   has waited `slow_after` itself, because its answer shows whether the owner has recovered.
+//! - A client that is closing also releases the parts that wait only for owners which a probe has found slow or
+//!   stalled.
 //! - A released part keeps its share of the budget until its repair mark is durable, so the budget bounds the marks
 //!   too.
 //!
 //! Memory: one entry for each part in progress, which the budget bounds, and one for each owner and shard of these
-//! parts. `write/part.rs` registers parts, `write/copy.rs` registers waiting copies, and `write/backpressure.rs` asks for room.
+//! parts. `write/part.rs` registers parts, `write/copy.rs` registers waiting copies, and `write/backpressure.rs` asks
+//! for free budget.
 
 mod state;
 
@@ -31,7 +34,7 @@ use self::state::BacklogState;
 use super::{Core, Rank};
 use crate::config::ClientConfig;
 
-/// The shares of a client's budget that wait for slow owners.
+/// Tracks the parts that hold a share of the client's write budget while they wait for slow owners.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     slow_after: Duration,
@@ -40,7 +43,7 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(crate) fn new(config: &ClientConfig) -> Self {
-        // This is longer than it takes to detect a mute owner, which gets a hint instead of a repair mark.
+        // This is longer than it takes to detect an unresponsive owner, which gets a hint instead of a repair mark.
         let slow_after = config.transport.mute_after * 2;
         let node_budget = config.node_budget_bytes.unwrap_or(config.budget_bytes / 2);
         let state = BacklogState::new(config.budget_bytes, node_budget, slow_after);
@@ -58,12 +61,13 @@ impl Backlog {
         Seat { backlog: Arc::clone(self), id }
     }
 
-    /// The interval at which a write that waits for room calls [`Self::make_room`].
+    /// The interval at which a write that waits for free budget calls [`Self::make_room`].
     pub(crate) fn pause(&self) -> Duration {
         (self.slow_after / 8).max(Duration::from_millis(1))
     }
 
-    /// Registers that a write needs `bytes` of the budget, until the guard is dropped, and releases parts to make room.
+    /// Registers that a write needs `bytes` of the budget, until the guard is dropped. Releases parts to free that many
+    /// bytes.
     pub(crate) fn want(&self, bytes: usize) -> Wanted<'_> {
         self.with(|state| state.wanted += bytes);
         self.make_room();
@@ -72,7 +76,7 @@ impl Backlog {
 
     /// Releases as many parts as are needed and allowed.
     pub(crate) fn make_room(&self) {
-        // Their tasks are woken outside the lock.
+        // Cancelling a token wakes the tasks of the part, so it is done outside the lock.
         for token in self.with(|state| state.let_go(Instant::now())) {
             token.cancel();
         }
@@ -80,8 +84,8 @@ impl Backlog {
 }
 
 impl Core {
-    /// Turns the copies that wait for sick owners into repair marks, so that they do not delay the end of the client. Never
-    /// returns.
+    /// Turns the copies that wait for slow or stalled owners into repair marks, so that they do not delay closing the
+    /// client. Never returns.
     pub(crate) async fn leave_sick_owners_behind(&self) {
         loop {
             let patience = self.patience();
@@ -96,7 +100,7 @@ impl Core {
     }
 }
 
-/// The registration of a part. It lasts as long as the part has its share of the budget.
+/// A part's entry in the backlog. It lives as long as the part holds its share of the budget.
 #[derive(Debug)]
 pub(crate) struct Seat {
     backlog: Arc<Backlog>,
@@ -122,7 +126,7 @@ impl Drop for Seat {
     }
 }
 
-/// A copy that waits for its owner, until this is dropped.
+/// A guard that registers a copy as waiting for its owner, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Waiting<'a> {
     backlog: &'a Backlog,
@@ -140,7 +144,7 @@ impl Backlog {
 }
 
 impl Waiting<'_> {
-    /// Returns when the copy must make room.
+    /// Returns when the copy must stop waiting, because its part was released.
     pub(crate) async fn let_go(&self) {
         self.let_go.cancelled().await;
     }
@@ -157,7 +161,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Bytes that a write waits for.
+/// A guard that registers how many bytes of the budget a write is waiting for.
 #[derive(Debug)]
 pub(crate) struct Wanted<'a> {
     backlog: &'a Backlog,

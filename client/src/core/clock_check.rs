@@ -1,8 +1,9 @@
-//! Asks the cluster for its time when this machine's clock is in doubt, and takes back versions that are too far ahead.
+//! Asks the cluster for its time when this machine's clock may be wrong, and replaces versions that are too far in the
+//! future with lower ones.
 //!
-//! Invariants: versions are taken back only if this machine's clock and the cluster's agree that no node can have accepted
-//! them. No later write is sent before every open spool has tried to record that, so a crash cannot reverse their order. A
-//! client whose clock was always right never asks.
+//! Invariants: a version is replaced only if this machine's clock and the cluster's time agree that no node can have
+//! accepted it. No later write is sent before every open spool has tried to record the replacement, so a crash cannot
+//! reverse the order of writes. A client whose clock was always correct never asks.
 
 use std::{
     sync::{
@@ -21,20 +22,20 @@ use tokio::time::{Instant, timeout_at};
 use super::{Asking, Core};
 use crate::spool::{Found, Store};
 
-/// How long the nodes may take to tell the time.
+/// The timeout for reading the cluster's time.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct ClockCheck {
-    /// Held by the task that reads the clock.
+    /// Held by the task that reads the cluster's time, so that only one task does so at a time.
     turn: tokio::sync::Mutex<()>,
-    /// Set from before versions are taken back until the spools have recorded it.
+    /// True while versions are being replaced, until the spools have recorded the replacement.
     is_renewing: AtomicBool,
     spools: Mutex<Vec<Weak<Store>>>,
 }
 
 impl Core {
-    /// Puts the records of a spool before all writes that begin from now on, whatever their versions are.
+    /// Registers a spool, and orders its records before all writes that begin from now on, whatever their versions are.
     pub(crate) fn attach_spool(&self, mut store: Store, found: &Found) -> Arc<Store> {
         let mut spools = self.clock_check.spools.locked();
         let first_ticket = self.versions.inherit(found.versions.clone(), found.count());
@@ -45,7 +46,8 @@ impl Core {
         store
     }
 
-    /// Takes back the versions of a clock that was far ahead and has been corrected. Call it before a version is sent.
+    /// Replaces versions that were issued while the clock was far ahead, if the clock has been corrected since. Call
+    /// this before sending a version.
     pub(crate) async fn check_versions(self: &Arc<Self>, deadline: Instant) {
         if self.versions.is_in_doubt() || self.clock_check.is_renewing.load(Ordering::SeqCst) {
             self.check_clock(deadline).await;
@@ -53,7 +55,7 @@ impl Core {
     }
 
     async fn check_clock(self: &Arc<Self>, deadline: Instant) {
-        // A caller that is cancelled must not leave the work half done.
+        // The check runs in its own task, so that cancelling the caller cannot leave it half done.
         let core = Arc::clone(self);
         let check = async move {
             let _turn = core.clock_check.turn.lock().await;
@@ -64,11 +66,11 @@ impl Core {
             }
         };
         let check = self.tasks.spawn(check.boxed());
-        // After the deadline the write goes on with its version, and the nodes judge it.
+        // After the deadline the write continues with its current version, and the nodes decide whether to accept it.
         let _ = timeout_at(deadline, check).await;
     }
 
-    /// Reads the cluster's time and its floor of versions. Returns whether a node has answered.
+    /// Reads the cluster's time and its floor (the high-water mark of versions). Returns whether a node has answered.
     pub(crate) async fn read_clock(&self) -> bool {
         let newest = self.pool.up().iter().map(|connection| connection.welcome().minor).max();
         let Some(newest) = newest else { return false };

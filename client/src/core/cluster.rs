@@ -2,11 +2,11 @@
 //!
 //! - `seeds` finds the cluster from the configured addresses.
 //! - `topology` holds the map, and `shard_finder` looks up shards in it.
-//! - `follow` keeps the map up to date, and `lineage` notices when the cluster's history has gone
-//!   back.
-//! - `current` proves that the map is current, and `confirmations` lets several calls share one
-//!   proof.
-//! - `writable` judges by the map whether writes can succeed.
+//! - `follow` keeps the map up to date, and `lineage` detects that the cluster was restored to an
+//!   earlier state.
+//! - `current` confirms that the map is the latest one, and `confirmations` lets concurrent calls
+//!   share that work.
+//! - `writable` uses the map to decide whether writes can succeed.
 //!
 //! Invariants: only these modules change the map. The client follows no map before it has chosen
 //! its cluster.

@@ -1,7 +1,7 @@
 //! Checks every new connection before the client uses it.
 //!
-//! Invariant: like a node, the client follows no recovered cluster whose founder its map has as a former member. Such
-//! a cluster was made from an old data directory, and lacks everything since.
+//! Invariant: like a node, the client refuses a cluster that was recovered from a node which the client's map lists as
+//! a former member. Such a cluster was made from an old data directory, and lacks all later changes.
 
 use std::{
     sync::{Arc, Weak},
@@ -16,7 +16,8 @@ use quorate_transport::{
 
 use super::{Core, cluster::topology::Topology, versions::Versions};
 
-/// How long after choosing its cluster the client waits for the first map, before it follows a successor unchecked.
+/// How long after choosing its cluster the client waits for its first map. After that, it accepts a recovered cluster
+/// without checking it against a map.
 const FIRST_MAP: Duration = Duration::from_secs(2);
 
 pub(super) struct ClientGreeter {

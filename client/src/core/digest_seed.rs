@@ -1,7 +1,7 @@
-//! The seed of the digests by which reads compare owners.
+//! The seed of the digests with which reads compare the answers of owners.
 //!
-//! Invariant: a seed is random and lasts at most an hour, so no stored values collide for good. It lasts that long because nodes
-//! can use the windows that they remember only for the same seed.
+//! Invariant: a seed is random and lasts at most an hour, so a hash collision between stored values is never permanent.
+//! It lasts that long because a node can reuse its cached windows only with the same seed.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 const LIFETIME: Duration = Duration::from_secs(3_600);
 
-/// The seed, and when it was drawn.
+/// The current seed, and when it was generated.
 #[derive(Default)]
 pub(crate) struct DigestSeed(Mutex<Option<(u64, Instant)>>);
 

@@ -1,7 +1,7 @@
 //! Orders the writes of one client that disagree on the type of a new field. The batches of a request or a file are in
 //! flight together, and the earliest line must still fix the type.
 //!
-//! Invariants: a write waits only for earlier writes, and only for those that have another type for one of its new
+//! Invariants: a write waits only for earlier writes, and only for writes that want a different type for one of its new
 //! fields. A claim ends when it is dropped, so no write waits for an abandoned one.
 
 use std::{
@@ -18,20 +18,20 @@ use tokio::sync::watch;
 
 use super::metadata_requests::MissingItem;
 
-/// The ticket of a write, its version, and the number of its claim. A write without a ticket has begun earlier, and is
-/// being sent again.
+/// The position of a write among the claims: its ticket, its version and the number of its claim. A write without a
+/// ticket is a resend of an earlier write, so it sorts first.
 type Turn = (Option<u64>, Version, u64);
 
 type Claims = BTreeMap<(MissingItem, FieldType, Turn), watch::Receiver<()>>;
 
-/// The new fields of all writes that have yet to register theirs.
+/// The new fields of all writes that have not registered them yet.
 #[derive(Debug, Default)]
 pub(crate) struct FieldClaims {
     claims: Mutex<Claims>,
     count: AtomicU64,
 }
 
-/// The new fields of one write, with each type that it has for them.
+/// The new fields of one write, with the types that it wants for them.
 #[derive(Debug)]
 pub(crate) struct Claim<'a> {
     all: &'a FieldClaims,

@@ -27,7 +27,8 @@ impl Core {
         self.connection(node).is_some()
     }
 
-    /// The order of preference among nodes. A node whose circuit breaker is not closed is doubted too.
+    /// Returns the node's rank, which decides the order in which nodes are asked. A node whose circuit breaker is not
+    /// closed is at best `Doubted`.
     pub(crate) fn rank(&self, node: NodeId) -> Rank {
         let peer = self.pool.peer(node).filter(|peer| peer.connection().is_some());
         let Some(peer) = peer else { return Rank::Down };
@@ -35,18 +36,19 @@ impl Core {
         best.max(self.probes.with(|ranking| ranking.rank(node)))
     }
 
-    /// A connection to each live node, the best first. Before the first map, they lead to seeds.
+    /// Returns one connection to each live node, best rank first. Before the first map arrives, these are connections
+    /// to seeds.
     pub(crate) fn ranked(&self) -> Vec<Arc<Connection>> {
         let mut up = self.pool.up();
         let mut nodes = BTreeSet::new();
         up.retain(|connection| nodes.insert(connection.node()));
-        // Seeds are no peers yet, so only the second rank tells them apart.
+        // Seeds are not peers yet, so `rank` is the same for all of them. The rank from the probes breaks the tie.
         let ranks = |node| (self.rank(node), self.probes.with(|ranking| ranking.rank(node)));
         up.sort_by_cached_key(|connection| ranks(connection.node()));
         up
     }
 
-    /// Waits until some node is connected. The caller reports it if none is.
+    /// Waits until some node is connected. At the deadline it just returns, and the caller reports the failure.
     pub(crate) async fn any_up(&self, deadline: Instant) {
         let mut changes = self.pool.changes();
         let up = async { while self.pool.up().is_empty() && changes.changed().await.is_ok() {} };
@@ -73,7 +75,7 @@ impl Core {
         let mut passes: Vec<Option<Pass>> =
             peers.iter().map(|peer| peer.as_ref()?.admit()).collect();
         let needed = match level {
-            // Another node can keep a hint.
+            // No owner is needed, because a healthy node can keep a hint.
             Level::Any if self.live().iter().any(|node| self.is_healthy(*node)) => 0,
             Level::Any => 1,
             level => level.required(owners.len()),
@@ -121,7 +123,7 @@ impl Core {
         all_tried
     }
 
-    /// Waits until each list of owners has a quorum that has sent `Welcome`, or has no first dial in progress any more.
+    /// Waits until, for each list of owners, a quorum has sent `Welcome` or no first dial is in progress any more.
     pub(crate) async fn heard(&self, shards: &[Vec<NodeId>], deadline: Instant) {
         let mut changes = self.pool.changes();
         let open = |owners: &Vec<NodeId>| {
@@ -145,7 +147,7 @@ impl Core {
     /// Returns the connection to a node. Waits for the first dial of this node only.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] if it is down, or no node has been reached yet.
+    /// [`Error::Unreachable`] if the node is down, or no node has been reached yet.
     #[boxed]
     pub(crate) async fn dialled_connection(
         &self,

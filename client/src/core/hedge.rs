@@ -1,7 +1,8 @@
-//! Runs a call that any node can answer: on the best node, and on one more whenever the last one fails or is late.
+//! Hedged requests, for calls that any node can answer. A call starts on the best-ranked node, and on one more node
+//! whenever the latest attempt fails or is late.
 //!
-//! Invariants: a node has at most one attempt at a time. The first success cancels the other attempts, and the nodes that it
-//! has overtaken are doubted. Only calls that may be repeated come here.
+//! Invariants: a node has at most one attempt at a time. The first success cancels the other attempts, and the nodes
+//! that were asked earlier but were slower lose rank. Only calls that are safe to repeat use this module.
 
 use std::{
     sync::{Arc, Mutex},
@@ -18,23 +19,23 @@ use super::{Core, Rank, probes::next_look};
 
 /// The pause after a failure, in a call that tries until its deadline.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A large answer is arriving if its connection has received this many bytes since the last look.
+/// A large answer counts as arriving if its connection has received this many bytes since the last check.
 const ARRIVING_BYTES: u64 = 1_000;
 
-/// Whom a call asks, and for how long.
+/// The options of a hedged call: which nodes it may ask, and for how long.
 #[derive(Clone, Copy)]
 pub(crate) struct Asking<'a> {
-    /// When the attempts end by themselves.
+    /// The deadline of the call. Each attempt must enforce it itself.
     pub(crate) deadline: Instant,
     /// Nodes of an earlier minor version are not asked.
     pub(crate) minor: u16,
-    /// Nor are these.
+    /// Nodes that must not be asked.
     pub(crate) except: &'a [NodeId],
     /// Whether nodes that have failed are asked again until the deadline.
     pub(crate) persists: bool,
     /// Whether the answer may be so large that two of them would fill the client's link.
     pub(crate) is_large: bool,
-    /// Whether a node computes so long for the answer that being late is no reason to ask another.
+    /// Whether the request takes so much CPU time that a late answer is no reason to ask another node.
     pub(crate) is_heavy: bool,
 }
 
@@ -45,7 +46,7 @@ impl Asking<'_> {
     }
 }
 
-/// What the end of an attempt means for its call.
+/// How a hedged call proceeds after one of its attempts has ended.
 enum Verdict {
     Answered,
     TryAnother,
@@ -56,7 +57,8 @@ enum Verdict {
 type Attempt<'a> = dyn Fn(Arc<Connection>) -> BoxFuture<'a, Verdict> + Sync + 'a;
 
 impl Core {
-    /// Returns the first success of `attempt`. `failed` gets each failure, and returns whether the call goes on.
+    /// Runs `attempt` as a hedged request, and returns the first success. `failed` gets each failure, and returns
+    /// whether to keep trying.
     pub(crate) async fn first_answer<T: Send, E, F: Future<Output = Result<T, E>> + Send>(
         &self,
         asking: Asking<'_>,
@@ -85,11 +87,12 @@ impl Core {
         ignore_poison(state.into_inner()).0
     }
 
-    /// Makes attempts until one ends the call, or none is left. This is not generic, so all requests share its code.
+    /// Makes attempts until one ends the call, or no node is left. This function is not generic, so that it is compiled
+    /// once for all requests.
     async fn hedge(&self, asking: Asking<'_>, attempt: &Attempt<'_>) {
         let mut attempts = FuturesUnordered::new();
         let mut changes = self.pool.changes();
-        // The attempts in progress, oldest first, and the nodes that have failed, latest last.
+        // `open` has the attempts in progress, oldest first. `tried` has the nodes that failed, most recent last.
         let mut open: Vec<(Arc<Connection>, Instant)> = Vec::new();
         let mut tried: Vec<NodeId> = Vec::new();
         let mut due = Some(Instant::now());
@@ -147,7 +150,7 @@ impl Core {
         }
     }
 
-    /// The best node that was not asked yet, or else the one that has failed longest ago.
+    /// Picks the best-ranked node that was not asked yet, or else the node whose failure is oldest.
     fn next_node(
         &self,
         asking: Asking<'_>,
@@ -165,8 +168,8 @@ impl Core {
             .min_by_key(|connection| tried.iter().position(|node| *node == connection.node()))
     }
 
-    /// Returns when another node should be asked beside this attempt. Hedges are rationed unless something is known to be
-    /// wrong, or the call would otherwise run out of time.
+    /// Returns when this attempt is so late that another node should be asked too. Hedges are rate-limited, unless the
+    /// node is known to be slow, an attempt has failed, or half of the time is used up.
     async fn overdue(
         &self,
         connection: &Connection,

@@ -17,12 +17,13 @@ use tokio::time::Instant;
 use super::Core;
 use crate::error::locked_out;
 
-/// How long the refusals that the client has heard do not count after it has got another certificate.
+/// After the client's certificate has changed, refusals are ignored for this long, because they may be about the old
+/// one.
 const RENEWAL: Duration = Duration::from_secs(5);
 /// The TLS alert for a certificate that has expired or is not valid yet.
 const OUT_OF_DATE: u8 = 45;
 
-/// The client's certificate when it was last refused, and until when that certificate counts as new.
+/// The client's certificate when it was last refused, and the time until which that certificate counts as just renewed.
 pub(super) struct Lockout(Mutex<(Option<CertificateDer<'static>>, Instant)>);
 
 impl Lockout {
@@ -36,7 +37,7 @@ fn certificate(dialer: &Dialer) -> Option<CertificateDer<'static>> {
 }
 
 impl Core {
-    /// The detail for the error of a call, if the client is locked out.
+    /// Returns the error text for calls if the client is locked out, and `None` otherwise.
     pub(super) fn lockout(&self) -> Option<String> {
         let peers = if self.topology.is_known() { self.pool.peers() } else { self.pool.seeds() };
         if peers.iter().any(|peer| peer.connection().is_some()) {
@@ -47,7 +48,8 @@ impl Core {
         (!self.is_renewed()).then(|| locked_out(reason))
     }
 
-    /// Whether the refusals may be those of an earlier certificate. The nodes are then dialled again at once.
+    /// Whether the client's certificate has changed so recently that the refusals may be about the old one. On a
+    /// change, redials all nodes at once.
     fn is_renewed(&self) -> bool {
         let own = certificate(self.pool.dialer());
         let now = Instant::now();
@@ -60,13 +62,14 @@ impl Core {
     }
 }
 
-/// Why a node and this client refuse each other until an operator acts.
+/// Returns the reason if the node and this client refuse each other in a way that only an operator can fix.
 fn lasting_refusal(peer: &PeerHandle) -> Option<String> {
     let PeerState::Down { reason, .. } = peer.state() else { return None };
     match reason {
         DownReason::Connect(error) => {
             let lasts = match *error {
-                // This machine's clock may be wrong, and may be set at any moment.
+                // An out-of-date certificate is not a lasting refusal: this machine's clock may be wrong, and may be
+                // corrected at any moment.
                 ConnectError::Untrusted { alert, .. } => alert != OUT_OF_DATE,
                 ConnectError::CertificateRefused { .. }
                 | ConnectError::Unauthorised { .. }

@@ -20,7 +20,7 @@ pub(crate) enum MissingItem {
     Group(PolicyId, i64),
 }
 
-/// The items that are being requested.
+/// The missing items that some write is currently requesting.
 #[derive(Debug, Default)]
 pub(crate) struct MetadataRequests(Mutex<BTreeMap<MissingItem, watch::Receiver<()>>>);
 
@@ -32,7 +32,7 @@ pub(crate) struct OwnRequest<'a> {
     _over: watch::Sender<()>,
 }
 
-/// The request of another write.
+/// A handle to wait for another write's request.
 #[derive(Debug)]
 pub(crate) struct OtherRequest(watch::Receiver<()>);
 

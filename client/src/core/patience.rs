@@ -1,7 +1,7 @@
-//! Fits the client's own waits to a slow or long link.
+//! Scales the client's internal timeouts to a link with a long round-trip time.
 //!
-//! Invariants: only the nearest node counts, so a distant node does not delay the client's work with near ones. The timeouts
-//! of writes are the caller's, and never change.
+//! Invariants: only the nearest node counts, so a distant node does not delay the client's work with near ones. The
+//! timeouts that callers set for writes are never scaled.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use super::Core;
 use crate::error::Error;
 
 impl Core {
-    /// The length of a wait for nodes on this client's link.
+    /// Scales `wait` to the round-trip time of the nearest node.
     pub(crate) fn stretched(&self, wait: Duration) -> Duration {
         let nearest = self.pool.up().iter().map(|connection| connection.rtt()).min();
         stretch(wait, nearest.unwrap_or_else(|| self.pool.dialer().quickest_answer()))
     }
 
-    /// Like [`Self::reached`] for a new client, which waits longer if a node has answered over a slow link.
+    /// Like [`Self::reached`], for a new client. Waits beyond the deadline if a node has answered over a slow link.
     pub(crate) async fn first_reached(&self, deadline: Instant) -> Result<(), Error> {
         let reached = self.reached(deadline).await;
         if reached.is_ok() || Instant::now() < deadline {

@@ -1,4 +1,5 @@
-//! Tells a node that is working on a late answer from one that is stuck, by asking for its vitals.
+//! Health probes. When an answer is late, a probe asks the node for its *vitals* (disk latencies and map index), to
+//! distinguish a busy node from a stuck one.
 //!
 //! Invariants: probes run in the client's own task, and all callers share them. A node becomes slow or stalled only after two
 //! bad probes in a row, of which the second compares it with all other nodes. [`super::ranking`] has the rules.
@@ -31,9 +32,9 @@ use super::{
 /// An answer is late after this many round trips, and after [`LEAST_PATIENCE`] at the earliest.
 const ROUND_TRIPS: u32 = 4;
 const LEAST_PATIENCE: Duration = Duration::from_millis(200);
-/// A healthy follower has a new map within this time.
+/// A healthy Raft follower receives a new map within this time.
 const FOLLOWER_LAG: Duration = Duration::from_millis(300);
-/// How long a comparison waits for half of the nodes.
+/// How long a comparison of all nodes waits for half of them to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The ranking, and the signals between callers and the task that probes.
@@ -79,25 +80,26 @@ impl Core {
         self.probes.with(Ranking::spend_probe);
     }
 
-    /// Doubts a node if this failure shows that it lags.
+    /// Lowers the node's rank to `Doubted` if this error code shows that it lags.
     pub(crate) fn note_failure(&self, node: NodeId, code: Code) {
         if matches!(code, Code::DeadlineExceeded | Code::StaleMeta) {
             self.doubt(node);
         }
     }
 
-    /// Ranks a node after those that are well, until a probe finds it well.
+    /// Lowers the node's rank to `Doubted`, so that healthy nodes are asked first, until a probe finds it healthy.
     pub(crate) fn doubt(&self, node: NodeId) {
         self.rerank(node, |ranking| ranking.demote(node, Rank::Doubted, Instant::now()));
     }
 
-    /// Has a node probed because its answer is late, unless that was done just now.
+    /// Requests a probe of a node whose answer is late, unless the node was probed just now.
     pub(crate) fn suspect(&self, node: NodeId) {
         let gap = self.patience();
         self.probes.with(|ranking| ranking.suspect(node, gap, Instant::now()));
     }
 
-    /// The nodes that probes have found slow or stalled. A finding says nothing about a node that is down or has started again.
+    /// Returns the nodes that probes have found slow or stalled. Leaves out nodes that have disconnected or reconnected
+    /// since, because the finding no longer applies to them.
     pub(crate) fn slow_nodes(&self) -> Vec<NodeId> {
         let mut sick = self.probes.with(|ranking| ranking.sick(Instant::now()));
         sick.retain(|(node, id)| {
@@ -106,7 +108,7 @@ impl Core {
         sick.into_iter().map(|(node, _)| node).collect()
     }
 
-    /// Returns when a node is stalled while other nodes can take its place. Run this beside a request to the node.
+    /// Returns when a node is stalled and other nodes can replace it. Run this concurrently with a request to the node.
     /// `replacement` gives the worst rank among those other nodes.
     pub(crate) async fn stalled(&self, node: NodeId, replacement: impl Fn() -> Rank) {
         let begun = Instant::now();
@@ -117,7 +119,8 @@ impl Core {
                 return;
             }
             if timeout_at(look, changed).await.is_err() {
-                // A stalled replacement may have recovered. If this node looks bad, the comparison asks that one too.
+                // Probe even if the replacement is stalled too, because it may have recovered. If this node looks
+                // unhealthy, the comparison that follows also probes the replacement.
                 if begun.elapsed() >= self.patience() && replacement() < Rank::Down {
                     self.suspect(node);
                 }
@@ -126,7 +129,7 @@ impl Core {
         }
     }
 
-    /// Returns when a node has a worse rank than it has now.
+    /// Waits until the node's rank gets worse.
     pub(crate) async fn demoted(&self, node: NodeId) {
         let mut best = Rank::Down;
         loop {
@@ -140,7 +143,7 @@ impl Core {
         }
     }
 
-    /// Probes the nodes that callers suspect, and those that may have recovered. Never returns.
+    /// Probes the nodes whose answers are late, and the demoted nodes that may have recovered. Never returns.
     pub(crate) async fn keep_probing(&self) {
         let mut running = FuturesUnordered::new();
         let mut nodes = BTreeSet::new();
@@ -173,7 +176,7 @@ impl Core {
         }
     }
 
-    /// Probes one node, and compares it with the others if it does not look well.
+    /// Probes one node, and compares it with the others if it does not look healthy.
     async fn examine(&self, node: NodeId) {
         let up = self.ranked();
         let Some(connection) = up.iter().find(|connection| connection.node() == node) else {
@@ -191,14 +194,15 @@ impl Core {
                 }
                 sleep(FOLLOWER_LAG + usual.took).await;
             }
-            // The node has had no time to get the newest map.
+            // The node has had no time to catch up with the newest map, so the comparison ignores map indexes.
             _ => index = MetaIndex(0),
         }
         self.compare(node, before, &up, index).await;
     }
 
-    /// Probes all nodes at once. Any node can gain from that, but only the suspect can lose its rank. No node needs a
-    /// newer map than `index`. The suspect's download counts from `before`, because one probe sees few packets.
+    /// Probes all nodes at once, and ranks them against the median. Any node's rank can improve, but only the suspect's
+    /// can get worse. No node is expected to have a newer map than `index`. The suspect's downloaded bytes are counted
+    /// from `before`, because one probe alone sees few packets.
     async fn compare(
         &self,
         suspect: NodeId,
@@ -225,7 +229,8 @@ impl Core {
         let own = found.iter().find(|(node, _)| *node == suspect);
         let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
         for (node, finding) in &found {
-            // Only a false alarm delays the next probes. Beside a sick node, another one may stall at any moment.
+            // Postpone the next probes only after a false alarm. While one node is unhealthy, another may stall at any
+            // moment.
             if rank == Rank::Well && finding.rank(&usual) == Rank::Well {
                 self.probes.with(|ranking| ranking.cleared(*node, Instant::now()));
             }
@@ -283,9 +288,11 @@ impl Core {
     }
 }
 
-/// The bytes of downloads between two readings of a connection's counters. The answers to what it has sent are none, so its
-/// own bytes are subtracted. That fails while it searches the path's MTU, as every new connection does: those packets are
-/// large and get no such answer, so they would hide a download over a narrow link.
+/// Estimates the bytes downloaded between two readings of a connection's counters.
+///
+/// Sent bytes are subtracted, because the replies to them are not downloads. That is skipped during path MTU discovery,
+/// which every new connection runs: its packets are large and get no reply of that size, so they would hide a download
+/// over a narrow link.
 fn downloaded(before: &NodeTraffic, now: &NodeTraffic) -> u64 {
     let since = |count: fn(&NodeTraffic) -> u64| count(now).saturating_sub(count(before));
     let sent = if since(|traffic| traffic.mtu_probes) > 0 {
@@ -296,7 +303,7 @@ fn downloaded(before: &NodeTraffic, now: &NodeTraffic) -> u64 {
     since(|traffic| traffic.received_bytes).saturating_sub(sent)
 }
 
-/// When a caller that has been waiting since `begun` looks at its node again. The pauses grow with the wait.
+/// Returns when a caller that has waited since `begun` should check its node again. The interval grows with the wait.
 pub(super) fn next_look(begun: Instant) -> Instant {
     Instant::now() + begun.elapsed().clamp(LEAST_PATIENCE, LEAST_PATIENCE * 5)
 }

@@ -2,11 +2,10 @@
 //! ones first. This is outlier detection, like Cassandra's dynamic snitch. The module has no clock
 //! and no tasks.
 //!
-//! Two kinds of extra request find a sick node. A *hedged request* repeats a late call on another
-//! node, as in Dean and Barroso's "The Tail at Scale". A *probe* asks a node for its vitals. Each
-//! kind has a token bucket that ordinary requests fill, like gRPC's retry budget, so that neither
-//! can amplify an overload. With an empty bucket, a node still gets one in each
-//! [`EMPTY_BUCKET_PAUSE`].
+//! Two kinds of extra request find an unhealthy node. A *hedged request* repeats a late call on another node, as in
+//! Dean and Barroso's "The Tail at Scale". A *probe* asks a node for its vitals. Each kind has a token bucket that
+//! ordinary requests fill, like gRPC's retry budget, so that neither can amplify an overload. With an empty bucket, a
+//! node still gets one such request per [`EMPTY_BUCKET_PAUSE`].
 //!
 //! Invariants: only a probe improves a rank, and by one step at a time. A node is slow or stalled
 //! only in comparison with the others. So a fault that all nodes share, or that is the client's
@@ -18,57 +17,58 @@ use quorate_protocol::{id::NodeId, message::Vitals};
 use quorate_transport::usage::NodeTraffic;
 use tokio::time::Instant;
 
-/// The tokens that one extra request costs, which is a hedge or a probe. An ordinary request adds one token to each bucket.
+/// The cost in tokens of one extra request (a hedge or a probe). An ordinary request adds one token to each bucket.
 const TOKENS_PER_EXTRA: i32 = 100;
-/// The hedges, and the probes, that a new client has.
+/// The number of extra requests that each bucket of a new client allows.
 const INITIAL_EXTRAS: i32 = 4;
 /// The capacity of a bucket in extra requests, and also its largest debt.
 const MAX_EXTRAS: i32 = 16;
-/// The pause between extra requests while the bucket is empty. A client whose callers all wait gets no tokens, and must still
-/// find a sick node. On a slow link, the pause is measured in round trips.
+/// The pause between extra requests while the bucket is empty. A client whose callers all wait gets no tokens, and must
+/// still find an unhealthy node. On a slow link, the pause is measured in round trips.
 const EMPTY_BUCKET_PAUSE: Duration = Duration::from_secs(5);
 const EMPTY_BUCKET_ROUND_TRIPS: u32 = 100;
-/// The first and the longest pause between the probes of a node that has lost its rank.
+/// The first and the longest pause between the probes of a demoted node.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// A node is worse than the others if it takes this many times as long as they do, and [`MARGIN`] more.
+/// A node is an outlier if it takes this many times as long as the others, plus [`MARGIN`].
 const OUTLIER_FACTOR: u32 = 3;
 const MARGIN: Duration = Duration::from_millis(150);
-/// The margin of a probe during which a slow download has arrived: at least most of a packet, at less than 4 Mbit/s. A sender
-/// keeps only a few packets in the queue of a narrow link, so a page can take seconds while each probe is within [`MARGIN`].
+/// The smaller margin that applies if a slow download arrived during the probe: at least 800 bytes, at less than 4
+/// Mbit/s. A sender keeps only a few packets queued on a narrow link, so a page can take seconds while every probe
+/// stays within [`MARGIN`].
 const NARROW_LINK_MARGIN: Duration = Duration::from_millis(30);
 const MIN_DOWNLOAD_BYTES: u128 = 800;
 const NARROW_LINK_BYTES_PER_MS: u128 = 500;
-/// A link is lossy if it loses this many packets more for each megabyte, and at least [`MIN_LOST_PACKETS`]. Most probes pass such a link,
-/// while a page crawls.
+/// A link is lossy if its lost packets per megabyte exceed the tolerated rate by this much, and it has lost at least
+/// [`MIN_LOST_PACKETS`]. Most probes get through such a link, although large answers are very slow.
 const LOSS_MARGIN: u64 = 30;
 const MIN_LOST_PACKETS: u64 = 3;
 const MEGABYTE: u64 = 1_000_000;
 
-/// The order in which nodes are asked.
+/// The health of a node as this client sees it. Nodes are asked in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     Well,
-    /// The node was overtaken, has missed a deadline, has had a stale map, or is recovering.
+    /// The node was slower than a hedged request, has missed a deadline, has had a stale map, or is recovering.
     Doubted,
-    /// A probe has shown that its syncs are slow, or that its map lags. Its reads still advance.
+    /// A probe has shown that the node's disk syncs are slow, or that its map lags. Its reads still make progress.
     Slow,
-    /// A probe has shown that its disk or its link holds up answers.
+    /// A probe has shown that the node's disk or link delays its answers.
     Stalled,
     Down,
 }
 
-/// What a probe has found.
+/// The result of one probe.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Finding {
     pub(super) took: Duration,
-    /// The bytes of downloads that the connection has received meanwhile.
+    /// The bytes that the connection downloaded during the probe.
     pub(super) downloaded: u64,
     pub(super) losses: Losses,
     pub(super) vitals: Vitals,
 }
 
-/// The packets that a connection has lost, and the bytes that it has carried meanwhile.
+/// The packets that a connection has lost, and the bytes that it has carried in the same period.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Losses {
     packets: u64,
@@ -82,7 +82,7 @@ impl Losses {
 }
 
 impl Finding {
-    /// The rank of this node among nodes that are like `usual`.
+    /// Ranks the probed node against `usual`, the finding for a typical node.
     pub(super) fn rank(&self, usual: &Self) -> Rank {
         let exceeds = |ms: fn(&Vitals) -> u32| {
             let [own, usual] =
@@ -96,7 +96,7 @@ impl Finding {
             MARGIN
         };
         let is_late = self.took > usual.took * OUTLIER_FACTOR + margin;
-        // If the other nodes are slow to answer, the losses may be those of the client's own full link.
+        // Count losses only if the other nodes answer quickly. Otherwise the client's own link may be congested.
         let is_lossy = self.losses.packets >= MIN_LOST_PACKETS
             && self.losses.rate() > usual.losses.rate() * u64::from(OUTLIER_FACTOR) + LOSS_MARGIN
             && usual.took < NARROW_LINK_MARGIN;
@@ -115,7 +115,8 @@ impl Finding {
         }
     }
 
-    /// The median of each figure. `asked` also counts the nodes that have not answered, which are the slowest.
+    /// Returns the median of each measurement. `asked` includes the nodes that have not answered, which count as the
+    /// slowest.
     pub(super) fn usual(found: &[(NodeId, Self)], asked: usize) -> Option<Self> {
         let all = || found.iter().map(|(_, finding)| finding);
         let vitals = Vitals {
@@ -137,12 +138,13 @@ impl Finding {
     }
 }
 
-/// The longest time that is no cause for suspicion, if other nodes take `usual`.
+/// The longest time that still counts as healthy if the other nodes take `usual`.
 pub(super) fn tolerated(usual: Duration) -> Duration {
     usual * OUTLIER_FACTOR + MARGIN
 }
 
-/// The lower median of `count` values, of which the lowest are given.
+/// Returns the lower median of `count` values. `lowest` need only yield the smallest of them; the result is `None` if
+/// it yields too few.
 pub(super) fn median<T: Ord>(lowest: impl Iterator<Item = T>, count: usize) -> Option<T> {
     let mut values: Vec<T> = lowest.collect();
     values.sort_unstable();
@@ -165,7 +167,7 @@ impl TokenBucket {
             (self.0 + amount).clamp(-MAX_EXTRAS * TOKENS_PER_EXTRA, MAX_EXTRAS * TOKENS_PER_EXTRA);
     }
 
-    /// Whether one more request may be made, if the last one was made at `last`.
+    /// Whether one more extra request is allowed, given that the previous one was made at `last`.
     fn allow(&self, last: Option<Instant>, round_trip: Duration, now: Instant) -> bool {
         let pause =
             (round_trip * EMPTY_BUCKET_ROUND_TRIPS).clamp(EMPTY_BUCKET_PAUSE, 2 * LONGEST_PAUSE);
@@ -176,21 +178,21 @@ impl TokenBucket {
 #[derive(Debug)]
 struct Demotion {
     rank: Rank,
-    /// The pause before the next probe, and when it has begun.
+    /// The pause before the next probe. It began at `since`.
     pause: Duration,
     since: Instant,
 }
 
-/// What remains of the comparisons of a node with the others.
+/// The outcome of comparing a node with the other nodes.
 #[derive(Debug, Default)]
 struct Comparison {
-    /// The connection over which the last one was made.
+    /// The id of the connection over which the last comparison was made.
     connection: u64,
-    /// When one has last found the node stalled in the middle of a download, which shows a narrow link.
+    /// When a comparison last found the node stalled during a download, which indicates a narrow link.
     narrow: Option<Instant>,
 }
 
-/// What a client knows of the nodes, apart from their connections.
+/// The client's record of each node's health, with the rate limits for probes and hedges.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     demoted: BTreeMap<NodeId, Demotion>,
@@ -198,13 +200,14 @@ pub(super) struct Ranking {
     probed: BTreeMap<NodeId, Instant>,
     hedged: BTreeMap<NodeId, Instant>,
     comparisons: BTreeMap<NodeId, Comparison>,
-    /// The counters of each connection from which its losses count.
+    /// For each node, the traffic counters from which its packet losses are measured.
     counted_from: BTreeMap<NodeId, NodeTraffic>,
     probes: TokenBucket,
     hedges: TokenBucket,
     /// The nodes that wait for a probe.
     pub(super) wanted: Vec<NodeId>,
-    /// The usual time of the last probes. Unlike QUIC's estimate, it includes the queue that a download fills.
+    /// The median duration of the last probes. Unlike QUIC's round-trip estimate, it includes queueing behind a
+    /// download.
     pub(super) round_trip: Duration,
 }
 
@@ -213,7 +216,7 @@ impl Ranking {
         self.demoted.get(&node).map_or(Rank::Well, |demotion| demotion.rank)
     }
 
-    /// Counts an ordinary request, and wants the probes that are due. An idle client therefore probes nothing.
+    /// Counts an ordinary request, and schedules the probes that are due. An idle client therefore sends no probes.
     pub(super) fn requested(&mut self, now: Instant) {
         self.probes.add(1);
         self.hedges.add(1);
@@ -226,8 +229,8 @@ impl Ranking {
         }
     }
 
-    /// The nodes that were recently found slow or stalled, each with the connection that has shown it. A report must cause no
-    /// probe, because a narrow link looks well while it is idle, and its node would regain its rank.
+    /// Returns the nodes that were recently found slow or stalled, each with the id of the connection that showed it.
+    /// This must not trigger a probe: an idle narrow link looks healthy, so its node would regain its rank.
     pub(super) fn sick(&self, now: Instant) -> Vec<(NodeId, u64)> {
         let is_sick = |demotion: &Demotion| {
             demotion.rank >= Rank::Slow && now - demotion.since < 2 * LONGEST_PAUSE
@@ -236,7 +239,8 @@ impl Ranking {
         all.filter(|(node, _)| self.demoted.get(node).is_some_and(is_sick)).collect()
     }
 
-    /// Wants a probe of a node that keeps a caller waiting, unless it had one within `gap` or none is allowed.
+    /// Schedules a probe of a node that keeps a caller waiting, unless it was probed within `gap` or the token bucket
+    /// forbids it.
     pub(super) fn suspect(&mut self, node: NodeId, gap: Duration, now: Instant) {
         let last = self.probed.get(&node).copied();
         if last.is_none_or(|at| now - at >= gap) && self.probes.allow(last, self.round_trip, now) {
@@ -245,12 +249,13 @@ impl Ranking {
         }
     }
 
-    /// Counts a probe, or a request that was repeated because of one. Wrong findings so make probes rarer.
+    /// Charges the probe bucket for a probe, or for a request that was repeated because of a probe. Wrong findings
+    /// therefore make probes rarer.
     pub(super) fn spend_probe(&mut self) {
         self.probes.add(-TOKENS_PER_EXTRA);
     }
 
-    /// Counts a hedge of a request to this node, if one is allowed.
+    /// Returns whether a request to this node may be hedged now, and if so charges the token bucket.
     pub(super) fn try_hedge(&mut self, node: NodeId, now: Instant) -> bool {
         let is_allowed = self.hedges.allow(self.hedged.get(&node).copied(), self.round_trip, now);
         if is_allowed {
@@ -260,7 +265,7 @@ impl Ranking {
         is_allowed
     }
 
-    /// Gives a node this rank, if its present one is better.
+    /// Lowers the node to this rank, unless its rank is already as bad.
     pub(super) fn demote(&mut self, node: NodeId, rank: Rank, now: Instant) {
         if rank > self.rank(node) {
             self.demoted.insert(node, Demotion { rank, pause: FIRST_PAUSE, since: now });
@@ -283,13 +288,13 @@ impl Ranking {
         }
     }
 
-    /// Records that a probe has found a node well, so that the next one can wait.
+    /// Records that a probe has found the node healthy, which postpones its next probe.
     pub(super) fn cleared(&mut self, node: NodeId, now: Instant) {
         self.probed.insert(node, now);
     }
 
-    /// Improves the rank of a node that a probe has found better. A sick node is doubted until the next probe.
-    /// One with a narrow link is doubted for longer, because such a link passes every probe while it is idle.
+    /// Improves the rank of a node after a better probe. A slow or stalled node only rises to `Doubted`, until the next
+    /// probe. A node with a narrow link stays there longer, because an idle narrow link passes every probe.
     pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
         let rank = self.rank(node);
         let narrow = self.comparisons.get(&node).and_then(|comparison| comparison.narrow);
@@ -303,7 +308,7 @@ impl Ranking {
         }
     }
 
-    /// The recent losses of a connection with these counters.
+    /// Returns a connection's recent packet losses, given its current counters.
     pub(super) fn losses(&self, now: &NodeTraffic) -> Losses {
         let from =
             self.counted_from.get(&now.node).filter(|start| start.connection == now.connection);
@@ -315,7 +320,7 @@ impl Ranking {
         }
     }
 
-    /// Forgets losses that a probe has judged, unless they are still too few to tell.
+    /// Restarts the count of losses after a probe, unless the connection has carried too little traffic for a verdict.
     pub(super) fn forget_losses(&mut self, now: NodeTraffic) {
         if self.rank(now.node) == Rank::Stalled || self.losses(&now).bytes > MEGABYTE / 4 {
             self.counted_from.insert(now.node, now);

@@ -8,15 +8,16 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{code::Code, id::NodeId};
 use tokio::time::Instant;
 
-/// How long a refusal counts. It must expire, because an unhealthy client may get no more writes that could clear it.
+/// How long a refusal is remembered. It must expire, because a load balancer may send an unhealthy client no more
+/// writes that could clear it.
 const REMEMBERED: Duration = Duration::from_secs(10);
 
-/// When each node last said that it cannot store anything.
+/// When each node last reported that it cannot store anything.
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<NodeId, Instant>>);
 
 impl Refusals {
-    /// Records why a node has not stored a copy.
+    /// Records a node's refusal of a copy, if the code points to a disk problem.
     pub(crate) fn note(&self, node: NodeId, code: Code) {
         if matches!(code, Code::DiskFull | Code::Poisoned) {
             self.0.locked().insert(node, Instant::now());

@@ -1,8 +1,8 @@
-//! Says in errors why this client has no connection to nodes, and what its user can do.
+//! Builds the error texts that explain why this client has no connection to a node, and what the user can do.
 //!
-//! Invariants: a client cannot tell a dead node from one that it has no way to, so all advice is conditional. It
-//! advises address translation only for a node that has never answered it. A client with
-//! the certificate of a node gets no advice, because a node's own gateway neither translates addresses nor speaks HTTP to nodes.
+//! Invariants: a client cannot tell a dead node from an unreachable one, so all advice is conditional. It advises
+//! address translation only for a node that has never answered it. A client with the certificate of a node gets no
+//! advice, because a node's own gateway neither translates addresses nor speaks HTTP to nodes.
 
 use std::net::SocketAddr;
 
@@ -37,7 +37,7 @@ impl Core {
         })
     }
 
-    /// The advice for a client that no node answers.
+    /// The advice to give when no node answers at all.
     pub(super) fn advice_for_all(&self) -> String {
         let advice = "is a node running there? If so, UDP may be blocked";
         if self.pool.dialer().identity().is_node() {
@@ -56,7 +56,7 @@ impl Core {
         self.topology.is_known() || self.pool.seeds().iter().any(PeerHandle::has_answered)
     }
 
-    /// Why a client that has never reached a node is still without a connection. `None` for any other client.
+    /// Explains why the client has no connection, if it has never reached a node. Returns `None` otherwise.
     pub(crate) fn silent_seeds(&self) -> Option<String> {
         if self.topology.map().index != MetaIndex(0) || !self.pool.up().is_empty() {
             return None;
@@ -67,7 +67,7 @@ impl Core {
         }))
     }
 
-    /// Adds to the reason of a failure which nodes do not answer at their addresses, if there are any.
+    /// Appends to `reason` the nodes that do not answer at their addresses, if there are any.
     pub(crate) fn with_silent_nodes(&self, reason: String) -> String {
         let silent: Vec<_> = self.pool.peers().into_iter().filter(is_silent).collect();
         if silent.is_empty() {
@@ -100,7 +100,7 @@ impl Core {
         }
     }
 
-    /// Adds to the failure of a dial where `addr` has led, because the translation may be its cause.
+    /// Appends the translated address of `addr` to `reason`, because the translation may be why the dial failed.
     pub(super) fn with_translation(&self, reason: String, addr: &str) -> String {
         match self.translated(addr) {
             Some(to) => format!("{reason} ({addr} is translated to {to})"),
@@ -108,8 +108,8 @@ impl Core {
         }
     }
 
-    /// Why this client has not reached a node that is known to run. Its translation, if any, is the first suspect
-    /// until the node has answered through it.
+    /// Explains why this client cannot reach a node that is known to be running. If the node's address is translated
+    /// and it has never answered there, the text points to the translation.
     pub(crate) fn why_unreached(&self, node: NodeId, reason: Option<String>) -> Option<String> {
         let addr = self.pool.peer(node).filter(|peer| !peer.has_answered()).map(|peer| peer.addr());
         let Some((to, addr)) = addr.and_then(|addr| Some((self.translated(&addr)?, addr))) else {
@@ -130,7 +130,7 @@ impl Core {
         to.map_or_else(|| self.with_local(addr), |to| format!("{addr} (translated to {to})"))
     }
 
-    /// Names the address on this host too, if a dial of `addr` tries one.
+    /// Formats `addr` for a message, together with the local address that the dialer also tries for it, if any.
     pub(super) fn with_local(&self, addr: &str) -> String {
         let local = self.pool.dialer().local_beside(addr);
         local.map_or_else(|| addr.to_owned(), |local| format!("{addr} or {local}"))
@@ -142,7 +142,8 @@ fn is_loopback(addr: &str) -> bool {
         || addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_loopback())
 }
 
-/// Whether nothing has answered the dials of a node. An advertised name often resolves only inside the cluster's network.
+/// Whether the node's dials are unanswered, or its name does not resolve. An advertised name often resolves only inside
+/// the cluster's network.
 fn is_silent(peer: &PeerHandle) -> bool {
     match peer.state() {
         PeerState::Connecting => true,

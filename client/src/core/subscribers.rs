@@ -25,16 +25,16 @@ const LEAST_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(crate) struct Subscribers {
-    /// The tasks that send pings, by their pause.
+    /// The tasks that send pings, keyed by their interval.
     pingers: Mutex<BTreeMap<Duration, Weak<DropGuard>>>,
-    /// The number of fetches that have begun.
+    /// The number of map fetches that have begun.
     begun: AtomicU64,
-    /// The number of the last fetch that has ended. A fetch holds this lock.
+    /// The number of the last map fetch that has ended. A running fetch holds this lock.
     ended: tokio::sync::Mutex<u64>,
 }
 
 impl Subscribers {
-    /// Runs `fetch`, unless that of another caller begins after this call and ends first.
+    /// Runs `fetch`, unless another caller's fetch starts after this call began and completes first.
     pub(crate) async fn coalesced(&self, fetch: impl Future<Output = ()>, deadline: Instant) {
         let before = self.begun.load(Ordering::SeqCst);
         let Ok(mut ended) = timeout_at(deadline, self.ended.lock()).await else { return };

@@ -1,7 +1,7 @@
-//! Learns the cluster's trusted time, by which points may be dropped for their age.
+//! Reads the cluster's trusted time, which decides whether a point is older than its retention and may be dropped.
 //!
-//! Invariants: a reading goes on by the steady clock, so no jump of this machine's clock moves it. A client that has no old
-//! points never asks.
+//! Invariants: a reading is advanced with the monotonic clock, so a jump of this machine's wall clock does not affect
+//! it. A client that writes no expired points never asks.
 
 use std::{
     sync::{Arc, Mutex},
@@ -16,21 +16,21 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Asking, Core};
 
-/// How long the nodes may take to tell the time.
+/// The timeout for reading the trusted time.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// For so many ns, a reading is used without asking again.
+/// How long a reading is used before the client asks again, in ns.
 const READING_LASTS: u64 = 10_000_000_000;
 
 #[derive(Default)]
 pub(super) struct TrustedTime {
-    /// Held by the call that asks.
+    /// Held by the call that asks the cluster, so that only one call asks at a time.
     turn: tokio::sync::Mutex<()>,
-    /// The last answer, and when the node was asked for it, by the steady clock.
+    /// The last trusted time that a node reported, and the monotonic time of the request, both in ns.
     reading: Mutex<Option<(u64, u64)>>,
 }
 
 impl Core {
-    /// The trusted time in ns since the Unix epoch. Returns `None` if no node has ever told it.
+    /// The trusted time in ns since the Unix epoch. Returns `None` if no node has ever reported it.
     pub(crate) async fn trusted_time(&self, deadline: Instant) -> Option<u64> {
         let deadline = deadline.min(Instant::now() + TIMEOUT);
         // Without an answer, the last reading stays in use. The box keeps the future of every write small.
@@ -39,7 +39,7 @@ impl Core {
         Some(time.saturating_add(self.env.clock.steady_ns().saturating_sub(asked)))
     }
 
-    /// Makes the next use ask again, because the time was confirmed.
+    /// Discards the cached reading after an operator has confirmed the time, so that the next use asks again.
     pub(crate) fn forget_trusted_time(&self) {
         *self.trusted_time.reading.locked() = None;
     }
@@ -66,7 +66,8 @@ impl Core {
         }
     }
 
-    /// Earlier nodes believe their median at once, and those of the first release tell no time at all.
+    /// Asks one node for the trusted time. Older nodes have only the median of the nodes' clocks. Nodes of the first
+    /// release report no time, so this machine's clock is used.
     async fn ask_trusted_time(&self, node: &Connection, deadline: Instant) -> Option<u64> {
         let minor = node.welcome().minor;
         Some(if minor >= ReadTimes::MINOR {

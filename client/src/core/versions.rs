@@ -1,17 +1,19 @@
-//! Assigns versions to writes, from the client's clock and from the versions that nodes report.
+//! Assigns versions to writes with a hybrid logical clock, which combines the client's clock with the versions that
+//! nodes report.
 //!
 //! Invariants:
 //!
 //! - A new version is higher than every plausible version that a node has reported. The client records a node's
 //!   `Welcome` before it sends that node a write. So a write wins over everything that a quorum of its owners had when
 //!   the client connected to them, whichever clock is wrong.
-//! - A write that is acknowledged while its version is ahead of the client's clock has declared that to its owners. A
-//!   later write of any client hears of it from a quorum, and takes a higher version before it is acknowledged.
-//! - Of two writes of one client to one shard, the write that began later has the higher version. If this conflicts with
-//!   the other rules, it wins.
-//! - A version that no node can have accepted binds nobody. Once the clock is set back, the writes that still have such a
-//!   version get new ones, in their order, above all versions that may have been accepted and below those of later writes.
-//! - While the cluster's floor of versions is ahead of the clock, versions follow the floor.
+//! - If a write's version is ahead of the client's clock, the write tells its owners so before it is acknowledged. A
+//!   later write of any client learns that version from a quorum, and takes a higher one before it is acknowledged.
+//! - Of two writes of one client to one shard, the write that began later has the higher version. If this conflicts
+//!   with the other rules, this rule takes precedence.
+//! - A version that no node can have accepted may be withdrawn. Once the clock is set back, the writes that still have
+//!   such a version get new ones, in their original order. These lie above all versions that may have been accepted,
+//!   and below the versions of later writes.
+//! - While the cluster's floor (its high-water mark of versions) is ahead of the clock, versions follow the floor.
 //!
 //! [`order`] keeps the writes in order, and `tests/writes/order_model.rs` checks the rules exhaustively.
 
@@ -47,10 +49,10 @@ pub(crate) use self::{
 };
 use crate::error::WriteError;
 
-/// A version that is at most this many ns ahead of the clock is not declared as ahead. Its acknowledgement waits for the
-/// clock instead, so that the usual differences between clocks make no client send anything twice.
+/// A version that is at most this many ns ahead of the clock is not flagged as ahead to the owners. Its acknowledgement
+/// waits for the clock instead, so that normal clock skew never makes a client send a write twice.
 const SLIGHTLY_AHEAD: u64 = 5_000_000;
-/// For so many ns, a reading of the cluster's time is good enough to take versions back by it.
+/// How long a reading of the cluster's time is recent enough to justify replacing versions, in ns.
 const READING_LASTS: u64 = 10_000_000_000;
 
 /// The version source of one client.
@@ -60,23 +62,24 @@ pub(crate) struct Versions {
     /// How far a version may be ahead of the cluster's time, in ns.
     skew: u64,
     reading: Mutex<Option<Reading>>,
-    /// The floor when the steady clock showed 0, or 0 unless the floor has led at the last reading.
+    /// The floor, extrapolated back to when the monotonic clock showed 0. It is 0 if the floor was not ahead of the
+    /// clocks at the last reading.
     floor_origin: AtomicU64,
-    /// Whether a write has failed for a version far ahead of the wall clock, since the floor was last read.
+    /// Whether a write has failed because its version was far ahead of the wall clock, since the floor was last read.
     was_refused: AtomicBool,
     pub(crate) resends: Resends,
 }
 
-/// What the nodes that have answered a part say about the versions of other writes.
+/// The versions of other writes that nodes have reported in their answers to one part.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     ahead: AtomicU64,
-    /// The highest version of any node that does not tell which versions were ahead.
+    /// The highest version reported by older nodes, which do not report which versions were flagged as ahead.
     highest: AtomicU64,
 }
 
 impl Reported {
-    /// Records an answer. A node before minor 4 reports no `ahead`.
+    /// Records the versions in one answer. A node before minor version 4 reports no `ahead`.
     pub(crate) fn add(&self, highest: Version, ahead: Option<Version>) {
         match ahead {
             Some(ahead) => self.ahead.fetch_max(ahead.0, Ordering::Relaxed),
@@ -85,16 +88,17 @@ impl Reported {
     }
 }
 
-/// The position of a live write in the order of its client's writes, from its start until its caller has the result.
+/// A write's position in the order of its client's writes. The ticket lives from the start of the write until its
+/// caller has the result.
 pub(crate) struct Ticket {
     versions: Arc<Versions>,
     number: u64,
-    /// Whether a deletion covers rows of the write that an attempt has not told from the others.
+    /// Whether a deletion covers some rows of the write, and an attempt could not find out which.
     has_covered_rows: AtomicBool,
 }
 
 impl Ticket {
-    /// The tickets of a client ascend with their versions.
+    /// The ticket's number. Within one client, a higher number means a higher version.
     pub(crate) const fn number(&self) -> u64 {
         self.number
     }
@@ -121,8 +125,8 @@ impl Ticket {
         self.number = self.versions.order.locked().refresh(self.number, wall);
     }
 
-    /// Returns the final version of the rows in one shard, which have reached their level with the version `sent`. If it
-    /// is higher, they must be sent again with it.
+    /// Returns the final version of the write's rows in one shard, after they have reached their level with the version
+    /// `sent`. If the final version is higher, they must be sent again with it.
     pub(crate) fn settle(&self, shard: ShardId, sent: Version, reported: &Reported) -> Version {
         let versions = &self.versions;
         let mut earlier = Version(reported.ahead.load(Ordering::Relaxed));
@@ -130,40 +134,43 @@ impl Ticket {
         let is_ahead = versions.is_ahead(highest);
         let limit = versions.cluster_time();
         let mut order = versions.order.locked();
-        // Nothing tells whether such a node's highest version is of an earlier write or of a concurrent one. A client
-        // that hears from the nodes all the time has adopted the earlier ones, and must not send everything twice.
+        // An older node does not say whether its highest version belongs to an earlier write or to a concurrent one. A
+        // busy client has already adopted the earlier versions, and must not send everything twice. So the version
+        // counts only if it is ahead of the clock, or if the client was idle.
         if is_ahead || highest > sent && order.was_idle(self.number) {
             earlier = earlier.max(highest);
         }
         order.settle(self.number, shard, earlier, limit)
     }
 
-    /// Returns the final version of rows that leave the live write, for a spool or a resend. `None` stands for rows whose
+    /// Returns the final version for rows that move from the live write to a spool or a resend. Pass `None` if their
     /// shard is not known.
     pub(crate) fn hand_over(&self, shard: Option<ShardId>) -> Version {
         self.versions.order.locked().finish(self.number, shard)
     }
 
-    /// Records that a deletion covers some of the failed rows, and that nobody knows which.
+    /// Records that a deletion covers some of the failed rows, but that it is unknown which.
     pub(crate) fn note_covered_rows(&self) {
         self.has_covered_rows.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a higher version could bring a failed row past a deletion that the error does not name.
+    /// Whether some failed rows may be covered by a deletion that the error does not report. A higher version could
+    /// bring such a row back.
     pub(crate) fn has_covered_rows(&self) -> bool {
         self.has_covered_rows.load(Ordering::Relaxed)
     }
 
-    /// The version with which the failed rows of a write may be sent again, if it can differ from the first one. Covered
-    /// rows must keep the first one.
+    /// Returns the version for resending the failed rows. `None` means that they keep the first version, as rows that a
+    /// deletion covers must.
     pub(crate) fn version_for_resend(&self, error: &WriteError) -> Option<Version> {
         let retryable = error.failed.iter().filter(|failed| failed.code.class() != Class::Never);
         let lowest = retryable.map(|failed| self.hand_over(failed.shard)).min();
         lowest.filter(|_| may_rise(error) && !self.has_covered_rows())
     }
 
-    /// The versions for a resend, if one version does not do. The lowest one would lose against the earlier writes that
-    /// were raised in the other shards, and so would the first one that covered rows keep.
+    /// Returns the versions for a resend, by shard, if a single version is not enough. The lowest version would lose
+    /// against earlier writes that were raised in the other shards. So would the first version, which covered rows
+    /// keep.
     pub(crate) fn versions_for_resend(&self, error: &WriteError) -> Option<ResendVersions> {
         let order = self.versions.order.locked();
         if self.has_covered_rows() {
@@ -197,27 +204,27 @@ impl Versions {
         }
     }
 
-    /// The last reading with its age in ns.
+    /// The last reading of the cluster's time, with its age in ns.
     fn last_reading(&self) -> Option<(Reading, u64)> {
         let reading = (*self.reading.locked())?;
         Some((reading, self.wall.steady_ns().saturating_sub(reading.asked)))
     }
 
-    /// The time by which the cluster judges versions, unless its last reading is more than `max_age` ns old.
+    /// The time against which the cluster checks versions, or `None` if the last reading is more than `max_age` ns old.
     fn read_time(&self, max_age: u64) -> Option<u64> {
         self.last_reading()
             .filter(|(_, age)| *age <= max_age)
             .map(|(reading, age)| reading.time(age))
     }
 
-    /// The wall clock, or the time that the cluster vouches for if that is later.
+    /// The wall clock, or the time that a majority of the cluster has confirmed if that is later.
     fn cluster_time(&self) -> u64 {
         self.wall.wall_ns().max(
             self.last_reading().map_or(0, |(reading, age)| reading.vouched.saturating_add(age)),
         )
     }
 
-    /// The later of a time and the floor.
+    /// Returns `time`, or the cluster's floor if that is later. The floor advances at half the speed of the clock.
     pub(crate) fn at(&self, time: u64) -> u64 {
         match self.floor_origin.load(Ordering::Relaxed) {
             0 => time,
@@ -225,7 +232,7 @@ impl Versions {
         }
     }
 
-    /// Asks a node for its times, and returns its median.
+    /// Reads and stores a node's view of the cluster's time. Returns the median of the nodes' clocks.
     pub(super) async fn read(&self, connection: &Connection, deadline: Instant) -> Option<u64> {
         let reading = Reading::ask(connection, &*self.wall, deadline).await?;
         let Reading { median, floor, asked, .. } = reading;
@@ -244,7 +251,7 @@ impl Versions {
         self.was_refused.store(self.is_far_ahead(version), Ordering::Relaxed);
     }
 
-    /// Whether this machine's clock alone does not explain a version.
+    /// Whether a version is further ahead of this machine's clock than the allowed skew.
     fn is_far_ahead(&self, version: Version) -> bool {
         version.0 > self.wall.wall_ns().saturating_add(self.skew)
     }
@@ -261,14 +268,15 @@ impl Versions {
             && self.read_time(READING_LASTS).is_none_or(is_beyond)
     }
 
-    /// Takes back the versions that are too far ahead of both the wall clock and the cluster's time.
+    /// Replaces the versions that are too far ahead of both the wall clock and the cluster's time.
     pub(super) fn renew(&self) -> Option<Renewal> {
         let wall = self.wall.wall_ns();
         let cluster = self.read_time(u64::MAX)?;
         self.order.locked().renew(wall.max(cluster), self.at(wall.min(cluster)))
     }
 
-    /// Counts the `count` places of a spool as writes that have just begun. Returns the ticket of the first place.
+    /// Reserves `count` tickets for the records of a spool, as if those writes had just begun. Returns the first
+    /// ticket.
     pub(super) fn inherit(&self, versions: RangeInclusive<Version>, count: u64) -> u64 {
         self.order.locked().inherit(versions, count)
     }
@@ -278,7 +286,7 @@ impl Versions {
         self.ticket(false)
     }
 
-    /// Registers a writer's batch, which goes on taking points.
+    /// Registers a writer's batch, which can still receive more points.
     pub(crate) fn begin_batch(self: &Arc<Self>) -> Ticket {
         self.ticket(true)
     }
@@ -294,7 +302,7 @@ impl Versions {
         Duration::from_nanos(version.0.saturating_sub(self.wall.wall_ns()))
     }
 
-    /// Whether a write with this version must declare it as ahead.
+    /// Whether a write with this version must be flagged as ahead of the clock.
     pub(crate) fn is_ahead(&self, version: Version) -> bool {
         self.lead(version) > Duration::from_nanos(SLIGHTLY_AHEAD)
     }
@@ -305,8 +313,8 @@ impl Versions {
         self.order.locked().observe(version, wall)
     }
 
-    /// Records a version from the answer to a write. If it is far ahead, the client must know the floor before it settles
-    /// the write, and goes on reading it while it leads.
+    /// Records a version from the answer to a write. If the version is far ahead, reads the cluster's floor, which is
+    /// needed to choose the write's final version. The floor is read again for as long as it is ahead of the clock.
     pub(crate) async fn hear(&self, version: Version, connection: &Connection, deadline: Instant) {
         if self.is_far_ahead(version)
             && connection.welcome().minor >= ReadTimes::MINOR
@@ -318,9 +326,9 @@ impl Versions {
         }
     }
 
-    /// Records the highest version that a node has accepted, or that of a deletion, and raises the writes that are not
-    /// sent yet above it. If it is too far ahead, the node's times decide whether it counts, because the floor may lead
-    /// or this machine's clock may be behind.
+    /// Records the highest version that a node has accepted, or the version of a deletion, and raises all unsent writes
+    /// above it. If the version is far ahead, first reads the node's time to decide whether it is plausible: the floor
+    /// may be ahead, or this machine's clock may be behind.
     pub(crate) async fn move_past(
         &self,
         accepted: Version,

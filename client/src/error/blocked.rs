@@ -1,4 +1,4 @@
-//! Tells the failures of a client that can make no call at all from the failures of one call.
+//! Distinguishes a client that can make no call at all from the failure of a single call.
 //!
 //! The released errors have only public fields, so they cannot get another one, and programs rely on their codes. The
 //! client therefore marks these failures by the first words of their detail. Invariant: only this file knows those words.
@@ -20,7 +20,7 @@ pub enum Blocked {
     /// The client or the writer was closed, or its runtime has stopped. It never works again.
     Closed,
     /// The client and the nodes refuse each other: a certificate is revoked, has expired or is of another CA, or they
-    /// have no version of the protocol in common. The client keeps dialling, and works again when that is mended.
+    /// have no version of the protocol in common. The client keeps dialling, and works again when the cause is fixed.
     LockedOut,
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn locked_out(reason: &str) -> String {
 
 /// Whether rows that have failed in this way may be stored if they are sent again.
 pub(super) fn may_be_stored(code: Code, detail: &str) -> bool {
-    // Another attempt routes the rows by a newer map.
+    // These codes are permanent for the shard, but another attempt routes the rows with a newer map.
     let has_moved = matches!(code, Code::ShardGone | Code::OutOfGroup);
     (has_moved || code.class() != Class::Never) && Blocked::of(code, detail).is_none()
 }

@@ -10,7 +10,7 @@ use super::write::WriteError;
 
 /// Some of the valid lines did not reach their level.
 pub struct LinesError {
-    /// The rows that failed, as positions in `batch`, and the reasons.
+    /// The rows that failed, as positions in `batch`, with the reasons.
     pub write: WriteError,
     /// The valid lines, for [`Client::resend`](crate::Client::resend).
     pub batch: Box<Batch>,

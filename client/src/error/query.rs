@@ -31,7 +31,7 @@ pub enum QueryError {
     Pattern {
         /// The tag's key.
         key: String,
-        /// Why it cannot be used.
+        /// Why the pattern cannot be used.
         reason: PatternError,
     },
     /// The range of times is empty.
@@ -39,7 +39,7 @@ pub enum QueryError {
     EmptyRange {
         /// The first time, in ns.
         from: i64,
-        /// The time after the last, in ns.
+        /// The end of the range, in ns, exclusive.
         to: i64,
     },
     /// The limit is 0 rows.
@@ -50,7 +50,7 @@ pub enum QueryError {
         "names, values and patterns take {bytes} bytes, at most {MAX_QUERY_BYTES} fit; ask twice"
     )]
     TooLarge {
-        /// The bytes that they take.
+        /// Their total size, in bytes.
         bytes: usize,
     },
     /// The condition or the windows cannot be evaluated.

@@ -48,7 +48,8 @@ pub enum SetupError {
 }
 
 impl SetupError {
-    /// The error of a client's directory of certificates. The usual advice for a missing file is for a node.
+    /// Converts an error from loading a client's certificate directory. The default advice for a missing file is meant
+    /// for nodes, so it is replaced.
     pub(crate) fn of_directory(mut error: LoadError) -> Self {
         if let LoadError::Missing { hint, .. } = &mut error
             && hint.contains("certs node")

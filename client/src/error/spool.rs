@@ -37,7 +37,8 @@ pub enum SpoolError {
         "spool {0} has points, but its file 'identity' is missing or damaged; put it back, or use another directory"
     )]
     NoIdentity(PathBuf),
-    /// The disk has no room for even a small spool. A spool that has points opens all the same, to send them.
+    /// The disk has too little free space for even a small spool. A spool that already has points is opened anyway, so
+    /// that they can be sent.
     #[error(
         "spool {folder} has no room: its disk has {free} bytes free, and it needs {needed}; free some, or use another disk"
     )]
@@ -55,7 +56,8 @@ pub enum SpoolError {
         /// The directory.
         folder: PathBuf,
         /// The error of the operating system.
-        // The message includes it. The raw name keeps it from being the `source()` too, which reports would print again.
+        // The message already includes this error. The raw identifier stops thiserror from also making it the
+        // `source()`, which reports would print again.
         r#source: io::Error,
     },
 }

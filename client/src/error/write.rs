@@ -23,11 +23,11 @@ pub struct RowId {
 pub struct FailedRows {
     /// The rows; the caller may send them again.
     pub rows: Vec<RowId>,
-    /// Their shard, if it was known.
+    /// The shard of the rows, if it was known.
     pub shard: Option<ShardId>,
     /// The code of the failure.
     pub code: Code,
-    /// Whether they can still be stored, by this attempt or by an earlier one.
+    /// Whether the rows may still end up stored, by this attempt or by an earlier one.
     pub certainty: Certainty,
     /// The reason in one line of text.
     pub detail: String,
@@ -70,7 +70,7 @@ pub enum WriteErrorKind {
 }
 
 impl WriteErrorKind {
-    /// The name in traces.
+    /// The name of this kind in tracing spans.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

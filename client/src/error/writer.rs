@@ -15,7 +15,7 @@ use crate::certainty::Certainty;
 pub struct PushError {
     /// The code of the failure.
     pub code: Code,
-    /// Whether the point can still be stored.
+    /// Whether the point may end up stored despite the error.
     pub certainty: Certainty,
     /// The version with which the point was sent, if it was sent.
     pub version: Option<Version>,

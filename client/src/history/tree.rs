@@ -1,4 +1,4 @@
-//! A history as a tree: the write, its parts, the owners of each, and what became of their copies.
+//! Prints a write's history as a tree: the write, its parts, the owners of each part, and the steps of their copies.
 //!
 //! Invariant: the tree shows every recorded step once, with its time since the start of the write. Parts appear in
 //! order of starting, and owners in order of id.
@@ -40,7 +40,7 @@ impl fmt::Display for WriteHistory {
     }
 }
 
-/// One part and its owners.
+/// Prints one part and its owners.
 fn branch(
     f: &mut fmt::Formatter<'_>,
     trunk: &str,

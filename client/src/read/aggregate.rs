@@ -127,7 +127,7 @@ impl Join for OpenWindows {
     fn add(&mut self, key: &Bytes, piece: Content) -> Option<Self::Item> {
         let Content::Windows(mut fields) = piece else { return None };
         let first = fields.iter().filter_map(|field| Some(field.windows.first()?.0)).min()?;
-        // The decoded keys would keep their whole frame in memory.
+        // Share one key, because each decoded key would keep its whole frame in memory.
         fields.iter_mut().for_each(|field| field.key = key.clone());
         if self.0.is_empty() {
             self.0 = fields;
@@ -147,7 +147,7 @@ impl Join for OpenWindows {
     fn keep(&self, fields: &mut Self::Item, most: usize) -> usize {
         let all = fields.iter().flat_map(|field| &field.windows);
         let mut starts: Vec<i64> = all.map(|(start, _)| *start).collect();
-        // This sort merges the fields' runs, which ascend already.
+        // The stable sort is fast here, because each field's times are already ascending.
         starts.sort();
         starts.dedup();
         if let Some(end) = starts.get(most) {

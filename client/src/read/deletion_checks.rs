@@ -1,7 +1,7 @@
-//! Finds the slips that make a deletion select other values than its author meant.
+//! Detects common mistakes that would make a deletion select other values than its author intended.
 //!
-//! Invariant: a check that cannot read what it needs is an error, so a doubtful deletion never passes unseen. A deletion
-//! that gives no cause for doubt needs no read.
+//! Invariant: a check fails if it cannot read the data that it needs, so a suspicious deletion never passes unchecked.
+//! A deletion that is not suspicious needs no read.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,9 @@ impl DeleteQuery {
         -31 * DAY <= time && time <= 31 * DAY
     }
 
-    /// Whether the query begins [near the epoch](Self::is_near_epoch) and selects a value after 1970. Refuse it then, if a
-    /// user has given its start as a bare number other than zero. A query that only cleans up 1970 is not affected.
+    /// Whether the query begins [near the epoch](Self::is_near_epoch) and selects a value after 1970. If so, and the
+    /// user gave the start as a bare number other than zero, the unit is probably wrong and the deletion should be
+    /// refused. A query that only cleans up 1970 is not affected.
     ///
     /// # Errors
     /// As [`Client::preview_delete`].
@@ -67,8 +68,8 @@ impl DeleteQuery {
     /// a mistyped key would select all series or none.
     ///
     /// # Errors
-    /// [`Code::Invalid`] if a key is a field. The same if no series has a key, and the query selects series for that reason.
-    /// Otherwise as [`Client::preview_delete`].
+    /// [`Code::Invalid`] if a key is a field, or if no series has the key and the query selects series only for that
+    /// reason. Otherwise as [`Client::preview_delete`].
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -94,7 +95,8 @@ impl DeleteQuery {
             let measurements =
                 measurements.filter(|measurement| own.is_none_or(|own| *own == measurement.name));
             for measurement in measurements.filter(|measurement| measurement.field(key).is_some()) {
-                // A tag of another measurement is a plausible meaning only if this measurement keeps its points.
+                // The user may mean a tag of another measurement. That is plausible only if the condition does not
+                // select this measurement's series for lacking the tag.
                 if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
                     let measurement = String::from_utf8_lossy(&measurement.name);
                     return refuse(format!(
@@ -144,7 +146,7 @@ fn tested_keys<'c>(
         Condition::TagMatches { key, pattern } => {
             add(key, pattern::compile(pattern).is_ok_and(|regex| regex.is_match(b"")));
         }
-        // Whether these hold depends on the other tag.
+        // A series that lacks either tag may be selected, depending on the other tag.
         Condition::TagsEqual(one, other) => keys.extend([(one, true), (other, true)]),
         Condition::Field { .. } | Condition::FieldMatches { .. } => {}
     }

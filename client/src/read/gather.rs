@@ -1,4 +1,5 @@
-//! Asks each node about all its shards of a query in one request, instead of one request for each shard.
+//! Batches requests: asks each node about all its shards of a query in one request, instead of one request for each
+//! shard.
 //!
 //! Invariant: gathering is only a shortcut. Whatever goes wrong, the shards concerned merely get no section, and are then
 //! read one by one, which handles failures.
@@ -25,19 +26,20 @@ use super::{
 };
 use crate::core::{Core, Rank};
 
-/// The least number of shards that are gathered. Fewer are faster alone, because long answers then arrive at once.
+/// The minimum number of shards for which requests are batched. For fewer shards separate requests are faster, because
+/// long answers then arrive in parallel.
 pub(super) const MANY: usize = 4;
 
-/// What a node has answered for one shard.
+/// One shard's portion of a node's answer to a batched request.
 pub(super) struct Section {
     pub(super) entries: Bytes,
     pub(super) is_complete: bool,
 }
 
-/// A shard in a request, and where its section goes.
+/// A shard to ask about, and the channel that receives its section of the answer.
 type Wanted = ((ShardId, Option<Epoch>), oneshot::Sender<Section>);
 
-/// The requests for one question. Dropping this cancels them.
+/// The batched requests that ask the same question about many shards. Dropping this cancels them.
 pub(super) struct Gathering {
     core: Arc<Core>,
     run: Run,
@@ -50,7 +52,7 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
-    /// Gathers for the query that `shard` belongs to.
+    /// Starts an empty batch for the query that `shard` belongs to.
     pub(super) fn new(shard: &Shard, question: Question) -> Self {
         Self {
             core: Arc::clone(&shard.core),
@@ -73,7 +75,7 @@ impl Gathering {
         receiver
     }
 
-    /// Asks for the shards that were enlisted.
+    /// Sends the requests for all shards that were added with `enlist`.
     pub(super) fn send(&mut self) {
         for (node, (wanted, others)) in take(&mut self.unsent) {
             let mut wanted = wanted.into_iter();
@@ -141,7 +143,7 @@ async fn fetch(
             let sender = senders.next()?;
             let kind = entries.try_get_u8().ok()?;
             if matches!(kind, Gathered::PARTIAL | Gathered::COMPLETE) {
-                // The reader may have turned to another owner meanwhile.
+                // Ignore a failed send: the reader may have switched to another owner meanwhile.
                 let _ = sender.send(Section { entries, is_complete: kind == Gathered::COMPLETE });
             }
         }

@@ -1,7 +1,8 @@
 //! Lists series keys, measurements, tag keys or tag values.
 //!
-//! The nodes form the union over their shards, if those are many. After a node has failed, the list continues behind its last name
-//! with the other owners. If those do not suffice or are too old, it continues shard by shard, which handles every failure.
+//! If there are many shards, each node computes the union of the names in its shards. If a node fails, the list
+//! continues after the last delivered name with the other owners. If those are too few or too old, it continues shard
+//! by shard, which handles every failure.
 //!
 //! Invariant: a name is listed once if any asked owner of any shard has it. A union needs no comparison of owners.
 
@@ -91,7 +92,7 @@ pub(super) fn start(
         condition: evaluator.selection().condition.clone(),
         listed: listed.clone(),
     });
-    // Each page names its shard and its map.
+    // The shard and the map index are placeholders, which each page fills in.
     let request = Arc::new(List {
         shard: ShardId(0),
         meta_index: MetaIndex(0),
@@ -130,7 +131,8 @@ impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsF
         limit: Option<usize>,
     ) -> Result<(), Error> {
         let shards = &mut self.by_shard.shards;
-        // Lists of series keys are long and seldom repeated, so they would only push the others out of the nodes' caches.
+        // Series keys are not listed as unions. Such lists are long and seldom repeated, so they would only evict other
+        // lists from the nodes' caches.
         let uses_unions = shards.len() >= MANY && self.list.listed != Listed::Series;
         if uses_unions && read_unions(shards, &self.list, outlet).await {
             metrics::counter!("quorate_client_reads_total", "way" => "unions").increment(1);
@@ -140,7 +142,8 @@ impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsF
     }
 }
 
-/// Returns whether the list has ended. Otherwise the shards are set to continue after the last name that was delivered.
+/// Reads the list as one union from each node, and returns whether it is complete. If not, the shards are set to
+/// continue after the last delivered name.
 async fn read_unions(shards: &mut [Shard], list: &List, outlet: &mut Outlet<Distinct>) -> bool {
     let mut excluded = Vec::new();
     loop {
@@ -192,7 +195,7 @@ impl Listing {
     }
 }
 
-/// Combines the owners' entries into nothing, because only their key counts.
+/// A `Combine` function that ignores the owners' entries, for reads that need only the key.
 fn presence<E, F>(_: &[Option<&E>]) -> Result<(), F> {
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! Hands the merged series of a query to the application, from a task of their own or from a future that the
+//! Delivers the merged series of a query to the application. The merge runs in its own task, or in a future that the
 //! application's stream polls.
 //!
-//! Invariants: the limits of a query hold over all its shards together. Series travel in batches, but none stays behind
-//! while the merge waits. At most `read_ahead_bytes` wait for the application, beside the batch that is being filled and
-//! the one that is being read. A stream that ends without an error is complete.
+//! Invariants: the limits of a query hold over all its shards together. Series travel in batches, but a partial batch
+//! is sent whenever the merge has to wait. At most `read_ahead_bytes` wait for the application, in addition to the
+//! batch that is being filled and the one that is being read. A stream that ends without an error is complete.
 
 use std::{
     future::poll_fn,
@@ -27,22 +27,22 @@ use tokio::{
 use super::{query::Query, run::Run};
 use crate::error::Error;
 
-/// The memory of the series after which a batch is sent, in bytes.
+/// A batch is sent once its series take this many bytes of memory.
 pub(super) const BATCH_BYTES: usize = 64 << 10;
-/// The number of batches that may wait for the application, if `read_ahead_bytes` has room for them.
+/// The maximum number of batches that may wait for the application, within `read_ahead_bytes`.
 const READ_AHEAD: usize = 16;
 /// How long the application may read without yielding, so that the runtime can poll its sockets and timers.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
-/// Makes the items of a stream from the pieces that the shards have of a series. No item is empty.
+/// Joins the pieces of a series from several shards into the items of a stream. No item is empty.
 pub(super) trait Join: Send + 'static {
     type Piece: Send + 'static;
     type Item: Send + 'static;
 
-    /// Takes the next piece of a series, and returns what no later piece can change.
+    /// Adds the next piece of a series. Returns the data that is complete, because no later piece can change it.
     fn add(&mut self, key: &Bytes, piece: Self::Piece) -> Option<Self::Item>;
 
-    /// Returns what is left when a series has no more pieces.
+    /// Returns the remaining data once a series has no more pieces.
     fn end(&mut self, key: &Bytes) -> Option<Self::Item>;
 
     /// Shortens an item to at most `most` rows, windows or names, and returns how many it has then.
@@ -55,7 +55,7 @@ pub(super) trait Join: Send + 'static {
 /// A batch with its share of `read_ahead_bytes`. `None` marks the regular end of the stream.
 type Message<T> = Result<Option<(Vec<(Bytes, T)>, Option<OwnedSemaphorePermit>)>, Error>;
 
-/// A merge without a task. The lock is never taken, and only keeps the streams `Sync`.
+/// A merge that the stream polls itself, without a task. The mutex is never locked; it only keeps the stream `Sync`.
 struct Driven(Mutex<BoxFuture<'static, ()>>);
 
 impl std::fmt::Debug for Driven {
@@ -70,7 +70,7 @@ pub(crate) struct Items<T> {
     receiver: mpsc::Receiver<Message<T>>,
     merge: Option<Driven>,
     batch: vec::IntoIter<(Bytes, T)>,
-    /// Set after the end or an error.
+    /// Whether the stream has returned its end or an error.
     ended: bool,
     /// When the application resumed after its last yield; `None` until the next poll.
     running_since: Option<Instant>,
@@ -90,7 +90,7 @@ impl<T> Items<T> {
         }
     }
 
-    /// Tells `run` how this stream ends.
+    /// Sets the read whose span records how this stream ends.
     pub(super) fn report_to(&mut self, run: Run) {
         self.run = run;
     }
@@ -157,17 +157,17 @@ pub(super) struct Outlet<J: Join> {
     most_bytes: usize,
     batch: Vec<(Bytes, J::Item)>,
     batch_bytes: usize,
-    /// Whether the query has a limit. Without one, nothing is counted.
+    /// Whether the query has a limit. Without one, rows are not counted.
     counts: bool,
-    /// What the limit of the whole query still allows.
+    /// How many more rows, windows or names the limit of the whole query allows.
     left: usize,
     per_series: usize,
-    /// What was sent of the current series.
+    /// How many rows or windows of the current series were sent.
     sent: usize,
 }
 
 impl<J: Join> Outlet<J> {
-    /// Both ends for a query, between which at most `bytes` wait.
+    /// Creates the sending and the receiving end for a query. At most `bytes` are buffered between them.
     pub(super) fn new(join: J, query: &Query, bytes: usize) -> (Self, Items<J::Item>) {
         let (sender, receiver) = mpsc::channel(READ_AHEAD);
         let most_bytes = bytes.clamp(1, u32::MAX as usize);
@@ -201,7 +201,7 @@ impl<J: Join> Outlet<J> {
         self.left == 0
     }
 
-    /// Takes no further series.
+    /// Makes the outlet refuse further series.
     pub(super) const fn close(&mut self) {
         self.left = 0;
     }
@@ -225,7 +225,7 @@ impl<J: Join> Outlet<J> {
         self.sent = 0;
     }
 
-    /// Awaits `work`. If that has to wait, the series so far are sent first.
+    /// Awaits `work`. If it is not ready at once, first sends the series that are buffered so far.
     pub(super) async fn during<F: Future>(&mut self, mut work: Pin<&mut F>) -> F::Output {
         let first = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await;
         if let Poll::Ready(output) = first {
@@ -256,7 +256,7 @@ impl<J: Join> Outlet<J> {
         self.batch_bytes >= BATCH_BYTES.min(self.most_bytes)
     }
 
-    /// Waits for room and sends the batch. A very large batch takes all the room.
+    /// Waits for free buffer capacity and sends the batch. A batch larger than the buffer takes all of it.
     async fn flush(&mut self) {
         if self.batch.is_empty() {
             return;
@@ -282,7 +282,7 @@ mod tests {
         poll_fn(|context| items.poll_next(context)).await
     }
 
-    /// An outlet that has taken one row for each of so many series.
+    /// Returns an outlet that has received one row for each of `series` series.
     async fn filled(series: usize) -> (Outlet<JoinRows>, Items<Rows>) {
         let query = Query::all("db");
         let (mut outlet, items) = Outlet::new(JoinRows::new(&query).unwrap(), &query, 1 << 20);

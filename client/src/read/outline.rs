@@ -1,9 +1,11 @@
-//! Asks the owners what they know of their shards without reading values, if that can save most of a read.
+//! Asks the owners for *outlines* of their shards: summaries that need no values to be read. This is done only if it
+//! can save most of a read.
 //!
-//! A read with a limit needs only the shards that have its first series, and finds those by their first keys. A read of
-//! whole measurements needs only one owner of a finished shard, if all owners have stored the same digest of it.
+//! A read with a limit needs only the shards that have its first series, and finds them by their first keys. A read of
+//! whole measurements needs only one owner of a finished shard, if all owners have stored the same digest of that
+//! shard.
 //!
-//! Invariant: an outline counts only if as many owners have given one as the level requires, after the read began. It
+//! Invariant: an outline is used only if as many owners as the level requires have sent one, after the read began. It
 //! therefore covers every write that the read must return.
 
 use bytes::Bytes;
@@ -16,7 +18,7 @@ use super::{
     query::Query,
 };
 
-/// The question for the outlines of a query's shards, unless they are not worth a round trip.
+/// Returns the request for the outlines of a query's shards, or `None` if they are not worth a round trip.
 pub(super) fn question(query: &Query, shards: &[Shard]) -> Option<Question> {
     let reads_all = query.limit.is_none() && query.tags.is_empty() && query.condition.is_none();
     let digest = reads_all && shards.iter().any(|shard| shard.has_ended && shard.required() > 1);
@@ -27,7 +29,7 @@ pub(super) fn question(query: &Query, shards: &[Shard]) -> Option<Question> {
     (digest || may_end_early).then_some(Question::Outline { measurement, from, to, digest })
 }
 
-/// Adds to the shards what their outlines say, and leaves out the shards without rows.
+/// Fetches the outlines, records them in the shards, and removes the shards that have no rows for the query.
 pub(super) async fn refine(shards: Vec<Shard>, question: Question) -> Vec<Shard> {
     let Some(first) = shards.first() else { return shards };
     let mut gathering = Gathering::new(first, question);
@@ -67,8 +69,8 @@ impl Outline {
     }
 }
 
-/// The shard as these owners have outlined it, or `None` if they have no rows for the query. Its memory then
-/// goes to the other shards.
+/// Applies the owners' outlines to the shard. Returns `None` if they have no rows for the query, and then gives the
+/// shard's memory to the other shards.
 fn outlined(shard: Shard, owners: Vec<NodeId>, outlines: &[Outline]) -> Option<Shard> {
     let Some(floor) = outlines.iter().filter_map(|outline| outline.floor.clone()).min() else {
         shard.budget.release(shard.required());

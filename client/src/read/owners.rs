@@ -35,11 +35,11 @@ use self::{
 use super::{gather::Gathering, plan::Shard, series::Paging};
 use crate::{core::Rank, error::Error};
 
-/// Makes one result of the owners' entries for a series. An owner that lacks the series has `None`. An error names the
-/// position of an entry that cannot be decoded.
+/// Combines the owners' entries for one series into one result. The entry is `None` for an owner that lacks the series.
+/// An error gives the position of an entry that cannot be decoded.
 pub(super) type Combine<E, T> = fn(&[Option<&E>]) -> Result<T, (usize, BlockError)>;
 
-/// The answers of a shard's owners to one request.
+/// Reads the answers of a shard's owners to one request, series by series.
 pub(super) struct Owners<R: Paged> {
     shard: Shard,
     request: Arc<R>,
@@ -48,20 +48,20 @@ pub(super) struct Owners<R: Paged> {
     sources: Vec<Pages<R>>,
     last_key: Option<Bytes>,
     retries: OwnerRetries,
-    /// Whether an owner was passed over because it does not know the request.
+    /// Whether an owner was skipped because its version does not support the request.
     has_old_owner: bool,
-    /// How long a stalled owner is waited for. This doubles whenever the read leaves one, so the read ends even if only a slow
-    /// owner can answer it.
+    /// How long the read waits for a stalled owner. This doubles each time the read abandons an owner, so it finishes
+    /// even if only a slow owner can answer.
     grace: Duration,
 }
 
-/// Whether a read has failed because too few owners know its request, so that a scan may still succeed.
+/// Whether a read has failed because too few owners support its request, so that a plain scan may still succeed.
 pub(super) const fn needs_scan(error: &Error) -> bool {
     matches!(error, Error::ReadLevel { code: Code::Unsupported, .. })
 }
 
 impl<R: Paged> Owners<R> {
-    /// Reads the series after `after`, or else from where the shard is to be read.
+    /// Starts a read of the series after `after`. If that is `None`, starts at the shard's own resume position.
     pub(super) fn new(mut shard: Shard, request: Arc<R>, after: Option<Bytes>) -> Self {
         let after = after.or(shard.after.take());
         Self {
@@ -76,7 +76,7 @@ impl<R: Paged> Owners<R> {
         }
     }
 
-    /// The shard as this read has come to know it: in its newest epoch, and with failed owners last.
+    /// The shard as this read last saw it: with its newest epoch, and with failed owners last.
     pub(super) const fn shard(&self) -> &Shard {
         &self.shard
     }
@@ -93,7 +93,7 @@ impl<R: Paged> Owners<R> {
     ) -> Result<Option<(Bytes, T)>, Error> {
         let mut last = OwnerFailure::no_owner();
         loop {
-            // The rare steps are boxed, because this future is made for every series.
+            // The rare steps are boxed, because this future is created for every series and must stay small.
             if !self.choose() && !self.follow_move() && !Box::pin(self.choose_or_wait()).await {
                 return Err(Error::ReadLevel {
                     shard: self.shard.id,
@@ -152,7 +152,7 @@ impl<R: Paged> Owners<R> {
     fn choose(&mut self) -> bool {
         let required = self.shard.required();
         while self.sources.len() < required && !self.unused.is_empty() {
-            // Owners that are well come first, so that a node that is sick or down costs nothing.
+            // Ask healthy owners first, so that a slow or dead node does not delay the read.
             self.unused.sort_by_cached_key(|node| self.shard.core.rank(*node));
             let node = self.unused.remove(0);
             let request = Arc::clone(&self.request);
@@ -232,7 +232,7 @@ impl<R: Paged> Owners<R> {
         }
     }
 
-    /// Tells an owner that this read cannot do without it, so that no rate limit holds its repair back.
+    /// Tells an owner that this read depends on it, so that it repairs the shard without its usual rate limit.
     fn demand_repair(&self, node: NodeId) {
         let Shard { core, id: shard, index: meta_index, .. } = self.shard.clone();
         let connection = core
@@ -256,7 +256,8 @@ impl<R: Paged> Owners<R> {
         map.is_some_and(|map| self.restart(&map))
     }
 
-    /// Restarts if the shard has an owner that this read does not know. The nodes that it knows may all be gone.
+    /// Restarts the read if the shard has moved to an owner that the read does not know. All owners that it knows may
+    /// be gone.
     fn follow_move(&mut self) -> bool {
         let map = self.shard.core.topology.map();
         let mut owners = map.shard(self.shard.id).into_iter().flat_map(|now| &now.shard.owners);
@@ -280,7 +281,7 @@ impl<R: Paged> Owners<R> {
 
 impl<R: Paged> Paging for Owners<R> {
     fn enlist(&mut self, gathering: &mut Gathering) {
-        // A gathered page begins with the first series.
+        // A batched request always starts at the first series, so a read that has already begun cannot join one.
         if self.last_key.is_some() {
             return;
         }

@@ -24,7 +24,7 @@ use crate::{
 pub(super) struct Shard {
     pub(super) core: Arc<Core>,
     pub(super) budget: Budget,
-    /// The read that the shard is a part of, once that has started.
+    /// The read that this shard belongs to, once the read has started.
     pub(super) run: Run,
     pub(super) id: ShardId,
     /// The index of the map that names these owners.
@@ -36,23 +36,23 @@ pub(super) struct Shard {
     pub(super) level: Level,
     /// The epoch in which every answering node must be an owner; `None` accepts any epoch.
     pub(super) epoch: Option<Epoch>,
-    /// Whether the time range of its group is over.
+    /// Whether the time range of the shard's group lies in the past.
     pub(super) has_ended: bool,
-    /// No series of the query sorts before this key, which is empty if nothing is known.
+    /// A lower bound for the query's series keys in this shard. It is empty if nothing is known.
     pub(super) floor: Bytes,
     /// The key after which the shard is read; `None` reads it from its beginning.
     pub(super) after: Option<Bytes>,
-    /// Whether `owners` meet the level, and have shown that they hold the same values.
+    /// Whether enough `owners` for the level have proved that they hold the same values, so that reading one is enough.
     pub(super) has_equal_copies: bool,
 }
 
 impl Shard {
-    /// The number of owners that must answer.
+    /// The number of owners that must answer for this shard.
     pub(super) fn required(&self) -> usize {
         if self.has_equal_copies { 1 } else { self.level.required(self.owners.len()) }
     }
 
-    /// The owners that would have to answer without this one.
+    /// The owners that would have to answer if `node` did not.
     pub(super) fn without(&self, node: NodeId) -> OtherOwners {
         let nodes = self.owners.iter().copied().filter(|owner| *owner != node).collect();
         OtherOwners { nodes, required: self.required() }
@@ -67,7 +67,7 @@ pub(super) struct OtherOwners {
 }
 
 impl OtherOwners {
-    /// The worst rank among those that would be asked. Too few owners count as down.
+    /// The worst rank among the owners that would be asked, or `Down` if there are too few.
     pub(super) fn rank(&self, core: &Core) -> Rank {
         let ranks = self.nodes.iter().map(|node| core.rank(*node));
         let suffices =
@@ -109,7 +109,7 @@ pub(super) fn plan(
     Ok(planned)
 }
 
-/// The number of replicas that a query reads, by this map.
+/// The number of replicas that a query reads, according to this map.
 pub(super) fn replicas(map: &ClusterMap, query: &Query) -> usize {
     let Ok(policy) = policy(map, query) else { return 0 };
     let shards = groups(policy, query).flat_map(|group| &group.shards);
@@ -129,10 +129,10 @@ fn groups<'m>(policy: &'m Policy, query: &Query) -> impl Iterator<Item = &'m Arc
     policy.groups.iter().filter(|group| group.start < query.to && query.from < group.end)
 }
 
-/// The policy of a query, if everything that the query names exists.
+/// Looks up the policy of a query, and checks that its database and node exist.
 fn policy<'m>(map: &'m ClusterMap, query: &Query) -> Result<&'m Policy, Error> {
     let policy = lookup::policy(lookup::database(map, &query.database)?, query.policy.as_deref())?;
-    // Such a node owns nothing, and its empty answer would look like a complete one.
+    // A node that is not a member owns nothing, and its empty answer would look like a complete one.
     if let Some(node) = query.node
         && !map.node(node).is_some_and(Node::is_member)
     {

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a read at quorum or all misses no shard group. It uses a map that a majority has confirmed. Without a
 //! majority, it uses the cached map only if the known groups cover all its times, since every time lies in one group
-//! only. The read begins while the map is being confirmed, but counts only if the map has not changed by then.
+//! only. The read starts optimistically while the map is being confirmed, and is restarted if the map has changed by
+//! then.
 
 use std::{pin::pin, sync::Arc};
 
@@ -26,14 +27,14 @@ use crate::{
     error::Error,
 };
 
-/// What a read begins with.
+/// The state with which a read starts.
 pub(super) struct Outset {
     pub(super) run: Run,
-    /// Why the map may lack shards of the query. The read then fails.
+    /// The error with which the read must fail, if the map is unconfirmed and may lack shards of the query.
     pub(super) unconfirmed: Option<Error>,
 }
 
-/// Starts a read with a map that is up to date. `start` plans with the map at hand.
+/// Starts a read with an up-to-date map. `start` plans the read with the current map, and may be called twice.
 pub(super) async fn prepared<S>(
     core: &Core,
     query: &Query,
@@ -47,7 +48,8 @@ pub(super) async fn prepared<S>(
     let map = core.topology.map();
     let mut connections = core.pool.changes();
     connections.mark_unchanged();
-    // Without all connections, the read could fail for want of a node that the confirmation waits for.
+    // Start early only if all owners are connected. Otherwise the read could fail for lack of a node that is still
+    // being dialled.
     let early = if is_connected(core, &map, query) { start(outset(None)).ok() } else { None };
     let preparing = pin!(prepare(core, query, &run).instrument(run.span()));
     let unconfirmed = run.bound(preparing).await.inspect_err(|error| run.end(Some(error)))?;
@@ -93,7 +95,7 @@ fn groups<'m>(map: &'m ClusterMap, query: &Query) -> Option<&'m [Arc<Group>]> {
 fn covers(map: &ClusterMap, query: &Query) -> bool {
     let mut covered = query.from;
     for group in groups(map, query).unwrap_or_default() {
-        // A group that is being truncated may already have its earlier end, and a successor.
+        // A group that is being truncated may already end earlier and have a successor, so use the earlier end.
         let end = group.closing().map_or(group.end, |truncation| truncation.at);
         if group.start <= covered {
             covered = covered.max(end);

@@ -22,7 +22,7 @@ use crate::{
     lookup,
 };
 
-/// What a deletion would remove from one measurement in one retention policy.
+/// The values that a deletion would remove from one measurement in one retention policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Affected {
@@ -76,7 +76,7 @@ pub(super) async fn queries(core: &Arc<Core>, deletion: &DeleteQuery) -> Result<
     Ok(policies.into_iter().map(|name| Query { policy: Some(name), ..query.clone() }).collect())
 }
 
-/// The series and the values of a query, by measurement.
+/// Counts the series and the values that a query selects, by measurement.
 async fn count(
     core: &Arc<Core>,
     query: &Query,

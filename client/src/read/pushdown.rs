@@ -1,11 +1,11 @@
-//! Evaluates a selection over one shard: on its owners if they can, and otherwise in the client.
+//! Query pushdown for one shard: the owners evaluate the selection if they can, and otherwise the client does.
 //!
-//! `compare` asks the owners and checks that they agree, and `versions` fetches the rows of the series where they do not.
-//! `groups` asks for many series in one table, and comes back here for what differs. `second_pieces` continues many long
-//! series at once.
+//! `compare` asks the owners and checks that they agree, and `versions` fetches the rows of the series where they do
+//! not. `groups` asks for many series in one table, and uses this module for the cells that differ. `second_pieces`
+//! continues many long series with one request.
 //!
-//! Invariant: the pieces of a series together are the selection's answer for the merged copies of the required number of
-//! owners, whichever way each piece was computed.
+//! Invariant: however each piece was computed, the pieces of a series together equal the result of the selection over
+//! the merged copies of the required number of owners.
 
 mod compare;
 pub(super) mod groups;
@@ -73,17 +73,17 @@ pub(super) fn reading(
     Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
 }
 
-/// Reads the answers of a shard, and continues those that were cut.
+/// Reads a shard's answers to a selection, and fetches the rest of each answer that a node has cut short.
 pub(super) struct Selecting {
     all: Answers,
-    /// The remaining times of the last series.
+    /// How to read the remaining times of the last series, if its answer was cut.
     rest: Option<Rest>,
     second_pieces: Option<Box<SecondPieces>>,
 }
 
 enum Rest {
     Alone(Box<Answers>),
-    /// The next piece is among the second pieces.
+    /// The next piece comes from the request that several series share for their second pieces.
     Shared(Bytes, Range<i64>),
 }
 
@@ -93,7 +93,7 @@ impl Selecting {
         Self { all: Answers::new(shard, comparison, after), rest: None, second_pieces: None }
     }
 
-    /// How a series goes on after its first piece.
+    /// Decides how to read the rest of a series after its first piece. Returns `None` if the series is complete.
     async fn rest_of(&mut self, first: &SeriesAnswer) -> Result<Option<Rest>, QueryError> {
         self.second_pieces.take_if(|pieces| !pieces.reaches(&first.key));
         let Some(times) = first.rest.clone() else { return Ok(None) };
@@ -216,12 +216,12 @@ impl Answers {
         }
     }
 
-    /// Begins to read the times that remain of an answer, if it was cut.
+    /// Starts to read the remaining times of an answer that was cut. Returns `None` if the answer is complete.
     fn continuation(&self, answer: &SeriesAnswer) -> Result<Option<Box<Self>>, QueryError> {
         let Some(Range { start: from, end: to }) = answer.rest else { return Ok(None) };
         let series = vec![answer.key.clone()];
         let whole = self.comparison.evaluator.selection();
-        // The key needs room in the request, and makes the tests of tags needless.
+        // The request names the series, so its tag conditions can be evaluated here. That also frees space for the key.
         let condition = match self.comparison.evaluator.matcher().decide(&answer.key) {
             Some(true) => Condition::All(Vec::new()),
             _ => without_tags(&whole.condition, &answer.key)?,
@@ -238,7 +238,7 @@ impl Answers {
         let has_room = shard.budget.is_at_front();
         let budget = shard.budget.at_front();
         let mut rest = Box::new(Self::new(Shard { budget, ..shard }, comparison, None));
-        // Otherwise the request waits until the merge has reached this shard's part of the series.
+        // Without enough budget, the request is delayed until the merge reaches this shard's part of the series.
         if has_room {
             rest.paging().ask();
         }
@@ -263,7 +263,7 @@ fn without_tags(condition: &Condition, key: &[u8]) -> Result<Condition, QueryErr
     })
 }
 
-/// The request for a selection. Each page names its shard and its map.
+/// Builds the request for a selection. The shard and the map index are placeholders, which each page fills in.
 fn request(selection: Selection, digest: Option<u64>) -> Arc<Select> {
     let shard = ShardId(0);
     let meta_index = MetaIndex(0);
@@ -307,7 +307,7 @@ impl Paged for Select {
         entries: &mut VecDeque<EncodedAnswer>,
     ) -> Result<(), String> {
         let Selection { from, to, ref output, ref grouping, .. } = self.selection;
-        // Continuing an answer ends only if the remaining times get fewer.
+        // The remaining time range must shrink with each answer. Otherwise the read would never end.
         let shrinks =
             |rest: &Range<i64>| from <= rest.start && rest.end <= to && *rest != (from..to);
         while let Some(entry) = piece(payload) {

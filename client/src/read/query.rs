@@ -39,9 +39,9 @@ pub struct Query {
     pub tags: Vec<TagMatch>,
     /// Unescaped names of fields; empty for all.
     pub fields: Vec<Bytes>,
-    /// First time, in ns.
+    /// The start of the time range, in ns, inclusive.
     pub from: i64,
-    /// The end, in ns, which is not included; `i64::MAX` for no end.
+    /// The end of the time range, in ns, exclusive. `i64::MAX` means no end.
     pub to: i64,
     /// How many owners of each shard must answer; `any` means `one`.
     pub level: Level,
@@ -60,7 +60,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// Everything in a database's default policy, at level quorum.
+    /// Creates a query for all data in a database's default policy, at level quorum.
     #[must_use]
     pub fn all(database: impl Into<String>) -> Self {
         Self {
@@ -109,12 +109,12 @@ impl Query {
     /// Checks whether the query is valid.
     ///
     /// # Errors
-    /// What is wrong with the query.
+    /// A [`QueryError`] that says what is wrong with the query.
     pub fn check(&self) -> Result<(), QueryError> {
         self.check_rows().map(drop)
     }
 
-    /// The part of the query that each shard evaluates, with this form of answer.
+    /// The part of the query that each shard evaluates, with `output` as the form of the answer.
     #[must_use]
     pub fn selection(&self, output: Output) -> Selection {
         let tags = self.tags.iter().cloned().map(Condition::from);
@@ -134,7 +134,7 @@ impl Query {
     #[must_use]
     pub fn output(&self) -> Output {
         match self.pick.clone() {
-            // With the names of the fields, a node knows when it has found all first or last values.
+            // Pass the names of the fields, so that a node knows when it has found all first or last values.
             Some(pick) if pick.fields.is_empty() => {
                 Output::Picked(Pick { fields: self.fields.clone(), ..pick })
             }
@@ -146,7 +146,7 @@ impl Query {
         }
     }
 
-    /// Checks a query for rows. Returns its evaluator, or `None` if a scan answers it as it is.
+    /// Validates a query that returns rows. Returns its evaluator, or `None` if a plain scan can answer it.
     pub(super) fn check_rows(&self) -> Result<Option<Evaluator>, QueryError> {
         self.check_scan()?;
         let is_scan = self.condition.is_none()
@@ -156,7 +156,7 @@ impl Query {
         (!is_scan).then(|| compile(self.selection(self.output()), 0)).transpose()
     }
 
-    /// Checks a query for windows or names.
+    /// Validates a query that returns windows or names.
     pub(super) fn check_without_rows(&self) -> Result<(), QueryError> {
         match self {
             Self { newest_first: true, .. } => Err(QueryError::OnlyForRows("newest_first")),
@@ -198,14 +198,14 @@ impl Query {
     }
 }
 
-/// Compiles a selection, if it fits into a request that has `more` bytes beside it.
+/// Compiles a selection. Fails if it does not fit into a request together with `more` further bytes.
 pub(super) fn compile(selection: Selection, more: usize) -> Result<Evaluator, QueryError> {
     let evaluator = Evaluator::new(selection)?;
     let bytes = encoded_bytes(evaluator.selection()).saturating_add(more);
     if bytes > MAX_QUERY_BYTES { Err(QueryError::TooLarge { bytes }) } else { Ok(evaluator) }
 }
 
-/// The bytes that a part of a request takes.
+/// The encoded size of a part of a request, in bytes.
 pub(super) fn encoded_bytes(part: &impl Serialize) -> usize {
     postcard::to_allocvec(part).map_or(MAX_QUERY_BYTES, |bytes| bytes.len())
 }
@@ -368,7 +368,7 @@ impl QueryBuilder {
     /// Returns the query.
     ///
     /// # Errors
-    /// What is wrong with the query; nothing is sent.
+    /// A [`QueryError`] that says what is wrong with the query. Nothing is sent.
     pub fn build(self) -> Result<Query, QueryError> {
         self.query.check()?;
         Ok(self.query)

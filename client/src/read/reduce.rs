@@ -1,4 +1,4 @@
-//! Passes on what the shards of a query have reduced by group and window.
+//! Streams the partial aggregates, by group and window, that the shards of a query have computed.
 //!
 //! Invariant: every selected value counts in exactly one item of the stream. The order of the items does not depend on when
 //! the answers arrive.
@@ -31,7 +31,8 @@ use crate::{core::Core, error::Error};
 
 /// The result of [`Client::reduce`](crate::Client::reduce). It is a [`Stream`].
 ///
-/// Each item comes with a key. These keys never descend, and all series before a key have been delivered whole.
+/// Each item comes with a series key. These keys never decrease, and all series that sort before an item's key have
+/// been delivered completely.
 ///
 /// # Cancel safety
 /// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
@@ -40,14 +41,15 @@ pub struct ReducedStream {
     items: Items<Reduced>,
 }
 
-/// A share of an aggregate. The reader merges the shares that have the same group and window.
+/// A partial aggregate. The caller merges the partial aggregates that have the same group and window.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reduced {
-    /// Many series of one shard. [`Table::series`] includes those of the shard's earlier tables of the same times.
+    /// The aggregates of many series of one shard. [`Table::series`] also counts the series in the shard's earlier
+    /// tables for the same times.
     Groups(Table),
     /// Some windows of one series, which the owners could not reduce by group.
     Windows(SeriesWindows),
-    /// The same for a query with a pick: the key of one series, and its picked rows in one shard.
+    /// The key of one series and its picked rows in one shard. A query with a pick gets this instead of `Windows`.
     Rows(Bytes, Rows),
 }
 
@@ -67,7 +69,8 @@ pub(crate) async fn reduce(
     let by_series = compile(query.selection(by_series), 0)?;
     let start = |outset| {
         let reading = groups::reading(core, &query, &grouping, &by_series, bytes)?;
-        // A sweep may stop and go on at any series, which would cut through a table.
+        // A sweep may stop and resume at any series, which would cut through a table. So a read in sweeps goes series
+        // by series.
         if reading.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
             let reading = super::pushdown::reading(core, &query, &by_series, bytes)?;
             let items = merged(core, &query, reading, Unjoined(groups::piece), outset);
@@ -80,7 +83,7 @@ pub(crate) async fn reduce(
 }
 
 impl ReducedStream {
-    /// Returns the next share, or `None` at the end. An error ends the stream.
+    /// Returns the next partial aggregate, or `None` at the end. An error ends the stream.
     ///
     /// # Cancel safety
     /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
@@ -97,7 +100,7 @@ impl Stream for ReducedStream {
     }
 }
 
-/// Passes each piece on by itself, as this function gives it.
+/// A `Join` that combines nothing: it converts each piece with this function and passes it on.
 struct Unjoined<P>(fn(&Bytes, P) -> Option<Reduced>);
 
 impl<P: Send + 'static> Join for Unjoined<P> {
@@ -112,7 +115,7 @@ impl<P: Send + 'static> Join for Unjoined<P> {
         None
     }
 
-    /// The query has no limits.
+    /// Keeps the whole item, because a reduce query has no limits.
     fn keep(&self, _: &mut Reduced, _: usize) -> usize {
         1
     }
@@ -123,7 +126,7 @@ impl<P: Send + 'static> Join for Unjoined<P> {
 }
 
 impl Reduced {
-    /// The approximate memory of the share.
+    /// The approximate memory of this item, in bytes.
     #[doc(hidden)]
     #[must_use]
     pub fn bytes(&self) -> usize {

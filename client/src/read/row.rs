@@ -25,7 +25,7 @@ struct SeriesRows {
     rows: Rows,
     /// Whether a tag can be read as a field, and a string field as a tag.
     is_mixed: bool,
-    /// False for a list of InfluxQL, whose times are all zero.
+    /// False for an InfluxQL result without times, such as that of `SHOW DATABASES`.
     has_times: bool,
 }
 
@@ -76,8 +76,8 @@ impl Row {
         Self::rows_of(key, rows, false, true)
     }
 
-    /// Like [`Self::split`], for an answer of InfluxQL. That has a tag as a column unless it is grouped by it, so these
-    /// rows find a name in either place.
+    /// Like [`Self::split`], for an InfluxQL result. There a tag is a column unless the query groups by it, so these
+    /// rows look up a name among both tags and fields.
     #[doc(hidden)]
     #[must_use]
     pub fn split_answer(key: Bytes, rows: Rows) -> RowIter {
@@ -121,7 +121,7 @@ impl Row {
         system_time(self.time())
     }
 
-    /// The time, in ns since the Unix epoch, without a sign.
+    /// The time, in ns since the Unix epoch, as an unsigned number.
     ///
     /// # Errors
     /// If the time is before 1970.
@@ -191,7 +191,7 @@ impl Row {
         })
     }
 
-    /// The exact names of the fields, with their values. Only a row of an answer of InfluxQL has nulls.
+    /// The raw names of the fields, with their values. Only a row of an InfluxQL result has null values.
     pub(super) fn cells(&self) -> impl Iterator<Item = (&[u8], Option<ValueRef<'_>>)> {
         let columns = self.series.rows.columns.iter();
         let cells = columns.map(|column| (&column.name[..], column.get(self.index)));

@@ -1,9 +1,9 @@
 //! Reads the rows of many shards as one stream, in order of series key and time.
 //!
-//! Invariants: a stream that ends without an error is complete. A pick holds over all shards together. Memory is bounded,
-//! whether the application takes the rows or not: by `query_bytes` (`owners/budget.rs`), by the largest series of a shard
-//! times the number of owners read, and by `read_ahead_bytes`. A read with a size of its own keeps to that instead. A pick
-//! that is read newest first also holds the picked rows of one series.
+//! Invariants: a stream that ends without an error is complete. A pick holds over all shards together. Memory is
+//! bounded, whether the application takes the rows or not: by `query_bytes` (`owners/budget.rs`), by the largest series
+//! of a shard times the number of owners read, and by `read_ahead_bytes`. A read with its own memory limit stays within
+//! that limit instead. A pick that is read newest first also holds the picked rows of one series.
 
 use std::{
     future::poll_fn,
@@ -87,7 +87,7 @@ pub(super) fn start(
     Ok(RowStream { items: merged(core, query, reading, join, outset) })
 }
 
-/// Starts a plain scan, whose shards are read by what `reader` makes of them.
+/// Starts a plain scan. `reader` creates the reader for each shard.
 pub(super) fn scanned<R: Reader<Piece = Content>>(
     core: &Arc<Core>,
     query: &Query,
@@ -107,9 +107,9 @@ pub(super) fn scanned<R: Reader<Piece = Content>>(
 pub(super) struct JoinRows {
     newest_first: bool,
     pick: Option<Evaluator>,
-    /// The first piece of the current series. If it stays the only one, its rows are the picks already.
+    /// The first piece of the current series. If no second piece follows, its rows are already the final picks.
     first: Option<Rows>,
-    /// The picks of the current series, from its second piece on.
+    /// Picks again among the pieces of the current series, once there is a second piece.
     picked: Option<SeriesEvaluator>,
 }
 
@@ -146,7 +146,7 @@ impl Join for JoinRows {
         }
         let picked = self.picked.as_mut()?;
         picked.push(rows);
-        // Windows are picked from oldest to newest, so the other order has to wait for the end of the series.
+        // Windows are picked from oldest to newest, so a newest-first read must wait for the end of the series.
         if self.newest_first { None } else { rows_of(picked.drain()) }
     }
 

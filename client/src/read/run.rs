@@ -1,7 +1,7 @@
-//! Keeps the deadline and the span of one read.
+//! Holds the deadline and the tracing span of one read.
 //!
-//! Invariants: a read without a deadline, whose span is disabled, allocates nothing here and reads no clock. All reads that
-//! share a deadline fail with the same text, which names the oldest wait.
+//! Invariants: if a read has no deadline and its span is disabled, this module allocates nothing and reads no clock.
+//! All reads that share a deadline fail with the same text, which names the wait that has lasted longest.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use tracing::{Level, Span, field::Empty};
 use super::query::Query;
 use crate::{config::deadline_in, core::Core, error::Error};
 
-/// What a read waits for while it brings the map up to date.
+/// The texts with which a timeout error says that the read was still bringing the map up to date.
 pub(crate) const WAIT_FOR_CONNECTION: &str = "a connection to the cluster";
 pub(crate) const WAIT_FOR_MAJORITY: &str =
     "a majority of the voting nodes to confirm the cluster map";
@@ -31,19 +31,20 @@ pub(crate) const WAIT_FOR_MAJORITY: &str =
 pub(crate) enum TimeLimit {
     #[default]
     None,
-    /// Each read has this long.
+    /// Each read gets this timeout.
     Each(Duration, Weak<Core>),
-    /// The reads are steps of one query.
+    /// The reads are steps of one query, and share its deadline.
     Shared(Deadline),
 }
 
 impl TimeLimit {
-    /// The limit for the steps of one query that begins now.
+    /// Starts the clock now, and returns a limit that all steps of one query can share.
     pub(super) fn shared(&self) -> Self {
         self.deadline().map_or(Self::None, Self::Shared)
     }
 
-    /// Notes what the query that shares this limit waits for.
+    /// Records what the query is waiting for, so that a timeout error can report it. Does nothing unless the deadline
+    /// is shared.
     pub(crate) fn wait(&self, what: &str) -> Option<Wait> {
         let Self::Shared(deadline) = self else { return None };
         Some(deadline.wait(what.to_owned()))
@@ -57,7 +58,8 @@ impl TimeLimit {
         }
     }
 
-    /// Begins a read. A read with a size of its own is one of many steps of a query, so its span has a lower level.
+    /// Begins a read. A read with its own memory limit is one of many steps of a larger query, so its span is only at
+    /// debug level.
     pub(super) fn begin(&self, query: &Query, kind: &'static str, bytes: Option<usize>) -> Run {
         macro_rules! read_span {
             ($level:expr) => {
@@ -83,7 +85,7 @@ impl TimeLimit {
     }
 }
 
-/// The end of the time of a query, and what the query is waiting for. Clones share both.
+/// The deadline of a query, and the list of things that the query is waiting for. Clones share both.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Deadline(Arc<Timed>);
@@ -93,20 +95,20 @@ struct Timed {
     timeout: Duration,
     at: Instant,
     waits: Mutex<Waits>,
-    /// The client that reads, which knows the nodes that do not answer.
+    /// The client that runs the query. It knows which nodes do not answer, for the error text.
     core: OnceLock<Weak<Core>>,
-    /// Set by the first read that fails, because its waits end with it.
+    /// The error text. The first read that times out stores it, because that read's waits are removed when it ends.
     reason: OnceLock<String>,
 }
 
 #[derive(Debug, Default)]
 struct Waits {
     begun: u64,
-    /// What is waited for and since when, oldest first.
+    /// The description and start time of each wait in progress, oldest first.
     open: BTreeMap<u64, (String, Instant)>,
 }
 
-/// A wait that a deadline knows of, until this is dropped.
+/// A guard that keeps a wait registered with a deadline until it is dropped.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Wait(Deadline, u64);
@@ -128,13 +130,13 @@ impl Deadline {
         Self(Arc::new(Timed { timeout, at, waits: Mutex::default(), core, reason }))
     }
 
-    /// Tells the deadline which client reads.
+    /// Attaches the client that runs the query, so that the error can name unresponsive nodes.
     pub(crate) fn of(self, core: Weak<Core>) -> Self {
         self.0.core.get_or_init(|| core);
         self
     }
 
-    /// Returns the error of the query when its time is over.
+    /// Waits until the deadline has passed, and returns the query's timeout error.
     #[doc(hidden)]
     pub fn passed(self) -> BoxFuture<'static, Error> {
         Box::pin(async move {
@@ -173,7 +175,7 @@ impl Deadline {
     }
 }
 
-/// One read, from the call to the end of its stream. Everything that works for the read has a clone.
+/// The deadline and the span of one read, from the call to the end of its stream. Every task of the read has a clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run(Option<Arc<Running>>);
 
@@ -233,7 +235,8 @@ impl Run {
         }
     }
 
-    /// Notes what the read waits for. The text is made only if there is a deadline.
+    /// Records what the read is waiting for, so that a timeout error can report it. The text is built only if there is
+    /// a deadline.
     pub(super) fn wait(&self, what: impl FnOnce() -> String) -> Option<Wait> {
         self.deadline().map(|deadline| deadline.wait(what()))
     }

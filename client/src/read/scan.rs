@@ -1,7 +1,7 @@
 //! Reads the stored rows of a shard, and merges the owners' copies by version.
 //!
-//! Owners of every protocol version answer a scan. It serves queries that leave a node nothing to compute, and shards
-//! whose owners are too old for anything else.
+//! Nodes of every protocol version support a scan. It is used for queries in which a node has nothing to compute, and
+//! for shards whose owners are too old for other requests.
 //!
 //! Invariant: a series is delivered whole or not at all, unless the scan has a limit of rows.
 
@@ -50,8 +50,8 @@ pub(super) fn of_query(shard: Shard, query: &Query) -> Owners<Scan> {
     Owners::new(shard, Arc::new(request), None)
 }
 
-/// Scans a shard whose owners are too old to evaluate, for all rows that an evaluator needs in the series after `after`.
-/// The scan may return further series.
+/// Scans a shard whose owners are too old to evaluate a selection. Fetches all rows that `evaluator` needs from the
+/// series after `after`, and possibly series that it does not need.
 pub(super) fn for_evaluator(
     shard: Shard,
     evaluator: &Evaluator,
@@ -86,7 +86,7 @@ pub(super) fn for_evaluator(
     Owners::new(shard, Arc::new(request), after)
 }
 
-/// The tests that a scan can express, and that every row which meets the condition passes.
+/// Extracts the tag conditions that a scan can express and that every row matching `condition` satisfies.
 fn implied_tags(condition: &Condition) -> Vec<TagMatch> {
     match condition {
         Condition::All(parts) => parts.iter().flat_map(implied_tags).collect(),
@@ -115,17 +115,18 @@ pub(super) fn merge(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockErr
 /// The pieces of a series, or the position of an owner whose rows cannot be used.
 type Pieces = Result<Vec<Rows>, (usize, BlockError)>;
 
-/// One row for each time.
+/// Merges the owners' copies into one row for each time.
 fn collapsed(copies: &[Option<&Blocks>]) -> Pieces {
     decode(copies).and_then(|parts| in_steps(parts, false))
 }
 
-/// One row for each time and version.
+/// Merges the owners' copies into one row for each time and version.
 fn versioned(copies: &[Option<&Blocks>]) -> Pieces {
     decode(copies).and_then(|parts| in_steps(parts, true))
 }
 
-/// Like [`versioned`], but sparse rows come as bundles. So do those of a point that might not fit into a frame.
+/// Like [`versioned`], but returns sparse rows as bundles, each of which has only some of the fields. It does the same
+/// if a merged point might not fit into a frame.
 fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
     let parts = decode(copies)?;
     let overlap = |two: &[Rows]| two[0].times.last() >= two[1].times.first();
@@ -185,7 +186,7 @@ fn keep_newest_ids(parts: &mut [Rows]) {
         *id = column.field.max(*id);
     }
     for part in parts {
-        // A column without a name is told apart by its id.
+        // Keep columns without a name, because only their ids identify them.
         let columns = part.columns.iter();
         let kept =
             columns.filter(|column| column.name.is_empty() || newest[&column.name] == column.field);
@@ -230,11 +231,11 @@ impl Paged for Scan {
     }
 }
 
-/// The merged rows of a scan, series by series.
+/// Reads a shard with a scan, and yields the merged rows series by series.
 pub(super) struct Scanned {
     pub(super) owners: Owners<Scan>,
     merge: fn(&[Option<&Blocks>]) -> Pieces,
-    /// The current series, and those of its steps that were not delivered yet.
+    /// The key of the current series. `steps` has its pieces that were not delivered yet.
     key: Bytes,
     steps: std::vec::IntoIter<Rows>,
 }
@@ -248,7 +249,8 @@ impl Scanned {
         Self { merge: versioned, ..Self::collapsed(owners) }
     }
 
-    /// For a copy of the rows, whose pieces need no order.
+    /// Returns sparse rows as bundles. This suits a caller that copies the rows and does not need the pieces in time
+    /// order.
     pub(super) fn in_bundles(self) -> Self {
         Self { merge: bundled, ..self }
     }

@@ -38,7 +38,7 @@ impl Serialize for PlainValue<'_> {
     }
 }
 
-/// A map in the order of its entries.
+/// A map that is serialised in the order of its entries.
 struct Map<'a, V>(Vec<(Cow<'a, str>, V)>);
 
 impl<'a, V> Map<'a, V> {
@@ -56,8 +56,8 @@ impl<V: Serialize> Serialize for Map<'_, V> {
     }
 }
 
-/// Spells bytes as text, so that different bytes never give the same text. The `\xff` of our messages would not do,
-/// because it is also a valid name, and names with backslashes must stay as they are.
+/// Converts bytes to text so that different bytes never give the same text. The `\xff` escapes of our messages are
+/// unsuitable: `\xff` is also a valid name, and names with backslashes must stay unchanged.
 fn spelled(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = str::from_utf8(bytes)
         && !text.contains('\u{fffd}')
@@ -102,7 +102,7 @@ fn tag_map(tags: &Tags) -> Map<'_, Cow<'_, str>> {
 /// - Integers are exact numbers of 64 bits. JavaScript rounds those beyond 2^53 when it parses them.
 /// - Quorate neither stores nor computes NaN or infinities. In a row that you have made yourself, they become null.
 /// - A tag or field that the row lacks is left out. A null in an answer of InfluxQL stays a null.
-/// - In an answer of InfluxQL, `tags` has those of `GROUP BY`, and `fields` has all columns but the time.
+/// - In an InfluxQL result, `tags` has the tags of `GROUP BY`, and `fields` has all columns but the time.
 /// - A row of an answer without times, such as that of `SHOW DATABASES`, has no `time`.
 /// - A byte that is not UTF-8 becomes U+FFFD and two hexadecimal digits, and a real U+FFFD is doubled. So different names
 ///   and values stay different. InfluxQL, however, cannot read fields and tag keys whose names are not UTF-8, and
@@ -126,14 +126,15 @@ impl Serialize for Row {
     }
 }
 
-/// The rows that are left form a list. So `Row::split(key, rows)` serialises a series that came in columns.
+/// Serialises the remaining rows as a list. `Row::split(key, rows)` can therefore be used to serialise a series that
+/// came in columns.
 impl Serialize for RowIter {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.clone())
     }
 }
 
-/// The name of a series has the same two members as in a [`Row`]. In JSON:
+/// Serialises the measurement and the tags in the same form as a [`Row`] does. In JSON:
 ///
 /// ```json
 /// {"measurement": "cpu", "tags": {"host": "a"}}
@@ -203,7 +204,7 @@ impl Serialize for Window<'_> {
     }
 }
 
-/// In JSON:
+/// Serialises the four fields by name. In JSON:
 ///
 /// ```json
 /// {"policy": "default", "measurement": "cpu", "series": 1, "values": 6}
@@ -229,7 +230,8 @@ impl Serialize for Event {
     }
 }
 
-/// A batch is a list of each [`Row`] that passes the subscription's filter. A malformed batch cannot be serialised.
+/// A batch is serialised as a list with one [`Row`] for each row that passes the subscription's filter. A malformed
+/// batch cannot be serialised.
 impl Serialize for StoredBatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let series = self.series().map_err(S::Error::custom)?;

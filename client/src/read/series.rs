@@ -1,8 +1,8 @@
-//! Merges many shards into one stream, in order of series key and then of time.
+//! Merges many shards into one stream, in order of series key and then of time, with a k-way merge over a binary heap.
 //!
 //! The next series may be in any shard, so all shards are read together, except those that are known to begin later.
-//! Their first pages are fetched concurrently. If there is room to read ahead, the shards that will run out first are
-//! asked first. Shards that are too many for that go to `sweep`.
+//! Their first pages are fetched concurrently. If the budget allows reading ahead, the shards whose pages will run out
+//! first are asked first. If there are too many shards to keep open, `sweep` is used instead.
 //!
 //! Invariants: a stream that ends without an error is complete; closing the client ends it with an error. A failure is
 //! reported at its position in the order. Reading stops when the stream is dropped.
@@ -25,24 +25,24 @@ use super::{
 };
 use crate::{core::Core, error::Error};
 
-/// The factor by which each wave of shards that are started together is larger than the one before.
+/// Shards are started in waves. Each wave is larger than the one before by this factor.
 const GROWTH: usize = 4;
 
 /// Controls when the pages of a shard are fetched.
 pub(super) trait Paging {
-    /// Lets the first pages come with those of other shards.
+    /// Adds this shard's first pages to a batched request for many shards.
     fn enlist(&mut self, gathering: &mut Gathering);
 
     /// Starts to read, without waiting.
     fn ask(&mut self);
 
-    /// Starts to fetch the next pages early. Returns false if the budget has no room now.
+    /// Starts to fetch the next pages early. Returns false if the budget does not allow it now.
     fn ask_ahead(&mut self) -> bool;
 
     /// The series key after which the reader will need another page. Each page reports it once.
     fn runs_out(&mut self) -> Option<Bytes>;
 
-    /// Leaves the memory of a shard that has ended to the others.
+    /// Releases the memory of a finished shard to the other shards.
     fn end(&mut self);
 }
 
@@ -56,22 +56,23 @@ pub(super) trait Reader: Send + 'static {
     /// Returns the next series, or the next piece of the same series, or `None` at the end of the shard.
     fn read(&mut self) -> impl Future<Output = Result<Option<(Bytes, Self::Piece)>, Error>> + Send;
 
-    /// The memory of a piece while a sweep keeps it.
+    /// The memory that a piece takes while a sweep buffers it, in bytes.
     fn bytes(piece: &Self::Piece) -> usize;
 
-    /// Adds a piece to those that a sweep keeps of its series. It may instead change the last one, or be needless.
+    /// Adds a piece to the pieces that a sweep buffers for its series. An implementation may instead merge it into the
+    /// last piece, or drop it if it is not needed.
     fn keep(&self, _key: &Bytes, kept: &mut Vec<Self::Piece>, piece: Self::Piece) {
         kept.push(piece);
     }
 }
 
-/// The shards of a query, and how they are read.
+/// The shards of a query, and how to read each of them.
 pub(super) struct Reading<F> {
-    /// The pieces of a series come in the order of these shards.
+    /// The shards, in the order in which the pieces of a series are delivered.
     pub(super) shards: Vec<Shard>,
-    /// Asks for the outlines of the shards, if they are needed first.
+    /// The request for the outlines of the shards, if they should be fetched first.
     pub(super) outline: Option<Question>,
-    /// Asks for the first pages of many shards, if the readers' request can be gathered.
+    /// The batched request for the first pages of many shards, if the readers' request can be batched.
     pub(super) first_pages: Option<Question>,
     /// Makes the reader of a shard.
     pub(super) open: F,
@@ -81,7 +82,7 @@ pub(super) struct Reading<F> {
 pub(super) trait Strategy<J: Join>: Send + 'static {
     fn shards(&mut self) -> &mut [Shard];
 
-    /// Reads until the shards end or the outlet takes no more. `limit` is that of the query.
+    /// Reads until the shards end or the outlet takes no more. `limit` is the query's limit.
     fn read_into(
         self,
         outlet: &mut Outlet<J>,
@@ -105,8 +106,9 @@ impl<R: Reader, J: Join<Piece = R::Piece>, F: FnMut(Shard) -> R + Send + 'static
     }
 }
 
-/// Merges shards into one stream, within the limits of a query. If the map is `unconfirmed`, the stream has no items and
-/// fails: with the error of an unreadable shard, which is more specific, or else with that error.
+/// Merges shards into one stream, within the limits of a query. If the map is `unconfirmed`, the stream has no items
+/// and fails. It reports the error of an unreadable shard if there is one, because that is more specific, and otherwise
+/// the `unconfirmed` error.
 pub(super) fn merged<J: Join>(
     core: &Arc<Core>,
     query: &Query,
@@ -129,7 +131,8 @@ pub(super) fn merged<J: Join>(
     let abandoned = outlet.abandoned();
     let limit = query.limit;
     let work = async move {
-        // The merge ends with this statement, so a read that is late holds nothing while its error waits for the application.
+        // The merge is dropped at the end of this statement, so a read that has timed out holds no resources while its
+        // error waits for the application.
         let result = run.bound(pin!(reading.read_into(&mut outlet, limit))).await;
         outlet.finish(result.and(unconfirmed.map_or(Ok(()), Err))).await;
     };
@@ -142,8 +145,8 @@ pub(super) fn merged<J: Join>(
         }
     };
     let work = work.instrument(span);
-    // A read with a size of its own is one of many in a server. It gains more from staying in one processor's cache than
-    // from a second thread.
+    // A read with its own memory limit is one of many in a server. It gains more from staying in one CPU's cache than
+    // from a second thread, so it gets no task.
     match own {
         Some(_) => items.drive(work),
         None => drop(core.tasks.spawn(work)),
@@ -151,7 +154,7 @@ pub(super) fn merged<J: Join>(
     items
 }
 
-/// Reads all shards into an outlet: together, or in sweeps if they are too many.
+/// Reads all shards into an outlet: in one merge, or in sweeps if there are too many.
 async fn read_all<R: Reader, J: Join<Piece = R::Piece>>(
     reading: Reading<impl FnMut(Shard) -> R + Send + 'static>,
     limit: Option<usize>,
@@ -184,7 +187,7 @@ impl ReadAhead {
         }
     }
 
-    /// Reads ahead for the shards that will run out first, as far as the budget has room.
+    /// Reads ahead for the shards that will run out first, as far as the budget allows.
     fn ask(&mut self, readers: &mut [impl Reader]) {
         while let Some(Reverse((_, index))) = self.0.peek()
             && readers[*index].paging().ask_ahead()
@@ -194,7 +197,7 @@ impl ReadAhead {
     }
 }
 
-/// A series key and the position of a shard, which together give the order of pieces.
+/// The sort key of a piece in the merge: its series key, and the index of its shard.
 type Place = (Bytes, usize);
 
 /// The state of a merge.
@@ -202,9 +205,9 @@ pub(super) struct Merge<R: Reader> {
     readers: Vec<R>,
     /// The next piece of each shard that was started.
     heads: Vec<Option<R::Piece>>,
-    /// The places of those pieces.
+    /// The sort keys of the pieces in `heads`, as a min-heap.
     next: BinaryHeap<Reverse<Place>>,
-    /// The earliest possible place of each shard that was not started, in descending order.
+    /// A lower bound for the sort key of each shard that was not started, in descending order.
     unstarted: Vec<Place>,
     /// The number of shards that are started next.
     wave: usize,
@@ -213,7 +216,7 @@ pub(super) struct Merge<R: Reader> {
 }
 
 impl<R: Reader> Merge<R> {
-    /// Each reader comes with a key that none of its series sorts before.
+    /// Creates a merge. Each reader comes with a lower bound for its series keys.
     pub(super) fn new(readers: Vec<(Bytes, R)>, gathering: Option<Gathering>) -> Self {
         let (floors, readers): (Vec<_>, Vec<_>) = readers.into_iter().unzip();
         let wave = floors.iter().filter(|floor| floor.is_empty()).count().max(1);
@@ -248,7 +251,7 @@ impl<R: Reader> Merge<R> {
             if self.next.peek().is_none_or(|Reverse((next, _))| *next != key) {
                 outlet.end(&key).await;
             }
-            // Series without a result wait for nothing, and a page may hold very many of them.
+            // Yield now and then. Series without a result never block, and a page may hold very many of them.
             consume_budget().await;
         }
         Ok(())
@@ -278,8 +281,8 @@ impl<R: Reader> Merge<R> {
         Ok(())
     }
 
-    /// Reads the next piece of a shard. A series before `floor` was written after the shard's outline was taken. The read
-    /// need not return it, and has passed its place.
+    /// Reads the next piece of a shard, skipping series before `floor`. Such a series was written after the shard's
+    /// outline was taken, so the read need not return it, and the merge is already past its key.
     async fn advance(&mut self, index: usize, floor: &Bytes) -> Result<(), Error> {
         let reader = &mut self.readers[index];
         while let Some((key, piece)) = reader.read().await? {
@@ -382,7 +385,7 @@ mod tests {
             .await
     }
 
-    /// The first key and the pages of a shard.
+    /// A fake shard: the lower bound of its keys, and its pages.
     type Fake<'a> = (&'static str, &'a [&'a [&'static str]]);
 
     async fn merged_from(

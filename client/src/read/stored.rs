@@ -20,17 +20,18 @@ use super::{
 };
 use crate::{core::Core, error::Error};
 
-/// The memory for pages. It is small, so that a reader that limits its rate also spreads the work of the nodes evenly.
+/// The memory for pages, in bytes. It is small, so that a caller that limits its read rate also spreads the load on the
+/// nodes evenly.
 const PAGE_BYTES: usize = 8 << 20;
 
 /// The versioned rows of a shard, one series at a time; see [`Client::stored_rows`](crate::Client::stored_rows).
 pub struct StoredRows {
     shard: ShardId,
     run: Run,
-    /// The scan between two series.
+    /// The scan, while no read of a series is in progress.
     idle: Option<Scanned>,
-    /// Has the scan until a series has arrived. It outlives a cancelled call, which would otherwise use up the retries of
-    /// the owners that it waited for.
+    /// The future that owns the scan while a series is being read. It outlives a cancelled call, because starting over
+    /// would use up the retries of the owners.
     step: ReusableBoxFuture<'static, Step>,
 }
 
@@ -78,7 +79,8 @@ impl StoredRows {
         Ok(Self { shard: id, run, idle, step: ReusableBoxFuture::new(pending()) })
     }
 
-    /// Lets a sparse series come in pieces with different fields, whose times overlap. They cost only what their values cost.
+    /// Lets a sparse series come in pieces that have different fields and overlapping times. Their size is then
+    /// proportional to the number of values.
     #[doc(hidden)]
     #[must_use]
     pub fn in_bundles(self) -> Self {
@@ -100,7 +102,8 @@ impl StoredRows {
         }
         let stepped = self.run.bound((&mut self.step).map(Ok)).await;
         if stepped.is_err() {
-            // A late read stops its requests and frees its pages, even if the application keeps this value.
+            // A read that has timed out stops its requests and frees its pages, even if the application keeps this
+            // value.
             self.step.set(pending());
         }
         let next = stepped.and_then(|(scanned, next)| {

@@ -1,9 +1,9 @@
 //! Merges more shards than a read has memory to keep open, by visiting them a few at a time.
 //!
-//! A sweep visits all shards in order, and keeps the series with the least keys, as many as fit. It then delivers those,
-//! and the next sweep begins with the least key that did not fit. No shard has a lesser one, so that series is delivered
-//! as it arrives, however long it is. Names, totals and last values take no more room for more shards, so they seldom
-//! need a second sweep.
+//! A sweep visits all shards in order, and buffers as many of the series with the smallest keys as fit. It then
+//! delivers them, and the next sweep begins with the smallest key that did not fit. No shard has a smaller key, so that
+//! series is delivered as it arrives, however long it is. Names, totals and last values take no more memory with more
+//! shards, so they seldom need a second sweep.
 //!
 //! Invariants: a series is delivered with its pieces from all shards, in the order of the shards. Every sweep after the
 //! first moves past at least one series.
@@ -23,19 +23,19 @@ use super::{
 };
 use crate::error::Error;
 
-/// The memory of a kept series, beside its key and its pieces.
+/// The bytes that a buffered series takes in addition to its key and its pieces.
 const SERIES_BYTES: usize = 192;
 
-/// The series that a sweep has kept so far.
+/// The series that a sweep has buffered so far.
 struct Kept<P> {
     /// The pieces of each series, and its memory.
     series: BTreeMap<Bytes, (Vec<P>, usize)>,
     bytes: usize,
-    /// The least key that did not fit.
+    /// The smallest key that did not fit.
     end: Option<Bytes>,
 }
 
-/// Reads the shards until they end or the outlet takes no more. `limit` is that of the query.
+/// Reads the shards until they end or the outlet takes no more. `limit` is the query's limit.
 pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
     mut shards: Vec<Shard>,
     first_pages: Option<Question>,
@@ -47,7 +47,8 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
     let required = shards.iter().map(Shard::required).max().unwrap_or(1);
     let together = (size.owners / required.max(1)).max(1);
     let mut front: Option<Bytes> = None;
-    // Without this estimate, the first shards of each sweep would fill it with series that later shards push out again.
+    // An estimate of how many series fit into the buffer. Without it, the first shards of each sweep would fill the
+    // buffer with series that later shards evict again.
     let mut fitting = usize::MAX;
     loop {
         let mut kept = Kept { series: BTreeMap::new(), bytes: 0, end: None };
@@ -68,7 +69,8 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
                     let read = outlet.during(pin!(reader.read())).await?;
                     let Some((key, piece)) = read else { break };
                     consume_budget().await;
-                    // A lesser series was written after the read began, and its place has been passed.
+                    // A series with a smaller key than `front` was written after the read began. The read is already
+                    // past it, and skips it.
                     if let Some(front) = front.as_ref().filter(|front| key <= **front) {
                         if key == *front {
                             has_front = true;
@@ -116,7 +118,7 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
 impl<P> Kept<P> {
     fn add<R: Reader<Piece = P>>(&mut self, reader: &R, key: Bytes, piece: P) {
         let (pieces, bytes) = self.series.entry(key.clone()).or_default();
-        // Only the last piece can change.
+        // Only the last piece can change, so measure only that one and any new piece.
         let unchanged = pieces.len().saturating_sub(1);
         let changing = |pieces: &[P]| pieces[unchanged..].iter().map(R::bytes).sum::<usize>();
         let before = changing(pieces);
@@ -126,7 +128,7 @@ impl<P> Kept<P> {
         *bytes = now;
     }
 
-    /// Leaves the series with the greatest keys to a later sweep.
+    /// Evicts the series with the greatest keys until the limits hold. A later sweep reads them again.
     fn trim(&mut self, most_bytes: usize, most_series: usize) {
         while (self.bytes > most_bytes || self.series.len() > most_series)
             && let Some((key, (_, bytes))) = self.series.pop_last()

@@ -33,7 +33,7 @@ impl Tags {
         Self { measurement: text(&measurement), tags, binary_key }
     }
 
-    /// The exact name, if the text has lost some of its bytes.
+    /// The raw measurement and tags, if the key is not UTF-8 and the text form is therefore lossy.
     pub(super) fn binary(&self) -> Option<SeriesName> {
         self.binary_key.as_deref().map(SeriesName::parse)
     }

@@ -1,6 +1,6 @@
 //! Turns the columns of a query into single values of an application's type.
 //!
-//! Invariant: a row that does not fit the type costs no other row.
+//! Invariant: a row that does not fit the type yields an error for that row only, and the stream continues.
 
 use std::{
     fmt,

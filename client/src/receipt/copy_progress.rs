@@ -7,7 +7,7 @@
 use quorate_protocol::id::{NodeId, Sequence};
 use tokio::sync::watch;
 
-/// One owner's copy.
+/// The progress of one owner's copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     /// The owner has stored the copy.
@@ -22,7 +22,7 @@ pub(crate) struct Progress {
     pub(crate) ended: bool,
 }
 
-/// The writing side, which the collector drops when every copy has finished or was given up.
+/// The writing side of the copies' progress. The collector drops it when every copy has finished or was given up.
 #[derive(Debug)]
 pub(crate) struct Record(watch::Sender<Vec<Progress>>);
 
@@ -42,7 +42,7 @@ impl Record {
     }
 }
 
-/// The reading side, which each receipt holds.
+/// The reading side of the copies' progress, which each receipt holds.
 #[derive(Clone, Debug)]
 pub(crate) struct CopyTracker {
     copies: watch::Receiver<Vec<Progress>>,

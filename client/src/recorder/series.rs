@@ -21,7 +21,7 @@ pub(super) struct Series {
     /// The measurement and all tags.
     key: Key,
     counter: OnceLock<Arc<AtomicU64>>,
-    /// The bits of an `f64`.
+    /// The gauge's value, as the bits of an `f64`.
     gauge: OnceLock<Arc<AtomicU64>>,
     histogram: OnceLock<Arc<Samples>>,
 }

@@ -36,18 +36,18 @@ pub(super) struct Segment {
     pub(super) damaged: bool,
 }
 
-/// How the writer's own attempt has ended the points of a record.
+/// The outcome of the writer's direct attempt to write the points of a record.
 #[derive(Debug)]
 pub(crate) enum Direct {
     Stored,
-    /// They are refused for good, with one reason for each line.
+    /// The points were refused permanently, with one reason for each line.
     Refused(Vec<Arc<str>>),
 }
 
-/// Receives the end of the writer's own attempt. If the sender is dropped, the spool must send the points.
+/// Receives the outcome of the writer's direct attempt. If the sender is dropped, the spool must send the points.
 pub(crate) type Written = oneshot::Receiver<Direct>;
 
-/// Shared by the log and the replay.
+/// The spool's segments and counters. The log updates them as it appends, and the replay reads records through them.
 #[derive(Debug)]
 pub(super) struct Catalog {
     state: Mutex<Contents>,
@@ -62,11 +62,11 @@ struct Contents {
     next_sequence: u64,
     /// Records whose points the writer is also sending directly.
     in_flight: BTreeMap<u64, Written>,
-    /// Points up to the last synced record.
+    /// The running total of points, up to the last synced record.
     points: u64,
-    /// Points up to the last record that was read.
+    /// The running total of points, up to the last record that was read.
     read: u64,
-    /// Points that were read and are not finished yet.
+    /// The number of points that were read and are not finished yet.
     out: u64,
     /// Bytes of damaged segments and refused points.
     aside: u64,
@@ -122,7 +122,7 @@ impl Catalog {
         Self { state: Mutex::new(state), more: Notify::new() }
     }
 
-    /// Bytes of all files, with a mark behind the records of each segment.
+    /// The total size of all files in bytes, including the proof mark after the records of each segment.
     pub(super) fn bytes(&self) -> u64 {
         let state = self.state.locked();
         state.aside + state.segments.iter().map(|segment| segment.end + proof::MARK).sum::<u64>()
@@ -275,7 +275,7 @@ impl Catalog {
         }
         let mut state = self.state.locked();
         if state.segments.is_empty() || cursor.sequence >= state.next_sequence {
-            // This also covers the points of final records that were unreadable.
+            // Everything is read. Setting the count here also accounts for the points in unreadable records at the end.
             state.read = state.points;
         }
         drop(state);

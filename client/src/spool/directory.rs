@@ -1,8 +1,8 @@
 //! The directory of a spool: its owner, its lock, and its files.
 //!
 //! Invariants: a spool of another cluster, another database or a newer format is never modified. Records found on
-//! opening are made as durable as records appended later. An unfinished write is no damage, and its intact records
-//! move to a new segment. Unknown files are left alone.
+//! opening are made as durable as records appended later. A write that a crash left unfinished does not count as
+//! damage, and its intact records move to a new segment. Unknown files are left alone.
 
 use std::{
     io,
@@ -34,13 +34,13 @@ const FORMAT: u32 = 1;
 const TITLE: &str = "quorate spool ";
 /// The name prefix of segments that are kept because they are damaged.
 const DAMAGED: &str = "damaged-";
-/// The copies of unfinished writes take at most one part in this many of a spool's bytes.
+/// Saved copies of unfinished writes may take at most 1/`UNFINISHED_PARTS` of a spool's size limit.
 const UNFINISHED_PARTS: u64 = 16;
-/// Where refused points are kept.
+/// The subdirectory in which refused points are saved.
 const REFUSED: &str = "refused";
-/// The file with the new versions of records.
+/// The file that records how the versions of records were replaced after a clock correction.
 const RENEWED: &str = "renewed";
-/// The most bytes that are read of that file. They hold half a million corrections of the clock.
+/// The maximum number of bytes read from the `renewed` file. That is enough for half a million clock corrections.
 const MAX_RENEWED: usize = 16 << 20;
 
 /// The location of a spool, and the file system that it uses.
@@ -70,7 +70,7 @@ pub(super) struct Opened {
     pub(super) segments: Vec<Segment>,
     pub(super) next_number: u64,
     pub(super) next_sequence: u64,
-    /// Totals over all records that the spool has ever had.
+    /// The running totals over all records that the spool has ever had.
     pub(super) sum: Totals,
     pub(super) last: Last,
     pub(super) renewals: Renewals,
@@ -81,7 +81,7 @@ pub(super) struct Opened {
     pub(super) next_refused: u64,
 }
 
-/// What the last record says about the order of the records.
+/// The place and version of the last record. A *place* is a record's position in the order of the spool's writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Last {
     pub(super) place: u64,
@@ -147,7 +147,8 @@ impl Directory {
         Ok(opened)
     }
 
-    /// Reads the file `renewed`. Removes it if the spool has no records, because their places then start again.
+    /// Reads the file `renewed`. Removes it if the spool has no records, because the numbering of places then starts
+    /// again.
     fn renewals(&self, has_records: bool) -> io::Result<Renewals> {
         let path = self.path.join(RENEWED);
         let bytes = match self.disk.open(&path, Open::Read) {
@@ -156,7 +157,7 @@ impl Directory {
             Err(error) => return Err(error),
         };
         if !has_records {
-            // The directory is synced before the next record counts.
+            // No sync is needed here, because the directory is synced before the next record is acknowledged.
             return self.disk.remove(&path).map(|()| Renewals::default());
         }
         Ok(Renewals::decode(&bytes).unwrap_or_else(|| {
@@ -230,7 +231,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Finds the end of the last segment, makes its records durable, and clears an unfinished write away.
+    /// Finds the end of the last segment, makes its records durable, and cleans up a write that a crash left
+    /// unfinished.
     fn settle(&self, opened: &mut Opened, max_bytes: u64) -> io::Result<()> {
         let Some(last) = opened.segments.last_mut() else { return Ok(()) };
         let disk = &*self.disk;
@@ -255,7 +257,8 @@ impl Directory {
                 opened.next_sequence += intact.len() as u64;
                 Ok(())
             }
-            // Nobody was promised these points, and a spool on a full disk must open to be emptied.
+            // These points were never acknowledged, so they may be dropped. A spool on a full disk must still open, so
+            // that it can be emptied.
             Err(error) if is_full(&error) => {
                 let _ = disk.remove(&directory.join(name::of(header.number)));
                 Ok(())
@@ -264,7 +267,8 @@ impl Directory {
         }
     }
 
-    /// Writes a segment of these records under new sequences, durably. Returns the end of the last one.
+    /// Durably writes a new segment with these records, under new sequence numbers. Returns the offset after the last
+    /// record.
     fn write_segment(&self, header: Header, records: &[Record]) -> io::Result<u64> {
         let path = self.path.join(name::of(header.number));
         let mut writer = Writer::create(&*self.disk, &path, header)?;
@@ -403,7 +407,8 @@ fn read_bytes(file: &dyn DiskFile, most: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The totals up to the last readable record of a segment, and its place. `None` if no record is readable.
+/// Reads a segment's last readable record, and returns the running totals including it, with its place and version.
+/// Returns `None` if no record is readable.
 fn last_of(file: &dyn DiskFile, header: &Header) -> io::Result<Option<(Totals, Last)>> {
     let mut reader = Reader::new(file, header)?;
     let mut last = None;

@@ -15,7 +15,7 @@ use quorate_segment::RecordMeta;
 
 use crate::write::route::Selection;
 
-/// Bytes before the name of the policy.
+/// The size of the fixed fields before the name of the policy, in bytes.
 const HEAD: usize = 30;
 
 /// Points that were pushed together.
@@ -30,9 +30,10 @@ pub(crate) struct Entry {
     pub(super) lines: Bytes,
 }
 
-/// The place of a record, which orders the records as their versions were given. Records may be appended in another order.
+/// The *place* of a record: its position in the order in which versions were assigned. Records may be appended in a
+/// different order.
 pub(super) fn place_of(meta: &RecordMeta) -> u64 {
-    // Earlier releases have recorded none.
+    // Earlier releases did not store a place, so the sequence number stands in for it.
     if meta.stamp == 0 { meta.sequence } else { meta.stamp }
 }
 
@@ -72,7 +73,7 @@ impl Entry {
         (batch, read.errors)
     }
 
-    /// The length of its payload.
+    /// The length of the encoded entry, in bytes.
     pub(super) fn encoded_len(&self) -> usize {
         HEAD + self.policy.as_ref().map_or(0, String::len) + self.lines.len()
     }

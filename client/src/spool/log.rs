@@ -26,7 +26,7 @@ pub(crate) enum KeepError {
     /// The spool has reached `max_bytes`.
     #[error("the spool {} is full: {bytes} of {limit} bytes; raise max_bytes, or free what is in 'refused'", .directory.display())]
     Full { directory: PathBuf, bytes: u64, limit: u64 },
-    /// The file system has no room.
+    /// The file system has too little free space.
     #[error("too little space on the disk of the spool {}; free some, for example in 'refused'", .0.display())]
     DiskFull(PathBuf),
     /// The disk has failed.
@@ -52,11 +52,11 @@ impl KeepError {
 pub(super) enum Item {
     /// Appends these points. If the writer is also sending them directly, `in_flight` reports whether that succeeded.
     Keep { entry: Entry, place: u64, in_flight: Option<Written> },
-    /// Nothing before this sequence is needed any more.
+    /// All records before this sequence are finished, and may be removed.
     Ended(u64),
     /// Saves these lines in `refused/`.
     Refused(Vec<u8>),
-    /// Saves the new versions of records.
+    /// Saves the renewals, which replace the versions of records after a clock correction.
     Renewed(Renewals),
 }
 
@@ -74,9 +74,9 @@ pub(super) struct SpoolLog {
     catalog: Arc<Catalog>,
     max_bytes: u64,
     salt: u64,
-    /// None until there is something to append.
+    /// The writer of the current segment, or `None` until there is something to append.
     writer: Option<Writer>,
-    /// The length at which the writer's segment ends.
+    /// The length in bytes at which the current segment is full.
     segment_bytes: u64,
     highest_place: u64,
     next_number: u64,
@@ -169,7 +169,7 @@ impl SpoolLog {
         KeepError::Io(directory, Arc::new(error))
     }
 
-    /// Makes sure that there is a segment to append to, and room for one more record.
+    /// Makes sure that there is a segment to append to, and enough space for one more record.
     fn make_room(
         &mut self,
         entry: &Entry,
@@ -178,7 +178,7 @@ impl SpoolLog {
     ) -> Result<(), KeepError> {
         let waiting = self.writer.as_ref().map_or(0, |writer| writer.pushed() as u64);
         let mut bytes = self.catalog.bytes() + waiting;
-        // The record may start a new segment, which needs a header and a mark.
+        // The record may start a new segment, which needs a header and a proof mark.
         let needed = header::LENGTH + proof::MARK + record::total(entry.encoded_len() as u64);
         if bytes + needed > self.max_bytes
             && let Ok(aside) = self.directory.aside()

@@ -1,22 +1,22 @@
 //! Decides whether points that the cluster has not taken wait in a spool, or are set aside in `refused/`.
 //!
-//! Invariant: only a fault of the points themselves sets them aside. Every other reason, also an unknown one, holds for the
-//! points behind them too, and ends with time or with the help of an operator.
+//! Invariant: points are set aside only for a fault in the points themselves. Any other failure, even an unknown one,
+//! would affect the later points too, and ends with time or with an operator's help.
 
 use quorate_protocol::code::Code;
 
 use crate::{lookup::check_changeable, write::target::Target};
 
-/// Whether points that have failed with this code are refused for good.
+/// Whether points that have failed with this code are refused permanently.
 pub(crate) fn is_for_good(code: Code, target: &Target) -> bool {
     match code {
-        // A database has this answer to all points while it is being restored.
+        // A database refuses all points as invalid while it is being restored, which is only temporary.
         Code::Invalid => {
             let map = target.core.topology.map();
             map.database_named(&target.database)
                 .is_none_or(|database| check_changeable(database).is_ok())
         }
-        // A limit could be raised, but the points that meet it must not hold up the others meanwhile.
+        // An operator could raise a limit, but the points that exceed it must not block the other points until then.
         Code::LimitExceeded
         | Code::SeriesLimit
         | Code::FutureTime

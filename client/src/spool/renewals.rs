@@ -1,21 +1,23 @@
-//! The new versions of records whose clock was too far ahead, and the file `renewed` that keeps them.
+//! The replacement versions for records that were written while the clock was too far ahead, and the file `renewed`
+//! that stores them.
 //!
-//! Invariant: a record is never rewritten. Its version is the one in it, after all renewals in their order. The numbers here
-//! are the places of records. This module does no I/O.
+//! Invariant: a record is never rewritten. Its effective version is the stored one with all renewals applied in order.
+//! A renewal identifies records by their places. This module does no I/O.
 
 use quorate_protocol::id::Version;
 use quorate_segment::record;
 
 use crate::core::versions::Renewal;
 
-/// The bytes of one renewal.
+/// The encoded size of one renewal, in bytes.
 const LENGTH: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Renewals(Vec<Renewal>);
 
 impl Renewals {
-    /// Adds a renewal. If no record waits, only the one before it is kept, for a record that is just being appended.
+    /// Adds a renewal. If the spool is empty, drops all earlier renewals except the last, which a record that is just
+    /// being appended may still need.
     pub(super) fn add(&mut self, renewal: Renewal, is_empty: bool) {
         if is_empty {
             self.0.drain(..self.0.len().saturating_sub(1));
@@ -28,7 +30,8 @@ impl Renewals {
         self.0.iter().fold(version, |version, renewal| renewal.apply(place, version))
     }
 
-    /// The highest version that still counts, given the highest one in any record and the version of the last record.
+    /// The spool's highest version after all renewals, given the highest `recorded` version and the effective version
+    /// of the `last` record.
     pub(super) fn highest(&self, recorded: Version, last: Version) -> Version {
         let after = |highest, renewal: &Renewal| {
             if renewal.covers(highest) { renewal.top } else { highest }

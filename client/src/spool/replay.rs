@@ -1,8 +1,9 @@
 //! Sends the records of a spool to the cluster, oldest first.
 //!
-//! Invariants: every record is sent with the version that its points got when they were pushed, unless no node can have
-//! accepted that. A record is removed only when its points have reached their level, or were refused permanently and saved in `refused/`. The number and
-//! size of the records in flight are bounded. Each open spool runs one such task; `send` delivers a single record.
+//! Invariants: every record is sent with the version that its points got when they were pushed, unless a clock
+//! correction has replaced it. A record is removed only when its points have reached their level, or were refused
+//! permanently and saved in `refused/`. The number and size of the records in flight are bounded. Each open spool runs
+//! one such task; `send` delivers a single record.
 
 mod refused;
 mod send;
@@ -36,7 +37,7 @@ const MAX_BYTES: usize = 8 << 20;
 /// Delay before a failed read of the disk is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The task of a spool.
+/// The background task that sends a spool's records to the cluster.
 pub(crate) struct Replay {
     sender: Arc<Sender>,
     cursor: Cursor,
@@ -48,14 +49,15 @@ pub(crate) struct Replay {
     in_flight: JoinSet<Delivery>,
     /// The place and sequence of each record in flight.
     sending: BTreeSet<(u64, u64)>,
-    /// Records with refused points, while an earlier record is in flight. No file may have a later line before an earlier one.
+    /// Records with refused points that wait for an earlier record that is still in flight, so that refused lines are
+    /// saved in their original order.
     early: BTreeMap<(u64, u64), Delivery>,
     /// Bytes of lines in flight and in `early`.
     bytes: usize,
     refusals: Refusals,
-    /// Set when a record could not be sent while the writer was closing.
+    /// Whether the replay must send no more records, because one could not be sent while the writer was closing.
     is_over: bool,
-    /// Signals the end of this task, also after a panic.
+    /// Signals the end of this task when it is dropped, even after a panic.
     _drained: DropGuard,
 }
 
@@ -106,7 +108,8 @@ impl Replay {
                 Some(sent) = self.in_flight.join_next() => match sent {
                     Ok(sent) => self.note(sent).await,
                     Err(error) => {
-                        // Only a defect gets here. The next writer that opens the spool sends the rest.
+                        // Only a bug can make a send task fail. The next writer that opens the spool sends the
+                        // remaining records.
                         tracing::error!(%error, "a spool is not sent any more");
                         return;
                     }

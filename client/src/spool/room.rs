@@ -1,18 +1,18 @@
-//! How much of its disk a spool may take.
+//! Decides how much of its disk a spool may use.
 //!
-//! Invariant: a spool leaves enough free to be emptied. Refused points are saved before their records are removed, so a
-//! spool that had filled the disk would be stuck. This module does no I/O.
+//! Invariant: a spool leaves enough disk space free that it can be emptied. Refused points are saved before their
+//! records are removed, so a spool that had filled the disk would be stuck. This module does no I/O.
 
 /// The size at which a new segment starts. Space is freed one segment at a time.
 const SEGMENT_BYTES: u64 = 8 << 20;
 /// A small spool is divided into at least this many segments.
 const SEGMENTS: u64 = 16;
-/// The most bytes that a spool leaves free on its disk.
+/// The disk space that a spool leaves free, in bytes. It leaves less on a small disk, or if `max_bytes` is smaller.
 const LEFT_FREE: u64 = 3 * SEGMENT_BYTES;
-/// A disk with fewer free bytes has no room for a spool, unless `max_bytes` asks for an even smaller one.
+/// The minimum free disk space for a spool, in bytes, unless `max_bytes` is even smaller.
 const LEAST: u64 = 256 << 10;
 
-/// The space of a spool at one moment.
+/// A snapshot of a spool's size, its size limit and the free space of its disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
     pub(super) max_bytes: u64,
@@ -28,7 +28,7 @@ impl Room {
         self.free.saturating_add(self.used) / 2
     }
 
-    /// The length of the next segment, or `None` if the disk has no room for it.
+    /// The length of the next segment, or `None` if the disk has too little space for it.
     pub(super) fn next_segment(self) -> Option<u64> {
         let segment = SEGMENT_BYTES.min(self.max_bytes.min(self.half()) / SEGMENTS);
         let left_free = LEFT_FREE.min(self.max_bytes).min(self.half() + segment);

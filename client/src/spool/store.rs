@@ -26,12 +26,13 @@ use super::{
 };
 use crate::core::versions::Renewal;
 
-/// Bytes per sync, which the last record of a group may exceed, and bytes that may queue for a sync.
+/// The limits of group commit: the bytes per sync, which the last record of a group may exceed, and the bytes that may
+/// queue for a sync.
 const LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
 /// Bytes of lines that are read at once.
 const READ_BYTES: usize = 1 << 20;
-/// How far the place of a record may lie before that of the first record. Batches that are in flight together are appended
-/// in any order.
+/// How much lower than the first record's place another record's place may be. Batches that are in flight together are
+/// appended in any order.
 const OVERTAKEN: u64 = 1_000_000;
 
 /// An open spool.
@@ -39,38 +40,40 @@ pub(crate) struct Store {
     directory: Arc<Directory>,
     pub(super) catalog: Arc<Catalog>,
     committer: Committer<SpoolLog>,
-    /// A ticket of the client, and the place that stands for it. Both count on together.
+    /// A ticket of the client and the place in the spool that corresponds to it. Later tickets map to places at the
+    /// same offset.
     origin: (u64, u64),
     renewals: Mutex<Renewals>,
     /// How long the cluster may take before points go to the disk.
     pub(crate) cluster_timeout: Duration,
     close_timeout: Duration,
-    /// Cancelled when the writer closes. The replay then sends what it can, without retries.
+    /// Cancelled when the writer closes. The replay then sends as many records as it can, without retries.
     pub(super) closing: CancellationToken,
     /// Cancelled when the replay must stop sending.
     pub(super) stopped: CancellationToken,
-    /// The replay has ended.
+    /// Cancelled when the replay has ended.
     pub(super) drained: CancellationToken,
 }
 
 /// The state of a spool at the time of opening.
 pub(crate) struct Found {
-    /// The versions of its points, from that of the first record to the highest.
+    /// The range of the spooled points' versions, from the first record's version to the highest.
     pub(crate) versions: RangeInclusive<Version>,
-    /// The places that its records may have.
+    /// The range of places that the spooled records may have.
     places: Range<u64>,
     pub(super) cursor: Cursor,
     pub(super) first: Vec<StoredEntry>,
 }
 
 impl Found {
-    /// The number of places that its records may have.
+    /// The number of places that the spooled records may have.
     pub(crate) const fn count(&self) -> u64 {
         self.places.end.saturating_sub(self.places.start)
     }
 }
 
-/// Refuses an empty spool whose disk has no room, and warns of any other spool that cannot take points.
+/// Fails if the spool is empty and its disk has too little space. Logs a warning for any other spool that cannot accept
+/// points.
 fn check_room(spool: &Spool, directory: &Directory, catalog: &Catalog) -> Result<(), SpoolError> {
     let max_bytes = spool.max_bytes;
     let free = directory.free();
@@ -109,7 +112,7 @@ impl Store {
         let segments = std::mem::take(&mut opened.segments);
         let catalog = Catalog::new(segments, opened.next_sequence, opened.sum.points, opened.aside);
         let catalog = Arc::new(catalog);
-        // The first record tells how many points wait.
+        // Read the first record, because its running total is needed to count the waiting points.
         let mut cursor = Cursor::new(opened.floor);
         let first = catalog.read(&directory, &mut cursor, 1);
         check_room(spool, &directory, &catalog)?;
@@ -146,7 +149,7 @@ impl Store {
         Ok((store, Found { versions, places, cursor, first }))
     }
 
-    /// Sets the ticket that stands for the first of the places that were found.
+    /// Maps this ticket to the first place of the records that were found on opening.
     pub(crate) const fn number_from(&mut self, ticket: u64, found: &Found) {
         self.origin = (ticket, found.places.start);
     }
@@ -161,7 +164,7 @@ impl Store {
         self.renewals.locked().version(stored.place, stored.entry.version)
     }
 
-    /// Gives new versions to the records that a renewal of the client covers, and returns when that is synced.
+    /// Applies a renewal of the client's versions to the spooled records, and returns when it is synced.
     pub(crate) async fn renew(&self, renewal: Renewal) {
         let is_empty = self.stats().points == 0;
         let all = {
@@ -178,7 +181,7 @@ impl Store {
     }
 
     /// Appends the points of the write with this ticket, and returns when they are synced. The spool does not send them
-    /// if `in_flight` reports that the writer's own attempt has ended them.
+    /// if `in_flight` reports that the writer's own attempt has stored them, or was refused permanently.
     pub(crate) async fn keep(
         &self,
         entry: Entry,
@@ -189,7 +192,7 @@ impl Store {
         self.submit(Item::Keep { entry, place: self.place(ticket), in_flight }, bytes).await
     }
 
-    /// Nothing before this sequence is needed any more.
+    /// Reports that all records before this sequence are finished, so that their segments can be removed.
     pub(super) async fn ended(&self, floor: u64) {
         // If this fails, the next writer sends the records again, which is harmless.
         let _ = self.submit(Item::Ended(floor), 0).await;
@@ -220,7 +223,7 @@ impl Store {
         read.await.unwrap_or((before, Vec::new()))
     }
 
-    /// Sends what can be sent, for at most the spool's `close_timeout`.
+    /// Lets the replay send the remaining records, for at most the spool's `close_timeout`.
     pub(crate) async fn send_rest(&self) {
         self.closing.cancel();
         // Points that are not sent in time stay in the spool.

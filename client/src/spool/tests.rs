@@ -35,7 +35,7 @@ fn owner(database: &str) -> Owner {
     Owner { cluster: "tested".to_owned(), database: database.to_owned() }
 }
 
-/// With this limit, a segment holds about ten points.
+/// Opens a spool whose size limit is so small that a segment holds about ten points.
 fn open(disk: impl Disk + 'static) -> Result<(Store, Found), SpoolError> {
     let spool = Spool::at(DIRECTORY).files(Arc::new(disk), Executor::Inline).max_bytes(32 << 10);
     Store::open(&spool, &owner("db"), SALT.fetch_add(1, Ordering::Relaxed))
@@ -53,7 +53,7 @@ fn number(entry: &Entry) -> i64 {
     n
 }
 
-/// Takes records out as the replay does.
+/// Reads records from a spool in the way that the replay does.
 struct Reading {
     cursor: Cursor,
     ready: VecDeque<StoredEntry>,
@@ -129,7 +129,7 @@ async fn killed_at_every_step_it_has_what_was_told_to_be_spooled() {
         {
             let mut book = Book::default();
             let mut memory = MemoryDisk::new();
-            // The second process is killed too, somewhere else, and the third one lives on.
+            // The second process is killed too, at a different step, and the third one survives.
             for (numbers, step) in [(1..40, step), (40..80, steps - step)] {
                 let disk = FaultDisk::new(Arc::new(memory.clone()));
                 disk.stop_after(step);
@@ -172,7 +172,7 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
     assert_eq!(rest, (1..=40).filter(|n| *n != 5).collect::<Vec<_>>());
     assert_eq!((store.stats().damaged, store.stats().points), (1, 0));
     assert_eq!(files(&memory), ["damaged-00000000000000000001"]);
-    // It counts, and does no more.
+    // The leftover file counts towards the spool's size, but has no other effect.
     drop(store);
     let (store, found) = open(memory.clone()).unwrap();
     assert!(store.stats().bytes > 500);

@@ -79,7 +79,7 @@ fn records_are_written_and_read_as_specified() {
     }
 }
 
-/// The records of the vector have no places, as those of 0.1.3 and earlier.
+/// The vector's records store no places, like the records of 0.1.3 and earlier.
 #[tokio::test]
 async fn a_spool_of_an_earlier_release_opens_and_can_get_new_versions() {
     let disk = MemoryDisk::new();

@@ -34,7 +34,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     loop {
         peers.mark_unchanged();
         let (map, history) = {
-            // The number of reloads changes under the lock of the map.
+            // Read both while the map is borrowed, because the number of reloads changes under the map's lock.
             let map = maps.borrow_and_update();
             (Arc::clone(&map), *reloads.borrow_and_update())
         };
@@ -77,7 +77,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         let is_changed = |map: &Arc<ClusterMap>| {
             database_of(shared, map).map(Arc::as_ptr) != planned.as_ref().map(Arc::as_ptr)
         };
-        // No event signals that a pending name has timed out, so check periodically while there is one.
+        // No event signals that an announced batch is overdue, so check periodically while any is pending.
         let lag_check = async {
             if !shared.shards.locked().has_pending() {
                 shared.named.notified().await;
@@ -96,7 +96,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     }
 }
 
-/// The subscription's database. Maps share it for as long as it does not change.
+/// Finds the subscription's database. Successive maps share the same `Arc` as long as the database does not change.
 fn database_of<'m>(shared: &Shared, map: &'m ClusterMap) -> Option<&'m Arc<Database>> {
     let at = map.databases.binary_search_by_key(&shared.database, |database| database.id).ok()?;
     map.databases.get(at)

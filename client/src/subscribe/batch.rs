@@ -29,13 +29,13 @@ impl StoredBatch {
         self.header().part.batch
     }
 
-    /// The version of all its rows. For the same series, time and field, the highest version wins.
+    /// The version of all rows in the batch. For the same series, time and field, the highest version wins.
     #[must_use]
     pub const fn version(&self) -> Version {
         self.header().part.version
     }
 
-    /// Its shard.
+    /// The shard that the batch belongs to.
     #[must_use]
     pub const fn shard(&self) -> ShardId {
         self.header().part.shard
@@ -65,11 +65,11 @@ impl StoredBatch {
         self.encoded.bytes()
     }
 
-    /// The name that all owners give the batch.
+    /// The batch's identifier, which is the same on all owners.
     #[doc(hidden)]
     #[must_use]
     pub fn name(&self) -> BatchName {
-        // A batch fits into a frame.
+        // A batch fits into a frame, so its length fits into a `u32`.
         let length = u32::try_from(self.bytes().len()).unwrap_or(u32::MAX);
         BatchName { batch: self.id(), checksum: self.encoded.checksum(), length }
     }

@@ -1,4 +1,4 @@
-//! Waits until a subscription has received what its owners have stored so far.
+//! Waits until a subscription has received all batches that the owners have stored so far.
 //!
 //! Invariant: the owners are asked after the call has begun, so their positions cover every write that was acknowledged
 //! before. The first answer to a new `Follow` is such a position.
@@ -65,7 +65,7 @@ async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
     }
 }
 
-/// The last record of each shard on one node, as far as the node tells them.
+/// Asks one node for the position of its last record in each shard. Shards for which it does not answer are left out.
 pub(super) async fn positions(
     shared: &Shared,
     node: NodeId,
@@ -76,7 +76,8 @@ pub(super) async fn positions(
     let Some(connection) = shared.core.connection(node) else { return Vec::new() };
     let mut left = shards.len();
     let (found, all) = mpsc::channel();
-    // Each shard is answered once, with its beginning or its end, before any batch follows.
+    // The node first answers once for each shard, with the start position or with the end of the shard, before it sends
+    // any batch.
     let listener = move |(first, _): (Followed, _)| {
         if first.ended.is_none() {
             let _ = found.send((first.shard, (node, first.sequence)));
@@ -85,7 +86,7 @@ pub(super) async fn positions(
         if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     let request = Follow { meta_index, shards: shards.to_vec() };
-    // The other owners stand in for one that fails.
+    // Ignore a failure, because the other owners' positions are enough.
     let _ = connection.listen(&request, deadline, listener).await;
     all.try_iter().collect()
 }

@@ -15,7 +15,7 @@ use quorate_protocol::{
     message::{BatchName, Followed},
 };
 
-/// The member whose names count for all subscriptions.
+/// A special member id. Names stored under it count as seen for all subscriptions.
 const ALL: u32 = u32::MAX;
 
 /// Identifies a batch across its owners.
@@ -24,7 +24,7 @@ pub(super) struct Name {
     batch: BatchId,
     checksum: u32,
     length: u32,
-    /// In the set: the subscription that has received the batch.
+    /// The subscription that has received the batch. Only names in the shared set use this.
     member: u32,
 }
 
@@ -40,7 +40,7 @@ impl From<BatchName> for Name {
     }
 }
 
-/// One subscription's view of the set.
+/// One subscription's view of the shared set of batch names.
 #[derive(Debug)]
 pub(super) struct Seen {
     set: Arc<Mutex<Set>>,
@@ -60,7 +60,7 @@ impl Seen {
         Self { set: Arc::new(Mutex::new(Set { limit: limit.max(1), ..Set::default() })), member: 0 }
     }
 
-    /// The view of another subscription, which has seen nothing.
+    /// Creates the view for another subscription, which has seen no batch yet.
     pub(super) fn join(&self) -> Self {
         let mut set = self.set.locked();
         set.members = (set.members + 1) % ALL;

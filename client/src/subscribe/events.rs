@@ -47,7 +47,8 @@ pub struct Gap {
 pub enum GapReason {
     /// The consumer, or its network, did not keep up.
     Slow,
-    /// The new source cannot tell whether it has stored batches that the earlier sources did not send.
+    /// The subscription has switched to another owner, which cannot tell whether it has stored batches that the earlier
+    /// owners did not send.
     Unknown,
 }
 
@@ -64,7 +65,7 @@ impl fmt::Display for GapReason {
 struct Lost {
     slow: u64,
     unknown: bool,
-    /// Covers the times of all their rows.
+    /// A time range that covers all rows of the missed batches.
     times: Range<i64>,
 }
 
@@ -82,17 +83,17 @@ impl Lost {
     }
 }
 
-/// The queue.
+/// The bounded queue of events that wait for the consumer.
 pub(super) struct Events {
     waiting: VecDeque<Event>,
     /// The times of each gap in `waiting`.
     gap_times: VecDeque<Range<i64>>,
-    /// The times of the gaps that the consumer has got, until it takes them.
+    /// The time ranges of the gaps that were delivered to the consumer, kept until it asks for them.
     missing: BTreeMap<ShardId, Range<i64>>,
     bytes: usize,
     limit: usize,
     lost: BTreeMap<ShardId, Lost>,
-    /// Set when the subscription has ended. Holds the error until the consumer takes it.
+    /// `Some` once the subscription has ended. It holds the error, if any, until the consumer takes it.
     end: Option<Option<Error>>,
     /// Wakes the consumer if it is waiting for an event.
     pub(super) consumer: Option<Waker>,
@@ -129,7 +130,7 @@ impl Events {
         self.bytes
     }
 
-    /// The number of events that the consumer must take to have all that were recorded so far.
+    /// Queues all unreported gaps, and returns the number of events that wait for the consumer.
     pub(super) fn count(&mut self) -> usize {
         while let Some(shard) = self.lost.keys().next().copied() {
             self.queue_gaps(shard);
@@ -152,7 +153,7 @@ impl Events {
         lost
     }
 
-    /// Takes the times of the gaps that the consumer has got, as ranges that ascend and do not touch.
+    /// Takes the time ranges of the gaps that were delivered to the consumer, sorted and merged.
     pub(super) fn take_missing(&mut self) -> Vec<Range<i64>> {
         let mut all: Vec<_> = std::mem::take(&mut self.missing).into_values().collect();
         all.cold_sort_by_key(|times| times.start);

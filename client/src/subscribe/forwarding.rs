@@ -1,7 +1,7 @@
 //! Subscriptions for the gateway that forwards writes. They differ from others in three ways:
 //!
-//! - They can go on from the position of an earlier one, also in another process.
-//! - They deliver batches in the order of their versions, a moment later.
+//! - They can resume from the position of an earlier subscription, even in another process.
+//! - They deliver batches in the order of their versions, after a short delay.
 //! - When their buffer is full, they leave further batches with the nodes instead of dropping them.
 //!
 //! Invariant: a position covers only batches that were delivered as events, or that a gap has reported.
@@ -19,16 +19,16 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{Group, Shared, StoredBatch, Subscription, catch_up, start, stream::times_of};
 use crate::error::Error;
 
-/// The least time between two releases of batches, and between two looks at a full buffer.
+/// The minimum interval between two releases of batches, and between two checks of a full buffer.
 const POLL: Duration = Duration::from_millis(10);
-/// The time between two looks at the unproven owners, and the longest time for their proof.
+/// The interval between two checks for unproven owners, which may have stored batches that the subscription has missed.
 const PROOFS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// How far a subscription has got with each owner of each shard.
+/// A subscription's position in the journal of each owner of each shard.
 #[doc(hidden)]
 pub type Position = Vec<(NodeId, ShardPosition)>;
 
-/// How a subscription begins.
+/// The kind of a subscription. A forwarding subscription may resume from a position.
 #[derive(Clone, Copy)]
 pub(super) enum Kind<'a> {
     Plain,
@@ -58,7 +58,8 @@ impl Group {
 }
 
 impl Subscription {
-    /// The position that the consumer has reached once it has taken so many more events.
+    /// Returns a position and a number of events. The consumer reaches the position once it has taken that many more
+    /// events.
     #[doc(hidden)]
     #[must_use]
     pub fn position(&self) -> (Position, usize) {
@@ -67,7 +68,8 @@ impl Subscription {
     }
 }
 
-/// Releases batches, reports gaps and proves owners. Never returns.
+/// Runs the background work of a forwarding subscription: releases held batches, reports gaps, and clears unproven
+/// owners. Never returns.
 pub(super) async fn run(shared: &Arc<Shared>) {
     tokio::join!(release_in_time(shared), watch_owners(shared));
 }
@@ -83,7 +85,8 @@ async fn release_in_time(shared: &Shared) {
     }
 }
 
-/// Turns the batches whose turn has come into events. At most half of the buffer stays held.
+/// Turns the held batches that are due into events. Releases more if needed, so that held batches take at most half of
+/// the buffer.
 pub(super) fn release(shared: &Shared) {
     let mut shards = shared.shards.locked();
     let batches = shards.release(Instant::now(), shared.options.buffer_bytes / 2);
@@ -107,7 +110,7 @@ async fn watch_owners(shared: &Arc<Shared>) {
     loop {
         sleep(PROOFS.0).await;
         let has_unproven = {
-            // No position may be taken between a gap and its event.
+            // Hold the lock until the gap events are queued, so that no position can cover a gap that has no event yet.
             let mut shards = shared.shards.locked();
             for gap in shards.gaps() {
                 shared.events.locked().gap(gap, times_of(shared, gap.shard));

@@ -6,11 +6,12 @@
 //! - For each shard, one owner (the source) sends batches, and the other live owners send only their names.
 //! - An owner's `floor` is a position in its journal. Up to there, the consumer has every batch or was told of a gap.
 //!   The next request to that owner starts after its floor.
-//! - An owner is `unproven` while the previous rule cannot be verified. A gap is reported when it becomes the source.
+//! - An owner is `unproven` while the previous rule cannot be verified for it, so it may have batches that were missed.
+//!   A gap is reported when it becomes the source.
 //! - An owner becomes the source if it has a batch that the current source does not send in time.
 //!
-//! A subscription [for forwarding](super::forwarding) has two more parts. `order` holds its batches back until they are in
-//! order, and `resume` hands its floors on, and reports a gap only if no owner is proven.
+//! A subscription [for forwarding](super::forwarding) has two more parts. `order` holds its batches back until they are
+//! in order. `resume` passes its floors to the next subscription, and reports a gap only if no owner is proven.
 
 mod order;
 mod resume;
@@ -44,13 +45,13 @@ pub(super) struct Shards {
     seen: Seen,
     pending: usize,
     lag_timeout: Duration,
-    /// The first shards are not all followed yet.
+    /// Whether the subscription is still waiting to follow all of its initial shards.
     starting: bool,
     /// Whether `plan` has run at least once.
     planned: bool,
-    /// The batches that wait for their turn, if the subscription is for forwarding.
+    /// The batches that are held back to be delivered in order. Only a forwarding subscription has these.
     held: Option<Held>,
-    /// When a source last waited for the consumer. That time does not count against it.
+    /// When a source last had to wait for the consumer. The wait does not count as lag of the source.
     paused: Option<Instant>,
 }
 
@@ -62,17 +63,20 @@ struct Shard {
     is_new: bool,
 }
 
-/// One owner of one shard.
+/// The subscription's state for one owner of one shard.
 #[derive(Default)]
 struct Owner {
-    /// `None` until the owner has answered for the first time.
+    /// The journal position up to which the consumer has every batch or was told of a gap. `None` until the owner's
+    /// first answer.
     floor: Option<Sequence>,
-    /// Batches after the floor that this owner has named and no source has sent, with the time of naming.
+    /// Batches after the floor that this owner has announced and no source has sent, with the time of each
+    /// announcement.
     pending: VecDeque<(Sequence, Name, Instant, Version)>,
     unproven: bool,
-    /// Whether a proof is under way that began after the owner last became unproven.
+    /// Whether a catch-up is running that began after the owner last became unproven. If it succeeds, the owner is
+    /// proven again.
     on_trial: bool,
-    /// Whether the latest plan asks the owner.
+    /// Whether the latest plan sends a request to this owner.
     usable: bool,
     /// Whether the owner has started to answer the current request.
     begun: bool,
@@ -93,7 +97,7 @@ struct Failed {
 pub(super) struct Actions {
     /// A gap to report before the batch.
     pub(super) gap: Option<Gap>,
-    /// The batch is new.
+    /// Whether the batch is new, and must be delivered.
     pub(super) deliver: bool,
     /// The owner has started to answer for a shard.
     pub(super) begun: bool,
@@ -137,7 +141,7 @@ impl Owner {
             self.floor = self.floor.max(Some(*sequence));
             self.pending.pop_front();
         }
-        // A backlog may have left much room behind.
+        // Free the spare capacity that a backlog may have left in the queue.
         if self.pending.len() < self.pending.capacity() / 64 {
             self.pending.shrink_to(self.pending.capacity() / 4);
         }
@@ -228,14 +232,15 @@ impl Shards {
         for (id, whole) in wanted {
             let Some(shard) = self.shards.get_mut(id) else { continue };
             let Some(owner) = shard.owners.get_mut(&node) else { continue };
-            // The node names these batches again.
+            // Forget the pending names, because the node announces these batches again.
             owner.pending.clear();
             owner.begun = false;
             owner.whole = *whole;
             let first = owner.floor.is_none();
             let (after, bodies) = match (first, *whole) {
                 (true, _) if shard.is_new => (Some(Sequence(0)), Bodies::All),
-                // Ask only for the names of earlier batches, so that the same names from other owners count as seen.
+                // For batches from before the start, ask only for their names. The same names from other owners then
+                // count as seen.
                 (true, true) if self.starting => (Some(Sequence(0)), Bodies::New),
                 _ => (owner.floor, Bodies::All),
             };
@@ -258,7 +263,7 @@ impl Shards {
         let from_start = self.starting || shard.is_new;
         let Some(owner) = shard.owners.get_mut(&node) else { return taken };
         if notice.ended.is_some() {
-            // The map reports the same change, now or soon.
+            // The node has stopped serving this shard. The map will show the same change, so no action is needed here.
             owner.begun = false;
             return taken;
         }
@@ -269,7 +274,8 @@ impl Shards {
             if gap || (first && !from_start) {
                 owner.doubt();
             }
-            // Rows that have come without a batch are always a gap. For the rest, see `gaps`.
+            // A notice in the middle of an answer means that rows arrived without a batch, which is always a gap. A
+            // forwarding subscription leaves all other gaps to `gaps`.
             let is_due = self.held.is_none() || owner.begun;
             owner.floor = owner.floor.max(Some(notice.sequence));
             owner.begun = true;
@@ -358,8 +364,8 @@ impl Shards {
         owners.any(|owner| !owner.pending.is_empty())
     }
 
-    /// Whether the consumer has everything up to these positions of a shard's owners. Owners that are not followed any
-    /// more do not count, but one owner must.
+    /// Whether the consumer has every batch up to these positions of a shard's owners. Owners that are down or have
+    /// failed are ignored, but at least one owner's position must be reached.
     pub(super) fn has_reached(
         &self,
         shard: ShardId,
@@ -382,7 +388,8 @@ impl Shards {
         }
     }
 
-    /// Like [`Self::restart`], for one owner whose last record of a shard lies before what it has told earlier.
+    /// Like [`Self::restart`] for one owner, if its last record of the shard (`end`) lies before a position that it has
+    /// reported earlier.
     pub(super) fn check_end(&mut self, shard: ShardId, node: NodeId, end: Sequence) {
         let owner = self.shards.get_mut(&shard).and_then(|shard| shard.owners.get_mut(&node));
         if let Some(owner) = owner.filter(|owner| owner.floor > Some(end)) {

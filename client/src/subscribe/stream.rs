@@ -1,7 +1,7 @@
-//! One node's call of a subscription. The calls of all subscriptions share one stream to that node.
+//! Runs a subscription's request to one node. The requests of all subscriptions share one stream to that node.
 //!
-//! Invariants: the request always matches what [`super::assign`] currently wants from the node. Every answer is
-//! verified before it is accepted. Only a subscription for forwarding waits for the consumer, by ending its request.
+//! Invariants: the request always matches the shards that [`super::assign`] currently wants from the node. Every answer
+//! is verified before it is accepted. Only a subscription for forwarding waits for the consumer, by ending its request.
 
 use std::{
     ops::{ControlFlow, Range},
@@ -47,7 +47,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             let until = shared.shards.locked().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
             shared.progress.notify_one();
-            // The next plan moves this node's shards to other owners, unless it comes after the pause.
+            // Back off. If the next plan comes before the pause ends, it moves this node's shards to other owners.
             sleep_until(until).await;
         };
         tokio::select! {
@@ -58,7 +58,8 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
     }
 }
 
-/// Finds the shards whose records have gone back on a node, as they do in a restore. Returns whether the node has answered.
+/// Detects shards whose journal position on a node has gone back, as after a restore. Returns whether the node has
+/// answered.
 async fn check_journal(shared: &Shared, node: NodeId, wanted: &Wanted) -> bool {
     let core = &shared.core;
     let mut has_answered = false;
@@ -131,7 +132,7 @@ async fn follow_node(
     let calls: Vec<_> = calls.collect();
     drop(shards);
     if calls.is_empty() {
-        // The next plan is on its way, because these shards have left the node.
+        // These shards have left the node, so wait for the next plan.
         return std::future::pending().await;
     }
     select_all(calls).await.0
@@ -144,7 +145,7 @@ async fn listen(
     request: Follow,
 ) -> Result<(), FollowError> {
     let deadline = Instant::now() + shared.core.config.connect_timeout;
-    // Set when the listener breaks off: whether the request is to be sent again, or else the node has sent a wrong batch.
+    // Set when the listener stops: true if the request must be sent again, false if the node has sent a wrong batch.
     let is_again = Arc::new(OnceLock::new());
     let shared = Arc::clone(shared);
     let verdict = Arc::clone(&is_again);
@@ -212,7 +213,7 @@ fn take(
     Ok(taken.again)
 }
 
-/// The times that a shard can have. A node may know a shard before the client's map does.
+/// The time range of a shard's group, or all times if the client's map does not have the shard yet.
 pub(super) fn times_of(shared: &Shared, shard: ShardId) -> Range<i64> {
     let map = shared.core.topology.map();
     map.shard(shard).map_or(i64::MIN..i64::MAX, |place| place.group.start..place.group.end)

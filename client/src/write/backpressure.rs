@@ -1,7 +1,8 @@
-//! Waiting for room in the client's budget.
+//! Back-pressure: makes a write wait until the client's budget has enough free bytes.
 //!
-//! Invariants: writes get the budget in the order in which they asked, but a few small ones may overdraw it. While a write waits, the client gives up copies
-//! for slow owners that no level needs, to free their share ([`crate::core::backlog`]).
+//! Invariants: writes get the budget in the order in which they asked, but a few small ones may overdraw it. While a
+//! write waits, the client stops waiting for slow owners of parts that have already reached their level, to free their
+//! share ([`crate::core::backlog`]).
 
 use std::pin::pin;
 
@@ -11,7 +12,7 @@ use super::{Call, Full};
 use crate::{history::Step, write::budget::Share};
 
 impl Call<'_> {
-    /// A share of the budget, or none if there is no room in time.
+    /// Reserves `bytes` of the budget. Returns `None` if they do not become free in time.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<Share> {
         let budget = &self.core.budget;
         let bytes = u32::try_from(bytes.min(self.core.config.budget_bytes)).unwrap_or(u32::MAX);

@@ -10,7 +10,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Bytes in use by all clients of this process.
+/// The gauge of the budget bytes in use by all clients of this process.
 const USED: &str = "quorate_client_budget_used_bytes";
 
 /// A reservation of bytes in the budget.

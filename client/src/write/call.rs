@@ -44,10 +44,10 @@ use crate::{
     receipt::{Dropped, Receipt},
 };
 
-/// What a write does when the budget is full.
+/// The behaviour of a write when the client's budget is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Full {
-    /// Waits for room until the deadline.
+    /// Waits for free budget until the deadline.
     Wait,
     /// Fails at once.
     Refuse,
@@ -94,7 +94,7 @@ fn count_rows(batch: &Batch, only: Option<&Selection>) -> usize {
 pub(super) struct Call<'a> {
     pub(super) core: &'a Arc<Core>,
     pub(super) batch: &'a Batch,
-    /// The goal of the current attempt.
+    /// The consistency level and the deadline of the current attempt.
     pub(super) goal: Goal,
     pub(super) retries: Retries,
     pub(super) full: Full,
@@ -102,18 +102,19 @@ pub(super) struct Call<'a> {
     pub(super) create: Option<&'a PolicyOptions>,
     pub(super) started: Instant,
     pub(super) version: Version,
-    /// Whether the version is the one with which all attempts are sent.
+    /// Whether `version` is fixed, so that all attempts are sent with it.
     pub(super) stamped: bool,
-    /// Rows are dropped for their age by this time: the client's clock, or the trusted time if that is earlier.
+    /// The time against which the retention of rows is checked: the client's clock, or the trusted time if that is
+    /// earlier.
     pub(super) latest_time: u64,
-    /// The position of a live write among the client's writes. A write that was given its version has none.
+    /// The write's position in the order of the client's writes. It is `None` if the caller supplied the version.
     pub(super) ticket: Option<Arc<Ticket>>,
-    /// Whether the live write ends with this call. A writer makes further attempts itself.
+    /// Whether this call is the write's last attempt. It is false for a writer, which retries by itself.
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
     convert_integers: bool,
-    /// The new fields of the rows that are being sent.
+    /// This write's claim on the types of its new fields, held until they are registered.
     pub(super) claim: Option<Claim<'a>>,
     pub(super) notes: Notes,
     pub(super) outcomes: Outcomes,
@@ -160,7 +161,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Runs the write in a span of its own, and counts it.
+    /// Runs the write in its own tracing span, and records its metrics.
     pub(super) async fn reported(
         self,
         database: &str,
@@ -211,7 +212,7 @@ impl<'a> Call<'a> {
         let Some((mut map, database, policy)) = self.start(database, policy, only).await else {
             return self.core.topology.map().index;
         };
-        // The loop ends because each further round needs another drop of a field, or has fewer rows in a part.
+        // The loop terminates, because another round happens only if one more field was dropped or a part was split.
         loop {
             map = self.collect_all(map, database, policy).await;
             if self.send_pieces(&map, database, policy).await {
@@ -227,7 +228,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends rows again by a newer map, with the same version.
+    /// Routes and sends rows again with a newer map. They keep their version.
     async fn send_again(
         &mut self,
         map: &ClusterMap,
@@ -318,14 +319,14 @@ impl<'a> Call<'a> {
             return rest;
         }
         self.refuse(conflicts);
-        // Other rows may have waited only for these.
+        // Other rows may have waited only for the refused rows, so route the rest again.
         let (rest, conflicts) = self.send_ready(map, database, policy, Some(&rest.rows)).await;
         self.refuse(conflicts);
         rest
     }
 
-    /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata, and the rows that it
-    /// refuses.
+    /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata, and the rows that are
+    /// invalid under this map.
     async fn send_ready(
         &mut self,
         map: &ClusterMap,
@@ -335,7 +336,8 @@ impl<'a> Call<'a> {
     ) -> (Rest, Vec<FailedRows>) {
         let mut routed = self.stamp_and_route(map, database, policy, only).await;
         if routed.dropped.is_some() {
-            // No node sees these rows, so none would notice a clock that is far ahead.
+            // Expired rows are dropped without being sent, so no node would notice if this machine's clock were far
+            // ahead. Check their age against the cluster's trusted time.
             let time = self.core.trusted_time(self.halfway_deadline()).await.unwrap_or(0);
             if time < self.latest_time {
                 self.latest_time = time;
@@ -352,7 +354,7 @@ impl<'a> Call<'a> {
             refused,
             dropped,
         } = routed;
-        // Rows that waited for metadata can be dropped too, because the retention may have been shortened meanwhile.
+        // Rows that waited for metadata can expire too, because the retention may have been shortened meanwhile.
         if let Some(dropped) = dropped {
             Dropped::join(&mut self.outcomes.dropped, dropped);
         }
@@ -399,7 +401,7 @@ impl<'a> Call<'a> {
 
     fn take_version(&mut self) {
         if let Some(version) = self.ticket.as_deref().map(Ticket::version) {
-            // A write that was sent keeps its version, unless that has been taken back.
+            // A write that was sent keeps its version, unless a clock correction has replaced it with a lower one.
             self.version = if self.stamped { version.min(self.version) } else { version };
         }
     }

@@ -32,7 +32,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LAST_PAUSE: Duration = Duration::from_millis(500);
 /// How long one node may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of copies, and of hints per copy, that are checked concurrently.
+/// The number of copies, and of hints per copy, that are checked concurrently.
 const CONCURRENCY: usize = 16;
 
 /// The result of checking one copy.
@@ -123,7 +123,7 @@ async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant
     status
 }
 
-/// Checks the fate of one hint.
+/// Asks the holder of a hint whether it has delivered the hint.
 async fn follow(
     core: &Core,
     part: &PartReceipt,
@@ -134,7 +134,7 @@ async fn follow(
 ) -> CopyStatus {
     match Admin::new(core).hint_fate(holder, owner, sequence, request_timeout(deadline)).await {
         Ok(Fate::Delivered) => {
-            // The delivery proves that the owner is alive.
+            // The delivery proves that the owner is alive, so redial it now if it is disconnected.
             core.pool.nudge(owner);
             CopyStatus::Stored
         }

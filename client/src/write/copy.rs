@@ -1,8 +1,8 @@
 //! Delivers one owner's copy of one part, and falls back to hinted handoff. The part's collector
 //! starts one such task for each owner.
 //!
-//! Invariant: the task goes on until the copy is stored, kept as a hint, marked for repair or
-//! refused. The owner's state decides which:
+//! Invariant: the task runs until the copy is stored, kept as a hint, marked for repair or refused. The owner's state
+//! decides which:
 //!
 //! - An owner without a live connection gets a hint at once. Any live node may keep that hint. If
 //!   a node has no space for it and another owner has stored the part, a repair mark replaces it.
@@ -49,7 +49,8 @@ mod message;
 
 /// Delay before a retry if the node's answer suggested none.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
-/// The first and the longest pause before a withdrawn owner is asked again. Each attempt sends the whole part.
+/// The first and the longest pause before retrying an owner that has withdrawn because of its disk. Each attempt sends
+/// the whole part.
 const WITHDRAWN_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_WITHDRAWN_PAUSE: Duration = Duration::from_secs(1);
 
@@ -61,7 +62,7 @@ pub(crate) enum Placed {
         sequence: Sequence,
     },
     NoSpace(FullNode),
-    /// The node has refused the part itself, by its map of this index.
+    /// The node has refused the part itself, not just the hint. `index` is the index of the node's map.
     Refused {
         code: Code,
         index: MetaIndex,
@@ -72,18 +73,18 @@ pub(crate) enum Placed {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FullNode {
     node: NodeId,
-    /// Whether it has stored its own copy in the same message. The collector may not have recorded that yet.
+    /// Whether the node has stored its own copy from the same message. The collector may not have recorded that yet.
     has_stored: bool,
 }
 
-/// A hint for `target` that travels in a message to another node. `done` is dropped if that node did not take the hint
-/// but a different node may.
+/// A hint for `target` that is piggybacked on a message to another node. `done` is dropped without a result if that
+/// node did not take the hint, but a different node may.
 #[derive(Debug)]
 pub(crate) struct Carry {
     pub(crate) target: NodeId,
     pub(crate) done: oneshot::Sender<Placed>,
     pub(crate) under_way: HintInFlight,
-    /// Why the owner needs a hint, for the history.
+    /// Why the owner needs a hint. This is recorded in the write's history.
     pub(crate) why: Code,
 }
 
@@ -100,7 +101,7 @@ pub(crate) struct CopyTask {
     pub(crate) events: mpsc::Sender<Event>,
     /// Cancelled when the level no longer depends on any copy.
     pub(crate) decided: CancellationToken,
-    /// Records the outcome of the copy.
+    /// The tracing span that records the outcome of the copy.
     pub(crate) span: Span,
 }
 
@@ -115,9 +116,9 @@ enum Attempt {
 }
 
 impl CopyTask {
-    /// Runs until the copy has finished. Without a pass, the owner counts as down. `carry` holds the hints for other
-    /// owners that travel with this copy. `waits` receives the results of this owner's hints that travel with other
-    /// copies.
+    /// Runs until the copy has finished. Without a `pass` from its circuit breaker, the owner counts as down. `carry`
+    /// holds the hints for other owners that travel with this copy. `waits` receives the results of this owner's hints
+    /// that travel with other copies.
     pub(crate) async fn run(
         self,
         pass: Option<Pass>,
@@ -128,7 +129,7 @@ impl CopyTask {
         self.send(Event::Ended { owner: self.index }).await;
     }
 
-    /// Places hints for an owner that has refused the copy.
+    /// Places hints for an owner that has refused the direct copy.
     pub(crate) async fn hint_refused(self, why: Code) {
         self.hint(Vec::new(), why).await;
     }
@@ -206,7 +207,7 @@ impl CopyTask {
         }
     }
 
-    /// Sends the copy, and retries while the owner answers "not now", until the deadline of `goal`.
+    /// Sends the copy, and retries while the owner answers with a temporary refusal, until the deadline of `goal`.
     async fn store(&self, pass: Option<Pass>, carry: &mut Vec<Carry>, goal: Goal) -> Attempt {
         let mut pauses = Backoff::new(WITHDRAWN_PAUSE, LONGEST_WITHDRAWN_PAUSE);
         loop {
@@ -282,7 +283,8 @@ impl CopyTask {
                 continue;
             }
             carry.clear();
-            // Only a node that has withdrawn gives this code without having tried its disk. It may be back at any moment.
+            // An `Io` error for a part that was not written means that the node has withdrawn because of its disk. The
+            // node may be back at any moment.
             let is_withdrawn = error.code == Code::Io && !error.sent;
             if is_withdrawn {
                 self.core.doubt(self.owner);
@@ -314,7 +316,8 @@ impl CopyTask {
         }
     }
 
-    /// Places hints until enough holders have one; goes back to the owner if it is up again.
+    /// Places hints until enough holders have one. If the owner comes back meanwhile, sends the copy to the owner
+    /// instead.
     async fn hint(&self, mut holders: Vec<NodeId>, why: Code) {
         let mut backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(1));
         loop {
@@ -354,7 +357,7 @@ impl CopyTask {
                     }
                     // A truncation is in progress, and will soon decide whether the part is still in its group.
                     Ok(Placed::Refused { code: Code::GroupClosing, .. }) => closing = true,
-                    // The clock of this node may be the wrong one.
+                    // This holder's own clock may be the wrong one, so try the other candidates.
                     Ok(Placed::Refused { code: Code::ClockSkew, index }) => too_early = Some(index),
                     Ok(Placed::Refused { code, index }) if holders.is_empty() => {
                         return self.refused(code, index).await;
@@ -383,7 +386,8 @@ impl CopyTask {
                 return self.abandon();
             }
             sleep(backoff.step()).await;
-            // Hold the gate as for a hint, so that the write is not reported as definitely failed during this attempt.
+            // Keep the hint gate open during this attempt, so that the write is not reported as definitely failed
+            // meanwhile.
             let Some(_under_way) = self.part.gate.enter() else { return };
             if self.core.is_live(self.owner)
                 && matches!(
@@ -396,7 +400,8 @@ impl CopyTask {
         }
     }
 
-    /// Whether no node has taken the copy for `abandon_after`. That time starts again after a pause of the client.
+    /// Whether no node has taken the copy for `abandon_after`. The timer restarts when the process resumes from a
+    /// suspension.
     fn is_overdue(&self) -> bool {
         self.core.or_resumed(self.goal.deadline).elapsed() >= self.core.config.abandon_after
     }
@@ -404,20 +409,20 @@ impl CopyTask {
     fn abandon(&self) {
         metrics::counter!("quorate_client_copies_abandoned_total").increment(1);
         self.part.notes.of(self.owner, || Step::Abandoned);
-        // If no owner has the part, the write has failed, and its caller knows.
+        // Report a loss only if some owner has the part. Otherwise the write has failed, and its caller already knows.
         if (0..self.part.owners.len()).any(|owner| self.record.copy(owner).0.held) {
             self.core.note_loss();
         }
     }
 
-    /// Whether the newest map says that this node is no owner any more: the others have the rows.
+    /// Whether the newest map no longer lists this node as an owner. The other owners then have the rows.
     fn is_owner_gone(&self) -> bool {
         let map = self.core.topology.map();
         let found = map.shard(self.part.shard);
         found.is_some_and(|found| !found.shard.owners.contains(&self.owner))
     }
 
-    /// Whether the newest map has other owners for the part than those it was made for.
+    /// Whether the shard's owners have changed since the part was made, or the shard is gone.
     fn has_other_epoch(&self) -> bool {
         let map = self.core.topology.map();
         let found = map.shard(self.part.shard);
@@ -448,13 +453,15 @@ impl CopyTask {
         self.hint(Vec::new(), why).await;
     }
 
-    /// Leaves a repair mark on a co-owner that has stored the part, and returns whether one has taken it. A queue stays full
-    /// for as long as its target is down, so further uploads would only hold the budget. Without a stored copy, repair has no source.
+    /// Leaves a repair mark on a co-owner that has stored the part, and returns whether that succeeded. A hint queue
+    /// stays full while its target is down, so retrying the hint would only tie up the budget. The co-owner must have
+    /// the part, because repair reads it from there.
     async fn mark_instead_of_hint(&self, full: FullNode) -> bool {
         if self.part.gate.closed() {
             return false;
         }
-        // The full node goes first, because it has just marked the same times itself, and needs no further sync.
+        // Try the node with the full queue first. It has just marked the same time range itself, so it needs no further
+        // sync.
         let mut sources: Vec<NodeId> = Vec::new();
         if full.has_stored {
             sources.push(full.node);
@@ -483,8 +490,8 @@ impl CopyTask {
         live
     }
 
-    /// The goal of one attempt. Its deadline leaves enough time to distinguish a mute owner, which gets a hint, from a
-    /// slow owner. The caller does not wait for this extra time.
+    /// Extends the deadline of one attempt, so that it can distinguish an unresponsive owner, which gets a hint, from a
+    /// slow owner. The caller does not wait for the extra time.
     fn extended(&self, goal: Goal) -> Goal {
         let rtt =
             self.core.connection(self.owner).map(|connection| connection.rtt()).unwrap_or_default();
@@ -494,7 +501,8 @@ impl CopyTask {
         Goal { deadline: goal.deadline.max(known), ..goal }
     }
 
-    /// The goal of background work: a few seconds from now, whatever the caller's deadline was.
+    /// Returns the goal with a deadline at least five seconds from now, for work that continues after the caller's
+    /// deadline.
     fn background_goal(&self) -> Goal {
         Goal {
             deadline: self.goal.deadline.max(Instant::now() + Duration::from_secs(5)),
@@ -507,7 +515,7 @@ impl CopyTask {
             self.span.record("outcome", outcome);
             metrics::counter!("quorate_client_copies_total", "outcome" => outcome).increment(1);
         }
-        // The collector listens until the last sender is gone.
+        // The send cannot fail in normal operation, because the collector listens until the last sender is gone.
         let _ = self.events.send(event).await;
     }
 }

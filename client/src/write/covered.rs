@@ -1,11 +1,15 @@
 //! Fails the rows of a write that a deletion covers.
 //!
-//! An owner stores a part without its covered values, and names the rows that had them. Its copy counts towards the
-//! level, so the other rows succeed.
+//! An owner stores a part without the values that a deletion covers, and reports the rows that had them. Its copy
+//! counts towards the level, so the other rows succeed.
 //!
-//! Invariants: a row is not acknowledged if any answer has named it. A quorum of the owners knows every deletion that has
-//! returned, so a write at quorum hears of each. A covered row never gets another version. If it has a field that was
-//! dropped since it was encoded, it is sent again under the field's next id, and its version alone then decides.
+//! Invariants:
+//!
+//! - A row is not acknowledged if any answer has reported it as covered. A quorum of the owners knows every completed
+//!   deletion, so a write at quorum learns of each one.
+//! - A covered row never gets another version.
+//! - If a covered row has a field that was dropped after the row was encoded, the row is sent again with the field's
+//!   new id. Its version alone then decides whether it is stored.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -29,15 +33,15 @@ use crate::{
     receipt::{CopyState, OwnerCopy, PartReceipt},
 };
 
-/// The reason of rows that fail with [`Code::Deleted`].
+/// The detail text for rows that fail with [`Code::Deleted`].
 pub(super) const REASON: &str = "the write is older than the deletion, so the values that it covers are not stored; \
                                  write them anew if they are wanted";
 
-/// Collects what the nodes answer about the covered rows of one part.
+/// Collects the rows of one part that nodes report as covered by a deletion.
 #[derive(Debug, Default)]
 pub(crate) struct Coverage(Mutex<(CoveredRows, MetaIndex)>);
 
-/// A part with covered rows.
+/// A part in which a deletion covers some rows.
 #[derive(Debug)]
 pub(crate) struct Covered {
     part: Bytes,
@@ -46,11 +50,12 @@ pub(crate) struct Covered {
     index: MetaIndex,
 }
 
-/// The rows of a batch that nodes have named as covered.
+/// The rows of a batch that nodes have reported as covered by a deletion.
 #[derive(Default)]
 struct Named {
     deleted: BTreeSet<RowId>,
-    /// Rows of measurements that were encoded with the id of a dropped field. Only that id may be covered.
+    /// Rows of measurements that were encoded with the id of a dropped field. The deletion may cover only that old id,
+    /// so these rows are sent again.
     retired: BTreeSet<RowId>,
 }
 
@@ -64,7 +69,7 @@ impl Coverage {
         }
     }
 
-    /// The answers so far about the part with these bytes, or `None` if they name no row.
+    /// Takes the covered rows that nodes have reported so far for the encoded `part`. Returns `None` if there are none.
     pub(super) fn take(&self, part: &Bytes) -> Option<Covered> {
         let (rows, index) = mem::take(&mut *self.0.locked());
         (!rows.is_empty()).then(|| Covered { part: part.clone(), rows, index })
@@ -72,8 +77,8 @@ impl Coverage {
 }
 
 impl Call<'_> {
-    /// Records the parts that have reached the level with covered rows. Returns the rows that must be sent again,
-    /// because one of their fields has lost its id, or because they need a new version.
+    /// Records the results of parts that have reached the level although a deletion covers some rows. Returns the rows
+    /// that must be sent again, because one of their fields was dropped or because they need a new version.
     pub(super) async fn settle_covered(&mut self) -> Vec<RowId> {
         let mut again = Vec::new();
         for part in mem::take(&mut self.outcomes.covered) {
@@ -104,13 +109,13 @@ impl Call<'_> {
             }
             again.extend(retired);
         }
-        // The other fields of these rows are stored.
+        // The other fields of these rows are already stored, so a later failure must not be reported as definite.
         self.retries.doubtful.extend(again.iter().copied());
         again
     }
 
-    /// Finds the rows that the nodes have named among the `rows` of a part. Returns `None` if the map that has the
-    /// deletions does not arrive in time.
+    /// Finds which of a part's `rows` the nodes have reported as covered. Returns `None` if the map with the deletions
+    /// does not arrive in time.
     async fn named_rows(&self, rows: &Selection, covered: &Covered) -> Option<Named> {
         let map = self.core.topology.reach(covered.index, self.goal.deadline).await?;
         let part = EncodedBatch::parse(covered.part.clone()).ok()?.decode().ok()?;
@@ -148,7 +153,7 @@ fn has_values(part: &PartReceipt) -> bool {
     part.rows > 0 || part.copies.iter().any(is_stored)
 }
 
-/// Whether a measurement of a part has a field id that this map no longer has.
+/// Whether a measurement in a part uses a field id that this map no longer has, because the field was dropped.
 fn has_retired_field(
     measurement: &DecodedMeasurement,
     part: &DecodedBatch,

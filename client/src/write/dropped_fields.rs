@@ -1,11 +1,11 @@
 //! Keeps a write from bringing a dropped field back, and from being refused because of one.
 //!
-//! A batch names its fields, so an old batch, such as one from a spool, would register a dropped field again with its old
-//! type. And a map from before a drop would refuse the field's new type.
+//! A batch names its fields, so an old batch, such as one from a spool, would register a dropped field again with its
+//! old type. Also, a map from before the drop would refuse the field's new type.
 //!
-//! Invariants: a write that has its version registers no field that was dropped at or after that version. It leaves the
-//! values of such a field out, stores the other values of their rows, and reports those rows as covered. Rows that need
-//! no such check are sent first.
+//! Invariants: a write whose version is fixed registers no field that was dropped at or after that version. It leaves
+//! the values of such a field out, stores the other values of their rows, and reports those rows as covered. Rows that
+//! need no such check are sent first.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -33,7 +33,7 @@ use crate::{
 /// How long rows with a type conflict wait for a newer map.
 const REFRESH: Duration = Duration::from_millis(250);
 
-/// The measurements and fields whose values are covered at the version of a write. `None` stands for all names.
+/// The measurements and fields that were dropped at or after the version of a write. `None` stands for all names.
 #[derive(Debug, Default)]
 pub(crate) struct Drops(BTreeSet<(Option<Bytes>, Option<Bytes>)>);
 
@@ -58,14 +58,15 @@ impl Drops {
         wider.iter().any(|names| self.0.contains(names))
     }
 
-    /// The selected rows that have a value of a dropped field, or the series and time of such a row, ascending. If
-    /// only one of two such rows failed, a resend would bring back the values that the other one has replaced.
+    /// Returns the selected rows that have a value of a dropped field, plus the rows with the same series and time,
+    /// ascending. Such duplicates must fail together. Otherwise a resend could bring back values that the other row has
+    /// replaced.
     pub(super) fn rows(&self, batch: &Batch, selection: &Selection) -> Vec<RowId> {
         let mut rows = BTreeSet::new();
         for ((at, measurement), selected) in (0_u32..).zip(batch.measurements()).zip(selection) {
             let columns = measurement.columns().iter();
             let dropped = columns.filter(|column| self.has(measurement.name(), column.name()));
-            // Rows are counted in u32.
+            // The cast is lossless, because a batch numbers its rows with `u32`.
             let is_selected = |row: &usize| selected.binary_search(&(*row as u32)).is_ok();
             let found = dropped.flat_map(|column| column.rows()).filter(is_selected);
             let found = with_duplicates(measurement, found).into_iter().filter(is_selected);
@@ -76,8 +77,8 @@ impl Drops {
 }
 
 impl Call<'_> {
-    /// Routes the rows with unknown or conflicting fields again, if a drop may change their fate. Returns the rows that
-    /// still wait for metadata, or `None` if all have failed.
+    /// Routes the rows with unknown or conflicting fields again, if a dropped field may change their outcome. Returns
+    /// the rows that still wait for metadata, or `None` if all have failed.
     pub(super) async fn check_drops(
         &mut self,
         database: DatabaseId,
@@ -114,7 +115,7 @@ impl Call<'_> {
     }
 
     async fn list_drops(&self, database: DatabaseId, policy: PolicyId) -> Result<Drops, Error> {
-        // A write that has yet to get its version is newer than all drops.
+        // A write whose version is not fixed yet will be newer than all drops.
         if !self.stamped {
             return Ok(Drops::default());
         }

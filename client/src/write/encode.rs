@@ -27,8 +27,8 @@ use super::{
 };
 use crate::core::versions::{Reported, ResendVersions};
 
-/// Memory of one task of a part. Without this charge, small parts would take several times their budgeted size. The
-/// figure was measured in a release build with 10,000 parts in flight.
+/// The bytes of budget charged for each task of a part. Without this charge, small parts would use several times their
+/// budgeted memory. The figure was measured in a release build with 10,000 parts in flight.
 const TASK_BYTES: usize = 2 << 10;
 
 impl Call<'_> {

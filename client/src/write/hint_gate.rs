@@ -1,4 +1,4 @@
-//! Whether hints of a part may still be placed.
+//! The gate that decides whether hints for a part may still be placed.
 //!
 //! Invariant: a part that was reported as definitely failed has no hint on any node, and never gets one. For that
 //! purpose the gate closes only while no hint is durable, in flight or of unknown fate, and it never reopens. A copy
@@ -12,13 +12,13 @@ use quorate_memory::MutexExt;
 #[derive(Debug, Default)]
 struct GateState {
     closed: bool,
-    /// Hints that were sent, or are about to be, and have no answer yet.
+    /// The number of hints that were sent, or are about to be, and have no answer yet.
     under_way: usize,
     /// Whether a hint or a copy is durable, or may be.
     placed: bool,
 }
 
-/// One part's gate.
+/// The gate that all copies of one part must pass before they place a hint.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gate(Arc<Mutex<GateState>>);
 

@@ -2,15 +2,16 @@
 //!
 //! Invariants:
 //!
-//! - Rows that need no new metadata are sent before any command is proposed, unless a row of their series and time
-//!   waits. They then share its fate, except if its field is refused for good.
+//! - Rows that need no new metadata are sent before any command is proposed. The exception is a row with the same
+//!   series and time as a waiting row. It succeeds or fails with that row, unless that row's field is refused
+//!   permanently.
 //! - A row whose group is refused registers no field. So groups are created first, and the fields are chosen again after a
 //!   refusal, or if another write has given one of them another type.
-//! - Each command creates as much as it may, and the write proposes as many commands as it needs.
+//! - Each command creates as many items as its limits allow, and the write proposes as many commands as it needs.
 //! - A write waits for the client's earlier writes that have another type for one of its new fields.
 //! - A write waits for another write's request for the same metadata, as long as that wait makes progress.
-//! - Rows are routed again each time half of the missing metadata has arrived, so the work stays proportional to the
-//!   rows.
+//! - Rows are routed again each time half of the missing metadata has arrived, so that the total work stays
+//!   proportional to the number of rows.
 //! - A row fails with the error for its own missing metadata, and a permanent error never hides a retryable error.
 
 use std::{collections::VecDeque, mem, time::Duration};
@@ -40,8 +41,8 @@ use crate::{
     write::route::Selection,
 };
 
-/// Bytes of new field names per command. This is far below a node's limit, because the command is replicated to every
-/// member, and other commands wait behind it.
+/// The maximum bytes of new field names in one command. This is far below a node's limit, because the command is
+/// replicated to every member, and other commands wait behind it.
 const STEP_BYTES: usize = 64 << 10;
 
 /// If a command had less time than this, its timeout is no evidence of a missing leader.
@@ -50,7 +51,7 @@ const MIN_WAIT: Duration = Duration::from_millis(250);
 /// Rows that cannot be sent yet, and their missing metadata.
 pub(super) struct Rest {
     pub(super) rows: Selection,
-    /// Those that lack no field themselves, ascending.
+    /// The rows that lack no field themselves, but wait for another row with the same series and time, ascending.
     held: Vec<RowId>,
     lacks: Missing,
 }
@@ -60,7 +61,7 @@ struct Missing {
     database: DatabaseId,
     policy: PolicyId,
     fields: VecDeque<NewField>,
-    /// One time of each group, ascending.
+    /// One timestamp within each missing group, ascending.
     times: VecDeque<i64>,
 }
 
@@ -74,7 +75,7 @@ struct Step {
 /// Why a field or group was not created.
 type Refusal = (Code, String);
 
-/// Why some fields and some groups were not created.
+/// The reasons why fields or groups were not created, if any.
 #[derive(Debug, Default)]
 struct NotCreated {
     fields: Option<Refusal>,
@@ -82,7 +83,8 @@ struct NotCreated {
 }
 
 impl Call<'_> {
-    /// Tells the client's later writes which types the batch has for the fields that a policy lacks.
+    /// Announces the types that this batch wants for fields that the policy lacks, so that the client's later writes
+    /// wait for it.
     pub(super) fn claim_fields(&mut self, schema: Schema<'_>, policy: PolicyId) {
         let mut fields = Vec::new();
         for measurement in self.batch.measurements() {
@@ -134,8 +136,8 @@ impl Call<'_> {
         }
     }
 
-    /// Creates the metadata that `rest` names, and sends the rows that become ready. Returns why some of it was not
-    /// created. `rest` then has the other rows, and what they still lack.
+    /// Creates the metadata that `rest` needs, and sends the rows that become ready. Returns the reasons why some of it
+    /// was not created. Afterwards `rest` holds the unsent rows and the metadata that they still lack.
     async fn complete(&mut self, rest: &mut Rest) -> NotCreated {
         let core = self.core;
         let database = rest.lacks.database;
@@ -158,7 +160,8 @@ impl Call<'_> {
                 let map = core.topology.map();
                 let unsent = self.send_known(&map, database, policy, Some(&rest.rows)).await;
                 if is_outdated && unsent.count() > 0 {
-                    // Another write has fixed a type, so the remaining rows have chosen their fields anew.
+                    // Another write has registered a field with a different type, so start over with the fields that
+                    // the remaining rows need now.
                     *rest = unsent;
                     step = Step::default();
                     lacked = rest.lacks.len();
@@ -190,10 +193,11 @@ impl Call<'_> {
         }
     }
 
-    /// Fails the rows that still lack metadata. Those that have their group get the error for fields.
+    /// Fails the rows that still lack metadata. Rows whose group exists fail with the `fields` refusal.
     async fn give_up(&mut self, mut rest: Rest, fields: Option<Refusal>) {
         let map = self.core.topology.map();
-        // After any other code, a spool would send the failed rows later, with the same version.
+        // Send the held rows only after these permanent refusals. After any other error, a spool would resend the
+        // failed rows later, with the same version as the held rows.
         if let Some((Code::LimitExceeded | Code::Invalid | Code::TooLarge, _)) = fields {
             self.release_held(&mut rest, &map).await;
         }
@@ -209,7 +213,8 @@ impl Call<'_> {
         }
     }
 
-    /// Sends the rows that have only waited for others, whose fields are refused for good.
+    /// Sends the rows that were only waiting for other rows, after the fields of those other rows were refused
+    /// permanently.
     async fn release_held(&mut self, rest: &mut Rest, map: &ClusterMap) {
         let (held, mut left): (Vec<_>, Vec<_>) =
             row_ids(&rest.rows).into_iter().partition(|row| rest.held.binary_search(row).is_ok());
@@ -231,7 +236,7 @@ impl Call<'_> {
     }
 
     /// Proposes the commands of one step, and returns why some items were not created. After a failed command, no
-    /// further items of its kind are requested. Without all groups, no further fields are.
+    /// further items of its kind are requested. If a group was not created, no further fields are requested either.
     async fn ask(&self, lacks: &mut Missing, step: Step) -> NotCreated {
         let Step { fields, times } = step;
         let counts = (fields.len(), times.len());
@@ -253,8 +258,8 @@ impl Call<'_> {
         }
         if let Some((code, detail)) = &not_created.groups {
             lacks.fields.clear();
-            // The rows of these groups may be sent again, so later rows must not choose the types in their place.
-            // Only a lack of nodes lasts, and yet lets fields be registered.
+            // The rows of these groups may be retried, so later rows must not choose the field types in their place.
+            // `NoNodes` is the exception: it can last long, and fields can be registered despite it.
             if code.class() != Class::Never && *code != Code::NoNodes {
                 not_created.fields = Some((*code, detail.clone()));
             }
@@ -272,8 +277,9 @@ impl Call<'_> {
         not_created
     }
 
-    /// Why a command that was sent at `asked` created no groups. If earlier commands have used up most of the write's
-    /// time, the cause is their number, although an unanswered command looks like a missing leader.
+    /// Returns the refusal to report for a command that was sent at `asked` and created no groups. An unanswered
+    /// command looks like a missing leader. But if earlier commands used up most of the write's time, the real cause is
+    /// the number of groups.
     fn why_no_groups(&self, error: Error, asked: Instant) -> Refusal {
         let had = self.goal.deadline.saturating_duration_since(asked);
         let was_short = had < (asked - self.started).max(MIN_WAIT);
@@ -287,7 +293,7 @@ impl Call<'_> {
         error.into_reason()
     }
 
-    /// Registers fields, in smaller commands if the nodes take no larger ones.
+    /// Registers fields. If a command is too large for the nodes, splits it in half and tries again.
     async fn register(
         &self,
         database: DatabaseId,
@@ -374,7 +380,7 @@ impl Missing {
         self.fields.len() + self.times.len()
     }
 
-    /// What to tell a caller whose write times out, if it needs more groups than one command creates.
+    /// Returns the explanation to add to a timeout, if the write needs more groups than one command can create.
     fn many_groups(&self, map: &ClusterMap) -> Option<String> {
         let groups = Some(self.times.len()).filter(|groups| *groups > MAX_NEW_GROUPS)?;
         let database = map.database(self.database)?;
@@ -408,7 +414,7 @@ impl Missing {
                 step.times.push(time);
             }
         }
-        // A group in the future may still be refused.
+        // Choose no fields yet if a group in the future is still to be requested, because that group may be refused.
         if self.times.back().is_some_and(|last| *last > now) {
             return false;
         }
@@ -422,7 +428,7 @@ impl Missing {
             }
             bytes += new.measurement.len() + new.field.len();
             if bytes > STEP_BYTES && !step.fields.is_empty() {
-                // The fields that the step had before have fitted, so this one has come from the queue.
+                // The step's previous fields all fitted, so this field came from the queue and goes back to it.
                 self.fields.push_front(new);
                 break;
             }
@@ -431,7 +437,7 @@ impl Missing {
         differs
     }
 
-    /// The items of a step, in the form that identifies identical requests of other writes.
+    /// Returns the items of a step as keys that identify identical requests from other writes.
     fn names(&self, step: &Step, map: &ClusterMap) -> Vec<MissingItem> {
         let field = |new: &NewField| {
             MissingItem::Field(self.policy, new.measurement.clone(), new.field.clone())

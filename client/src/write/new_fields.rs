@@ -1,8 +1,8 @@
 //! Chooses the new fields of a measurement that a write registers, and their types.
 //!
-//! Invariant: the choice is that of applying the rows in order. A row registers all of its new fields or none. A row that
-//! registers none because of an earlier row is not refused here: it waits, and the map decides once that row's fields
-//! are registered. This module does no I/O.
+//! Invariant: the result is the same as if the rows were applied one by one, in order. A row registers all of its new
+//! fields or none. A row that conflicts with an earlier row is not refused here. It waits until the earlier row's
+//! fields are registered, and is then checked against the map. This module does no I/O.
 
 use std::{
     cmp::Reverse,
@@ -49,9 +49,10 @@ pub(super) struct Choice {
     pub(super) refused: BTreeMap<Fault, Vec<usize>>,
 }
 
-/// Chooses among the `new` columns of a measurement that has `known` fields in the map. Only the rows for which `counts`
-/// holds take part. Each of those has a value in a new column. With `convert_integers`, an integer agrees with the type
-/// that an earlier row has chosen, if that type holds it exactly.
+/// Chooses which of the `new` columns to register, for a measurement that already has `known` fields in the map. Only
+/// rows whose entry in `counts` is true are considered, and each of them has a value in a new column. With
+/// `convert_integers`, an integer does not conflict with a type that an earlier row has chosen, if that type holds it
+/// exactly.
 pub(super) fn choose(
     measurement: &MeasurementBuilder,
     new: &[&FieldColumn],
@@ -70,7 +71,7 @@ pub(super) fn choose(
     }
     let mut rows: Vec<_> =
         new.iter().map(|column| column.rows().filter(|row| counts[*row])).collect();
-    // This has the next row of each column that is not chosen yet, so the work ends when all are chosen.
+    // The heap holds the next row of each column that is not chosen yet, so the loop ends once all are chosen.
     let mut next = BinaryHeap::<Reverse<(usize, usize)>>::new();
     for (column, rows) in rows.iter_mut().enumerate() {
         next.extend(rows.next().map(|row| Reverse((row, column))));
@@ -118,7 +119,7 @@ pub(super) fn choose(
     choice
 }
 
-/// The length of each row's strings. A part has them as they are.
+/// Returns the total length of each row's strings. A part stores strings uncompressed.
 fn string_bytes(measurement: &MeasurementBuilder, rows: &[RowRef]) -> Vec<usize> {
     let mut bytes = vec![0; rows.len()];
     for column in measurement.columns().iter().filter(|column| column.kind() == FieldType::String) {
@@ -148,7 +149,7 @@ mod tests {
         batch
     }
 
-    /// The choice if all columns are new, and the measurement has room for so many fields.
+    /// Runs `choose` with all columns new, for a measurement that can take `room` more fields.
     fn choice(batch: &Batch, room: usize) -> (String, Vec<(Fault, Vec<usize>)>) {
         let measurement = &batch.measurements()[0];
         let new: Vec<_> = measurement.columns().iter().collect();

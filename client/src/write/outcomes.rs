@@ -29,17 +29,17 @@ pub(super) struct Started {
     pub(super) result: oneshot::Receiver<PartResult>,
 }
 
-/// A part that has reached the level without some of its values.
+/// A part that has reached the level, but of which a deletion covers some values.
 pub(super) struct Reached {
     pub(super) receipt: PartReceipt,
     pub(super) rows: Selection,
     pub(super) dropped: Vec<RowId>,
     pub(super) covered: Option<Covered>,
-    /// Whether its other rows must be sent again, to get a new version.
+    /// Whether the rows that are not covered must be sent again, to get a new version.
     pub(super) needs_version: bool,
 }
 
-/// Parts that no node has stored because their group has changed.
+/// Parts that no node has stored, because their group changed after they were routed.
 type Moved = Vec<(PartReceipt, FailedRows)>;
 
 #[derive(Default)]
@@ -47,22 +47,22 @@ pub(super) struct Outcomes {
     pub(super) started: Vec<Started>,
     /// Finished parts, each with its failure if it missed the level.
     pub(super) parts: Vec<(PartReceipt, Option<FailedRows>)>,
-    /// Finished parts whose covered rows have yet to be found in the batch.
+    /// Finished parts with rows that a deletion covers. Those rows have yet to be located in the batch.
     pub(super) covered: Vec<Reached>,
-    /// Failed parts whose good rows have yet to be told from the refused ones.
+    /// Parts that nodes refused because of some rows. The valid rows have yet to be separated from the invalid ones.
     pub(super) refused: Vec<(PartReceipt, FailedRows, Box<Refused>)>,
-    /// The rows of such parts that wait to be sent again, each piece apart from the others.
+    /// Subsets of the refused parts that wait to be sent again. Each subset is sent separately.
     pub(super) pieces: Vec<Vec<RowId>>,
-    /// Rows that failed without a part, or apart from the other rows of their part.
+    /// Rows that failed before they were put into a part, or separately from the other rows of their part.
     pub(super) failed: Vec<FailedRows>,
     pub(super) dropped: Option<Dropped>,
     /// The highest version with which a part has reached the level.
     highest: Option<Version>,
     /// The versions that a resend needs, if the single version of the receipt is not enough.
     pub(super) resend: Option<ResendVersions>,
-    /// Whether the rows are resent, after other rows of their write have reached the level.
+    /// Whether this is a resend of a write whose other rows have already reached the level.
     pub(super) follows_partial_write: bool,
-    /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
+    /// An explanation to add to a timeout, if the write needs so many new shard groups that they are the likely cause.
     pub(super) many_groups: Option<String>,
 }
 
@@ -77,7 +77,7 @@ impl Outcomes {
         let mut moved = Vec::new();
         let mut newest = None;
         for Started { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
-            // A collector that vanished without an answer was stopped by `close`.
+            // If the collector has ended without a result, the client was closed.
             let Ok(PartResult { receipt, failure, covered, version, needs_version }) = result.await
             else {
                 self.failed.push(FailedRows {
@@ -122,7 +122,7 @@ impl Outcomes {
         self.parts.extend(moved.into_iter().map(|(part, failed)| (part, Some(failed))));
     }
 
-    /// Fails all rows of a part whose covered rows cannot be told from the others. Another attempt can tell them.
+    /// Fails all rows of a part, because a deletion covers some of them and it is unknown which. A resend can find out.
     pub(super) fn doubt(
         &mut self,
         Reached { receipt, rows, .. }: Reached,
@@ -142,7 +142,8 @@ impl Outcomes {
         self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));
     }
 
-    /// The result of a write that was first sent with `version`. With a `ticket`, the live write ends here.
+    /// Builds the result of a write that was first sent with `version`. If a `ticket` is given, its versions become
+    /// final here.
     pub(super) fn finish(
         self,
         version: Version,
@@ -168,7 +169,8 @@ impl Outcomes {
             failed.extend(why);
         }
         if let Some(cause) = many_groups {
-            // Callers show only the first retryable failure, and there can be thousands.
+            // Add the cause only to the first retryable failure. Callers show only that one, and there can be
+            // thousands.
             let first = failed.iter_mut().find(|failed| failed.code.class() != Class::Never);
             let is_late = |failed: &&mut FailedRows| {
                 matches!(failed.code, Code::DeadlineExceeded | Code::Busy)

@@ -67,7 +67,7 @@ use crate::{
 pub(crate) struct Part {
     pub(crate) batch: BatchId,
     pub(crate) version: Version,
-    /// Whether the version is declared as ahead of the client's clock.
+    /// Whether the part is flagged as having a version ahead of the client's clock.
     pub(crate) is_ahead: bool,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
@@ -82,11 +82,11 @@ pub(crate) struct Part {
     pub(crate) renewed: bool,
     /// Whether hints may still be placed.
     pub(crate) gate: Gate,
-    /// The rows that a deletion covers, as far as nodes have answered.
+    /// The rows that nodes have so far reported as covered by a deletion.
     pub(crate) coverage: Coverage,
-    /// The rows for which nodes refuse the part, as far as they have answered.
+    /// The rows that nodes have so far reported as the reason for refusing the part.
     pub(crate) refusals: Refusals,
-    /// The versions of other writes, as far as nodes have answered.
+    /// The versions of other writes that nodes have reported so far.
     pub(crate) reported: Reported,
     /// Records the part's steps if the caller asked for a history.
     pub(crate) notes: Notes,
@@ -112,17 +112,18 @@ impl Part {
 /// The write that waits for a part's result.
 struct Caller {
     answer: oneshot::Sender<PartResult>,
-    /// Only a live write has a ticket, and may take a new version.
+    /// The write's ticket. It is `None` if the caller supplied the version, which then cannot be raised.
     ticket: Option<Arc<Ticket>>,
 }
 
-/// What the caller of the write asked for.
+/// The consistency level, number of hint copies and deadline that the write must meet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Goal {
     pub(crate) level: Level,
     pub(crate) hint_copies: usize,
     pub(crate) deadline: Instant,
-    /// A part without a ticket that has reached the level with a lower version is sent again with this one.
+    /// The lowest acceptable version for a part without a ticket. If the part reaches its level with a lower version,
+    /// it is sent again with this one.
     pub(crate) least_version: Version,
 }
 
@@ -132,13 +133,13 @@ pub(crate) struct PartFailure {
     pub(crate) code: Code,
     pub(crate) certainty: Certainty,
     pub(crate) detail: String,
-    /// Set if no node has the part or ever will, because its group changed at this map index.
+    /// If the part's group has changed so that no node has the part or ever will, the map index of that change.
     pub(crate) moved: Option<MetaIndex>,
-    /// Set if some rows may succeed without the others.
+    /// The nodes' refusals, if they concern only some rows, so that the other rows may succeed alone.
     pub(crate) refused: Option<Box<Refused>>,
 }
 
-/// The answer to the caller.
+/// The result of one part, which the collector sends to the waiting write.
 #[derive(Debug)]
 pub(crate) struct PartResult {
     pub(crate) receipt: PartReceipt,
@@ -149,8 +150,8 @@ pub(crate) struct PartResult {
     pub(crate) needs_version: bool,
 }
 
-/// Starts a part; the answer comes when the level is reached or lost, or at the deadline. The
-/// share of the client's budget is held until the part's last copy has ended.
+/// Starts to send a part. The result arrives when the level is reached or has become impossible, or at the deadline.
+/// The share of the client's budget is held until the part's last copy has ended.
 pub(crate) fn start(
     core: &Arc<Core>,
     part: Part,
@@ -192,11 +193,11 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
         share,
     };
     let span = task.span.clone();
-    // The states of these tasks are large, and spawning would copy them several times.
+    // Box the future, because its state is large and spawning would copy it several times.
     core.tasks.spawn(Box::pin(task.run()).instrument(span));
 }
 
-/// Holders an `any` needs: the configured number, or all live nodes if there are fewer.
+/// The number of hint holders that level `any` needs: the configured number, or all live nodes if there are fewer.
 fn hint_goal(core: &Core, goal: Goal) -> usize {
     goal.hint_copies.min(core.live().len()).max(1)
 }
@@ -220,27 +221,27 @@ struct Collector {
     hopeless: BTreeSet<usize>,
     has_met_full_queue: bool,
     failure: Option<(Code, String)>,
-    /// The refusal of an owner in `alone`. It is the reported reason if the part fails definitely.
+    /// The refusal of one of the owners in `alone`. It is reported as the reason if the part fails definitely.
     refusal: Option<(Code, String)>,
     /// The newest map index at which an owner reported that the part's group has changed.
     moved: Option<MetaIndex>,
     /// Whether an owner has refused the part because the shard has other owners now.
     outdated: bool,
-    /// After a refusal that may be specific to one owner, the deadline for learning whether all owners refuse.
+    /// The deadline for hearing from the remaining owners, after a refusal that may be specific to one owner.
     unanimous: Option<Instant>,
-    /// Tells the copies of withdrawn owners that they need not ask again.
+    /// Cancelled once the outcome is known, which stops the retries to owners that have withdrawn.
     decided: CancellationToken,
-    /// Taken when the caller is answered, or when another attempt takes over.
+    /// The waiting write. It is `None` once it has its result, or another attempt has taken over.
     caller: Option<Caller>,
     span: Span,
-    /// Held until the last copy has ended.
+    /// The part's share of the write budget, held until the last copy has ended.
     share: Arc<Share>,
 }
 
 impl Collector {
     async fn run(mut self) {
         if self.part.renewed {
-            // A new owner may be dialled for the first time.
+            // Wait for the first dials, because the client may never have connected to a new owner.
             let left = self.goal.deadline.saturating_duration_since(Instant::now());
             self.core.first_dials(Instant::now() + left / 2).await;
         }
@@ -297,8 +298,8 @@ impl Collector {
         }
     }
 
-    /// One task per owner. The hints for owners that are down travel with the copies of live
-    /// owners, or with messages of their own to other live nodes if no owner is up.
+    /// Spawns one task per owner. The hints for owners that are down are piggybacked on the copies for live owners. If
+    /// no owner is up, they go to other live nodes in separate messages.
     fn spawn_copies(&self, passes: Vec<Option<Pass>>) -> mpsc::Receiver<Event> {
         let owners = &self.part.owners;
         let (sender, events) = mpsc::channel(owners.len() * 4 + 4);
@@ -317,7 +318,7 @@ impl Collector {
             // The part's random id picks the first holder, so that holders share the load.
             for step in 0..copies {
                 let slot = (start + index + step) % carried.len();
-                // The gate cannot be closed yet.
+                // This always succeeds, because the gate cannot have been closed yet.
                 let Some(under_way) = self.part.gate.enter() else { continue };
                 let (done, wait) = oneshot::channel();
                 let why = Code::Unavailable;
@@ -398,7 +399,8 @@ impl Collector {
             Event::Failed { owner, sent, code, detail } => {
                 let copy = if sent { Copy::Lost } else { Copy::Refused };
                 self.tracker.copy(owner, copy);
-                // The copy of a withdrawn owner ends last, and must not hide why the other owners have refused.
+                // A withdrawn owner's copy ends last. Its error must not overwrite the reason why the other owners
+                // refused.
                 if sent || code != Code::Io || self.failure.is_none() {
                     self.failure = Some((code, detail));
                 }
@@ -408,7 +410,7 @@ impl Collector {
                 let takes_hint =
                     matches!(code, Code::ClockSkew | Code::FutureTime | Code::StaleEpoch);
                 if takes_hint {
-                    // It may still get a hint.
+                    // The owner may still get a hint, so its copy is not recorded as refused yet.
                     self.by_hint.insert(owner, code);
                 } else {
                     self.record.note(owner, |copy| copy.refused = true);
@@ -439,7 +441,7 @@ impl Collector {
                 self.tracker.hints_suffice(hint_goal(&self.core, self.goal));
             }
             Event::Marked { owner, holder } => {
-                // A hint that another node has kept says more than the mark.
+                // If another node already keeps a hint, report the hint rather than the mark.
                 if !matches!(self.states[owner], CopyState::Hinted { .. }) {
                     self.states[owner] = CopyState::Marked { holder };
                 }
@@ -463,7 +465,7 @@ impl Collector {
 
     fn decide(&mut self) {
         match self.tracker.verdict() {
-            // The silent nodes may be those that are no longer owners.
+            // The nodes that have not answered may no longer be owners, so do not wait for them.
             Verdict::Waiting if self.outdated && !self.tracker.may_be_definite() => {
                 self.redirect_to_new_owners();
             }
@@ -486,7 +488,8 @@ impl Collector {
         }
     }
 
-    /// Whether no further answer can help the caller. If all other owners have refused the part for good, so would the last.
+    /// Whether no further answer can change the result. If all owners but one have refused the part permanently, the
+    /// last one would too.
     fn is_decided(&self) -> bool {
         let refused =
             self.states.iter().filter(|state| matches!(state, CopyState::Refused)).count();

@@ -1,11 +1,15 @@
 //! Sends the good rows of a part again, after nodes have refused it for a new series or a time in the future.
 //!
-//! A node refuses such a part as a whole, and names the rows that are at fault. A node before minor 6 names none, so the
-//! part is then bisected.
+//! A node refuses such a part as a whole, and reports the rows that are at fault. A node before minor version 6 reports
+//! none, so the part is then bisected.
 //!
-//! Invariants: a row is refused for good only for its own series or time. A row that is not judged by the deadline fails
-//! with a retryable code. The pieces belong to the same write, so they keep its place among the client's writes. Rows of
-//! one series and time stay in one piece. Each piece is smaller than its part, so the dividing ends.
+//! Invariants:
+//!
+//! - A row is refused permanently only because of its own series or time. A row that is still undecided at the deadline
+//!   fails with a retryable code.
+//! - The pieces belong to the same write, so they keep its position among the client's writes.
+//! - Rows of one series and time stay in one piece.
+//! - Each piece is smaller than its part, so the splitting terminates.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -37,14 +41,14 @@ const PIECES_AT_ONCE: usize = 64;
 /// The hash of a row's series, and its time.
 type Place = (u64, i64);
 
-/// What a node refuses a row for.
+/// The reason why a node refuses a row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     Time,
     Series,
 }
 
-/// Collects the nodes that refuse one part for some of its rows, and the rows that each names.
+/// Collects the nodes that refuse one part because of some of its rows, and the rows that each node reports.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<NodeId, Option<RefusedRows>>>);
 
@@ -53,12 +57,12 @@ pub(crate) struct Refusals(Mutex<BTreeMap<NodeId, Option<RefusedRows>>>);
 pub(crate) struct Refused {
     part: Bytes,
     named: Vec<(NodeId, RefusedRows)>,
-    /// A row that so many nodes name would miss the level alone too.
+    /// The number of nodes that must refuse a row for it to miss the level even if it were sent alone.
     decisive: usize,
 }
 
 impl Part {
-    /// Records the covered and the refused rows that a node's answer names.
+    /// Records the rows that a node's answer reports as covered by a deletion or as refused.
     pub(super) fn note_rows(&self, node: NodeId, written: &Written, payload: &[u8]) {
         let mut covered = payload;
         if RefusedRows::belong_to(written)
@@ -71,7 +75,7 @@ impl Part {
         self.coverage.add(covered, written.meta_index);
     }
 
-    /// The answers so far, if the part has failed with a code that need not apply to all of its rows.
+    /// Takes the nodes' refusals, if the part has failed with a code that may apply to only some of its rows.
     pub(super) fn refused(&self, code: Code, level: Level) -> Option<Box<Refused>> {
         if !RefusedRows::explain(code) {
             return None;
@@ -85,8 +89,8 @@ impl Part {
 }
 
 impl Refused {
-    /// Groups rows by the nodes that refuse them, with the reason of each. Owners count series for themselves, so two
-    /// rows may each reach the level alone, and yet not together.
+    /// Groups rows by which nodes refuse them, and why. Each owner counts series separately, so two rows may each reach
+    /// the level alone but not together.
     fn by_verdicts(
         &self,
         rows: Vec<RowId>,
@@ -118,7 +122,7 @@ impl Refused {
 }
 
 impl Call<'_> {
-    /// Divides the refused parts, and starts the next pieces. Returns whether any piece was left to send.
+    /// Splits the refused parts into pieces, and sends the next pieces. Returns whether there was any piece to send.
     pub(super) async fn send_pieces(
         &mut self,
         map: &ClusterMap,
@@ -155,7 +159,7 @@ impl Call<'_> {
         true
     }
 
-    /// Fails the rows of a part that are known to be at fault, and makes pieces of the others.
+    /// Fails the rows of a part that are known to be invalid, and queues the other rows in pieces to be sent again.
     fn divide(
         &mut self,
         receipt: PartReceipt,
@@ -189,7 +193,8 @@ impl Call<'_> {
     }
 }
 
-/// Bisects rows by their series or by their times, whichever the code is about. Returns `None` if they have only one.
+/// Splits rows in half by series or by time, whichever `code` is about. Returns `None` if they all have the same series
+/// or time.
 fn halves(rows: &[RowId], code: Code, place: impl Fn(&RowId) -> Place) -> Option<[Vec<RowId>; 2]> {
     let key = |row: &RowId| match place(row) {
         (series, _) if code == Code::SeriesLimit => series.cast_signed(),

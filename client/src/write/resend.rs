@@ -1,10 +1,13 @@
 //! Sends the rows of a write that did not reach their level again.
 //!
-//! Invariants: only the failed rows are sent, with the version that the write has ended with in their shard. A row that a
-//! deletion covers keeps the first version. A failed row that the batch lacks causes an error, and is never skipped
-//! silently. A row that was refused for good stays refused if another row of its series and time may be stored: both
-//! have one version, so the larger value would win. The error of a resend never rules out what an earlier attempt has
-//! stored, or may have stored.
+//! Invariants:
+//!
+//! - Only the failed rows are sent, with the write's final version in their shard. A row that a deletion covers keeps
+//!   the first version.
+//! - A failed row that the batch lacks causes an error, and is never skipped silently.
+//! - A row that was refused permanently stays refused if another row of its series and time may be stored. Both have
+//!   the same version, so the larger value would win instead of the later row.
+//! - A resend never reports a definite failure for rows that an earlier attempt may have stored.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -72,7 +75,7 @@ pub(crate) async fn resend(
     call.reported(database, Some(&only), &options).await
 }
 
-/// The rows that were refused for good, and have the series and time of a row that was not.
+/// Returns the permanently refused rows that have the same series and time as a row that was not refused.
 fn stay_refused(batch: &Batch, failed: &[FailedRows]) -> HashSet<RowId> {
     let for_good = failed.iter().filter(|failed| failed.code.class() == Class::Never);
     let refused = selection(batch, for_good.flat_map(|failed| &failed.rows));
@@ -81,7 +84,7 @@ fn stay_refused(batch: &Batch, failed: &[FailedRows]) -> HashSet<RowId> {
         if rows.is_empty() {
             continue;
         }
-        // Rows are counted in u32.
+        // The cast is lossless, because a batch numbers its rows with `u32`.
         let is_refused = |row: &usize| rows.binary_search(&(*row as u32)).is_ok();
         let others = (0..measurement.len()).filter(|row| !is_refused(row));
         let found = with_duplicates(measurement, others).into_iter().filter(is_refused);

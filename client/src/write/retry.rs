@@ -22,14 +22,14 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// The longest wait between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How long a write is tried, and what its earlier attempts have left in doubt.
+/// The retry state of a write: its time limits, and the rows that earlier attempts may have stored.
 pub(super) struct Retries {
     /// The timeout of one attempt.
     timeout: Duration,
     /// The deadline of all attempts, or `None` if there is only one attempt.
     until: Option<Instant>,
     backoff: Backoff,
-    /// When the client's last pause before the present attempt ended.
+    /// When the process last resumed from a suspension, as of the start of the current attempt.
     resumed: Option<Instant>,
     /// Rows that an earlier attempt may have stored.
     pub(super) doubtful: HashSet<RowId>,
@@ -55,14 +55,14 @@ impl Retries {
         self.until.map_or(own, |until| until.min(own))
     }
 
-    /// Remembers the rows of a failure that may be stored, before they are sent again.
+    /// Remembers the rows of an indefinite failure before they are sent again, because they may already be stored.
     pub(super) fn note_doubt(&mut self, failed: &FailedRows) {
         if failed.certainty == Certainty::Indefinite {
             self.doubtful.extend(failed.rows.iter().copied());
         }
     }
 
-    /// Makes failures indefinite whose rows may be stored by an earlier attempt.
+    /// Marks a failure as indefinite if an earlier attempt may have stored one of its rows.
     pub(super) fn doubt(&self, failed: &mut [FailedRows]) {
         if self.doubtful.is_empty() {
             return;
@@ -94,7 +94,7 @@ impl Call<'_> {
         }
         tokio::select! {
             biased;
-            // The next attempt then fails at once.
+            // If the client is closed, stop waiting. The next attempt then fails at once.
             () = self.core.cancel.cancelled() => {}
             () = sleep_until(next) => {}
         }

@@ -1,4 +1,4 @@
-//! Which shard each row of a batch goes to, by one snapshot of the map.
+//! Decides which shard each row of a batch goes to, using one snapshot of the map.
 //!
 //! This module does no I/O. It takes a map, a batch and the time, and returns the rows of each shard, and the rows
 //! that are dropped, refused or waiting for metadata.
@@ -40,7 +40,7 @@ pub(crate) struct ShardRows {
     pub(crate) selection: Selection,
 }
 
-/// What became of the rows.
+/// The result of routing: the rows of each shard, and the rows that are waiting, refused or dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Routed {
     pub(crate) shards: Vec<ShardRows>,
@@ -48,10 +48,11 @@ pub(crate) struct Routed {
     pub(crate) has_conversions: bool,
     /// Rows that need fields or groups the map does not have.
     pub(crate) waiting: Selection,
-    /// Rows that lack no field, but have the series and time of a row that does or is refused, ascending.
+    /// Rows that lack no field, but have the same series and time as a row that lacks one or is refused, ascending.
     pub(crate) held: Vec<RowId>,
     pub(crate) new_fields: Vec<NewField>,
-    /// The earliest time in each missing group, ascending. If even that is too far in the future, all others are.
+    /// The earliest time in each missing group, ascending. If that time is too far in the future, so are all other
+    /// times in the group.
     pub(crate) new_times: Vec<i64>,
     pub(crate) refused: Vec<FailedRows>,
     pub(crate) dropped: Option<Dropped>,
@@ -95,7 +96,7 @@ pub(crate) fn route(
         measurements,
         out: Routed { waiting: vec![Vec::new(); measurements], ..Routed::default() },
     };
-    // A batch that is filled again keeps the measurements of earlier rows.
+    // Skip empty measurements, which a reused batch keeps from its earlier rows.
     for (index, measurement) in
         batch.measurements().iter().enumerate().filter(|(_, measurement)| !measurement.is_empty())
     {
@@ -130,7 +131,8 @@ fn fates(
     router: &mut Router<'_>,
 ) -> Option<Vec<Fate>> {
     let known = schema.measurement(measurement.name());
-    // A policy without a list of its own sees the entry of its database. The field may then belong to another policy.
+    // A policy without its own field list uses the list of its database. A conflicting field may then belong to another
+    // policy.
     let is_shared = || {
         let shared = database.schema().measurement(measurement.name());
         database.policies.len() > 1
@@ -208,7 +210,7 @@ fn fates(
     Some(fates)
 }
 
-/// Describes a type conflict, and says how to end it.
+/// Describes a type conflict, and says how to resolve it.
 fn conflict(
     database: &Database,
     policy: &Policy,
@@ -225,7 +227,8 @@ fn conflict(
             |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
         name.chars().all(is_safe)
     };
-    // The policy comes first, so that a message that is cut short never names a command for all policies.
+    // The command names the policy first, so that a truncated message never shows a command that would affect all
+    // policies.
     let words = [
         (&*policy.name, "POLICY"),
         (&*database.name, "DB"),
@@ -263,7 +266,7 @@ fn conflict(
 
 struct Router<'a> {
     policy: &'a Policy,
-    /// Earlier times are dropped, if the policy has a duration.
+    /// Rows before this time are dropped as expired, if the policy has a duration.
     horizon: i128,
     /// The groups that rows go to.
     groups: Vec<Target<'a>>,
@@ -273,7 +276,8 @@ struct Router<'a> {
     last: usize,
     /// The earliest time in each missing group, by the start of the group.
     missing: HashMap<i64, i64>,
-    /// The range from the earliest time to the end of the last missing group. Rows in it need no update of `missing`.
+    /// The range from the earliest row's time to the end of the most recently seen missing group. Rows in this range
+    /// need no update of `missing`.
     gap: (i64, i64),
     measurements: usize,
     out: Routed,
@@ -300,7 +304,7 @@ impl Router<'_> {
             return false;
         }
         let at = self.shard(0);
-        // Rows are counted in u32.
+        // The cast is lossless, because a batch numbers its rows with `u32`.
         self.out.shards[at].selection[index].extend(0..measurement.len() as u32);
         true
     }

@@ -11,12 +11,12 @@ use quorate_protocol::batch::{Batch, MeasurementBuilder};
 
 use crate::{error::RowId, write::route::Selection};
 
-/// A part may always have this many fields of one measurement.
+/// A part with at most this many fields of one measurement is never split for being too wide.
 const NARROW: usize = 256;
-/// A part with more fields has at most this many cells for each value.
+/// A part with more than `NARROW` fields may have at most this many cells (rows times fields) per actual value.
 const CELLS_PER_VALUE: usize = 8;
 
-/// Cuts a selection into pieces whose rows have few fields together, or mostly the same ones.
+/// Splits a selection so that the rows of each piece have few fields in total, or mostly the same fields.
 ///
 /// A part has a cell for each of its rows and fields. If thousands of rows each have a field of their own, a single part
 /// would cost the client and the nodes the square of that number.
@@ -117,7 +117,7 @@ pub(super) fn split(batch: &Batch, selection: Selection, limit: usize) -> Vec<Se
     pieces
 }
 
-/// These rows of a measurement, and all others with the series and time of one of them, ascending.
+/// Returns these rows of a measurement, plus all rows with the same series and time as one of them, ascending.
 pub(super) fn with_duplicates(
     measurement: &MeasurementBuilder,
     rows: impl Iterator<Item = usize>,
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn rows_of_one_place_cannot_be_cut() {
-        // The single piece tells the caller that further splitting is pointless.
+        // A result of one piece shows the caller that the rows cannot be split further.
         assert_eq!(split(&batch(&[7, 7]), vec![vec![0, 1]], 1).len(), 1);
     }
 }

@@ -79,7 +79,8 @@ impl Sent {
         }
         let refused = std::mem::take(&mut self.outcomes.refused);
         if let Some(ticket) = &self.ticket {
-            // Their good rows may be sent again, and must then win over the client's earlier writes.
+            // The valid rows of the refused parts may be sent again, and must then win over the client's earlier
+            // writes.
             let versions = refused.iter().map(|(part, ..)| ticket.hand_over(Some(part.shard)));
             let raised = versions.min().filter(|_| !ticket.has_covered_rows());
             self.version = raised.unwrap_or(self.version);

@@ -54,7 +54,7 @@ impl Target {
 }
 
 impl Call<'_> {
-    /// Creates the database if `map` lacks it and this write may create it. Returns the map to go on with.
+    /// Creates the database if `map` lacks it and this write may create it. Returns the map to continue with.
     pub(super) async fn create_database(
         &self,
         map: Arc<ClusterMap>,
@@ -70,7 +70,8 @@ impl Call<'_> {
                 cluster::refresh(self.core, self.goal.deadline).await;
             }
             Err(error) if error.retryable() || error.blocked().is_some() => return Err(error),
-            // With this code a spool keeps its points until an operator has created the database.
+            // Report `DatabaseNotFound`, because with that code a spool keeps its points until an operator has created
+            // the database.
             Err(error) => {
                 let detail = format!(
                     "{name:?}, and this writer cannot create it ({error}); create it with 'quorate db create {}'",

@@ -1,6 +1,6 @@
 //! Lets a background task, such as the reports of a recorder, push points until its writer closes.
 //!
-//! Invariant: however a writer is closed, each feed pushes its last points before the writer refuses pushes.
+//! Invariant: however a writer is closed, each background task pushes its last points before the writer refuses pushes.
 
 use quorate_memory::MutexExt;
 

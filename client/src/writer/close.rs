@@ -27,7 +27,7 @@ impl Writer {
     /// writer then sends its spooled points, for at most [`Spool::close_timeout`](crate::spool::Spool::close_timeout).
     ///
     /// # Cancel safety
-    /// If the call is cancelled, the writer stays closed and goes on sending its points. Call it again to finish closing.
+    /// If the call is cancelled, the writer stays closed and keeps sending its points. Call it again to finish closing.
     #[boxed]
     pub async fn close(&self) {
         // A second call does not extend the deadline.
@@ -111,7 +111,7 @@ impl Writers {
 pub(crate) struct Closing(Vec<Writer>);
 
 impl Closing {
-    /// Waits until every point has a result, and the spools have sent what they can.
+    /// Waits until every point has a result, and the spools have sent as many points as they can.
     pub(crate) async fn flush(&self) {
         for writer in &self.0 {
             writer.flush().await;

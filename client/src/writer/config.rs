@@ -39,7 +39,8 @@ pub struct WriterConfig {
     /// but delay the results.
     pub max_rows: usize,
     /// Maximum number of batches in flight per shard. Default 4. A higher limit hides more network latency, and a lower
-    /// limit makes larger batches. A batch that a direct write of the same client cuts short does not count.
+    /// limit makes larger batches. A batch does not count if it had to be closed early because the same client made a
+    /// direct write.
     pub in_flight: usize,
     /// Maximum memory, in bytes, of points that have no result yet. Default 64 MiB. When it is used up, a push waits
     /// for at most `options.timeout`.
@@ -93,7 +94,7 @@ impl WriterConfig {
         Self { options: self.options.retention_policy(name), ..self }
     }
 
-    /// The same settings, with values that the writer can compute with.
+    /// Caps the settings at values that cannot overflow in the writer's arithmetic.
     pub(super) fn bounded(mut self) -> Self {
         bound([&mut self.options.timeout, &mut self.backoff]);
         self.budget_bytes = self.budget_bytes.min(Semaphore::MAX_PERMITS);
@@ -101,7 +102,7 @@ impl WriterConfig {
         self
     }
 
-    /// How long a point may take from its push on, all attempts included.
+    /// The total time limit of a point, counted from its push and including all attempts.
     pub(super) fn total_timeout(&self) -> Duration {
         let WriteOptions { timeout, retry_for, .. } = self.options;
         if retry_for.is_zero() { timeout } else { retry_for.min(FOREVER) }

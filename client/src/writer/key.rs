@@ -12,7 +12,7 @@ use quorate_protocol::{
     point::{Point, key},
 };
 
-/// What the points of a batch have in common.
+/// The property that all points of a batch have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Key {
     /// The points go to this shard.
@@ -22,7 +22,7 @@ pub(super) enum Key {
     /// The points need new shard groups, which one command can create. The value is the start of that time range, in
     /// ns.
     Groups(i64),
-    /// Their database or policy is not known.
+    /// The database or policy of the points is not in the map.
     Unknown,
 }
 

@@ -30,7 +30,7 @@ pub(super) async fn open(opening: Opening) {
     let core = &shared.core;
     let timeout = shared.config.options.timeout / 2;
     let timeout = shared.store.as_ref().map_or(timeout, |store| timeout.min(store.cluster_timeout));
-    // A spool takes the points at once if there is no node to wait for.
+    // A spooled writer does not wait if the cluster is known to be unreachable. Its spool takes the points at once.
     let skips_wait = shared.store.is_some() && core.is_unreachable();
     let deadline = Instant::now() + if skips_wait { Duration::ZERO } else { timeout };
     let heard = async {

@@ -31,7 +31,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Points {
     pub(super) batch: Batch,
     pub(super) pushes: Vec<Push>,
-    /// The batch's place among the client's writes, which decides the version of its points.
+    /// The batch's position in the order of the client's writes, which decides the version of its points.
     pub(super) ticket: Ticket,
     /// When the first point was pushed.
     pub(super) begun: Instant,
@@ -42,7 +42,7 @@ pub(super) struct Push {
     pub(super) row: RowId,
     pub(super) time: i64,
     pub(super) done: oneshot::Sender<Result<Pushed, PushError>>,
-    /// Its share of the budget.
+    /// The point's share of the budget.
     pub(super) share: OwnedSemaphorePermit,
     /// Whether a failed attempt may have stored the point.
     pub(super) is_doubtful: bool,
@@ -60,7 +60,7 @@ pub(super) struct Slot {
     pub(super) shared: Arc<Shared>,
     pub(super) key: Key,
     number: u64,
-    /// Points of the batch that have no outcome.
+    /// The number of points in the batch that have no result yet.
     pub(super) waiting: usize,
     ended: bool,
 }
@@ -100,7 +100,7 @@ async fn write(slot: &mut Slot, points: Points) {
     let core = &shared.core;
     let config = &shared.config;
     let until = || {
-        // A pause of the client must not use up the time of points that could not be tried during it.
+        // If the process was suspended, the retry time starts again, because no attempt was possible meanwhile.
         let last = core.or_resumed(begun) + config.total_timeout();
         // A process that closes its writer may be killed soon, so retries end one `timeout` after the close.
         let closed = shared.closed_at.get().map(|closed| *closed + config.options.timeout);
@@ -132,7 +132,7 @@ async fn write(slot: &mut Slot, points: Points) {
         Counters::add(&shared.counters.retries, "quorate_client_writer_retried_points_total", rows);
         tokio::select! {
             biased;
-            // The next attempt then fails at once.
+            // If the client is closed, stop waiting. The next attempt then fails at once.
             () = core.cancel.cancelled() => {}
             () = sleep_until(next) => {}
         }
@@ -156,7 +156,8 @@ pub(super) async fn attempt(
     result.unwrap_or_else(|| Err(interrupted(batch, only, options, certainty)))
 }
 
-/// Ends the live write of a batch that was sent with `version`, and returns the version of its failed points.
+/// Finalises the version of a batch that was sent with `version`, and returns the version to report for its failed
+/// points.
 pub(super) fn version_for_resend(
     ticket: &Ticket,
     result: &Result<Receipt, WriteError>,
@@ -176,7 +177,8 @@ pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration)
     }
 }
 
-/// Resolves the pushes that succeeded, and fails those whose error does not let them go on. Returns the others.
+/// Sends each successful push its result, and fails the pushes whose error `goes_on` rejects. Returns the remaining
+/// failed pushes.
 pub(super) fn resolve(
     shared: &Shared,
     pushes: Vec<Push>,

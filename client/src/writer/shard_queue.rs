@@ -1,9 +1,8 @@
 //! The queue of batches for one shard, which decides when each batch is sent. It has no clock and no tasks.
 //!
 //! Invariants: batches are sent in the order of their first points. The number of batches in flight is bounded, apart
-//! from those that another write has cut short. A shard queue
-//! with points and no batch in flight always sends, so no point waits for an event that may never come.
-//! [`super::Writer`] drives the shard queues.
+//! from batches that were closed early because of a direct write. A shard queue with points and no batch in flight
+//! always sends, so no point waits for an event that may never come. [`super::Writer`] drives the shard queues.
 
 use std::collections::VecDeque;
 
@@ -24,7 +23,7 @@ pub(super) struct ShardQueue<B> {
     full: VecDeque<Filling<B>>,
     filling: Option<Filling<B>>,
     in_flight: usize,
-    /// The number of batches that may be in flight beyond the limit, because they were cut short.
+    /// The number of batches that may be in flight beyond the limit, because a direct write has closed them early.
     extra: usize,
     last: u64,
 }
@@ -36,7 +35,8 @@ impl<B> Default for ShardQueue<B> {
 }
 
 impl<B> ShardQueue<B> {
-    /// Returns the batch that takes so many more rows, and its number if the batch is new.
+    /// Counts `rows` more rows for the open batch, creating it if needed. Returns the batch, and its number if it is
+    /// new.
     pub(super) fn fill(&mut self, rows: usize, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
         let begun = self.filling.is_none().then(|| {
             self.last += 1;
@@ -74,13 +74,14 @@ impl<B> ShardQueue<B> {
         self.full.extend(self.filling.take());
     }
 
-    /// Like [`Self::freeze`], but with a slot of its own. Frequent cuts would otherwise fill the slots with tiny batches.
+    /// Like [`Self::freeze`], but the batch does not count towards the in-flight limit. Frequent cuts would otherwise
+    /// use up the limit with tiny batches.
     pub(super) fn cut(&mut self) {
         self.extra += usize::from(self.filling.is_some());
         self.freeze();
     }
 
-    /// The batch that takes the next row, if it has begun.
+    /// The open batch, which takes the next row, if there is one.
     pub(super) fn filling(&mut self) -> Option<&mut B> {
         self.filling.as_mut().map(|filling| &mut filling.batch)
     }

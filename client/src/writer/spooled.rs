@@ -2,7 +2,8 @@
 //!
 //! Invariants: those of `send` apply. In addition, a point gets its result as soon as it is spooled. An attempt that is
 //! still in flight then only decides whether the spool must send the point. The point holds its share of the budget
-//! until that attempt ends. A point that the cluster refuses for good goes to the spool too, which saves it in `refused/`.
+//! until that attempt ends. A point that the cluster refuses permanently goes to the spool too, which saves it in
+//! `refused/`.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +46,8 @@ impl Stall {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    /// An empty spool proves that the cluster has recovered.
+    /// Whether the writer is stalled. The stall ends when the spool is empty, which proves that the cluster has
+    /// recovered.
     fn is_on(&self, store: &Store) -> bool {
         self.is_on.load(Ordering::Relaxed) && store.stats().points > 0
     }
@@ -87,7 +89,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
             let kept = store.keep(entry, ticket.number(), Some(in_flight)).await;
             if kept.is_ok() {
                 let shares = spooled(&shared, pushes, version);
-                // The next batch need not wait for a slow cluster.
+                // Free the slot now, so that the next batch need not wait for a slow cluster.
                 slot.end();
                 let probe = is_stalled.then(|| stall.probe.try_acquire());
                 if !core.topology.is_known() || matches!(probe, Some(Err(_))) {
@@ -95,7 +97,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                     return;
                 }
                 if attempt.await.is_ok() {
-                    // If the drain has stopped, the next writer sends the record again, which is harmless.
+                    // If the replay has stopped, the next writer sends the record again, which is harmless.
                     let _ = written.send(Direct::Stored);
                 }
                 drop(shares);
@@ -113,7 +115,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     let (refused, failed): (Vec<_>, Vec<_>) =
         failed.into_iter().partition(|(_, error)| is_for_good(error.code, &shared.target));
     if !refused.is_empty() {
-        // Covered rows must keep the version with which they were sent.
+        // Rows that a deletion covers must keep the version with which they were sent.
         let sent = version.min(ticket.version());
         set_aside(&shared, &store, &batch, sent, ticket.number(), refused).await;
         slot.waiting = failed.len();
@@ -148,8 +150,8 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     slot.end();
 }
 
-/// Fails points that the cluster has refused for good, once they are synced in the spool. The spool does not send them, and
-/// saves them in `refused/` together with others.
+/// Writes permanently refused points to the spool, and fails their pushes once they are synced. The spool does not send
+/// them, but saves them in `refused/` together with other refused points.
 async fn set_aside(
     shared: &Shared,
     store: &Store,
@@ -159,7 +161,7 @@ async fn set_aside(
     mut refused: Vec<(Push, PushError)>,
 ) {
     let policy = shared.config.options.retention_policy.as_deref();
-    // This is the order of the record's lines.
+    // Sort by row, so that the reasons have the same order as the lines of the record.
     refused.cold_sort_by_key(|(push, _)| push.row);
     let mut known = BTreeMap::<String, Arc<str>>::new();
     let reasons: Vec<_> = refused

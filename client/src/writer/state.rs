@@ -34,10 +34,10 @@ pub(super) type Job = (Slot, Points);
 /// A map with a fixed hasher, so that batches leave in the same order in every run of a simulation.
 type Map<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
 
-/// Pushes the last points of a feed, just before the writer closes.
+/// Pushes the last points of a background task, just before the writer closes.
 type CloseHook = Box<dyn FnOnce(&Writer) + Send>;
 
-/// Whether batches may be sent.
+/// Whether the writer has finished waiting for the nodes, so that batches may be sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Opened {
     /// No point has been pushed yet.
@@ -73,12 +73,12 @@ impl ShardQueues {
         must
     }
 
-    /// Shards that batches wait for.
+    /// The shards that have unfinished batches.
     pub(super) fn shards(&self) -> Vec<ShardId> {
         self.shard_queues.keys().filter_map(|key| key.shard()).collect()
     }
 
-    /// The key of a point by this map.
+    /// Returns the key of a point under this map. If the policy has changed, first closes all open batches.
     pub(super) fn key(
         &mut self,
         map: &ClusterMap,
@@ -104,7 +104,8 @@ impl ShardQueues {
         })
     }
 
-    /// Returns the batch that takes so many points with this key, and its number if `new` has just created it.
+    /// Counts `rows` more points for the open batch with this key. Returns the batch, and its number if `new` has just
+    /// created it.
     pub(super) fn fill(
         &mut self,
         key: Key,

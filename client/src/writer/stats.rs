@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts since the writer was created. A point that only `pushed` counts is still in progress.
+/// Counts of points and batches since the writer was created. A point that is counted in `pushed` but has no result yet
+/// is still in progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WriterStats {
@@ -27,7 +28,7 @@ pub struct WriterStats {
 }
 
 impl WriterStats {
-    /// Points without an outcome.
+    /// The number of points that have no result yet.
     pub(super) const fn in_flight(&self) -> u64 {
         let resolved = self.written + self.spooled + self.dropped + self.failed + self.given_up;
         self.pushed.saturating_sub(resolved)

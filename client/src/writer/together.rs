@@ -46,7 +46,8 @@ impl Writer {
             batches.entry(*key).or_default();
         }
         for (point, key) in points.iter().zip(keys) {
-            // A point with a new field is stored later. In one batch, it still has the version of the others.
+            // A point with a new field is stored later than the others. Putting all points of its shard into its batch
+            // keeps them on one version.
             let key = key
                 .shard()
                 .map(Key::Fields)

@@ -28,7 +28,7 @@ pub trait Writable<Via> {
     fn writable_point(&self, now: impl FnOnce() -> i64) -> Result<Cow<'_, Point>, PointError>;
 }
 
-/// The values of `Via`.
+/// The marker types for the `Via` parameter.
 mod via {
     pub struct Point;
     pub struct OwnTime;
@@ -44,7 +44,7 @@ impl Writable<via::Point> for Point {
 
 impl<T: ToPoint + PointTime> Writable<via::OwnTime> for T {
     fn writable_point(&self, _: impl FnOnce() -> i64) -> Result<Cow<'_, Point>, PointError> {
-        // A type may have a `to_point` of its own, so only the error comes from the builder.
+        // A type may override `to_point`, so call that. The builder is used only to get a more detailed error.
         let named = |error| self.to_builder().finish(self.point_time()).err().unwrap_or(error);
         self.to_point().map(Cow::Owned).map_err(named)
     }

@@ -1,8 +1,13 @@
 //! The bookkeeping of the backlog: which parts wait for which owners, and since when. It has no clock and no tasks.
 //!
-//! Invariants: `held` is the sum of the bytes of all parts, and `leaving` that of the released parts. `nodes` sums, for
-//! each node, the parts that have reached their level, wait for that node and were not released; `ready` lists these
-//! parts. Ids grow with time, so the oldest parts come first. [`super::Backlog`] holds the lock.
+//! Invariants:
+//!
+//! - `held` is the total size of all parts, and `leaving` is the total size of the released parts.
+//! - `ready` lists the parts that have reached their level, still wait for an owner and were not released. `nodes` has
+//!   the total size of these parts for each node that they wait for.
+//! - Ids grow with time, so the oldest parts come first.
+//!
+//! [`super::Backlog`] holds the lock around this state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +46,7 @@ pub(super) struct BacklogState {
     last: u64,
     held: usize,
     leaving: usize,
-    /// Bytes that writes wait for.
+    /// The bytes of budget that blocked writes are waiting for.
     pub(super) wanted: usize,
     parts: BTreeMap<u64, Part>,
     ready: BTreeSet<u64>,
@@ -166,7 +171,8 @@ impl BacklogState {
         tokens
     }
 
-    /// The owners that have kept a part waiting for `patience`, although it has reached its level.
+    /// Returns the owners that have kept a part waiting for at least `patience`. Only parts that have reached their
+    /// level count.
     pub(super) fn late_owners(&self, patience: Duration, now: Instant) -> BTreeSet<NodeId> {
         let parts = self.ready.iter().filter_map(|id| self.parts.get(id));
         let late = parts.take_while(|part| now - part.started >= patience);
@@ -187,7 +193,7 @@ impl BacklogState {
         self.wanted.saturating_sub(free)
     }
 
-    /// Whether this copy has waited long enough for its owner.
+    /// Whether this copy has waited so long for its owner that it may be released.
     fn is_over(&self, id: u64, part: &Part, owner: NodeId, now: Instant) -> bool {
         let Some(of_owner) = self.owners.get(&(owner, part.shard)) else { return false };
         let is_oldest = of_owner.parts.first() == Some(&id);

@@ -1,8 +1,8 @@
 //! Lets the calls that need a current map at the same time share one confirmation.
 //!
-//! Invariants: a call gets only the result of a confirmation that began after the call did, because an earlier one may have
-//! missed a change. A call without company confirms at once. No call waits for more than [`GATHER`] before its confirmation
-//! begins, or depends on another caller being polled.
+//! Invariants: a call gets only the result of a confirmation that began after the call did, because an earlier one may
+//! have missed a change. If no confirmation is running, a call starts its own at once. No call waits for more than
+//! [`GATHER`] before its confirmation begins, or depends on another caller being polled.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -11,11 +11,12 @@ use tokio::{sync::watch, time::timeout};
 
 use super::current::Unconfirmed;
 
-/// The longest wait for the confirmations under way. On a slow link, waiting for their end would cost a round trip.
+/// The longest time that a call waits for running confirmations to finish. On a slow link, waiting without a limit
+/// would cost a round trip.
 const GATHER: Duration = Duration::from_millis(5);
 
 type Outcome = Result<(), Unconfirmed>;
-/// The time limit of a confirmation that has not begun, and where its result will appear.
+/// A confirmation that has not begun yet: its time limit, and the channel that will carry its result.
 type Waiting = (Duration, watch::Receiver<Option<Outcome>>);
 
 #[derive(Default)]
@@ -28,7 +29,7 @@ pub(crate) struct Confirmations {
 /// Counts a confirmation as under way, until it is dropped.
 pub(super) struct Running<'a>(&'a Confirmations);
 
-/// A confirmation that calls wait for. If it is dropped, each of them confirms alone.
+/// The sender of a shared confirmation's result. If it is dropped, each waiting call runs a confirmation of its own.
 pub(super) struct Next(watch::Sender<Option<Outcome>>);
 
 impl Confirmations {
@@ -37,8 +38,9 @@ impl Confirmations {
         Running(self)
     }
 
-    /// Returns the result of the next confirmation with this time limit, or else the turn to confirm alone. The first call
-    /// that waits must `spawn` a task for [`Self::run`].
+    /// Waits for the next shared confirmation with this time limit, and returns its result. An `Err` tells the caller
+    /// to run its own confirmation while it holds the guard. The first call that waits gets `spawn` called, which must
+    /// start a task for [`Self::run`].
     pub(super) async fn share(
         &self,
         limit: Duration,
@@ -61,13 +63,14 @@ impl Confirmations {
         if let Some(next) = next {
             spawn(next);
         }
-        // The only change is the result, and an error means that there will be none.
+        // The channel changes only once, to the result. An error means that no result will come.
         let _ = result.changed().await;
         let outcome = result.borrow().clone();
         outcome.ok_or_else(|| self.begin())
     }
 
-    /// Runs `confirmation` for the calls that have gathered by then. It must do nothing before it is polled.
+    /// Waits briefly for more calls to join, then runs `confirmation` and sends its result to all of them. The future
+    /// must do nothing before it is polled.
     pub(super) async fn run(&self, next: Next, confirmation: impl Future<Output = Outcome>) {
         let mut running = self.running.subscribe();
         let _ = timeout(GATHER, running.wait_for(|running| *running == 0)).await;

@@ -27,11 +27,11 @@ use crate::{
     error::Error,
 };
 
-/// The longest time that a node gets to catch up.
+/// The longest time that one attempt gives a node to bring its map up to date.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// How much longer than that the client waits for the node's answer.
+/// How much longer than the node's own time limit the client waits for its answer.
 const GRACE: Duration = Duration::from_secs(1);
-/// The shortest time that a node gets to catch up.
+/// The shortest time that one attempt gives a node to bring its map up to date.
 const LEAST: Duration = Duration::from_millis(100);
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Why a map was not confirmed.
 #[derive(Clone)]
 pub(crate) struct Unconfirmed {
-    /// A majority has answered, but it has changes that only a leader can deliver.
+    /// Whether a majority has answered, but has uncommitted changes that need a leader to be delivered.
     is_pending: bool,
     reason: String,
 }
@@ -64,8 +64,9 @@ impl Unconfirmed {
     }
 }
 
-/// Asks until the map is confirmed. Without a majority, a map for which `suffices` holds is accepted too. A majority
-/// has `timeout` to appear, and `election` to elect a leader if that is needed.
+/// Retries until the map is confirmed as current. If no majority answers, a map for which `suffices` returns true is
+/// accepted too. The call waits up to `timeout` for a majority, or up to `election` if the majority must first elect a
+/// leader.
 pub(crate) async fn confirm(
     core: &Core,
     timeout: Duration,
@@ -95,7 +96,7 @@ pub(crate) async fn confirm(
     Ok(())
 }
 
-/// An [`attempt`] that begins after this call, and may serve other calls too.
+/// Makes an [`attempt`] that begins after this call, and that concurrent calls may share.
 async fn shared_attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
     let timeout = timeout.min(ATTEMPT);
     let spawn = move |next: Next| {
@@ -112,7 +113,7 @@ async fn shared_attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirme
     }
 }
 
-/// Asks each node at most once.
+/// Makes one attempt to confirm the map, asking each node at most once.
 async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
     let timeout = timeout.clamp(LEAST, ATTEMPT);
     let end = Instant::now() + timeout;
@@ -148,7 +149,7 @@ async fn sync(
     let before = core.topology.map().index;
     let (is_pending, reason) = match ask(core, connection, timeout, deadline).await {
         Ok((synced, updates)) => {
-            // A current map is older than the client's only if the history has gone back.
+            // A confirmed map can be older than the client's map only if the cluster was restored to an earlier state.
             let continues = if synced.index < before {
                 Box::pin(core.reload(connection, true)).await
             } else {
@@ -161,7 +162,8 @@ async fn sync(
             (true, "its map has not arrived".to_owned())
         }
         Err(RequestError::Failure(failure)) => {
-            // A read within known groups needs the fields that their owners know.
+            // Fetch the node's newer map even though it is unconfirmed. A read of known groups needs all fields that
+            // their owners know.
             if failure.meta_index > core.topology.map().index {
                 follow::fetch(core, connection, Instant::now() + ATTEMPT + GRACE).await;
             }

@@ -5,7 +5,7 @@
 //!
 //! - A write waits for the stream only if it needs a newer map.
 //! - An update that does not apply to the cached map is dropped and requested again.
-//! - Updates count only from a node that continues the map's history ([`Core::continues`]).
+//! - Updates are applied only from a node that shares the history of the cached map ([`Core::continues`]).
 //! - After the client's identity has changed, the client fetches the whole map again, because the
 //!   new identity may see other databases.
 
@@ -33,7 +33,7 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long the watched node may lag behind a known map index before the client watches another node.
 const MAX_LAG: Duration = Duration::from_millis(500);
-/// After a stream has lasted this long, the nodes whose streams ended before it are worth another try.
+/// Once a stream has lasted this long, the client forgets which nodes it has tried, so they can be watched again.
 const STABLE_STREAM: Duration = Duration::from_secs(5);
 
 /// Follows the map until the client is closed.
@@ -67,7 +67,7 @@ pub(crate) async fn follow(core: Arc<Core>) {
     core.cancel.run_until_cancelled(following).await;
 }
 
-/// Gets the first map from a seed, preferably from one that has announced the newest.
+/// Fetches the first map from a seed, preferring the seeds that have announced the highest map index.
 async fn first_map(core: &Core) {
     let seeds = core.pool.up();
     let newest = seeds.iter().map(|seed| seed.welcome().meta_index).max();
@@ -84,7 +84,8 @@ async fn first_map(core: &Core) {
     asked.await;
 }
 
-/// The best node that was not tried yet. Each client begins with a random `offset`, to spread watchers across nodes.
+/// Picks the node to watch: the best-ranked node that was not tried yet. Each client begins with a random `offset`, to
+/// spread watchers across nodes.
 fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<Arc<Connection>> {
     let mut up = core.pool.up();
     up.retain(|connection| core.continues(connection));
@@ -99,10 +100,11 @@ fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<
 
 /// Watches the map on one node, until the stream ends or the node falls behind the others.
 async fn listen(core: &Core, connection: &Arc<Connection>) {
-    // The stream continues the map that the client has now.
+    // The stream sends changes to the current map, so it must end if that map is replaced as a whole.
     let mut reloads = core.topology.watch_reloads();
     let own = connection.own_identity();
-    // This connection has the old identity and will be replaced soon. The map already belongs to the new identity.
+    // This connection still uses the client's old identity, and will be replaced soon. The map already belongs to the
+    // new identity, so do not watch it here.
     if *own != core.pool.dialer().identity() && !core.topology.is_own(own) {
         return;
     }
@@ -110,7 +112,8 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
     // The node counts as behind if it does not send an index that is known to exist.
     let behind = async {
         loop {
-            // The map is not read under the lock of `wanted`, because a reload takes the two in the other order.
+            // Read the map before locking `wanted`. A reload takes the two locks in the opposite order, which could
+            // deadlock.
             let index = core.topology.map().index;
             if wanted.wait_for(|wanted| *wanted > index).await.is_err() {
                 return;
@@ -153,7 +156,8 @@ async fn certificate_renewed(core: &Core, old: &Connection) {
 async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchError> {
     let is_first = core.topology.map().index.0 == 0;
     let request = MetaWatch { after: core.topology.map_of(connection.own_identity()).index };
-    // The first map comes from a seed and lists the nodes. The client then watches one of those instead.
+    // The first map comes from a seed and lists the nodes. End the stream after it, so that the client can watch one of
+    // those nodes instead.
     let is_done = || is_first && core.topology.map().index.0 > 0;
     let deadline = Instant::now() + core.config.connect_timeout;
     let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await?;
@@ -164,7 +168,8 @@ async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchE
         && let Some(((MetaChanged { left, .. }, piece), deleted)) =
             stream.next_with_more::<Version>().await?
     {
-        // Otherwise a deletion could cover the next write of a client that has been idle.
+        // Move the client's versions past the newest deletion. Otherwise that deletion could cover the next write of a
+        // client that has been idle.
         if let Some(version) = deleted.filter(|_| deleted != passed) {
             core.versions.move_past(version, connection, stretch(MAX_LAG, connection.rtt())).await;
             passed = deleted;
@@ -244,7 +249,7 @@ pub(crate) async fn propose(
     change: Change,
     deadline: Instant,
 ) -> Result<Proposed, Error> {
-    // These only add what is missing, to a database or a policy that they name by its id.
+    // These changes are idempotent: they only add missing items to a database or policy that they name by id.
     let may_be_repeated = matches!(
         change,
         Change::RegisterFields { .. }

@@ -1,12 +1,13 @@
-//! Notices that the cluster's history has gone back, as it does when all nodes are restored from copies of their
-//! directories.
+//! Detects that the cluster's metadata has gone back to an earlier state, as it does when all nodes are restored from
+//! copies of their directories.
 //!
-//! An index names one map only within one history, and a restore begins another history with the same indexes. But a
-//! restore also begins new processes, and each process introduces itself with a random number.
+//! A map index identifies a map only within one history, and a restore begins a new history that reuses the same
+//! indexes. But a restore also restarts the nodes, and each process introduces itself with a random number, so the
+//! client can tell when it must check.
 //!
-//! Invariants: the client applies updates only from a process that it knows to continue the history of its map. It knows
-//! that if a majority of such processes still answers, or after it has fetched the whole map from the process. It takes
-//! a map with a lower index only if a majority of the voters has confirmed that map.
+//! Invariants: the client applies updates only from a process that is known to share the history of its map. A new
+//! process counts as such if a majority of known processes still answers, or after the client has fetched the whole map
+//! from it. The client accepts a map with a lower index only if a majority of the voters has confirmed that map.
 
 use std::{
     collections::BTreeMap,
@@ -30,12 +31,12 @@ use crate::{concurrent::concurrently, core::Core};
 
 /// How long a node that is behind the client gets to confirm its map, in ms.
 const CONFIRM_MS: u32 = 500;
-/// The pause before the client asks such a node again.
+/// The pause before the client checks an unverified node again.
 const PAUSE: Duration = Duration::from_millis(250);
-/// With this as the requester's index, an answer has no updates.
+/// A request with this index gets an answer without map updates, because no map is newer.
 const NO_UPDATES: MetaIndex = MetaIndex(u64::MAX);
 
-/// For each node, the process that is known to continue the history of the client's map.
+/// For each node, the id of the process that is known to share the history of the client's map.
 #[derive(Default)]
 pub(crate) struct Lineage(Mutex<BTreeMap<NodeId, u128>>);
 
@@ -49,7 +50,8 @@ impl Lineage {
     }
 }
 
-/// A node of minor version 0 does not introduce itself, so each connection to it counts as another process.
+/// Returns a number that identifies the node's process. A node of minor version 0 does not introduce itself, so each
+/// connection to it counts as a new process.
 fn process(connection: &Connection) -> u128 {
     connection
         .introduction()
@@ -57,13 +59,15 @@ fn process(connection: &Connection) -> u128 {
 }
 
 impl Core {
-    /// Whether the updates of this connection apply to the client's map.
+    /// Whether this connection's node is known to share the history of the client's map, so that its updates may be
+    /// applied.
     pub(crate) fn continues(&self, connection: &Connection) -> bool {
         !self.topology.is_known() || self.lineage.has(connection)
     }
 
-    /// Checks a new connection before it is used. Otherwise a write could name a shard by an id that has another meaning
-    /// there. A node that is behind the client accepts no such request, so its check may end later.
+    /// Checks the node's history before a new connection is used. Otherwise a write could use a shard id that means
+    /// another shard on that node. A node whose map is behind the client's refuses such a write anyway, so its check
+    /// may finish later.
     pub(in crate::core) async fn admit(&self, connection: &Arc<Connection>) {
         if !self.is_witnessed(connection).await {
             let is_behind = connection.welcome().meta_index < self.topology.map().index;
@@ -71,12 +75,12 @@ impl Core {
         }
     }
 
-    /// Like [`Self::continues`], but tries to establish that first.
+    /// Like [`Self::continues`], but first tries to verify a process that is not known yet.
     pub(crate) async fn verify(&self, connection: &Arc<Connection>) -> bool {
         self.is_witnessed(connection).await || self.reload(connection, true).await
     }
 
-    /// Repeats the checks that could not end when their connections were new. Never returns.
+    /// Keeps retrying the checks that could not finish when a connection was opened. Never returns.
     pub(crate) async fn keep_verifying(&self) {
         let mut changes = self.pool.changes();
         loop {
@@ -93,8 +97,9 @@ impl Core {
         }
     }
 
-    /// Accepts a process without its map, if known processes are still running. One is enough for a node that the client
-    /// meets for the first time. For a node that has restarted, a majority must answer.
+    /// Accepts a new process without fetching its map, if known processes are still running, which rules out a restore.
+    /// One known process is enough for a node that the client meets for the first time. For a node that has restarted,
+    /// a majority must answer.
     async fn is_witnessed(&self, connection: &Connection) -> bool {
         if self.lineage.has(connection) {
             return true;
@@ -148,7 +153,7 @@ impl Core {
         let index = map.index;
         let own = connection.own_identity();
         let dialer = self.pool.dialer();
-        // A connection with an identity that the client no longer has will be replaced soon.
+        // Ignore a map that was fetched with an outdated identity. That connection will be replaced soon.
         let is_usable = dialer.local().is_ours(map.cluster)
             && (self.topology.is_own(own) || *own == dialer.identity());
         if !is_usable || index < before && !is_current {
@@ -165,8 +170,8 @@ impl Core {
         true
     }
 
-    /// The whole map of a node, and whether a majority has confirmed it. A map that is unconfirmed and older than `before`
-    /// is not worth its transfer.
+    /// Fetches the whole map of a node, and returns it with whether a majority has confirmed it. Skips the transfer if
+    /// the map is unconfirmed and older than `before`.
     async fn whole_map(
         &self,
         connection: &Arc<Connection>,

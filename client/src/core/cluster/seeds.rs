@@ -3,8 +3,8 @@
 //! Two clusters can have the same name and certificates, if a cluster was bootstrapped twice. Invariant: a client
 //! chooses one cluster before its first map, and accepts no answer from another; [`Local::is_ours`] checks both
 //! connections and maps. If the seeds lead to several clusters, the client takes the cluster of most seeds (on a tie,
-//! the first), and reports the other seeds.
-//! A recovered cluster wins over its predecessor, unless the predecessor has replaced or removed its founder.
+//! the first), and reports the other seeds. A recovered cluster wins over its predecessor, unless the predecessor has
+//! replaced or removed the node from which it was recovered (its *founder*).
 
 use std::sync::Arc;
 
@@ -27,11 +27,11 @@ use crate::core::Core;
 /// The state of a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seed {
-    /// Its first dial is under way.
+    /// The first dial of the seed is still in progress.
     Dialled,
-    /// It does not answer.
+    /// The seed does not answer.
     Down,
-    /// It is in this cluster.
+    /// The seed belongs to this cluster.
     Of(ClusterId),
 }
 
@@ -60,7 +60,8 @@ fn choose(seeds: &[Seed], late: bool) -> Option<ClusterId> {
     }
     let (cluster, most) = best?;
     let clear = most * 2 > seeds.len() || !seeds.contains(&Seed::Dialled);
-    // The nodes of a lost cluster will join its successor, so the successor wins whatever their number.
+    // A recovered cluster wins over its predecessor however few seeds it has, because the predecessor's nodes will join
+    // it.
     let newest = seeds.iter().fold(cluster, |newest, seed| match *seed {
         Seed::Of(other) if newest.kin(other) == Kin::Successor => other,
         _ => newest,
@@ -68,9 +69,10 @@ fn choose(seeds: &[Seed], late: bool) -> Option<ClusterId> {
     (clear || late).then_some(newest)
 }
 
-/// Whether a seed belongs to a predecessor of `cluster` that has replaced or removed the founder of `cluster`.
+/// Whether `cluster` was recovered from a node that its predecessor has since replaced or removed. Asks the seeds that
+/// still belong to the predecessor.
 async fn is_disowned(core: &Core, cluster: ClusterId) -> bool {
-    // The other half of the time is left for the client's own map.
+    // Leave the other half of the connect timeout for fetching the client's first map.
     let deadline = Instant::now() + core.config.connect_timeout / 2;
     let request = MetaGet { after: MetaIndex(0) };
     let most = core.config.transport.max_message as usize;

@@ -10,7 +10,7 @@ use quorate_protocol::{
     map::{ClusterMap, ShardPlace},
 };
 
-/// The database, the policy and the start of the group of each shard, which never change. It is filled at its first use.
+/// An index from each shard's id to its database, policy and group start, which never change. It is built on first use.
 #[derive(Default)]
 pub(crate) struct ShardFinder(Mutex<HashMap<ShardId, Address>>);
 
@@ -48,7 +48,7 @@ mod tests {
 
     use super::*;
 
-    /// A map with one shard in each group, which has its start as its id.
+    /// A map with one group for each start time. Each group has one shard, whose id is that start time.
     fn map(starts: impl Iterator<Item = u64>) -> ClusterMap {
         let group = |id: u64| {
             let shards = vec![Shard { id: ShardId(id), epoch: 1.into(), owners: Vec::new() }];

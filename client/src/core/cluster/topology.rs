@@ -29,7 +29,7 @@ pub(crate) enum MapError {
     OtherCluster,
 }
 
-/// The cached map, and the highest map index that any node or receipt has mentioned.
+/// The cached map, and the highest map index that any node or receipt has mentioned (`wanted`).
 pub(crate) struct Topology {
     map: watch::Sender<Arc<ClusterMap>>,
     pub(crate) wanted: watch::Sender<MetaIndex>,
@@ -37,7 +37,7 @@ pub(crate) struct Topology {
     reloads: watch::Sender<u64>,
     /// The identity that fetched this map. Each identity may be granted other databases.
     fetched_by: Mutex<Option<Identity>>,
-    /// When the client chose its cluster among those of its seeds.
+    /// When the client chose which of its seeds' clusters to join.
     pub(crate) chosen_at: OnceLock<Instant>,
     pub(crate) shards: ShardFinder,
 }
@@ -54,7 +54,7 @@ impl Topology {
         }
     }
 
-    /// Whether the map was fetched by this identity, or not at all.
+    /// Whether the map was fetched with this identity. Also true if no map was fetched yet.
     pub(crate) fn is_own(&self, own: &Identity) -> bool {
         self.fetched_by.locked().as_ref().is_none_or(|fetched_by| fetched_by == own)
     }
@@ -88,7 +88,7 @@ impl Topology {
         });
     }
 
-    /// Waits for a map at or beyond `index`.
+    /// Waits until the map has at least this index. Returns `None` at the deadline.
     pub(crate) async fn reach(
         &self,
         index: MetaIndex,
@@ -101,7 +101,7 @@ impl Topology {
         Some(Arc::clone(&map))
     }
 
-    /// How often the map was replaced by one that may be of another history.
+    /// How many times the map was replaced as a whole, possibly by a map from another history.
     pub(crate) fn reloads(&self) -> u64 {
         *self.reloads.borrow()
     }
@@ -110,8 +110,10 @@ impl Topology {
         self.reloads.subscribe()
     }
 
-    /// Takes a whole map that may be of another history, and returns whether it did. A map with a lower index needs
-    /// `goes_back`, which is the number of reloads from before it was asked for.
+    /// Replaces the cached map with a whole map, which may be from another history. Returns whether it was replaced.
+    ///
+    /// A map with a lower index is accepted only if `goes_back` equals the current number of reloads. The caller reads
+    /// that number before it requests the map, so a concurrent reload wins.
     pub(super) fn replace(
         &self,
         pool: &Pool,
@@ -124,7 +126,7 @@ impl Topology {
             if takes {
                 pool.update(map.active_nodes().map(Member::from));
                 *self.fetched_by.locked() = Some(own.clone());
-                // A higher index may be one that only the lost history has.
+                // Reset the wanted index, because a higher index may exist only in the history that was lost.
                 self.wanted.send_replace(map.index);
                 self.reloads.send_modify(|count| *count += 1);
                 *current = map;

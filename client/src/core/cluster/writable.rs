@@ -1,4 +1,4 @@
-//! Tells health checks whether this client can write points of the present time.
+//! Tells health checks whether this client can currently write points with present-day timestamps.
 //!
 //! Invariants: the answer comes from memory, without asking a node. One policy that has lost its owners does not make a
 //! client unhealthy while the cluster works for other policies, because a load balancer would then drop every gateway.
@@ -32,11 +32,11 @@ pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
     Some(format!("writes at consistency {level} fail: {others}; see 'quorate status'"))
 }
 
-/// With a majority of the nodes, it is enough that some policy can be written. With a minority, every policy in use
-/// must have its owners there, since no group can be created.
+/// Whether writes can succeed on the nodes in `able`. If they are a majority, one writable policy is enough. If they
+/// are a minority, no group can be created, so every policy that has a current group must be writable.
 fn can_write(map: &ClusterMap, able: &[NodeId], level: Level, now: i64) -> bool {
     let reaches = |shard: &Shard| match level {
-        // Any node can keep a hint.
+        // Level `any` needs only one node, because any node can keep a hint.
         Level::Any => !able.is_empty(),
         level => {
             let owners = shard.owners.iter().filter(|owner| able.contains(owner));

@@ -1,11 +1,11 @@
-//! The rules of ranks, and the share of extra requests.
+//! Tests of the ranking rules, and of the rate limit on hedges and probes.
 
 use super::*;
 
 const NODE: NodeId = NodeId(1);
 const MS: Duration = Duration::from_millis(1);
 
-/// The ranks of nodes whose probes found these round trips, syncs and blocked reads, in ms.
+/// Ranks nodes from their probe results, given as (round trip, sync time, blocked read time) in ms.
 fn ranks(nodes: &[(u32, u32, u32)]) -> Vec<Rank> {
     let found: Vec<_> = nodes
         .iter()

@@ -1,15 +1,17 @@
-//! Remembers where a client's versions have leapt ahead, so that it can return to the last one before a wrong clock.
+//! Remembers the large jumps in a client's versions. After a wrong clock is corrected, the client uses them to find the
+//! last version before the jump.
 //!
-//! Invariant: forgetting a leap only makes the answer of [`Leaps::split`] higher in version and lower in ticket, which is safe.
+//! Invariant: forgetting a leap only makes [`Leaps::split`] return a higher version and a lower ticket, which is safe.
 
 use quorate_protocol::id::Version;
 
-/// A shorter step between two versions, in ns, is not worth remembering.
+/// The shortest step between two versions that counts as a leap, in ns.
 const SHORTEST: u64 = 1_000_000_000;
 /// The most leaps that are kept. Only a client that hears from no node collects more than a few.
 const MOST: usize = 16;
 
-/// No version lies between `from` and `to`, and all tickets before `ticket` have at most `from`.
+/// A jump in the client's versions. No version lies between `from` and `to`, and all tickets before `ticket` have
+/// versions of at most `from`.
 #[derive(Clone, Copy)]
 pub(super) struct Leap {
     pub(super) from: Version,
@@ -23,7 +25,7 @@ impl Leap {
     }
 }
 
-/// The leaps, ascending.
+/// The recorded leaps, in ascending order.
 pub(super) struct Leaps(Vec<Leap>);
 
 impl Leaps {
@@ -31,10 +33,12 @@ impl Leaps {
         Self(Vec::new())
     }
 
-    /// Records the step to a new ticket. Versions up to `binding` are never taken back.
+    /// Records the step to a new ticket's version. Versions up to `binding` are never replaced, so older leaps are
+    /// dropped.
     pub(super) fn note(&mut self, leap: Leap, binding: Version) {
         let leaps = &mut self.0;
-        // Short steps are kept now and then too, because they bound the number of tickets that may need a new version.
+        // Skip a short step, unless no recent leap is recorded. An occasional short step bounds the number of tickets
+        // that may need a new version.
         if leap.length() < SHORTEST && leaps.last().is_some_and(|last| last.to > binding) {
             return;
         }
@@ -48,8 +52,8 @@ impl Leaps {
         }
     }
 
-    /// Returns a version that is at least every version up to `limit` that was given, and a ticket before which no
-    /// version is above `limit`.
+    /// Splits the issued versions at `limit`. Returns an upper bound of the versions that are at most `limit`, and a
+    /// ticket before which no version exceeds `limit`.
     pub(super) fn split(&self, limit: Version) -> (Version, u64) {
         let below = self.0.partition_point(|leap| leap.to <= limit);
         match self.0.get(below) {

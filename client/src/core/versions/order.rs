@@ -1,4 +1,5 @@
-//! The order of one client's live writes, and the versions that they have or would get. It has no clock and no tasks.
+//! Tracks the order of one client's unfinished writes, and the versions that they have or would get. It has no clock
+//! and no tasks.
 //!
 //! Invariants: the versions of open writes ascend with their tickets, and fall only if no node can have accepted them. Once a
 //! write has its final version in a shard, neither that write nor an earlier one is raised there. A write is thus raised at
@@ -16,19 +17,20 @@ use super::{
     renewal::Renewal,
 };
 
-/// A client that has neither given nor adopted a version for this many ns is idle.
+/// A client counts as idle if it has neither issued nor adopted a version for this many ns.
 const IDLE: u64 = 1_000_000_000;
 /// A batch whose version is at most this many ns old need not be refreshed. No other write can have begun and been
 /// acknowledged in that time.
 const FRESH: u64 = 10_000;
-/// A version binds if nodes would accept it within this many ns, because it may still be on its way to them.
+/// A version must be kept if nodes would accept it within this many ns, because it may still be in flight to them.
 const UNDER_WAY: u64 = 5_000_000_000;
 
-/// The versions of one write. They differ if it was raised after a later write had ended in some shard.
+/// The versions of one write, by shard. They differ if the write was raised after a later write had finished in some
+/// shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardVersions {
     pub(crate) highest: Version,
-    /// The lower versions that it keeps in some shards, ascending. `None` stands for all shards.
+    /// The lower versions that the write keeps in some shards, ascending. `None` stands for all shards.
     pins: Vec<(Option<ShardId>, Version)>,
 }
 
@@ -50,22 +52,24 @@ pub(super) struct Order {
     clock: HybridClock,
     /// The highest version that was adopted from elsewhere.
     adopted: Version,
-    /// Versions up to this one are never taken back. Nodes have reported them, or they were given to get above a report.
+    /// Versions up to this one are never replaced. Nodes have reported them, or they were issued to exceed a reported
+    /// version.
     binding: Version,
     leaps: Leaps,
     skew: u64,
     open: BTreeMap<u64, Open>,
     tickets: u64,
-    /// The first ticket after the last write that has been sent.
+    /// The first ticket after that of the last write that was sent.
     first_unsent: u64,
-    /// The first ticket after the last write that was no writer's batch.
+    /// The first ticket after the last direct write, which is a write that is not a writer's batch.
     after_direct: u64,
-    /// The last ticket that has its final version in each shard, while it or an earlier ticket is open.
+    /// For each shard, the last ticket whose version is final there. An entry stays while that ticket or an earlier one
+    /// is open.
     finished: BTreeMap<Option<ShardId>, u64>,
 }
 
 impl Order {
-    /// Versions from elsewhere count if they are at most `skew` ns ahead.
+    /// Creates an empty order that adopts reported versions if they are at most `skew` ns ahead.
     pub(super) const fn new(skew: u64) -> Self {
         Self {
             clock: HybridClock::new(skew),
@@ -102,7 +106,8 @@ impl Order {
         ticket
     }
 
-    /// Gives `count` tickets to earlier writes with these versions, however far ahead they are. Returns the first ticket.
+    /// Reserves `count` tickets for earlier writes that already have these versions, however far ahead they are.
+    /// Returns the first ticket.
     pub(super) fn inherit(&mut self, versions: RangeInclusive<Version>, count: u64) -> u64 {
         let ticket = self.tickets;
         let from = self.clock.last();
@@ -119,7 +124,8 @@ impl Order {
         Version(time.saturating_add(self.skew).max(self.binding.0).saturating_add(UNDER_WAY))
     }
 
-    /// Lets go of adopted versions that the cluster refuses at this time. A node that was cut off has reported them.
+    /// Forgets the adopted versions if the cluster would refuse them at this time. They came from a node that was cut
+    /// off from the others.
     pub(super) fn unbind(&mut self, time: u64) {
         if self.binding.0 > time.saturating_add(self.skew).saturating_add(UNDER_WAY) {
             self.binding = Version(0);
@@ -127,13 +133,13 @@ impl Order {
         }
     }
 
-    /// Whether no node can have accepted the last version by this time.
+    /// Whether the last version is so far ahead of `time` that no node can have accepted it.
     pub(super) fn is_out_of_reach(&self, time: u64) -> bool {
         self.clock.last() > self.limit(time)
     }
 
-    /// Takes back the versions that no node can have accepted by the time `latest`. The new ones end at `earliest`, unless
-    /// a higher version binds.
+    /// Replaces the versions that no node can have accepted by the time `latest`. The new versions end at `earliest`,
+    /// or higher if they must exceed a version that has to be kept.
     pub(super) fn renew(&mut self, latest: u64, earliest: u64) -> Option<Renewal> {
         let limit = self.limit(latest);
         let highest = self.clock.last();
@@ -213,13 +219,13 @@ impl Order {
         is_adopted
     }
 
-    /// Raises the waiting writes above a version, but none that a later write has overtaken.
+    /// Raises the unsent writes above a version. Skips a write if a later one has already been sent.
     pub(super) fn raise_unsent(&mut self, above: Version, wall: u64) {
         self.raise(self.first_unsent, above, wall);
     }
 
-    /// Returns the final version of a write in a shard whose owners have reported `earlier`. The other open writes may be
-    /// pinned by this one, so they must get above the report now too.
+    /// Returns the final version of a write in a shard whose owners have reported the version `earlier`. All other open
+    /// writes are raised above `earlier` too, because finishing this write may fix their versions in the shard.
     pub(super) fn settle(
         &mut self,
         ticket: u64,
@@ -238,7 +244,8 @@ impl Order {
         self.version(ticket, shard)
     }
 
-    /// Raises the open writes from ticket `first` on, as little as puts them above a version and keeps them in order.
+    /// Raises the open writes from ticket `first` on above a version, by as little as possible, and keeps them in
+    /// order.
     fn raise(&mut self, first: u64, mut above: Version, wall: u64) {
         if !self.observe(above, wall) {
             return;

@@ -1,22 +1,23 @@
-//! What a node has told of the times by which it judges versions.
+//! A node's report of the times against which it checks versions.
 //!
-//! Invariant: a reading goes on by the steady clock, so setting the wall clock does not change it.
+//! Invariant: a reading is advanced with the monotonic clock, so setting the wall clock does not change it.
 
 use bytes::Bytes;
 use quorate_protocol::message::{ReadClock, ReadTimes};
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
-/// One answer. All times are in ns.
+/// The times that one node has reported, in ns.
 #[derive(Clone, Copy)]
 pub(super) struct Reading {
     pub(super) median: u64,
-    /// The floor of versions, or 0 if the node has none.
+    /// The cluster's floor (its high-water mark of versions), or 0 if the node has none.
     pub(super) floor: u64,
-    /// The time by which the client adopts versions. A majority stands behind it, whereas a node that is cut off tells its own
-    /// clock as the median.
+    /// The time against which the client checks a version before adopting it. A majority has confirmed it. The median
+    /// is not safe for that, because a node that is cut off reports its own clock as the median.
     pub(super) vouched: u64,
-    /// When the node was asked, by the steady clock. The reading thus errs on the late side.
+    /// The monotonic time at which the request was sent. Advancing the reading from here can only overestimate the
+    /// time.
     pub(super) asked: u64,
 }
 
@@ -37,13 +38,13 @@ impl Reading {
         let median = if minor >= ReadClock::MINOR {
             node.request(&ReadClock {}, Bytes::new(), deadline).await.ok()?.0.median_ns
         } else {
-            // Nodes of the first release tell no time, so this machine's clock must do.
+            // Nodes of the first release report no time, so use this machine's clock.
             clock.wall_ns()
         };
         Some(Self { median, floor: 0, vouched: median, asked })
     }
 
-    /// The time by which the node judges versions, `age` after it was asked.
+    /// The time against which the node checks versions, `age` ns after it was asked.
     pub(super) fn time(self, age: u64) -> u64 {
         self.median.saturating_add(age).max(self.floor.saturating_add(age / 2))
     }

@@ -1,25 +1,25 @@
-//! The new versions of writes whose versions no node can have accepted.
+//! Replaces the versions of writes that were so far ahead that no node can have accepted them.
 //!
 //! Invariant: a new version depends only on the old one and on the number of the write. A batch in flight and its record in
 //! a spool therefore get the same one, in any process.
 
 use quorate_protocol::id::Version;
 
-/// One return of a client from versions that were too far ahead.
+/// One replacement of versions that were too far ahead, after the clock was corrected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Renewal {
-    /// The versions above this one were out of every node's reach.
+    /// No node can have accepted a version above this one.
     pub(crate) limit: Version,
-    /// The highest version that the client had given.
+    /// The highest version that the client had issued.
     pub(crate) highest: Version,
-    /// The number of the next write.
+    /// The number of the first write that this renewal does not affect.
     pub(crate) end: u64,
-    /// New versions lie below this one, and those of later writes above it.
+    /// The replacement versions lie below this one, and the versions of later writes above it.
     pub(crate) top: Version,
 }
 
 impl Renewal {
-    /// Whether this version was taken back.
+    /// Whether this renewal replaces the version.
     pub(crate) fn covers(&self, version: Version) -> bool {
         self.limit < version && version <= self.highest
     }

@@ -1,10 +1,10 @@
-//! Carries the versions of a failed write to its resend, where the one version of its receipt does not say enough.
+//! Carries the versions of a failed write to its resend, when the single version in the receipt is not enough.
 //!
-//! Applications can construct receipts and errors, so those cannot get a private field. The receipt's first part carries the
-//! versions instead, and the client keeps them for a write that has no part.
+//! Applications can construct receipts and errors, so these types cannot get a private field. The receipt's first part
+//! carries the versions instead. If a write has no part, the client keeps them.
 //!
-//! Invariants: a receipt gets no part for this. The client keeps a bounded number, and a resend whose versions it has
-//! forgotten uses the one of the receipt.
+//! Invariants: no part is added to a receipt just to carry versions. The client keeps the versions of a bounded number
+//! of writes. If it has forgotten them, a resend uses the version in the receipt.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -14,15 +14,16 @@ use quorate_protocol::id::Version;
 use super::ShardVersions;
 use crate::receipt::Receipt;
 
-/// The most writes without parts whose versions are kept. The oldest make room.
+/// The maximum number of writes without parts whose versions are kept. The oldest are evicted first.
 const MOST: usize = 1_024;
 
 /// The final versions of a failed write, and when its resend uses them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ResendVersions {
-    /// They differ between shards, and the rows are sent with them.
+    /// The versions differ between shards, and each row is sent with the version of its shard.
     AtOnce(ShardVersions),
-    /// A deletion may cover some rows. All are sent with the version of the receipt, and those that are stored then get these.
+    /// A deletion may cover some rows. All rows are first sent with the receipt's version, and the rows that get stored
+    /// are then raised to these versions.
     IfUncovered(ShardVersions),
 }
 

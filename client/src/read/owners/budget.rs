@@ -1,11 +1,14 @@
 //! Limits the memory of a query's pages, and the number of pages that are fetched at a time.
 //!
-//! Invariants: every owner that is read has one page, and a page that is read ahead needs a permit. A selection or a list
-//! divides its size among everything it holds, and has the nodes cut long series to fit. If that size is too small for all
-//! its owners, they are read a few at a time. The op `Scan` cannot cut a series, so only its pages are limited: to
-//! `query_bytes`, or to one page per owner plus a sixteenth if that is more.
-//! Pages are fetched in the order in which they were requested. All [`Pages`](super::pages::Pages) of a query share one
-//! budget.
+//! Invariants:
+//!
+//! - Every owner that is read has one page, and a page that is read ahead needs a permit.
+//! - A selection or a list divides its memory limit among all its buffers, and has the nodes cut long series to fit. If
+//!   the limit is too small for all its owners, they are read a few at a time.
+//! - The op `Scan` cannot cut a series, so only its pages are limited: to `query_bytes`, or to one page per owner plus
+//!   a sixteenth if that is more.
+//! - Pages are fetched in the order in which they were requested.
+//! - All [`Pages`](super::pages::Pages) of a query share one budget.
 
 use std::{
     ops::RangeInclusive,
@@ -23,38 +26,41 @@ const PAGE: std::ops::Range<usize> = 256 << 10..8 << 20;
 /// The number of pages that are fetched concurrently. By default a node serves 32 queries per certificate, and other
 /// clients may share the certificate.
 const AT_ONCE: usize = 16;
-/// For a query with a limit: the bytes of the first page for each wanted row, window or name, and the smallest first page.
+/// In a query with a limit, the first page gets this many bytes for each wanted row, window or name, but at least
+/// `MIN_FIRST_PAGE_BYTES`.
 const ITEM: usize = 256;
 const FEW: usize = 4 << 10;
 /// The factor by which each page is larger than the one before, up to the maximum size.
 const GROWTH: u32 = 4;
 
-/// The least size of a read is the first number, and the second for each replica that it reads.
+/// The minimum memory of a read, in bytes: a fixed amount, and an amount for each replica that it reads.
 const LEAST: (usize, usize) = (256 << 10, 48 << 10);
-/// Likewise, the size at which larger pages and pieces gain nothing.
+/// The memory above which a read gets no faster, in bytes: a fixed amount, and an amount for each replica.
 const AMPLE: (usize, usize) = (24 << 20, 2 << 20);
 
-/// The most replicas for which a read always has that memory. More of them may be read in sweeps.
+/// Up to this many replicas, a read always gets enough memory to keep all of them open. More replicas may be read in
+/// sweeps.
 const TOGETHER: usize = 128;
-/// The least size of a read in sweeps is the first number, and the second for noting each replica.
+/// The minimum memory of a read in sweeps, in bytes: a fixed amount, and an amount to keep track of each replica.
 const SWEPT: (usize, usize) = (4 << 20, 256);
 
-/// The sizes of a read whose shards cannot all be open at once.
+/// The limits of a read in sweeps, whose shards cannot all be open at once.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sweeping {
     /// The number of owners that are read at once.
     pub(crate) owners: usize,
-    /// The memory for series that wait for the remaining shards.
+    /// The bytes for series that are buffered until the remaining shards have been visited.
     pub(crate) kept_bytes: usize,
 }
 
-/// The page budget of one query.
+/// The memory budget for the pages of one query.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     size: Size,
     /// Bytes of an owner's first page, if the query has a limit.
     few: Option<u32>,
-    /// Whether this is the budget for further pieces of the series that is being delivered.
+    /// Whether this budget is for further pieces of the series that is being delivered, which may be larger than other
+    /// pieces.
     is_for_front: bool,
     ahead: Arc<Semaphore>,
     permits: Arc<Semaphore>,
@@ -67,19 +73,23 @@ enum Size {
     Own(Arc<OwnSize>),
 }
 
-/// A size of the whole query. Half of it is for the owners that have not ended. Each has a page, perhaps another one
-/// ahead, and the decoded answer for its next series. An eighth waits for the application. The rest is for the pieces of
-/// the current series, of which about four are on their way at once.
+/// A memory limit for the whole query.
+///
+/// Half of it is for the owners that have not finished. Each has a page, perhaps one more page read ahead, and the
+/// decoded answer for its next series. An eighth is for results that wait for the application. The rest is for the
+/// pieces of the current series, about four of which are in flight at once.
 #[derive(Debug)]
 struct OwnSize {
     bytes: usize,
-    /// Decoded windows take four times their bytes, so their answers are cut sooner.
+    /// Whether the query returns windows. They take four times their encoded size once decoded, so their answers are
+    /// cut sooner.
     has_windows: bool,
     owners: usize,
     ended: AtomicUsize,
-    /// Set if the read is made in sweeps. They keep as many bytes again, and `owners` are those that are read at once.
+    /// Whether the read runs in sweeps. It then uses another `bytes` to buffer series, and `owners` counts only the
+    /// owners that are read at once.
     is_swept: bool,
-    /// Whether the size also covers what waits for the application.
+    /// Whether the limit also covers the results that wait for the application.
     covers_read_ahead: bool,
 }
 
@@ -88,13 +98,13 @@ impl OwnSize {
         self.owners.saturating_sub(self.ended.load(Relaxed)).max(1)
     }
 
-    /// The memory of each owner.
+    /// The bytes that each unfinished owner may use.
     fn share(&self) -> usize {
         self.bytes / 2 / self.live()
     }
 
-    /// The bytes after which the answer for a series is cut. Only one shard at a time has the series that is being
-    /// delivered, so that one is cut later.
+    /// The size in bytes at which the answer for a series is cut into pieces. The series that is being delivered
+    /// (`is_for_front`) gets larger pieces, because only one shard at a time delivers it.
     fn cut(&self, is_for_front: bool) -> usize {
         let (in_share, in_all) = if self.has_windows { (7, 48) } else { (4, 21) };
         let front = (self.bytes / in_all).min(ANSWER_BYTES);
@@ -118,7 +128,8 @@ impl Budget {
         Self { size, few: None, is_for_front: false, ahead, permits }
     }
 
-    /// The budget of a selection or a list. Its memory stays within `bytes`, or else within `query_bytes`.
+    /// Creates the budget of a selection or a list. Its memory stays within `bytes`, or within `query_bytes` if `bytes`
+    /// is `None`.
     pub(crate) fn within(
         bytes: Option<usize>,
         query_bytes: usize,
@@ -140,22 +151,23 @@ impl Budget {
         Self::of(Size::Own(Arc::new(size)), owners.div_ceil(2))
     }
 
-    /// A new budget with the memory of this one, for so many answers at once. Returns `None` if they do not fit.
+    /// Returns a new budget with the same memory, divided among `answers` concurrent answers. Returns `None` if they do
+    /// not fit.
     pub(super) fn divided_among(&self, answers: usize) -> Option<Self> {
         let own = self.own()?;
         let budget =
             Self::within(own.covers_read_ahead.then_some(own.bytes), own.bytes, answers, false);
-        // A read in sweeps has as much memory again, for the series that it keeps.
+        // A read in sweeps has twice the memory, because it also has a buffer for series.
         let most = if own.is_swept { 2 * own.bytes } else { own.bytes };
         (LEAST.0 + answers * LEAST.1 <= most).then_some(Self { few: self.few, ..budget })
     }
 
-    /// The least size of a read from so many owners.
+    /// The minimum memory of a read from this many owners, in bytes.
     const fn least(owners: usize) -> usize {
         if owners > TOGETHER { SWEPT.0 + owners * SWEPT.1 } else { LEAST.0 + owners * LEAST.1 }
     }
 
-    /// The sizes of the sweeps, if the read needs them.
+    /// The limits of the sweeps, or `None` if all shards can be open at once.
     pub(crate) fn sweeping(&self) -> Option<Sweeping> {
         let own = self.own().filter(|own| own.is_swept)?;
         Some(Sweeping { owners: own.owners, kept_bytes: own.bytes })
@@ -165,7 +177,8 @@ impl Budget {
         if let Size::Own(own) = &self.size { Some(own) } else { None }
     }
 
-    /// Gives the memory of some owners that have ended to the others. Many shards of a query often lack its measurement.
+    /// Gives the memory of finished owners to the remaining ones. Many shards finish at once, because they lack the
+    /// query's measurement.
     pub(crate) fn release(&self, owners: usize) {
         if let Some(own) = self.own() {
             own.ended.fetch_add(owners, Relaxed);
@@ -174,14 +187,15 @@ impl Budget {
 
     /// The maximum size of a page, in bytes.
     fn page(&self) -> u32 {
-        // A page of tiny entries takes four times its bytes. Pages have at most 8 MiB.
+        // A page of tiny entries takes four times its encoded size in memory. Pages have at most 8 MiB, so the casts
+        // are lossless.
         match &self.size {
             Size::Pages(bytes) => *bytes as u32,
             Size::Own(own) => (own.share() / 6).min(PAGE.end) as u32,
         }
     }
 
-    /// The sizes that make sense for a read from `owners` owners, by a client with this `query_bytes`.
+    /// The range of sensible memory limits for a read from `owners` owners, in a client with this `query_bytes`.
     pub(crate) fn useful(owners: usize, query_bytes: usize) -> RangeInclusive<usize> {
         let least = Self::least(owners.max(1));
         let ample = AMPLE.0 + owners.max(1) * AMPLE.1;
@@ -193,24 +207,24 @@ impl Budget {
         Self { is_for_front: true, ..self.clone() }
     }
 
-    /// Whether every shard has room for a piece of the largest size.
+    /// Whether the budget is large enough for every shard to hold a piece of the largest size.
     pub(crate) fn is_at_front(&self) -> bool {
         self.own().is_none_or(|own| own.cut(self.is_for_front) == own.cut(true))
     }
 
-    /// The bytes after which the answer for a series is cut, unless that is the usual size.
+    /// The size in bytes at which nodes should cut the answer for a series, or `None` for their default.
     pub(crate) fn cut(&self) -> Option<u32> {
         let cut = self.own()?.cut(self.is_for_front);
         (cut < ANSWER_BYTES).then_some(cut as u32)
     }
 
-    /// The bytes that may wait for the application, if the query has a size of its own.
+    /// The bytes of results that may wait for the application, if the query has its own memory limit.
     pub(crate) fn read_ahead(&self) -> Option<usize> {
         self.own().filter(|own| own.covers_read_ahead).map(|own| own.bytes / 8)
     }
 
-    /// Adapts the budget to a limit that the owners are not told. The bytes per item are unknown, so the first page is
-    /// small.
+    /// Adapts the budget to a query limit that is not sent to the owners. The size of an item is unknown, so the first
+    /// page is small and later pages grow.
     pub(crate) fn for_limit(self, limit: Option<usize>) -> Self {
         let few = limit.and_then(|limit| u32::try_from(limit.saturating_mul(ITEM).max(FEW)).ok());
         Self { few, ..self }
@@ -223,7 +237,7 @@ impl Budget {
 
     /// The size of the page that follows a page of `bytes`.
     pub(super) fn next(&self, bytes: u32) -> u32 {
-        // In a sweep, only one shard at a time gets past its first page.
+        // In a sweep, only one shard at a time gets past its first page, so later pages may be larger.
         let swept = self.own().filter(|own| own.is_swept).map_or(0, |own| own.bytes / 48);
         let most = self.page().max(swept.min(PAGE.end) as u32);
         self.few.map_or(u32::MAX, |_| bytes.saturating_mul(GROWTH)).min(most)
@@ -237,7 +251,8 @@ impl Budget {
 
     /// Takes a permit to read a page ahead, if one is free.
     pub(super) fn try_reserve(&self) -> Option<OwnedSemaphorePermit> {
-        // The permits of owners that have ended stay unused, because the pages of the others have grown.
+        // Finished owners' permits must stay unused, because their memory has gone into larger pages for the other
+        // owners.
         let unused = self.own().map_or(0, |own| own.owners.div_ceil(2) - own.live().div_ceil(2));
         let has_room = self.ahead.available_permits() > unused;
         has_room.then(|| Arc::clone(&self.ahead).try_acquire_owned().ok())?

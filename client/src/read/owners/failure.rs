@@ -28,15 +28,16 @@ pub(crate) struct OwnerFailure {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outlook {
     Hopeless,
-    /// It may answer on a new connection.
+    /// The connection was lost. The owner may answer on a new one.
     Lost,
-    /// It has asked the reader to retry after this pause.
+    /// The owner has asked the client to retry after this pause.
     Deferred(Duration),
-    /// It has not failed, but the read has left it for owners that are well.
+    /// The owner has not failed, but is so slow that the read has switched to healthy owners.
     Stalled,
 }
 
-/// How long a read waits for owners that are being compared or repaired, or are slow to store the map, if it needs them.
+/// The longest time that a read waits for owners that it needs, while they are being compared or repaired, or are slow
+/// to store the map.
 const DEFERRAL: Duration = Duration::from_secs(30);
 
 /// Failed owners that are worth another attempt. For example, a restarted node answers only on a new connection. When
@@ -47,9 +48,9 @@ pub(crate) struct OwnerRetries {
     lost: Vec<(NodeId, Instant)>,
     /// The number of entries in `lost` that have been retried.
     asked: usize,
-    /// Owners whose copies do not count yet, and when each may be asked again.
+    /// Owners that are not ready to answer yet, and when each may be asked again.
     deferred: VecDeque<(NodeId, Instant)>,
-    /// When the read stops waiting for them.
+    /// When the read stops waiting for the deferred owners.
     deadline: Option<Instant>,
 }
 
@@ -107,7 +108,7 @@ impl OwnerFailure {
     pub(crate) fn down(core: &Core, node: NodeId) -> Self {
         let name = core.name_of(node);
         let reason = match core.refusal(&[node]) {
-            // The node may be up for other clients.
+            // Report the refusal instead of "down", because the node may be up for other clients.
             Some(why) => format!("node {name}: {why}"),
             None => format!("node {name} is down"),
         };
@@ -121,7 +122,8 @@ impl OwnerFailure {
         Self::new(Code::Unsupported, reason, Outlook::Hopeless)
     }
 
-    /// Keeps the reason of an earlier failure, because an owner that is down must not hide why another owner has refused.
+    /// Adds the reason of an `earlier` failure to this one, so that an owner that is down does not hide why another
+    /// owner has refused.
     pub(crate) fn after(mut self, earlier: &Self) -> Self {
         if self.code == Code::Unavailable
             && matches!(earlier.code, Code::Io | Code::NotReady | Code::StaleMeta)

@@ -1,8 +1,8 @@
 //! Fetches one page of one owner's answer.
 //!
 //! Invariants: the full request exists only while it is being sent, so the shards of a query share one copy of its
-//! condition. A page that the node takes long to answer gives up its stream when other queries need one. It then continues
-//! later, after the last series that it has passed on.
+//! condition. A slow page gives up its stream when other queries need one. It resumes later, after the last series that
+//! it has delivered.
 
 use std::{collections::VecDeque, mem::take, sync::Arc};
 
@@ -20,28 +20,28 @@ use super::{
 };
 use crate::core::Core;
 
-/// What distinguishes the request for one page from the others of its query.
+/// The parameters in which the request for one page differs from the other requests of its query.
 #[derive(Clone)]
 pub(in crate::read) struct Page {
     pub(in crate::read) shard: ShardId,
     pub(in crate::read) index: MetaIndex,
     /// The series after which the page begins; `None` for the first page.
     pub(in crate::read) after: Option<Bytes>,
-    /// The approximate size of the page.
+    /// The approximate size of the page, in bytes.
     pub(in crate::read) bytes: u32,
     /// Whether the answer is compared with that of another owner.
     pub(in crate::read) is_compared: bool,
-    /// Whether another owner gives the result, so that digests are enough.
+    /// Whether this owner need only send digests, because another owner sends the result.
     pub(in crate::read) only_confirms: bool,
     pub(super) node: NodeId,
     /// The epoch in which the node must be an owner; `None` accepts any epoch.
     pub(super) epoch: Option<Epoch>,
-    /// The bytes after which the node should cut the answer for a series, if that is earlier than usual.
+    /// The size in bytes at which the node should cut the answer for a series, if that is below its default.
     pub(super) cut: Option<u32>,
 }
 
-/// Fetches one page. It sends the earlier parts, and returns the last. A page ends between two series, or at the query's
-/// limit.
+/// Fetches one page. Sends its earlier parts to `parts` as they arrive, and returns the last part. A page ends between
+/// two series, or at the query's limit.
 pub(super) async fn fetch<R: Paged>(
     core: &Core,
     request: &R,

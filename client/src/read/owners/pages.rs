@@ -1,8 +1,8 @@
 //! Fetches one owner's answer to a scan, a selection or a list, page by page.
 //!
 //! Invariants: each page has its own stream and task, and arrives completely whichever shard the application reads
-//! meanwhile. So any number of shards can be read together. Whole entries are read while the rest of their page is
-//! still on its way. The next page is fetched while the current one is read, if the budget has room. A failure is
+//! meanwhile. So any number of shards can be read together. Complete entries can be read while the rest of their page
+//! is still on its way. The next page is fetched while the current one is read, if the budget allows it. A failure is
 //! reported only when the reader reaches it. Dropping [`Pages`] cancels the node's work.
 
 use std::{collections::VecDeque, mem::replace, sync::Arc, time::Duration};
@@ -35,17 +35,17 @@ pub(in crate::read) const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 pub(in crate::read) trait Paged:
     Request<Reply: Send> + Clone + Send + Sync + 'static
 {
-    /// All that a page says about one series.
+    /// The data of one series in a page.
     type Entry: Send + 'static;
 
     /// The first minor version of the protocol that has the request.
     const SINCE: u16;
-    /// Whether an entry is final once it was taken. Otherwise the next frame may add to it.
+    /// Whether an entry is complete once it is parsed. Otherwise the next frame may add to it.
     const HAS_WHOLE_ENTRIES: bool;
-    /// Whether a node cuts large entries.
+    /// Whether nodes cut large entries into pieces.
     const IS_CUT: bool = false;
 
-    /// The first minor version that has all parts of this request.
+    /// The first minor version of the protocol that supports all features used in this request.
     fn since(&self) -> u16 {
         Self::SINCE
     }
@@ -56,7 +56,8 @@ pub(in crate::read) trait Paged:
     /// Whether this is the last page.
     fn is_complete(reply: &Self::Reply) -> bool;
 
-    /// Moves the entries of a payload to a page. It leaves the beginning of an entry that continues in the next frame.
+    /// Parses entries from `payload` and appends them to `entries`. An entry that continues in the next frame stays in
+    /// `payload`.
     ///
     /// # Errors
     /// A description of the malformed payload.
@@ -75,7 +76,7 @@ pub(crate) fn piece(payload: &mut Bytes) -> Option<Bytes> {
     Some(payload.split_to(length))
 }
 
-/// What was left of earlier frames, followed by the payload of the next.
+/// Appends the next frame's payload to the unread bytes of earlier frames.
 pub(in crate::read) fn joined(unread: Bytes, payload: Bytes) -> Bytes {
     if unread.is_empty() {
         return payload;
@@ -89,7 +90,7 @@ pub(in crate::read) fn joined(unread: Bytes, payload: Bytes) -> Bytes {
 /// Consecutive entries of a page.
 pub(super) struct Part<E> {
     pub(super) entries: VecDeque<E>,
-    /// Set in the last part.
+    /// How the page has ended. Only the last part has this.
     pub(super) end: Option<End>,
 }
 
@@ -102,19 +103,19 @@ pub(super) struct End {
 
 pub(super) type Arrival<E> = Result<Part<E>, OwnerFailure>;
 
-/// A page that is being fetched. Its size bounds the channel.
+/// A page that is being fetched. The channel is unbounded, but never holds more than the one page.
 struct Fetch<E> {
     parts: mpsc::UnboundedReceiver<Arrival<E>>,
     _task: AbortOnDropHandle<()>,
 }
 
-/// Where an owner's answer stands, apart from the entries that have arrived.
+/// The progress of fetching an owner's answer.
 enum State<E> {
-    /// The next page was not asked for. `is_full` says whether it is worth reading ahead.
+    /// The next page has not been requested. `is_full` says whether it is worth reading ahead.
     Idle {
         is_full: bool,
     },
-    /// The first page comes with those of other shards.
+    /// The first page will arrive in a batched request for many shards.
     Gathered(oneshot::Receiver<Section>),
     /// The next page is read ahead.
     Ahead {
@@ -127,26 +128,26 @@ enum State<E> {
     Ended,
 }
 
-/// One owner's answer.
+/// Reads one owner's answer, page by page.
 pub(in crate::read) struct Pages<R: Paged> {
     core: Arc<Core>,
     budget: Budget,
     run: Run,
     request: Arc<R>,
-    /// The page to ask for next, with the sizes of the page before.
+    /// The request for the next page. Its sizes are still those of the previous page.
     page: Page,
-    /// The owners that could take this one's place, for each shard of the request.
+    /// For each shard of the request, the owners that could replace this one.
     others: Vec<OtherOwners>,
-    /// How long a page waits for this owner at least, even if it has stalled and the others suffice.
+    /// The minimum time that a page waits for this owner, even if it has stalled and the other owners suffice.
     grace: Duration,
     /// Whether a page has arrived.
     has_page: bool,
     /// The unread entries of the current page.
     entries: VecDeque<R::Entry>,
     state: State<R::Entry>,
-    /// The last series key that has arrived of an unfinished page.
+    /// The last series key received so far in a page that is still arriving.
     newest: Option<Bytes>,
-    /// The last series key of a full page, until [`Self::runs_out`] takes it.
+    /// The last series key of a full page, kept until [`Self::runs_out`] takes it.
     last: Option<Bytes>,
 }
 
@@ -186,18 +187,19 @@ impl<R: Paged> Pages<R> {
         }
     }
 
-    /// Asks only for digests, if one of the other owners gives the result.
+    /// Makes this owner send only digests, if one of the `others` already sends the result.
     pub(super) fn beside(mut self, others: &[Self]) -> Self {
         self.page.only_confirms = others.iter().any(|other| !other.page.only_confirms);
         self
     }
 
-    /// Names the other owners of a request for many shards.
+    /// Sets the owners that could replace this one, for a request that covers many shards.
     pub(super) fn with_others(self, others: Vec<OtherOwners>) -> Self {
         Self { others, ..self }
     }
 
-    /// Takes the first page from a section, unless none comes.
+    /// Takes the first page from the answer to a batched request. If that answer fails, the page is requested
+    /// separately.
     pub(super) fn begin_with(&mut self, section: oneshot::Receiver<Section>) {
         self.state = State::Gathered(section);
     }
@@ -213,7 +215,8 @@ impl<R: Paged> Pages<R> {
         }
     }
 
-    /// Starts to fetch the next page before the current one is used up. Returns false if the budget has no room now.
+    /// Starts to fetch the next page before the current one is used up. Returns false if the budget does not allow it
+    /// now.
     pub(super) fn ask_ahead(&mut self) -> bool {
         if matches!(self.state, State::Idle { is_full: true }) {
             let Some(headroom) = self.budget.try_reserve() else { return false };
@@ -222,7 +225,8 @@ impl<R: Paged> Pages<R> {
         true
     }
 
-    /// The series key after which the next page will be needed. Each page reports it once.
+    /// Returns the last series key of a full page, after which the next page will be needed. Each page reports it only
+    /// once.
     pub(super) fn runs_out(&mut self) -> Option<Bytes> {
         while let State::Arriving(fetch) = &mut self.state
             && let Ok(arrival) = fetch.parts.try_recv()
@@ -257,7 +261,7 @@ impl<R: Paged> Pages<R> {
         &self.entries
     }
 
-    /// Whether no entry follows those that have arrived.
+    /// Whether the owner's answer has arrived completely.
     pub(super) const fn is_last(&self) -> bool {
         matches!(self.state, State::Ended)
     }
@@ -308,7 +312,8 @@ impl<R: Paged> Pages<R> {
                     || others.iter().map(|owners| owners.rank(&core)).min().unwrap_or(Rank::Down);
                 core.stalled(node, replacement).await;
             };
-            // The page gives up by itself, because the reader may be waiting for another shard that needs its permit.
+            // The fetch task detects a stall itself. The reader cannot, because it may be waiting for another shard
+            // that needs this page's permit.
             let last: Arrival<R::Entry> = tokio::select! {
                 biased;
                 () = stalled => Err(OwnerFailure::stalled(&core, node)),
@@ -340,7 +345,8 @@ impl<R: Paged> Pages<R> {
         self.add(arrival);
     }
 
-    /// A section stands for the page that would have been asked for, although it may be shorter.
+    /// Parses a section of a batched answer as the first page. It counts with the requested size, although it may be
+    /// shorter.
     fn part_of(&self, Section { entries: mut payload, is_complete }: Section) -> Arrival<R::Entry> {
         let mut entries = VecDeque::new();
         self.request.take(&mut payload, &mut entries).map_err(|what| self.unreadable(what))?;
@@ -369,7 +375,7 @@ impl<R: Paged> Pages<R> {
             _ if is_complete => State::Ended,
             None => State::Failed(self.unreadable("an empty page")),
             Some(last) => {
-                // The key is a slice of a frame, which must not stay in memory for the key's sake.
+                // Copy the key, because a slice would keep its whole frame in memory.
                 let last = Bytes::copy_from_slice(&last);
                 self.page.after = Some(last.clone());
                 self.has_page = true;

@@ -1,7 +1,8 @@
 //! Reads one list of names from each node for all its shards, instead of one from each owner of each shard.
 //!
-//! Invariants: every shard is in the requests to as many of its owners as the level requires, with one map and one epoch. A reader
-//! never retries and never waits for a node to return. It names the node that has failed, and its caller decides how to go on.
+//! Invariants: every shard is in the requests to as many of its owners as the level requires, with one map and one
+//! epoch. A reader never retries and never waits for a node to return. It reports the node that has failed, and its
+//! caller decides how to continue.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -32,7 +33,7 @@ use crate::{
 /// Reads the union of some shards from one node.
 pub(in crate::read) struct UnionReader {
     pages: Pages<ListUnion>,
-    /// The first of the shards, with the budget of the unions.
+    /// The first of the shards, which carries the budget for the union requests.
     shard: Shard,
     failed: Arc<OnceLock<NodeId>>,
 }
@@ -52,7 +53,7 @@ pub(in crate::read) fn readers(
     let budget = shards.first()?.budget.divided_among(requests.clone().count())?;
     let mut readers = Vec::new();
     for (node, some) in requests {
-        // The epochs stand in the request, and not behind it.
+        // The request itself lists the epoch of each shard, so no epoch is appended to it.
         let shard = Shard { budget: budget.clone(), epoch: None, ..some[0].clone() };
         let request = Arc::new(ListUnion {
             meta_index: shard.index,
@@ -71,7 +72,8 @@ pub(in crate::read) fn readers(
     Some(readers)
 }
 
-/// Gives each shard to its best owners. Returns `None` if those are too few, or if one of them is down or too old.
+/// Assigns each shard to as many of its best-ranked owners as the level requires. Returns `None` if there are too few,
+/// or if one of them is down or too old.
 fn assign<'s>(
     shards: &'s [Shard],
     excluded: &[NodeId],
@@ -127,7 +129,7 @@ impl Reader for UnionReader {
 }
 
 impl Paging for UnionReader {
-    /// A union is a request for many shards already.
+    /// Does nothing, because a union already covers many shards in one request.
     fn enlist(&mut self, _: &mut Gathering) {}
 
     fn ask(&mut self) {

@@ -1,7 +1,7 @@
 //! Has the owners of a shard evaluate a selection, and compares their answers by digest.
 //!
 //! Invariant: an owner's answer for a series is used only if every asked owner has computed it from the same values.
-//! Rows travel for the other series alone.
+//! Raw rows are fetched only for the series in which the owners differ.
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ use crate::{
     read::{owners::Owners, plan::Shard},
 };
 
-/// What the shards of a query share when they compare answers.
+/// The state that all shards of a query share to compare the owners' answers.
 #[derive(Clone)]
 pub(super) struct Comparison {
     pub(super) evaluator: Evaluator,
-    /// It has a seed for digests if any shard is read from several owners.
+    /// The request to the owners. It has a seed for digests if any shard is read from several owners.
     pub(super) request: Arc<Select>,
     pub(super) agreed: Counter,
     pub(super) differed: Counter,
@@ -53,7 +53,7 @@ impl Comparison {
 pub(super) struct Compared {
     pub(super) owners: Owners<Select>,
     comparison: Comparison,
-    /// The rows of the next series that differ.
+    /// The prefetched rows of the next series in which the owners differ.
     batch: Option<Box<Batch>>,
 }
 
@@ -63,7 +63,8 @@ impl Compared {
         Self { owners, comparison, batch: None }
     }
 
-    /// Returns the next series key, or `None` at the end. It has no answer if the merged rows give none.
+    /// Returns the next series key with its answer, or `None` at the end. The answer is `None` if the selection matches
+    /// none of the merged rows.
     pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Option<SeriesAnswer>)>, Error> {
         let Some((key, answer)) = self.owners.next(decode_agreed).await? else { return Ok(None) };
         if answer.is_some() {
@@ -83,8 +84,8 @@ impl Compared {
         Ok(Some((key, answer)))
     }
 
-    /// Asks for the rows of a series, and of the later ones that are known to differ. While a fleet writes, most series
-    /// differ in their newest points, and a request for each would take as many round trips.
+    /// Requests the rows of a series together with those of the later series that are known to differ. During heavy
+    /// writing, most series differ in their newest points, and one request each would cost too many round trips.
     fn batch_from(&self, key: &Bytes) -> Batch {
         let ahead = self.owners.ahead().filter(|(_, answers)| agreed(answers).is_none());
         let keys = std::iter::once(key).chain(ahead.map(|(key, _)| key));

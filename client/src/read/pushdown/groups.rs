@@ -1,10 +1,13 @@
-//! Has the owners of a shard reduce its series to tables, and compares those cell by cell.
+//! Has the owners of a shard reduce its series to tables of aggregates by group and window, and compares the tables
+//! cell by cell.
 //!
-//! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again by series.
-//! If the owners decline, because the windows of a group do not fit into a table, the times are read in spans. A span is halved
-//! after each decline and grows after each success, so the requests grow evenly with the windows.
-//! The whole rest of the shard is read by series if halving does not help, if too few owners know tables, or if the owners' tables do not
-//! cover the same series.
+//! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again series
+//! by series.
+//!
+//! The owners decline if the windows of a group do not fit into a table. The time range is then read in shorter
+//! *spans*. A span is halved after each decline and grows after each success, so the number of requests is proportional
+//! to the number of windows. The rest of the shard is read series by series if halving does not help, if too few owners
+//! support tables, or if the owners' tables do not cover the same series.
 //!
 //! Invariants: a cell is used only if every asked owner has computed it from the same values. A cell that is read again is
 //! emptied in its table, so no value counts twice.
@@ -41,13 +44,14 @@ use crate::{
     },
 };
 
-/// The most ranges of one table that are read again separately, since each takes a round trip.
+/// The maximum number of time ranges of one table that are read again separately. Each costs a round trip.
 const RANGES: usize = 4;
 
-/// A budget has room for windows that take this many times its cut once they are decoded. A table may take as much.
+/// The budget allows decoded windows to take this many times the size at which answers are cut. A table may be as
+/// large.
 const DECODED: u32 = 4;
 
-/// Plans to read the shards of a query. `by_series` evaluates what tables do not answer.
+/// Plans to read the shards of a query. `by_series` evaluates the series for which tables cannot be used.
 pub(in crate::read) fn reading(
     core: &Arc<Core>,
     query: &Query,
@@ -58,7 +62,7 @@ pub(in crate::read) fn reading(
     let shards =
         plan(core, query, |owners| Budget::within(bytes, core.config.query_bytes, owners, true))?;
     let by_series = Comparison::new(core, &shards, by_series.clone());
-    // The cut of a budget grows during the read, but all owners must end their tables by the same size.
+    // Fix the table size now. The budget grows during the read, but all owners must end their tables at the same size.
     let cut = shards.first().and_then(|shard| shard.budget.cut()).unwrap_or(u32::MAX);
     let bytes = grouping.bytes.min(cut.saturating_mul(DECODED));
     let grouping = Grouping { bytes, only_digests: false, ..grouping.clone() };
@@ -90,7 +94,7 @@ pub(in crate::read) fn reading(
     Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
 }
 
-/// What the shards of a query share.
+/// The state that all shards of a query share.
 struct Shared {
     grouping: Grouping,
     by_series: Comparison,
@@ -98,34 +102,34 @@ struct Shared {
     tables: Option<Arc<Select>>,
 }
 
-/// Reads the tables of a shard, each followed by its corrections.
+/// Reads the tables of a shard. Each is followed by corrections for the cells in which the owners differ.
 pub(in crate::read) struct Reducing {
     shared: Arc<Shared>,
     source: Source,
-    /// The key under which the last table is merged with other shards. None of its series sorts before it.
+    /// The sort key of the last table in the merge with other shards. None of the table's series sorts before it.
     place: Bytes,
-    /// The times that the source reads, and the spans that remain, with the next one last.
+    /// The time range that is being read. `later` has the remaining spans, with the next one last.
     times: Range<i64>,
     later: Vec<Span>,
-    /// How long a span may be, judged by those before.
+    /// The length for the next span in ns, adapted to how the earlier spans have fitted.
     width: u64,
-    /// The number of series in the tables of these times so far.
+    /// The number of series in the tables read so far for this time range.
     series: u64,
     corrections: VecDeque<Correction>,
 }
 
-/// Some times of the series after a key.
+/// A time range of a shard that is still to be read, for the series after the key `after`.
 #[derive(Clone)]
 struct Span {
     shard: Shard,
     times: Range<i64>,
     after: Option<Bytes>,
-    /// The number of series in the tables up to that key.
+    /// The number of series in the tables up to the key `after`.
     series: u64,
 }
 
 impl Span {
-    /// Its times within the shard's group.
+    /// The span's time range, clipped to the shard's group.
     fn used(&self) -> Option<Range<i64>> {
         let map = self.shard.core.topology.map();
         let group = &map.shard(self.shard.id)?.group;
@@ -138,7 +142,8 @@ enum Source {
     Series(Selecting),
 }
 
-/// A read by series of the cells that some groups of a table have in a range of windows.
+/// Reads the cells in which the owners differ again, series by series. It covers some groups of a table in one range of
+/// windows.
 struct Correction {
     reader: Selecting,
     /// The last series of the table.
@@ -147,7 +152,7 @@ struct Correction {
     grouper: Grouper,
 }
 
-/// One owner's table, and the start and the group of each cell in which some owner differs from it.
+/// One owner's table, and the cells in which another owner differs from it, each as window start and group.
 type Compared = (Table, Vec<(i64, Bytes)>);
 
 /// Why the answers of the owners give no table.
@@ -172,7 +177,7 @@ impl Reader for Reducing {
 
     async fn read(&mut self) -> Result<Option<(Bytes, Reduced)>, Error> {
         while let Some(correction) = self.corrections.front_mut() {
-            // The rare steps are boxed, because a query has this future for each of its shards.
+            // Box the rare steps to keep this future small, because a query has one for each of its shards.
             match Box::pin(correction.next()).await? {
                 Some(piece) => return Ok(Some((self.place.clone(), piece))),
                 None => self.corrections.pop_front(),
@@ -219,7 +224,8 @@ impl Reader for Reducing {
 }
 
 impl Reducing {
-    /// The place of a piece with this key. Until the last span is read, no further series has been delivered whole.
+    /// Returns the sort key for a piece with this series key. The sort key advances only in the last span, because
+    /// until then no further series is complete.
     fn reach(&mut self, key: Bytes) -> Bytes {
         if self.later.is_empty() {
             self.place = key;
@@ -227,7 +233,8 @@ impl Reducing {
         self.place.clone()
     }
 
-    /// Reads the earlier half of a span next, or all of it by series if it lies within one window.
+    /// Splits a span that did not fit, and reads its earlier half next. A span within one window is read series by
+    /// series instead.
     fn halve(&mut self, whole: Span) -> Result<(), Error> {
         self.width = whole.used().map_or(0, |used| used.end.abs_diff(used.start) / 2);
         match self.cut(&whole) {
@@ -236,7 +243,8 @@ impl Reducing {
         }
     }
 
-    /// Goes on after a span that has fitted, with a little more of the rest, or with much more if it was empty.
+    /// Continues after a span that has fitted. The next span is a quarter longer, or four times as long if the last one
+    /// was empty.
     fn read_on(&mut self, rest: Span) -> Result<(), Error> {
         let more = if self.series == 0 { self.width.saturating_mul(3) } else { self.width / 4 };
         self.width = self.width.saturating_add(more.max(1));
@@ -246,7 +254,7 @@ impl Reducing {
         }
     }
 
-    /// The boundary of a window that divides a span after about the current width.
+    /// Finds a window boundary inside the span, about `width` after its start.
     fn cut(&self, span: &Span) -> Option<i64> {
         let used = span.used()?;
         let (before, after) =
@@ -254,7 +262,7 @@ impl Reducing {
         [before, after].into_iter().find(|at| used.start < *at && *at < used.end)
     }
 
-    /// Reads a span up to a time next, and keeps its rest for later.
+    /// Reads the part of a span before `end` next, and keeps the rest for later.
     fn read_before(&mut self, end: i64, whole: Span) -> Result<(), Error> {
         match self.later.last_mut().filter(|next| next.after == whole.after) {
             Some(next) => next.times.start = end,
@@ -282,7 +290,8 @@ impl Reducing {
         Ok(())
     }
 
-    /// Empties the cells that differ in a table of the series after `after` up to `last`, and plans to read them again.
+    /// Empties the cells of a table in which the owners differ, and plans to read them again. The table covers the
+    /// series after `after` up to `last`.
     fn corrected(
         &mut self,
         mut table: Table,
@@ -295,7 +304,8 @@ impl Reducing {
         if differences.is_empty() {
             by_series.agreed.increment(table.series);
         }
-        // Owners are not told where a correction ends, so its first pages are no larger than its series need.
+        // The owners are not told at which series a correction ends, so limit its first pages to the size that its
+        // series need.
         let budget = shard.budget.clone().for_limit(usize::try_from(table.series).ok());
         for (times, groups) in ranges(differences, &grouping.grid) {
             groups.iter().for_each(|group| table.clear(group, &times));
@@ -340,14 +350,14 @@ pub(in crate::read) fn piece(key: &Bytes, content: Content) -> Option<Reduced> {
         _ if content.is_empty() => None,
         Content::Rows(rows) => Some(Reduced::Rows(key.clone(), rows)),
         Content::Windows(mut fields) => {
-            // The decoded keys would keep their whole frame in memory.
+            // Share one key, because each decoded key would keep its whole frame in memory.
             fields.iter_mut().for_each(|field| field.key = key.clone());
             Some(Reduced::Windows(SeriesWindows { key: key.clone(), fields }))
         }
     }
 }
 
-/// Gives a table only if every owner has one that ends with this series.
+/// Compares the owners' tables. That is possible only if every owner has sent a table that ends with this series.
 fn compare(
     entries: &[Option<&EncodedAnswer>],
 ) -> Result<Result<Compared, NoTable>, (usize, BlockError)> {
@@ -370,8 +380,8 @@ fn compare(
     Ok(Ok((table, differences)))
 }
 
-/// Joins the windows of some cells into a few ranges of time, each with the groups that have one of those cells in it.
-/// The longest gaps between the windows stay.
+/// Merges the windows of these cells into a few time ranges, which are separated at the longest gaps. Each range comes
+/// with the groups that have a cell in it.
 fn ranges(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSet<Bytes>)> {
     cells.sort_unstable();
     let end = |at: usize| grid.bounds(cells[at].0).1;
@@ -389,7 +399,7 @@ fn ranges(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSe
     cuts.windows(2).map(range).collect()
 }
 
-/// Tests that the series of these groups pass, and few others.
+/// Returns tag conditions that match all series of these groups, and few other series.
 fn tests_for(tags: &[Bytes], groups: &BTreeSet<Bytes>) -> impl Iterator<Item = Condition> {
     let mut values = vec![BTreeSet::new(); tags.len()];
     for group in groups {

@@ -1,4 +1,5 @@
-//! Joins the answers that a sweep keeps of one series, so that they take less memory than those of all shards.
+//! Combines the pieces of one series that a sweep buffers, so that they take less memory than one piece from every
+//! shard.
 //!
 //! Invariant: the kept pieces give the same result as the pieces that were added.
 
@@ -10,10 +11,10 @@ use quorate_protocol::{
     select::{Content, Evaluator, Output, Selection},
 };
 
-/// The memory of a piece or a field beside its values, which lie in several allocations.
+/// The estimated bytes that a piece or a field takes in addition to its values, for its several allocations.
 const OVERHEAD: usize = 256;
 
-/// The memory of a piece. Its buffers may have twice the size of their contents.
+/// Estimates the memory of a piece, in bytes. Its buffers may have twice the size of their contents.
 pub(in crate::read) fn bytes(piece: &Content) -> usize {
     let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
     let of_field = |field: &FieldWindows| {
@@ -33,7 +34,7 @@ pub(in crate::read) fn bytes(piece: &Content) -> usize {
         }
 }
 
-/// Adds the next piece of a series, which is an answer with this output.
+/// Adds the next piece of a series to the `kept` pieces, and merges it with the last one if `output` allows that.
 pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut piece: Content) {
     if piece.is_empty() {
         return;
@@ -45,7 +46,7 @@ pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut pi
         }
     }
     if let Content::Windows(fields) = &mut piece {
-        // The decoded keys would keep their whole frame in memory.
+        // Share one key, because each decoded key would keep its whole frame in memory.
         fields.iter_mut().for_each(|field| field.key = key.clone());
     }
     match (output, kept.last_mut(), piece) {
@@ -64,7 +65,7 @@ pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut pi
     }
 }
 
-/// Whether a piece has only one window, and the known piece ends with it.
+/// Whether the `new` piece has only one window, which is also the last window of the `known` piece.
 fn continues(known: &[FieldWindows], new: &[FieldWindows]) -> bool {
     let last = known.iter().filter_map(|field| Some(field.windows.last()?.0)).max();
     new.iter().flat_map(|field| &field.windows).all(|(start, _)| Some(*start) == last)
@@ -84,7 +85,7 @@ fn merge_window(known: &mut Vec<FieldWindows>, new: FieldWindows) {
     }
 }
 
-/// Picks again from rows that were picked.
+/// Applies the selector again to the rows that it has picked in two pieces.
 fn picked(output: &Output, key: &Bytes, pieces: [Rows; 2]) -> Option<Rows> {
     let again =
         Evaluator::new(Selection { output: output.clone(), ..Selection::default() }).ok()?;

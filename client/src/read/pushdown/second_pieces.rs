@@ -1,9 +1,11 @@
 //! Fetches the second pieces of many long series with one request.
 //!
-//! Series that are sampled alike all become too long for one piece at the same number of rows. With a request for each, a read
-//! would cost twice as much from that row on. A third piece has a request of its own, which then costs little beside its series.
+//! Series with the same sampling interval all become too long for one piece at the same number of rows. With one
+//! request for each second piece, the cost of a read would double at that point. A third piece gets its own request,
+//! which costs little compared with such a long series.
 //!
-//! Invariant: a series gets exactly the rows of the times that its first piece has left, and says which of those remain.
+//! Invariant: a second piece has exactly the rows of the times that the first piece did not cover, and reports which
+//! times still remain.
 
 use std::ops::Range;
 
@@ -16,18 +18,20 @@ use crate::{
     read::query::encoded_bytes,
 };
 
-/// The least number of series that share a request. Their first pieces have fitted into one page, so the second ones are small too.
+/// The minimum number of series that share a request. Their first pieces have fitted into one page, so their second
+/// pieces are small too.
 const FEW: usize = 4;
-/// The most bytes of their keys.
+/// The maximum total size of the series keys in one request, in bytes.
 const KEY_BYTES: usize = 8 << 10;
-/// The first pieces of these series end within this fraction of their duration, so few rows come twice.
+/// Series share a request only if their first pieces end within 1/`SLACK` of a piece's duration of each other, so that
+/// few rows are sent twice.
 const SLACK: u64 = 8;
 
 /// The second pieces of some series of one shard.
 pub(super) struct SecondPieces {
     /// The series, in ascending order.
     keys: Vec<Bytes>,
-    /// The times that are read, which include those that each series has left.
+    /// The time range that is read. It includes the remaining times of every series.
     times: Range<i64>,
     answers: Answers,
     /// A series that has arrived before it was needed.
@@ -35,8 +39,8 @@ pub(super) struct SecondPieces {
 }
 
 impl SecondPieces {
-    /// Asks for the rest of a first piece, and of the later ones in its page that were cut at about the same time. Returns `None` if
-    /// those are too few.
+    /// Requests the rest of the series `first`, together with the later series in its page that were cut at about the
+    /// same time. Returns `None` if there are too few of them.
     pub(super) async fn ask(
         all: &mut Answers,
         first: &SeriesAnswer,
@@ -81,7 +85,7 @@ impl SecondPieces {
         let condition = Condition::All(Vec::new());
         let selection =
             Selection { series, condition, from: times.start, to: times.end, ..whole.clone() };
-        // The request for a later page repeats one of the keys.
+        // Leave space for one more key, because the request for a later page names the key after which it starts.
         if encoded_bytes(&selection) + KEY_BYTES.max(first.key.len()) > MAX_QUERY_BYTES {
             return Ok(None);
         }
@@ -91,14 +95,14 @@ impl SecondPieces {
         Ok(Some(Box::new(Self { keys, times, answers, early: None })))
     }
 
-    /// Whether the second piece of a series is here, given the times that its first piece has left.
+    /// Whether this request covers the second piece of a series, whose remaining times are `rest`.
     pub(super) fn has(&self, key: &Bytes, rest: &Range<i64>) -> bool {
         self.times.start <= rest.start
             && rest.end <= self.times.end
             && self.keys.binary_search(key).is_ok()
     }
 
-    /// Whether this series or a later one is here.
+    /// Whether this request covers this series or a later one.
     pub(super) fn reaches(&self, key: &Bytes) -> bool {
         self.keys.last().is_some_and(|last| last >= key)
     }

@@ -22,10 +22,10 @@ use crate::{
     read::{owners::Owners, plan::Shard, query::encoded_bytes, scan::merge_copies},
 };
 
-/// For an answer that may need few rows: the least number of times that is fetched first, and the factor by which each
-/// further piece is larger.
+/// The minimum number of timestamps to fetch first if the answer may need only few rows. Each further piece is larger
+/// by the same factor.
 const FEW: u64 = 16;
-/// The maximum bytes of the length before a key in a request.
+/// The maximum size of a key's length prefix in a request, in bytes.
 const KEY_OVERHEAD: usize = 3;
 
 /// The rows of several series, fetched with one request to each owner.
@@ -38,7 +38,7 @@ pub(super) struct Batch {
     early: Option<(Bytes, Piece)>,
 }
 
-/// The merged rows of a series, and the times of which some owner has more.
+/// The merged rows of a series, and the time range in which some owner has further rows.
 #[derive(Default)]
 struct Piece {
     rows: Rows,
@@ -46,7 +46,7 @@ struct Piece {
 }
 
 impl Batch {
-    /// Takes the first of some ascending keys, and as many further ones as fit into a request.
+    /// Creates a batch for the first of the ascending `keys`, and for as many further keys as fit into a request.
     pub(super) fn new<'a>(
         shard: Shard,
         evaluator: Evaluator,
@@ -57,7 +57,7 @@ impl Batch {
         let mut longest = 0;
         for key in keys {
             bytes += key.len() + KEY_OVERHEAD;
-            // The request for a later page repeats one of the keys.
+            // Leave space for one more key, because the request for a later page names the key after which it starts.
             longest = key.len().max(longest);
             if bytes + longest > MAX_QUERY_BYTES && !selection.series.is_empty() {
                 break;
@@ -112,7 +112,8 @@ impl Batch {
         Ok(series.finish())
     }
 
-    /// Moves on to a series. After a change of owners, series of the batch may not be needed, or may have no rows.
+    /// Skips ahead to a series, and returns its first piece. After a change of owners, some series of the batch may be
+    /// unneeded or have no rows.
     async fn first_piece(&mut self, key: &Bytes) -> Result<Piece, Error> {
         while self.early.as_ref().is_none_or(|(early, _)| early < key) {
             let Some(next) = self.owners.next(merge).await? else { break };
@@ -133,7 +134,8 @@ async fn push(evaluator: &Evaluator, series: &mut SeriesEvaluator, rows: Rows) {
     }
 }
 
-/// Selects the rows that an evaluator reads, at most `limit` times of each series. The caller names the series.
+/// Builds a selection of the versioned rows that an evaluator needs, with at most `limit` timestamps per series. The
+/// caller fills in the series.
 fn versions(evaluator: &Evaluator, limit: u64) -> Selection {
     let Selection { ref measurement, from, to, .. } = *evaluator.selection();
     Selection {
@@ -146,7 +148,7 @@ fn versions(evaluator: &Evaluator, limit: u64) -> Selection {
     }
 }
 
-/// The number of times to fetch first; 0 if the answer needs all rows.
+/// The number of timestamps to fetch first, or 0 if the answer needs all rows.
 fn first_limit(evaluator: &Evaluator) -> u64 {
     match &evaluator.selection().output {
         Output::Rows { limit: limit @ 1.., .. } => FEW.max(*limit),

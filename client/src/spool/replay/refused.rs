@@ -23,16 +23,16 @@ const LINGER: Duration = Duration::from_secs(1);
 const MAX_BYTES: usize = 1 << 20;
 /// Delay before a failed save is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Bytes of the disk that even a small file takes.
+/// The disk space that even a small file takes, in bytes.
 const BLOCK: usize = 4 << 10;
 
-/// Stands above the lines that cannot be grouped by their reasons.
+/// The heading for lines that cannot be grouped by their reasons.
 const MIXED: &str = "for the reasons above, in their order, because they share series and times";
 
 /// A refused line.
 struct Line {
     reason: Arc<str>,
-    /// The hash of its series, and its time.
+    /// The hash of the line's series, and its time.
     point: (u64, i64),
     text: Vec<u8>,
 }
@@ -40,9 +40,9 @@ struct Line {
 /// The refused points of a record.
 #[derive(Default)]
 pub(super) struct Refused {
-    /// Names the record's policy, unless that is the default one.
+    /// A prefix for the reasons that names the record's policy. It is empty for the default policy.
     policy: String,
-    /// In the order of the record.
+    /// The refused lines, in their order in the record.
     lines: Vec<Line>,
     pub(super) points: u32,
     /// The size of the record on disk.
@@ -50,14 +50,15 @@ pub(super) struct Refused {
 }
 
 impl Refused {
-    /// The rows of a record's batch that have a reason. `reason_of` is asked once for each row, in their order.
+    /// Collects the rows of a record's batch for which `reason_of` returns a reason. It is called once for each row, in
+    /// order.
     pub(super) fn rows(
         entry: &Entry,
         batch: &Batch,
         mut reason_of: impl FnMut(RowId) -> Option<Arc<str>>,
     ) -> Self {
         let mut lines = Vec::new();
-        // Each row of a record has a field, and so is a point.
+        // Every row of a record has a field, so the rows and the points correspond one to one.
         for ((measurement, row, series, time), point) in batch.rows_iter().zip(batch.points()) {
             if let Some(reason) = reason_of(RowId { measurement: measurement as u32, row }) {
                 let mut text = point.to_line();
@@ -69,7 +70,7 @@ impl Refused {
         Self::new(entry, lines.len() as u32, lines)
     }
 
-    /// All lines of a record that does not parse.
+    /// Refuses all lines of a record that cannot be parsed.
     pub(super) fn whole(entry: &Entry, reason: &str) -> Self {
         let line = Line { reason: reason.into(), point: (0, 0), text: entry.lines.to_vec() };
         Self::new(entry, entry.points, vec![line])
@@ -81,7 +82,7 @@ impl Refused {
         Self { policy: policy.unwrap_or_default(), lines, points, record }
     }
 
-    /// Bytes of the lines and of the first reason. The other lines mostly share it.
+    /// Estimates the size in bytes: all lines, plus the first reason, which most other lines share.
     fn bytes(&self) -> usize {
         let reason = self.lines.first().map_or(0, |line| line.reason.len());
         reason + self.lines.iter().map(|line| line.text.len()).sum::<usize>()
@@ -94,7 +95,7 @@ fn cut(text: &str, limit: usize) -> &str {
     text.get(..end.unwrap_or(0)).unwrap_or_default()
 }
 
-/// Records with refused points that are in no file yet.
+/// Records whose refused points have not been saved in a file yet.
 #[derive(Default)]
 pub(super) struct Refusals {
     records: Vec<Delivery>,
@@ -129,7 +130,7 @@ impl Refusals {
     /// The content of the file. Each reason appears once, above its lines. If there are many different reasons, they
     /// are truncated.
     pub(super) fn lines(&self) -> Vec<u8> {
-        // Records are appended and answered in any order.
+        // Restore the order of the pushes, because records are appended and answered in any order.
         let mut records: Vec<&Delivery> = self.records.iter().collect();
         records.cold_sort_by_key(|sent| (sent.place, sent.sequence));
         let mut lines = Vec::<(&str, &Line)>::new();
@@ -138,7 +139,7 @@ impl Refusals {
             room += refused.record;
             lines.extend(refused.lines.iter().map(|line| (refused.policy.as_str(), line)));
         }
-        // This has the reason of each series and time, or `None` if its lines have several.
+        // `shared` maps each series and time to the reason of its lines, or to `None` if their reasons differ.
         let mut shared = HashMap::<(&str, (u64, i64)), Option<&str>>::new();
         let mut sections = BTreeMap::<(&str, bool, &str), Vec<&[u8]>>::new();
         for &(policy, line) in &lines {

@@ -1,7 +1,7 @@
 //! Delivers one record of a spool to the cluster.
 //!
-//! Invariants: only rows that may still be accepted are sent again, with the version that the store says. While the cluster accepts
-//! nothing, one record at a time probes it and all other records wait.
+//! Invariants: only rows that may still be accepted are sent again, with the version that the store currently assigns
+//! to the record. While the cluster accepts nothing, one record at a time probes it and all other records wait.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ use crate::{
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Maximum delay between retries.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How long a record waits for the cluster's time, when its version is in doubt.
+/// How long a record waits for the cluster's time, if the client's versions may be too far ahead.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State that all records in flight share.
@@ -48,7 +48,7 @@ pub(super) struct Sender {
     pub(super) store: Arc<Store>,
     /// Only the record that holds this lock may retry.
     permit: Mutex<Backoff>,
-    /// Number of successful attempts.
+    /// The number of successful attempts, by any record.
     successes: AtomicU64,
     /// Whether the current outage has been logged.
     has_warned: AtomicBool,
@@ -115,8 +115,8 @@ impl Sender {
         }
     }
 
-    /// Waits for this record's permit to retry. `successes` is the count of successes before the failed attempt. Returns
-    /// `None` if the writer is closing, which ends all retries.
+    /// Waits until this record may retry. `successes` is the number of successful attempts before its failed attempt.
+    /// Returns `None` if the writer is closing, which ends all retries.
     async fn permit(&self, successes: u64, why: &FailedRows) -> Option<MutexGuard<'_, Backoff>> {
         let wait = async {
             let mut permit = self.permit.lock().await;

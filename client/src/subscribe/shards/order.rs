@@ -1,7 +1,8 @@
-//! Holds the batches of a subscription for forwarding back, and releases them in the order of their versions.
+//! Holds back the batches of a forwarding subscription, and releases them in the order of their versions.
 //!
-//! A source may store a batch after a later one, because a write is acknowledged without it. But a majority of the owners has
-//! stored the earlier batch first, so one of any half of them names it first.
+//! A source may store an earlier batch after a later one, because a quorum can acknowledge a write without the source.
+//! But a majority of the owners has then stored the earlier batch first, so among any half of the owners, at least one
+//! announces it first.
 //!
 //! Invariants: a held batch is pending, so no floor passes it. The wait is bounded in time and in bytes. This module does no I/O.
 
@@ -13,9 +14,11 @@ use tokio::time::{Duration, Instant};
 use super::{Owner, Shards};
 use crate::subscribe::{StoredBatch, deduplicate::Name, events::cost};
 
-/// How long every batch waits. The batches of one large request travel side by side, so no owner knows their order.
+/// The minimum time for which every batch is held. The batches of one large request travel concurrently, so no owner
+/// knows their order.
 const LINGER: Duration = Duration::from_millis(250);
-/// How many of an owner's pending names are searched for a batch. An owner that names it later does not count.
+/// How many of an owner's pending names are searched for a batch. An owner that has the name further back counts as not
+/// having announced it.
 const SEARCHED: usize = 1_024;
 
 type Key = (Version, Name);
@@ -23,7 +26,8 @@ type Key = (Version, Name);
 #[derive(Default)]
 pub(super) struct Held {
     batches: BTreeMap<Key, StoredBatch>,
-    /// In the order of their arrival. Some may have been released before a later version.
+    /// The held batches in order of arrival. Some entries are stale, because their batch was released early, ahead of a
+    /// higher version.
     arrivals: VecDeque<(Instant, ShardId, Key)>,
     bytes: usize,
 }
@@ -55,13 +59,14 @@ impl Shards {
         Some(self.held.as_ref()?.arrivals.front()?.0 + LINGER)
     }
 
-    /// Releases the batches whose turn has come, and so many more that at most `most` bytes stay.
+    /// Releases the batches that are due, and as many more as needed to hold at most `most` bytes.
     pub(in crate::subscribe) fn release(&mut self, now: Instant, most: usize) -> Vec<StoredBatch> {
         let Some(mut held) = self.held.take() else { return Vec::new() };
         let mut released = Vec::new();
         while let Some(&(at, shard, key)) = held.arrivals.front() {
             if held.batches.contains_key(&key) {
-                // A change of the source brings a missing batch well within this time.
+                // Stop waiting after twice the lag timeout. A change of the source would have delivered a missing batch
+                // by then.
                 let is_due = held.bytes > most || at + 2 * self.lag_timeout <= now;
                 if !(is_due || at + LINGER <= now && self.has_all_before(shard, key, &held)) {
                     break;
@@ -81,12 +86,13 @@ impl Shards {
             held.arrivals.pop_front();
         }
         self.held = Some(held);
-        // The parts of one write have one version.
+        // The parts of one write have the same version, so order them by their first timestamp.
         released.sort_by_key(|batch| (batch.version(), batch.header().min_time));
         released
     }
 
-    /// Whether every batch is here that was acknowledged at quorum before this one began, as far as the live owners can tell.
+    /// Whether all batches that were acknowledged at quorum before this one began have arrived, as far as the live
+    /// owners' announcements show.
     fn has_all_before(&self, shard: ShardId, batch_key: Key, held: &Held) -> bool {
         let (version, name) = batch_key;
         let Some(shard) = self.shards.get(&shard) else { return true };

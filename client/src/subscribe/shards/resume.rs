@@ -1,9 +1,11 @@
-//! Hands the floors of a subscription for forwarding to the next one, and decides when that has a gap.
+//! Passes the floors of a forwarding subscription to its successor, and decides when the successor has a gap.
 //!
-//! Such subscriptions continue each other for years, so every owner is unproven at some time. That is harmless while a proven
-//! owner is followed, because each write reaches that one too: as a batch, or in a repair that it reports.
+//! Forwarding subscriptions succeed each other for years, so every owner is unproven at some time: it may have batches
+//! that were missed. That is harmless while a proven owner is followed, because each write also reaches that owner, as
+//! a batch or in a repair that it reports.
 //!
-//! Invariant: an owner is proven again only by a gap, or after all owners were followed to their ends. This module does no I/O.
+//! Invariant: an owner becomes proven again only when a gap is reported, or after the subscription has caught up with
+//! all owners. This module does no I/O.
 
 use quorate_protocol::{
     id::{NodeId, Sequence},
@@ -24,7 +26,8 @@ impl Shard {
 }
 
 impl Shards {
-    /// Makes this a subscription for forwarding. With a position it goes on from there, and other shards count as new.
+    /// Makes this a forwarding subscription. With a position, it resumes from there, and shards that the position lacks
+    /// count as new.
     pub(in crate::subscribe) fn forward_from(
         &mut self,
         position: Option<&[(NodeId, ShardPosition)]>,
@@ -53,7 +56,7 @@ impl Shards {
         self.paused = Some(now);
     }
 
-    /// Takes the gaps of the shards that are followed without a proven owner.
+    /// Returns a gap for each shard that is followed without any proven owner. Its owners then count as proven again.
     pub(in crate::subscribe) fn gaps(&mut self) -> Vec<Gap> {
         let mut gaps = Vec::new();
         for (id, shard) in &mut self.shards {
@@ -68,7 +71,7 @@ impl Shards {
         gaps
     }
 
-    /// Notes the owners that can be proven by catching up from now on, and returns whether there are any.
+    /// Marks the unproven owners that a catch-up starting now would prove, and returns whether there are any.
     pub(in crate::subscribe) fn begin_proof(&mut self) -> bool {
         let mut has_any = false;
         for shard in self.shards.values_mut() {

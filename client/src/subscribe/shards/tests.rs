@@ -10,7 +10,7 @@ const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 const OWNERS: [NodeId; 3] = [ONE, TWO, THREE];
 
-/// A subscription to one shard, with these nodes up.
+/// Plans a subscription to one shard with these nodes up, and builds the requests.
 fn plan(shards: &mut Shards, up: &[NodeId]) -> BTreeMap<NodeId, Wanted> {
     let list = [(SHARD, &OWNERS[..])];
     let (wanted, _) = shards.plan(list.into_iter(), |node| up.contains(&node), Instant::now());
@@ -110,7 +110,7 @@ fn a_gap_is_told_once_and_only_where_it_cannot_be_excluded() {
     assert_eq!(source(&plan(&mut shards, &[TWO])), TWO);
     assert_eq!(shards.take(TWO, &notice(20, 0), false, Instant::now()).gap, unknown);
 
-    // More names than are remembered.
+    // The owner announces more batches than the limit on pending names.
     let mut shards = begun(3);
     for batch in 1..=4 {
         shards.take(TWO, &notice(20 + batch, batch.into()), false, Instant::now());
@@ -127,7 +127,7 @@ fn rows_that_came_without_a_batch_are_a_gap_of_whoever_sends() {
     let without = Followed { gap: true, ..notice(0, 0) };
     let mut shards = begun(100);
     assert_eq!(shards.take(ONE, &without, false, Instant::now()).gap, unknown);
-    // For an owner that only sends names, this matters once it becomes the source.
+    // An owner that only sends names causes the gap only once it becomes the source.
     assert_eq!(shards.take(TWO, &without, false, Instant::now()).gap, None);
     assert_eq!(source(&plan(&mut shards, &[TWO])), TWO);
     assert_eq!(asks(&mut shards, TWO), Some(20), "its place stays");
@@ -236,7 +236,7 @@ fn forwarding_has_a_gap_only_when_no_followed_owner_is_proven() {
     let mut shards = resumed();
     assert_eq!([gaps_without_the_first(&mut shards), shards.gaps().len()], [1, 0]);
 
-    // A proof does not cover what an owner loses meanwhile.
+    // A catch-up does not prove an owner that has reported a gap while it ran.
     let mut shards = resumed();
     shards.take(THREE, &Followed { gap: true, ..notice(0, 0) }, false, Instant::now());
     shards.end_proof();

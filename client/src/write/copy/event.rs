@@ -7,13 +7,13 @@ use quorate_protocol::{
 
 use crate::history::Step;
 
-/// What became of an owner's copy, or of its hint; `owner` is the index in the part's list.
+/// A report on one owner's copy or hint. `owner` is an index into the part's list of owners.
 #[derive(Debug)]
 pub(crate) enum Event {
     Stored {
         owner: usize,
         sequence: Sequence,
-        /// The owner has not synced it yet.
+        /// Whether the owner has acknowledged the copy without syncing it to disk yet.
         buffered: bool,
     },
     /// This attempt failed. `sent` means that the owner may have stored the copy anyway.

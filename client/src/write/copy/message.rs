@@ -75,7 +75,7 @@ pub(super) struct Refusal {
     pub(super) code: Code,
     pub(super) retry_after: Duration,
     pub(super) sent: bool,
-    /// The index of the node's map, or 0 if the node did not consult it.
+    /// The index of the node's map, or 0 if the refusal did not depend on the map.
     pub(super) index: MetaIndex,
     pub(super) detail: String,
 }
@@ -178,7 +178,8 @@ pub(super) async fn write(
         match answer.error {
             None => {
                 let Carry { done, under_way, .. } = carry.swap_remove(at);
-                // The same node may refuse the copy, and the collector may see that refusal first.
+                // Record the hint first. The same node may refuse the copy, and the collector may see that refusal
+                // before the hint's result.
                 under_way.placed();
                 let _ = done.send(Placed::Kept { holder: node, sequence: answer.sequence });
             }

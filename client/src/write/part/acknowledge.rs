@@ -37,8 +37,8 @@ impl Collector {
         begin(&self.core, part, self.goal, Arc::clone(&self.share), caller);
     }
 
-    /// Answers the caller. A version that is only slightly ahead was not declared, so no later write would hear of it.
-    /// Its acknowledgement therefore waits until the clock has reached it.
+    /// Sends the result to the caller. A version that is only slightly ahead of the clock is not flagged as ahead, so
+    /// later writes would not learn of it. Its acknowledgement is therefore delayed until the clock has reached it.
     pub(super) fn answer(&self, caller: Caller, result: PartResult) {
         let versions = &self.core.versions;
         if result.failure.as_ref().is_some_and(|failure| failure.code == Code::ClockSkew) {
@@ -46,7 +46,7 @@ impl Collector {
         }
         let lead = versions.lead(self.part.version);
         let is_declared = self.part.is_ahead || versions.is_ahead(self.part.version);
-        // The caller may have dropped the write; the work goes on without it.
+        // Ignore a failed send: the caller may have dropped the write.
         if is_declared || lead.is_zero() || result.failure.is_some() {
             let _ = caller.answer.send(result);
         } else {

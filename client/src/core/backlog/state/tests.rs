@@ -4,7 +4,8 @@ const SHARD: ShardId = ShardId(7);
 const THREE: NodeId = NodeId(3);
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 
-/// Ten parts of ten bytes fill the budget; a node may have fifty.
+/// A backlog with a budget of 100 bytes, which ten test parts fill. Parts that wait for one node
+/// may hold 50 bytes.
 fn state() -> BacklogState {
     BacklogState::new(100, 50, SLOW_AFTER)
 }
@@ -89,7 +90,7 @@ async fn of_a_slow_owner_the_oldest_stays_until_it_was_slow_itself() {
 async fn a_slow_node_keeps_its_share_and_no_more_though_nobody_waits() {
     let mut state = state();
     let begun = Instant::now();
-    // Slow as well, but within its share.
+    // Node 2 is slow too, but its parts stay within the budget for one node.
     let other = state.enter(SHARD, 10, begun);
     let of_other = state.wait(other, NodeId(2));
     state.reach(other);
