@@ -141,7 +141,7 @@ impl Client {
         let settled = tokio::select! {
             biased;
             settled = self.settle(deadline.saturating_duration_since(Instant::now())) => settled,
-            () = self.core.leave_sick_owners_behind() => false,
+            () = self.core.release_slow_copies() => false,
         };
         if !settled {
             let bytes = self.admin().usage().budget_bytes;

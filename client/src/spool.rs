@@ -62,7 +62,7 @@ pub(crate) use self::{
     catalog::Direct,
     directory::Owner,
     entry::Entry,
-    refusal::is_for_good,
+    refusal::is_permanent_refusal,
     replay::Replay,
     store::{Found, Store},
 };

@@ -362,11 +362,11 @@ impl Shared {
         let key = state.key(&self.core.topology.map(), &self.target.database, policy, point, hash);
         let added = self.enqueue(&mut state, key, begun, std::iter::once((point, done, share)));
         drop(state);
-        self.go_on(added);
+        self.finish_adding(added);
         Ok(Pending(outcome))
     }
 
-    /// Puts points into one batch. The caller releases the lock, and then calls [`Self::go_on`].
+    /// Puts points into one batch. The caller releases the lock, and then calls [`Self::finish_adding`].
     fn enqueue<'p>(
         self: &Arc<Self>,
         state: &mut ShardQueues,
@@ -390,7 +390,7 @@ impl Shared {
         Added { count, jobs, must_open, waiting }
     }
 
-    fn go_on(self: &Arc<Self>, Added { count, jobs, must_open, waiting }: Added) {
+    fn finish_adding(self: &Arc<Self>, Added { count, jobs, must_open, waiting }: Added) {
         self.start(jobs);
         if must_open {
             self.spawn(open(Opening(Arc::clone(self))));

@@ -18,7 +18,7 @@ use super::{Admin, definitions::Definitions};
 use crate::error::Error;
 
 /// The timeout for asking the nodes which policies grow.
-const ANSWER: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Admin<'_> {
     /// Proposes [`Change::LetGroupsGrow`], and returns whether the cluster has accepted it. It is not accepted while a
@@ -45,7 +45,7 @@ impl Admin<'_> {
     #[boxed]
     pub async fn growth(self) -> BTreeMap<PolicyId, bool> {
         let mut known = Definitions::default();
-        if let Err(error) = self.update_definitions(&mut known, ANSWER).await {
+        if let Err(error) = self.update_definitions(&mut known, REQUEST_TIMEOUT).await {
             tracing::debug!(%error, "no node has said which policies grow");
         }
         let map = self.core.topology.map();

@@ -16,7 +16,7 @@ use super::{Admin, node_error};
 use crate::error::Error;
 
 /// How long a node may be silent. While it works, it reports its progress four times a second.
-const SILENCE: Duration = Duration::from_secs(30);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Selects the part of a shard to repair, and the mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ impl Admin<'_> {
         let name = core.name_of(node);
         let down = |reason: String| Error::Unreachable { seeds: format!("node {name}"), reason };
         let failed = |error| node_error(&name, error);
-        let deadline = Instant::now() + SILENCE;
+        let deadline = Instant::now() + SILENCE_TIMEOUT;
         let connection = core.dialled_connection(node, deadline).await?;
         if connection.welcome().minor < Repair::MINOR {
             let detail = format!("node {name} runs a version that cannot repair; upgrade it");
@@ -122,8 +122,8 @@ impl Admin<'_> {
             connection.open_stream(&request, Bytes::new(), deadline).await.map_err(failed)?;
         let mut last = (Repaired::default(), Bytes::new());
         loop {
-            let next = timeout(SILENCE, stream.next()).await;
-            let next = next.map_err(|_| down(format!("it was silent for {SILENCE:?}")))?;
+            let next = timeout(SILENCE_TIMEOUT, stream.next()).await;
+            let next = next.map_err(|_| down(format!("it was silent for {SILENCE_TIMEOUT:?}")))?;
             let Some(frame) = next.map_err(failed)? else { break };
             progress(&frame.0);
             last = frame;

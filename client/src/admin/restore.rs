@@ -286,7 +286,7 @@ impl Admin<'_> {
             let grows = may_grow && (is_cut_short || growing.contains(&shard.id));
             if grows || !is_filled(shard, lacking, &up) {
                 count += 1;
-                let why = hold_up(&map, shard, lacking, &up, next.get(&shard.id).copied());
+                let why = stall_reason(&map, shard, lacking, &up, next.get(&shard.id).copied());
                 waiting.extend(why.map(|why| (shard.id, why, shell::operand(&database.name))));
             }
         }
@@ -444,7 +444,7 @@ impl Admin<'_> {
         // Without the plan's figures on free space, all nodes are used. A full node then refuses its uploads, and the
         // next run asks again.
         let plan = self.moves(self.core.config.connect_timeout).await.unwrap_or_default();
-        Ok(with_room(up, &plan))
+        Ok(with_free_space(up, &plan))
     }
 
     /// Makes a cluster still count as new after a restore is abandoned. Returns whether the cluster has accepted
@@ -492,7 +492,7 @@ fn is_filled(shard: &Shard, lacking: &[NodeId], up: &[NodeId]) -> bool {
 
 /// Explains why the replication of a shard makes no progress, as text to append after "waits". `next` is the shard's
 /// next move.
-fn hold_up(
+fn stall_reason(
     map: &ClusterMap,
     shard: &Shard,
     lacking: &[NodeId],
@@ -510,7 +510,7 @@ fn hold_up(
 
 /// The nodes that are not being drained, and have at least a quarter of the free space that the emptiest of them has. It
 /// returns all nodes if all are being drained.
-fn with_room(mut nodes: Vec<NodeId>, plan: &MovePlan) -> Vec<NodeId> {
+fn with_free_space(mut nodes: Vec<NodeId>, plan: &MovePlan) -> Vec<NodeId> {
     let stays = |node: &NodeId| plan.draining.iter().all(|draining| draining.node != *node);
     if nodes.iter().any(stays) {
         nodes.retain(stays);

@@ -21,7 +21,7 @@ use crate::{config::deadline_in, error::Error};
 /// confirmation anyway.
 const LEEWAY_NS: u64 = 3_600_000_000_000;
 /// How long the other members may take once a majority has answered.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time of a cluster, in ns since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl Admin<'_> {
                 Err(error) => failure = error,
             }
             if answers.len() > half {
-                deadline = deadline.min(Instant::now() + PATIENCE);
+                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
         }
         let last =

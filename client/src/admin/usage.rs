@@ -26,12 +26,12 @@ use super::{Admin, ClusterReport};
 use crate::{concurrent::concurrently, error::Error, lookup};
 
 /// How long a node may take to show that it is up.
-const ALIVE: Duration = Duration::from_secs(2);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may work on one request. A node that falls silent is given up much earlier.
-const MEASURING: Duration = Duration::from_secs(600);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum number of shards in one request, and of concurrent requests.
-const SHARDS: usize = 32;
-const AT_ONCE: usize = 4;
+const SHARDS_PER_REQUEST: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 4;
 
 /// A number that may be an estimate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Admin<'_> {
         let found = lookup::database(&map, database)?;
         let groups = found.policies.iter().flat_map(|policy| &policy.groups);
         let shards: Vec<&Shard> = groups.flat_map(|group| &group.shards).collect();
-        let report = self.cluster_status(ALIVE).await?;
+        let report = self.cluster_status(LIVENESS_TIMEOUT).await?;
         let mut wanted = self.plan(&shards, &report);
         let mut footprint = Footprint::default();
         loop {
@@ -143,7 +143,8 @@ impl Admin<'_> {
                     (request.shards, answer)
                 }
             };
-            let mut answers = concurrently(requests.into_iter().map(ask).collect(), AT_ONCE);
+            let mut answers =
+                concurrently(requests.into_iter().map(ask).collect(), MAX_CONCURRENT_REQUESTS);
             progress(shards.len() - wanted.len(), shards.len());
             while let Some((asked, answer)) = answers.next().await {
                 footprint.add(settle(&mut wanted, &asked, answer)?);
@@ -194,13 +195,13 @@ impl Admin<'_> {
 
     #[boxed]
     async fn measure(self, node: NodeId, request: &Measure) -> Result<Measures, Error> {
-        self.core.dialled_connection(node, Instant::now() + ALIVE).await?;
+        self.core.dialled_connection(node, Instant::now() + LIVENESS_TIMEOUT).await?;
         let name = self.core.name_of(node);
         if self.is_of_earlier_release(node) {
             let detail = format!("node {name} is of an earlier release; upgrade it");
             return Err(Error::refused(Code::Unsupported, detail));
         }
-        let (Measured {}, payload) = self.exchange(node, request, MEASURING).await?;
+        let (Measured {}, payload) = self.exchange(node, request, MEASURE_TIMEOUT).await?;
         let mut measures: Measures = self.decode(node, &payload)?;
         measures.failed.iter_mut().for_each(|(_, why)| *why = format!("node {name}: {why}"));
         Ok(measures)
@@ -242,7 +243,7 @@ fn next_requests(
     let mut requests = Vec::new();
     for (node, shards) in by_node {
         let request = |shards: &[ShardId]| (node, Measure { meta_index, shards: shards.to_vec() });
-        requests.extend(shards.chunks(SHARDS).map(request));
+        requests.extend(shards.chunks(SHARDS_PER_REQUEST).map(request));
     }
     requests.cold_sort_by_key(|(_, request)| request.shards.first().copied());
     requests

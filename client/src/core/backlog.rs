@@ -56,9 +56,9 @@ impl Backlog {
     }
 
     /// Registers a new part with its share of the budget.
-    pub(crate) fn enter(self: &Arc<Self>, shard: ShardId, bytes: usize) -> Seat {
+    pub(crate) fn enter(self: &Arc<Self>, shard: ShardId, bytes: usize) -> BacklogEntry {
         let id = self.with(|state| state.enter(shard, bytes, Instant::now()));
-        Seat { backlog: Arc::clone(self), id }
+        BacklogEntry { backlog: Arc::clone(self), id }
     }
 
     /// The interval at which a write that waits for free budget calls [`Self::make_room`].
@@ -86,7 +86,7 @@ impl Backlog {
 impl Core {
     /// Turns the copies that wait for slow or stalled owners into repair marks, so that they do not delay closing the
     /// client. Never returns.
-    pub(crate) async fn leave_sick_owners_behind(&self) {
+    pub(crate) async fn release_slow_copies(&self) {
         loop {
             let patience = self.patience();
             let mut late = self.backlog.with(|state| state.late_owners(patience, Instant::now()));
@@ -102,12 +102,12 @@ impl Core {
 
 /// A part's entry in the backlog. It lives as long as the part holds its share of the budget.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct BacklogEntry {
     backlog: Arc<Backlog>,
     id: u64,
 }
 
-impl Seat {
+impl BacklogEntry {
     /// The id by which the part's copies refer to it.
     pub(crate) const fn id(&self) -> u64 {
         self.id
@@ -120,7 +120,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for BacklogEntry {
     fn drop(&mut self) {
         self.backlog.with(|state| state.leave(self.id));
     }

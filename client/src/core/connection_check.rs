@@ -18,7 +18,7 @@ use super::{Core, cluster::topology::Topology, versions::Versions};
 
 /// How long after choosing its cluster the client waits for its first map. After that, it accepts a recovered cluster
 /// without checking it against a map.
-const FIRST_MAP: Duration = Duration::from_secs(2);
+const FIRST_MAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct ClientGreeter {
     pub(super) versions: Arc<Versions>,
@@ -40,7 +40,8 @@ impl Greeter for ClientGreeter {
     }
 
     fn check_successor(&self, successor: ClusterId) -> Result<(), String> {
-        let is_early = self.topology.chosen_at.get().is_some_and(|at| at.elapsed() < FIRST_MAP);
+        let is_early =
+            self.topology.chosen_at.get().is_some_and(|at| at.elapsed() < FIRST_MAP_TIMEOUT);
         if is_early && !self.topology.is_known() {
             return Err(
                 "it was recovered from ours, and this client has no map yet to judge that by"

@@ -58,7 +58,7 @@ impl FieldClaims {
 
 impl Claim<'_> {
     /// Waits until no earlier write has another type for one of these fields. Returns whether there was such a write.
-    pub(crate) async fn after_rivals(&self) -> bool {
+    pub(crate) async fn wait_for_conflicting_claims(&self) -> bool {
         let mut has_waited = false;
         for (field, kind) in &self.fields {
             while let Some(mut rival) = self.rival(field, *kind) {
@@ -103,7 +103,8 @@ mod tests {
             let field = MissingItem::Field(PolicyId(1), "m".into(), name.into());
             all.claim(Some(ticket), Version(1), vec![(field, kind)])
         };
-        let is_free = |claim: &Claim<'_>| claim.after_rivals().now_or_never().is_some();
+        let is_free =
+            |claim: &Claim<'_>| claim.wait_for_conflicting_claims().now_or_never().is_some();
         let late = claim(4, "a", FieldType::String);
         let first = claim(1, "a", FieldType::Float);
         let same = claim(2, "a", FieldType::Float);

@@ -15,7 +15,7 @@ use quorate_protocol::id::NodeId;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{Core, Rank, probes::next_look};
+use super::{Core, Rank, probes::next_check};
 
 /// The pause after a failure, in a call that tries until its deadline.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -67,7 +67,7 @@ impl Core {
     ) -> Option<T> {
         // Only this task takes the lock. It lets the attempts share the state, and still be `Send`.
         let state = Mutex::new((None, failed));
-        let judge = |ended| {
+        let to_verdict = |ended| {
             let (answer, failed) = &mut *state.locked();
             match ended {
                 Ok(success) => {
@@ -83,7 +83,7 @@ impl Core {
                 }
             }
         };
-        self.hedge(asking, &|connection| attempt(connection).map(&judge).boxed()).await;
+        self.hedge(asking, &|connection| attempt(connection).map(&to_verdict).boxed()).await;
         ignore_poison(state.into_inner()).0
     }
 
@@ -181,15 +181,15 @@ impl Core {
         let node = connection.node();
         let mut seen = received();
         let halfway = begun + asking.deadline.saturating_duration_since(begun) / 2;
-        let mut look = begun + self.patience();
+        let mut check_at = begun + self.patience();
         let mut is_arriving = false;
-        sleep_until(look).await;
+        sleep_until(check_at).await;
         loop {
             let changed = self.probes.changed.notified();
             let now = Instant::now();
-            if now >= look {
+            if now >= check_at {
                 let before = std::mem::replace(&mut seen, received());
-                look = next_look(begun);
+                check_at = next_check(begun);
                 is_arriving = seen - before >= ARRIVING_BYTES;
             }
             let is_due = self.probes.with(|ranking| {
@@ -203,7 +203,9 @@ impl Core {
                 return metrics::counter!("quorate_client_hedges_total").increment(1);
             }
             self.suspect(node);
-            let _ = timeout_at(if now < halfway { look.min(halfway) } else { look }, changed).await;
+            let _ =
+                timeout_at(if now < halfway { check_at.min(halfway) } else { check_at }, changed)
+                    .await;
         }
     }
 }

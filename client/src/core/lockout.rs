@@ -19,9 +19,9 @@ use crate::error::locked_out;
 
 /// After the client's certificate has changed, refusals are ignored for this long, because they may be about the old
 /// one.
-const RENEWAL: Duration = Duration::from_secs(5);
+const RENEWAL_GRACE: Duration = Duration::from_secs(5);
 /// The TLS alert for a certificate that has expired or is not valid yet.
-const OUT_OF_DATE: u8 = 45;
+const CERTIFICATE_EXPIRED_ALERT: u8 = 45;
 
 /// The client's certificate when it was last refused, and the time until which that certificate counts as just renewed.
 pub(super) struct Lockout(Mutex<(Option<CertificateDer<'static>>, Instant)>);
@@ -55,7 +55,7 @@ impl Core {
         let now = Instant::now();
         let mut last = self.lockout.0.locked();
         if last.0 != own {
-            *last = (own, now + RENEWAL);
+            *last = (own, now + RENEWAL_GRACE);
             self.pool.nudge_all();
         }
         now < last.1
@@ -70,7 +70,7 @@ fn lasting_refusal(peer: &PeerHandle) -> Option<String> {
             let lasts = match *error {
                 // An out-of-date certificate is not a lasting refusal: this machine's clock may be wrong, and may be
                 // corrected at any moment.
-                ConnectError::Untrusted { alert, .. } => alert != OUT_OF_DATE,
+                ConnectError::Untrusted { alert, .. } => alert != CERTIFICATE_EXPIRED_ALERT,
                 ConnectError::CertificateRefused { .. }
                 | ConnectError::Unauthorised { .. }
                 | ConnectError::Protocol { .. }

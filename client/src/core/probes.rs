@@ -29,9 +29,9 @@ use super::{
     ranking::{Finding, Rank, Ranking, median, tolerated},
 };
 
-/// An answer is late after this many round trips, and after [`LEAST_PATIENCE`] at the earliest.
+/// An answer is late after this many round trips, and after [`MIN_PATIENCE`] at the earliest.
 const ROUND_TRIPS: u32 = 4;
-const LEAST_PATIENCE: Duration = Duration::from_millis(200);
+const MIN_PATIENCE: Duration = Duration::from_millis(200);
 /// A healthy Raft follower receives a new map within this time.
 const FOLLOWER_LAG: Duration = Duration::from_millis(300);
 /// How long a comparison of all nodes waits for half of them to answer.
@@ -60,7 +60,7 @@ impl Probes {
 impl Core {
     /// The time after which an answer is late.
     pub(crate) fn patience(&self) -> Duration {
-        LEAST_PATIENCE.max(self.round_trip() * ROUND_TRIPS)
+        MIN_PATIENCE.max(self.round_trip() * ROUND_TRIPS)
     }
 
     fn round_trip(&self) -> Duration {
@@ -112,19 +112,19 @@ impl Core {
     /// `replacement` gives the worst rank among those other nodes.
     pub(crate) async fn stalled(&self, node: NodeId, replacement: impl Fn() -> Rank) {
         let begun = Instant::now();
-        let mut look = begun + LEAST_PATIENCE;
+        let mut check_at = begun + MIN_PATIENCE;
         loop {
             let changed = self.probes.changed.notified();
             if self.rank(node) == Rank::Stalled && replacement() < Rank::Stalled {
                 return;
             }
-            if timeout_at(look, changed).await.is_err() {
+            if timeout_at(check_at, changed).await.is_err() {
                 // Probe even if the replacement is stalled too, because it may have recovered. If this node looks
                 // unhealthy, the comparison that follows also probes the replacement.
                 if begun.elapsed() >= self.patience() && replacement() < Rank::Down {
                     self.suspect(node);
                 }
-                look = next_look(begun);
+                check_at = next_check(begun);
             }
         }
     }
@@ -304,8 +304,8 @@ fn downloaded(before: &NodeTraffic, now: &NodeTraffic) -> u64 {
 }
 
 /// Returns when a caller that has waited since `begun` should check its node again. The interval grows with the wait.
-pub(super) fn next_look(begun: Instant) -> Instant {
-    Instant::now() + begun.elapsed().clamp(LEAST_PATIENCE, LEAST_PATIENCE * 5)
+pub(super) fn next_check(begun: Instant) -> Instant {
+    Instant::now() + begun.elapsed().clamp(MIN_PATIENCE, MIN_PATIENCE * 5)
 }
 
 /// Asks a node for its vitals. A node of an earlier version can only show that it answers.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// How long a refusal is remembered. It must expire, because a load balancer may send an unhealthy client no more
 /// writes that could clear it.
-const REMEMBERED: Duration = Duration::from_secs(10);
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(10);
 
 /// When each node last reported that it cannot store anything.
 #[derive(Default)]
@@ -25,6 +25,6 @@ impl Refusals {
     }
 
     pub(crate) fn has(&self, node: NodeId) -> bool {
-        self.0.locked().get(&node).is_some_and(|at| at.elapsed() < REMEMBERED)
+        self.0.locked().get(&node).is_some_and(|at| at.elapsed() < REFUSAL_LIFETIME)
     }
 }

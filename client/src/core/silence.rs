@@ -16,7 +16,7 @@ use quorate_transport::{
 use super::Core;
 
 /// The most nodes that one error names.
-const MOST_NAMED: usize = 5;
+const MAX_NAMED_NODES: usize = 5;
 
 impl Core {
     /// The reason why a seed or node is down, for the error of a call that found no connection.
@@ -83,9 +83,10 @@ impl Core {
             }
             name
         };
-        let mut named = silent.iter().take(MOST_NAMED).map(name).collect::<Vec<_>>().join(", ");
-        if silent.len() > MOST_NAMED {
-            named = format!("{named} and {} more", silent.len() - MOST_NAMED);
+        let mut named =
+            silent.iter().take(MAX_NAMED_NODES).map(name).collect::<Vec<_>>().join(", ");
+        if silent.len() > MAX_NAMED_NODES {
+            named = format!("{named} and {} more", silent.len() - MAX_NAMED_NODES);
         }
         let reason = format!("{reason}; no answer from {named}");
         if self.pool.up().is_empty() {

@@ -21,7 +21,7 @@ use tokio_util::sync::DropGuard;
 use super::Core;
 
 /// The least time between two pings.
-const LEAST_PAUSE: Duration = Duration::from_millis(10);
+const MIN_PING_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(crate) struct Subscribers {
@@ -62,7 +62,7 @@ impl Core {
         let pinging = stop.run_until_cancelled_owned(async move {
             loop {
                 core.ping_all();
-                sleep(pause.max(LEAST_PAUSE)).await;
+                sleep(pause.max(MIN_PING_INTERVAL)).await;
             }
         });
         self.spawn_cold(pinging.map(drop));

@@ -19,7 +19,7 @@ use super::{Asking, Core};
 /// The timeout for reading the trusted time.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a reading is used before the client asks again, in ns.
-const READING_LASTS: u64 = 10_000_000_000;
+const READING_LIFETIME_NS: u64 = 10_000_000_000;
 
 #[derive(Default)]
 pub(super) struct TrustedTime {
@@ -48,7 +48,7 @@ impl Core {
         let _turn = self.trusted_time.turn.lock().await;
         let now = self.env.clock.steady_ns();
         let last = *self.trusted_time.reading.locked();
-        if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LASTS) {
+        if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LIFETIME_NS) {
             return;
         }
         let Some(newest) = self.pool.up().iter().map(|connection| connection.welcome().minor).max()

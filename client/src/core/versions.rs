@@ -51,9 +51,9 @@ use crate::error::WriteError;
 
 /// A version that is at most this many ns ahead of the clock is not flagged as ahead to the owners. Its acknowledgement
 /// waits for the clock instead, so that normal clock skew never makes a client send a write twice.
-const SLIGHTLY_AHEAD: u64 = 5_000_000;
+const SLIGHTLY_AHEAD_NS: u64 = 5_000_000;
 /// How long a reading of the cluster's time is recent enough to justify replacing versions, in ns.
-const READING_LASTS: u64 = 10_000_000_000;
+const READING_LIFETIME_NS: u64 = 10_000_000_000;
 
 /// The version source of one client.
 pub(crate) struct Versions {
@@ -257,7 +257,7 @@ impl Versions {
     }
 
     pub(super) fn knows_cluster_time(&self) -> bool {
-        self.read_time(READING_LASTS).is_some()
+        self.read_time(READING_LIFETIME_NS).is_some()
     }
 
     /// Whether the last version is too far ahead of the wall clock, and no recent reading of the cluster's time explains it.
@@ -265,7 +265,7 @@ impl Versions {
         let wall = self.wall.wall_ns();
         let is_beyond = |time| self.order.locked().is_out_of_reach(time);
         (is_beyond(wall) || self.was_refused.load(Ordering::Relaxed))
-            && self.read_time(READING_LASTS).is_none_or(is_beyond)
+            && self.read_time(READING_LIFETIME_NS).is_none_or(is_beyond)
     }
 
     /// Replaces the versions that are too far ahead of both the wall clock and the cluster's time.
@@ -304,7 +304,7 @@ impl Versions {
 
     /// Whether a write with this version must be flagged as ahead of the clock.
     pub(crate) fn is_ahead(&self, version: Version) -> bool {
-        self.lead(version) > Duration::from_nanos(SLIGHTLY_AHEAD)
+        self.lead(version) > Duration::from_nanos(SLIGHTLY_AHEAD_NS)
     }
 
     /// Records a version that was written elsewhere. Returns whether later versions will be higher.

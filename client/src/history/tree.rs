@@ -79,7 +79,7 @@ fn line(
 ) -> fmt::Result {
     let ms = entry.at.as_secs_f64() * 1e3;
     write!(f, "\n{trunk}{ms:>9.1} ms  ")?;
-    entry.step.tell(f, names)
+    entry.step.write_text(f, names)
 }
 
 fn distinct<T: PartialEq + Copy>(all: impl Iterator<Item = T>) -> Vec<T> {
@@ -94,12 +94,12 @@ fn distinct<T: PartialEq + Copy>(all: impl Iterator<Item = T>) -> Vec<T> {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.tell(f, &ClusterMap::default())
+        self.write_text(f, &ClusterMap::default())
     }
 }
 
 impl Step {
-    fn tell(&self, f: &mut fmt::Formatter<'_>, names: &ClusterMap) -> fmt::Result {
+    fn write_text(&self, f: &mut fmt::Formatter<'_>, names: &ClusterMap) -> fmt::Result {
         match self {
             Self::MapAsked => f.write_str("asked for a newer map"),
             Self::NodesAwaited { took } => write!(f, "waited {took:.1?} for the first dials"),

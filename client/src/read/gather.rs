@@ -27,8 +27,8 @@ use super::{
 use crate::core::{Core, Rank};
 
 /// The minimum number of shards for which requests are batched. For fewer shards separate requests are faster, because
-/// long answers then arrive in parallel.
-pub(super) const MANY: usize = 4;
+/// long answers then arrive without delay.
+pub(super) const MIN_GATHERED_SHARDS: usize = 4;
 
 /// One shard's portion of a node's answer to a batched request.
 pub(super) struct Section {

@@ -24,7 +24,7 @@ use quorate_protocol::{
 use tokio::task::coop::consume_budget;
 
 use super::{
-    gather::MANY,
+    gather::MIN_GATHERED_SHARDS,
     outlet::{Items, Join, Outlet},
     owners::{
         Owners,
@@ -87,7 +87,7 @@ pub(super) fn start(
     shards.iter_mut().for_each(|shard| shard.after = after.cloned());
     let evaluator = evaluator.clone();
     let listed = listed.clone();
-    let first_pages = (shards.len() >= MANY).then(|| Question::List {
+    let first_pages = (shards.len() >= MIN_GATHERED_SHARDS).then(|| Question::List {
         measurement: evaluator.selection().measurement.clone(),
         condition: evaluator.selection().condition.clone(),
         listed: listed.clone(),
@@ -133,7 +133,7 @@ impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsF
         let shards = &mut self.by_shard.shards;
         // Series keys are not listed as unions. Such lists are long and seldom repeated, so they would only evict other
         // lists from the nodes' caches.
-        let uses_unions = shards.len() >= MANY && self.list.listed != Listed::Series;
+        let uses_unions = shards.len() >= MIN_GATHERED_SHARDS && self.list.listed != Listed::Series;
         if uses_unions && read_unions(shards, &self.list, outlet).await {
             metrics::counter!("quorate_client_reads_total", "way" => "unions").increment(1);
             return Ok(());

@@ -262,7 +262,7 @@ impl<J: Join> Outlet<J> {
             return;
         }
         let share = u32::try_from(take(&mut self.batch_bytes).min(self.most_bytes));
-        // The semaphore is never closed.
+        // Acquiring cannot fail, because the semaphore is never closed.
         let share =
             Arc::clone(&self.headroom).acquire_many_owned(share.unwrap_or(u32::MAX)).await.ok();
         if self.sender.send(Ok(Some((take(&mut self.batch), share)))).await.is_err() {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::{id::NodeId, message::Question};
 
 use super::{
-    gather::{Gathering, MANY, Section},
+    gather::{Gathering, MIN_GATHERED_SHARDS, Section},
     owners::pages::piece,
     plan::Shard,
     query::Query,
@@ -22,7 +22,7 @@ use super::{
 pub(super) fn question(query: &Query, shards: &[Shard]) -> Option<Question> {
     let reads_all = query.limit.is_none() && query.tags.is_empty() && query.condition.is_none();
     let digest = reads_all && shards.iter().any(|shard| shard.has_ended && shard.required() > 1);
-    let may_end_early = query.limit.is_some() && shards.len() >= MANY;
+    let may_end_early = query.limit.is_some() && shards.len() >= MIN_GATHERED_SHARDS;
     let measurement = query.measurement.clone();
     let from = query.from;
     let to = query.to;

@@ -30,7 +30,7 @@ use self::{
     second_pieces::SecondPieces,
 };
 use super::{
-    gather::MANY,
+    gather::MIN_GATHERED_SHARDS,
     outline,
     owners::{
         Owners,
@@ -65,7 +65,7 @@ pub(super) fn reading(
         shards.reverse();
     }
     let comparison = Comparison::new(core, &shards, evaluator.clone());
-    let first_pages = (shards.len() >= MANY).then(|| Question::Select {
+    let first_pages = (shards.len() >= MIN_GATHERED_SHARDS).then(|| Question::Select {
         selection: evaluator.selection().clone(),
         digest: comparison.request.digest,
     });

@@ -16,7 +16,7 @@ use super::{tags::Tags, value::FromValue};
 use crate::error::{RowError, RowErrorKind};
 
 /// The number of characters of a value that an error message shows.
-const SHOWN: usize = 60;
+const MAX_SHOWN_CHARS: usize = 60;
 
 #[derive(Debug)]
 struct SeriesRows {
@@ -259,7 +259,7 @@ impl Row {
 fn shown(value: ValueRef<'_>) -> String {
     let ValueRef::String(bytes) = value else { return value.to_string() };
     let text = String::from_utf8_lossy(bytes);
-    match text.char_indices().nth(SHOWN) {
+    match text.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("{:?}...", &text[..end]),
         None => format!("{text:?}"),
     }

@@ -15,7 +15,7 @@ use tokio::task::coop::consume_budget;
 use tracing::Instrument;
 
 use super::{
-    gather::{Gathering, MANY},
+    gather::{Gathering, MIN_GATHERED_SHARDS},
     outlet::{BATCH_BYTES, Items, Join, Outlet},
     outline,
     plan::Shard,
@@ -269,7 +269,9 @@ impl<R: Reader> Merge<R> {
             let mut wave = self.unstarted.split_off(self.unstarted.len().saturating_sub(self.wave));
             wave.reverse();
             self.wave = self.wave.saturating_mul(GROWTH);
-            if let Some(gathering) = self.gathering.as_mut().filter(|_| wave.len() >= MANY) {
+            if let Some(gathering) =
+                self.gathering.as_mut().filter(|_| wave.len() >= MIN_GATHERED_SHARDS)
+            {
                 wave.iter().for_each(|(_, index)| self.readers[*index].paging().enlist(gathering));
                 gathering.send();
             }

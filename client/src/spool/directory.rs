@@ -298,10 +298,10 @@ impl Directory {
     /// The lowest unfinished sequence. Returns 0 if the `sent` file is missing or refers to none of these segments.
     fn floor(&self, segments: &[Segment]) -> u64 {
         let read = || {
-            let mut bytes = [0; NOTE];
+            let mut bytes = [0; SENT_FILE_BYTES];
             let count =
                 self.disk.open(&self.path.join("sent"), Open::Read)?.read_at(0, &mut bytes)?;
-            Ok::<_, io::Error>((count == NOTE).then_some(bytes))
+            Ok::<_, io::Error>((count == SENT_FILE_BYTES).then_some(bytes))
         };
         // The file is only an optimisation: without it, finished records are sent again.
         let Ok(Some(bytes)) = read() else { return 0 };
@@ -429,11 +429,11 @@ fn last_of(file: &dyn DiskFile, header: &Header) -> io::Result<Option<(Totals, L
 }
 
 /// The size of the `sent` file.
-const NOTE: usize = 20;
+const SENT_FILE_BYTES: usize = 20;
 
 /// Encodes the `sent` file: all records before the sequence `floor` in this segment are finished.
-pub(super) fn note(header: &Header, floor: u64) -> [u8; NOTE] {
-    let mut bytes = [0; NOTE];
+pub(super) fn note(header: &Header, floor: u64) -> [u8; SENT_FILE_BYTES] {
+    let mut bytes = [0; SENT_FILE_BYTES];
     let (fields, checksum) = bytes.split_at_mut(16);
     let (number, sequence) = fields.split_at_mut(8);
     number.copy_from_slice(&header.number.to_le_bytes());
@@ -443,7 +443,7 @@ pub(super) fn note(header: &Header, floor: u64) -> [u8; NOTE] {
 }
 
 /// Decodes the `sent` file. Returns `None` if it is damaged or refers to another segment.
-pub(super) fn noted(header: &Header, bytes: &[u8; NOTE]) -> Option<u64> {
+pub(super) fn noted(header: &Header, bytes: &[u8; SENT_FILE_BYTES]) -> Option<u64> {
     let floor = u64::from_le_bytes(bytes.get(8..16)?.try_into().ok()?);
     (note(header, floor) == *bytes).then_some(floor)
 }

@@ -16,7 +16,7 @@ use quorate_segment::RecordMeta;
 use crate::write::route::Selection;
 
 /// The size of the fixed fields before the name of the policy, in bytes.
-const HEAD: usize = 30;
+const HEAD_BYTES: usize = 30;
 
 /// Points that were pushed together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Entry {
 
     /// The length of the encoded entry, in bytes.
     pub(super) fn encoded_len(&self) -> usize {
-        HEAD + self.policy.as_ref().map_or(0, String::len) + self.lines.len()
+        HEAD_BYTES + self.policy.as_ref().map_or(0, String::len) + self.lines.len()
     }
 
     /// Encodes the payload of the record. `before` holds the totals of all earlier records.
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(again.rows(), 15);
         assert_eq!(lines_of(&again), entry.lines);
         assert_eq!(before.with(&entry), Totals { highest: Version(9), points: 18 });
-        for length in 0..HEAD + "weekly".len() {
+        for length in 0..HEAD_BYTES + "weekly".len() {
             assert_eq!(Entry::decode(&payload.slice(..length)), None, "{length}");
         }
     }

@@ -8,7 +8,7 @@ use quorate_protocol::code::Code;
 use crate::{lookup::check_changeable, write::target::Target};
 
 /// Whether points that have failed with this code are refused permanently.
-pub(crate) fn is_for_good(code: Code, target: &Target) -> bool {
+pub(crate) fn is_permanent_refusal(code: Code, target: &Target) -> bool {
     match code {
         // A database refuses all points as invalid while it is being restored, which is only temporary.
         Code::Invalid => {

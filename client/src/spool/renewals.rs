@@ -10,7 +10,7 @@ use quorate_segment::record;
 use crate::core::versions::Renewal;
 
 /// The encoded size of one renewal, in bytes.
-const LENGTH: usize = 32;
+const RENEWAL_BYTES: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Renewals(Vec<Renewal>);
@@ -69,6 +69,6 @@ impl Renewals {
             let top = version(3)?;
             Some(Renewal { limit, highest, end, top })
         };
-        body.chunks(LENGTH).map(renewal).collect::<Option<_>>().map(Self)
+        body.chunks(RENEWAL_BYTES).map(renewal).collect::<Option<_>>().map(Self)
     }
 }

@@ -6,11 +6,11 @@
 /// The size at which a new segment starts. Space is freed one segment at a time.
 const SEGMENT_BYTES: u64 = 8 << 20;
 /// A small spool is divided into at least this many segments.
-const SEGMENTS: u64 = 16;
+const MIN_SEGMENTS: u64 = 16;
 /// The disk space that a spool leaves free, in bytes. It leaves less on a small disk, or if `max_bytes` is smaller.
-const LEFT_FREE: u64 = 3 * SEGMENT_BYTES;
+const RESERVED_BYTES: u64 = 3 * SEGMENT_BYTES;
 /// The minimum free disk space for a spool, in bytes, unless `max_bytes` is even smaller.
-const LEAST: u64 = 256 << 10;
+const MIN_FREE_BYTES: u64 = 256 << 10;
 
 /// A snapshot of a spool's size, its size limit and the free space of its disk.
 #[derive(Clone, Copy, Debug)]
@@ -30,13 +30,13 @@ impl Room {
 
     /// The length of the next segment, or `None` if the disk has too little space for it.
     pub(super) fn next_segment(self) -> Option<u64> {
-        let segment = SEGMENT_BYTES.min(self.max_bytes.min(self.half()) / SEGMENTS);
-        let left_free = LEFT_FREE.min(self.max_bytes).min(self.half() + segment);
+        let segment = SEGMENT_BYTES.min(self.max_bytes.min(self.half()) / MIN_SEGMENTS);
+        let left_free = RESERVED_BYTES.min(self.max_bytes).min(self.half() + segment);
         (self.free >= segment + left_free).then_some(segment)
     }
 
     /// The free bytes that even an empty spool needs.
     pub(super) fn least(self) -> u64 {
-        LEAST.min(self.max_bytes)
+        MIN_FREE_BYTES.min(self.max_bytes)
     }
 }

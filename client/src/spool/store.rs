@@ -33,7 +33,7 @@ const LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
 const READ_BYTES: usize = 1 << 20;
 /// How much lower than the first record's place another record's place may be. Batches that are in flight together are
 /// appended in any order.
-const OVERTAKEN: u64 = 1_000_000;
+const MAX_REORDERING: u64 = 1_000_000;
 
 /// An open spool.
 pub(crate) struct Store {
@@ -123,8 +123,9 @@ impl Store {
         let lowest =
             first.first().map(|record| renewals.version(record.place, record.entry.version));
         let end = last.highest_place.max(renewals.last_place()).saturating_add(1);
-        let start =
-            first.first().map_or(end, |record| record.place.saturating_sub(OVERTAKEN).min(end));
+        let start = first
+            .first()
+            .map_or(end, |record| record.place.saturating_sub(MAX_REORDERING).min(end));
         let versions = lowest.unwrap_or(highest).min(highest)..=highest;
         let places = start..end;
         let max_bytes = spool.max_bytes;

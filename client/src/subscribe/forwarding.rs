@@ -22,7 +22,9 @@ use crate::error::Error;
 /// The minimum interval between two releases of batches, and between two checks of a full buffer.
 const POLL: Duration = Duration::from_millis(10);
 /// The interval between two checks for unproven owners, which may have stored batches that the subscription has missed.
-const PROOFS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const PROOF_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of the catch-up that proves such owners.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A subscription's position in the journal of each owner of each shard.
 #[doc(hidden)]
@@ -108,7 +110,7 @@ pub(super) async fn wait_for_consumer(shared: &Shared) {
 
 async fn watch_owners(shared: &Arc<Shared>) {
     loop {
-        sleep(PROOFS.0).await;
+        sleep(PROOF_INTERVAL).await;
         let has_unproven = {
             // Hold the lock until the gap events are queued, so that no position can cover a gap that has no event yet.
             let mut shards = shared.shards.locked();
@@ -119,7 +121,7 @@ async fn watch_owners(shared: &Arc<Shared>) {
             shards.begin_proof()
         };
         if has_unproven
-            && catch_up::run(Arc::clone(shared), Instant::now() + PROOFS.1).await.is_ok()
+            && catch_up::run(Arc::clone(shared), Instant::now() + PROOF_TIMEOUT).await.is_ok()
         {
             shared.shards.locked().end_proof();
         }

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 /// The gauge of the budget bytes in use by all clients of this process.
-const USED: &str = "quorate_client_budget_used_bytes";
+const USED_BYTES_METRIC: &str = "quorate_client_budget_used_bytes";
 
 /// A reservation of bytes in the budget.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct Share {
 
 impl Share {
     fn new(permit: OwnedSemaphorePermit, bytes: u32) -> Self {
-        metrics::gauge!(USED).increment(f64::from(bytes));
+        metrics::gauge!(USED_BYTES_METRIC).increment(f64::from(bytes));
         Self { _permit: permit, bytes }
     }
 
@@ -46,6 +46,6 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        metrics::gauge!(USED).decrement(f64::from(self.bytes));
+        metrics::gauge!(USED_BYTES_METRIC).decrement(f64::from(self.bytes));
     }
 }

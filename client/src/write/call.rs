@@ -182,7 +182,7 @@ impl<'a> Call<'a> {
         only: Option<&Selection>,
     ) -> Result<Receipt, WriteError> {
         let mut index = self.attempt(database, policy, only).await;
-        while let Some(rows) = self.once_more().await {
+        while let Some(rows) = self.wait_for_retry().await {
             index = self.attempt(database, policy, Some(&rows)).await;
         }
         let ticket = self.ticket.as_deref().filter(|_| self.ends_ticket);

@@ -92,8 +92,8 @@ pub(crate) struct CopyTask {
     pub(crate) core: Arc<Core>,
     pub(crate) part: Arc<Part>,
     pub(crate) goal: Goal,
-    /// The part's entry in the client's backlog.
-    pub(crate) seat: u64,
+    /// The id of the part's entry in the client's backlog.
+    pub(crate) backlog_id: u64,
     /// The progress of all copies of the part.
     pub(crate) record: CopyTracker,
     pub(crate) index: usize,
@@ -185,7 +185,7 @@ impl CopyTask {
 
     /// Like [`Self::store`], but stops waiting if other writes need the copy's share of the budget.
     async fn wait_for_owner(&self, pass: Pass, mut carry: Vec<Carry>) -> Attempt {
-        let waiting = self.core.backlog.wait(self.seat, self.owner);
+        let waiting = self.core.backlog.wait(self.backlog_id, self.owner);
         let attempt = tokio::select! {
             biased;
             attempt = self.store(Some(pass), &mut carry, self.goal) => Some(attempt),

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// How long rows with a type conflict wait for a newer map.
-const REFRESH: Duration = Duration::from_millis(250);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The measurements and fields that were dropped at or after the version of a write. `None` stands for all names.
 #[derive(Debug, Default)]
@@ -90,8 +90,11 @@ impl Call<'_> {
             return Some(rest);
         }
         if !conflicts.is_empty() {
-            cluster::refresh(self.core, self.halfway_deadline().min(Instant::now() + REFRESH))
-                .await;
+            cluster::refresh(
+                self.core,
+                self.halfway_deadline().min(Instant::now() + REFRESH_TIMEOUT),
+            )
+            .await;
         }
         let drops = match self.list_drops(database, policy).await {
             Ok(drops) if drops.0.is_empty() && conflicts.is_empty() => return Some(rest),

@@ -102,10 +102,13 @@ impl Call<'_> {
     }
 
     /// Lets earlier writes register their types first, for at most half of the remaining time.
-    async fn wait_for_rivals(&self) {
+    async fn wait_for_earlier_claims(&self) {
         let Some(claim) = &self.claim else { return };
         let begun = Instant::now();
-        if timeout_at(self.halfway_deadline(), claim.after_rivals()).await.unwrap_or(true) {
+        if timeout_at(self.halfway_deadline(), claim.wait_for_conflicting_claims())
+            .await
+            .unwrap_or(true)
+        {
             let took = begun.elapsed();
             self.notes.add(|| Note::MetaAwaited { took });
             count("awaited", begun);
@@ -115,7 +118,7 @@ impl Call<'_> {
     /// Creates the metadata that these rows need, and sends or fails all of them. The loop ends because each further
     /// round has fewer rows.
     pub(super) async fn complete_all(&mut self, mut rest: Rest) {
-        self.wait_for_rivals().await;
+        self.wait_for_earlier_claims().await;
         while rest.count() > 0 {
             let rows = rest.count();
             let mut not_created = self.complete(&mut rest).await;

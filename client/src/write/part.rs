@@ -45,7 +45,7 @@ use tracing::{Instrument, Span, field::Empty};
 use crate::{
     core::{
         Core,
-        backlog::Seat,
+        backlog::BacklogEntry,
         versions::{Reported, Ticket},
     },
     error::Certainty,
@@ -172,7 +172,7 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
     let task = Collector {
         core: Arc::clone(core),
         tracker: Tracker::new(goal.level, part.owners.len(), hint_goal(core, goal)),
-        seat: core.backlog.enter(shard, share.bytes()),
+        backlog_entry: core.backlog.enter(shard, share.bytes()),
         states: vec![CopyState::Outstanding; part.owners.len()],
         record: Record::new(part.owners.len()),
         holders: BTreeSet::new(),
@@ -205,7 +205,7 @@ fn hint_goal(core: &Core, goal: Goal) -> usize {
 struct Collector {
     core: Arc<Core>,
     part: Arc<Part>,
-    seat: Seat,
+    backlog_entry: BacklogEntry,
     goal: Goal,
     tracker: Tracker,
     states: Vec<CopyState>,
@@ -283,8 +283,8 @@ impl Collector {
             self.reply(certainty);
         }
         if !self.part.gate.closed() {
-            self.bring_by_hint().await;
-            self.mark_alone().await;
+            self.hint_refusing_owners().await;
+            self.mark_refusing_owners().await;
         }
     }
 
@@ -351,7 +351,7 @@ impl Collector {
             core: Arc::clone(&self.core),
             part: Arc::clone(&self.part),
             goal: self.goal,
-            seat: self.seat.id(),
+            backlog_id: self.backlog_entry.id(),
             record: self.record.tracker(self.part.from, self.part.to),
             index,
             owner: self.part.owners[index],
@@ -529,7 +529,7 @@ impl Collector {
         let covered = self.part.coverage.take(&self.part.bytes);
         let mut needs_version = false;
         if reached {
-            self.seat.reached();
+            self.backlog_entry.reached();
             let wanted = self.final_version(&caller);
             needs_version = wanted > version;
             if needs_version

@@ -77,7 +77,7 @@ impl Retries {
 
 impl Call<'_> {
     /// Waits for the backoff and returns the rows to retry. Returns `None` if no row is retryable or no time is left.
-    pub(super) async fn once_more(&mut self) -> Option<Selection> {
+    pub(super) async fn wait_for_retry(&mut self) -> Option<Selection> {
         if !self.outcomes.has_failures() || self.core.cancel.is_cancelled() {
             return None;
         }

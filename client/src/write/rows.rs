@@ -12,8 +12,8 @@ use quorate_protocol::batch::{Batch, MeasurementBuilder};
 use crate::{error::RowId, write::route::Selection};
 
 /// A part with at most this many fields of one measurement is never split for being too wide.
-const NARROW: usize = 256;
-/// A part with more than `NARROW` fields may have at most this many cells (rows times fields) per actual value.
+const MAX_NARROW_FIELDS: usize = 256;
+/// A part with more than `MAX_NARROW_FIELDS` fields may have at most this many cells (rows times fields) per actual value.
 const CELLS_PER_VALUE: usize = 8;
 
 /// Splits a selection so that the rows of each piece have few fields in total, or mostly the same fields.
@@ -35,13 +35,13 @@ pub(super) fn narrow(batch: &Batch, selection: Selection) -> Vec<Selection> {
 }
 
 const fn is_too_wide(rows: usize, fields: usize, values: usize) -> bool {
-    fields > NARROW && rows.saturating_mul(fields) > CELLS_PER_VALUE * values
+    fields > MAX_NARROW_FIELDS && rows.saturating_mul(fields) > CELLS_PER_VALUE * values
 }
 
 fn is_sparse(measurement: &MeasurementBuilder) -> bool {
     let used =
         || measurement.columns().iter().map(|column| column.len()).filter(|values| *values > 0);
-    measurement.columns().len() > NARROW
+    measurement.columns().len() > MAX_NARROW_FIELDS
         && is_too_wide(measurement.len(), used().count(), used().sum())
 }
 

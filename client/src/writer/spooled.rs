@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     error::Certainty,
-    spool::{Direct, Entry, Store, is_for_good},
+    spool::{Direct, Entry, Store, is_permanent_refusal},
     write::{route::Selection, selection},
 };
 
@@ -113,7 +113,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     let failed = resolve(&shared, pushes, &result, version, |_| true);
     slot.waiting = failed.len();
     let (refused, failed): (Vec<_>, Vec<_>) =
-        failed.into_iter().partition(|(_, error)| is_for_good(error.code, &shared.target));
+        failed.into_iter().partition(|(_, error)| is_permanent_refusal(error.code, &shared.target));
     if !refused.is_empty() {
         // Rows that a deletion covers must keep the version with which they were sent.
         let sent = version.min(ticket.version());

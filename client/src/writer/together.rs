@@ -64,7 +64,7 @@ impl Writer {
             .map(|(key, new)| shared.enqueue(&mut state, key, begun, new.into_iter()))
             .collect();
         drop(state);
-        added.into_iter().for_each(|added| shared.go_on(added));
+        added.into_iter().for_each(|added| shared.finish_adding(added));
         Ok(results)
     }
 }

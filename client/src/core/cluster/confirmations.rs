@@ -2,7 +2,7 @@
 //!
 //! Invariants: a call gets only the result of a confirmation that began after the call did, because an earlier one may
 //! have missed a change. If no confirmation is running, a call starts its own at once. No call waits for more than
-//! [`GATHER`] before its confirmation begins, or depends on another caller being polled.
+//! [`MAX_GATHER_DELAY`] before its confirmation begins, or depends on another caller being polled.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -13,7 +13,7 @@ use super::current::Unconfirmed;
 
 /// The longest time that a call waits for running confirmations to finish. On a slow link, waiting without a limit
 /// would cost a round trip.
-const GATHER: Duration = Duration::from_millis(5);
+const MAX_GATHER_DELAY: Duration = Duration::from_millis(5);
 
 type Outcome = Result<(), Unconfirmed>;
 /// A confirmation that has not begun yet: its time limit, and the channel that will carry its result.
@@ -73,7 +73,7 @@ impl Confirmations {
     /// must do nothing before it is polled.
     pub(super) async fn run(&self, next: Next, confirmation: impl Future<Output = Outcome>) {
         let mut running = self.running.subscribe();
-        let _ = timeout(GATHER, running.wait_for(|running| *running == 0)).await;
+        let _ = timeout(MAX_GATHER_DELAY, running.wait_for(|running| *running == 0)).await;
         let _running = self.begin();
         *self.next.locked() = None;
         next.0.send_replace(Some(confirmation.await));

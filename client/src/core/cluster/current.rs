@@ -28,18 +28,18 @@ use crate::{
 };
 
 /// The longest time that one attempt gives a node to bring its map up to date.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const MAX_ATTEMPT_TIME: Duration = Duration::from_secs(2);
 /// How much longer than the node's own time limit the client waits for its answer.
 const GRACE: Duration = Duration::from_secs(1);
 /// The shortest time that one attempt gives a node to bring its map up to date.
-const LEAST: Duration = Duration::from_millis(100);
+const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(100);
 /// The pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why a map was not confirmed.
 #[derive(Clone)]
 pub(crate) struct Unconfirmed {
-    /// Whether a majority has answered, but has uncommitted changes that need a leader to be delivered.
+    /// Whether a majority has answered, but has changes that need a leader to be delivered.
     is_pending: bool,
     reason: String,
 }
@@ -88,7 +88,7 @@ pub(crate) async fn confirm(
             if is_late {
                 return Err(unconfirmed);
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
         asked = core.pool.up().len();
         confirmed = attempt(core, end.saturating_duration_since(Instant::now())).await;
@@ -98,7 +98,7 @@ pub(crate) async fn confirm(
 
 /// Makes an [`attempt`] that begins after this call, and that concurrent calls may share.
 async fn shared_attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
-    let timeout = timeout.min(ATTEMPT);
+    let timeout = timeout.min(MAX_ATTEMPT_TIME);
     let spawn = move |next: Next| {
         let Some(owned) = core.this.upgrade() else { return };
         core.spawn_cold(async move {
@@ -115,11 +115,12 @@ async fn shared_attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirme
 
 /// Makes one attempt to confirm the map, asking each node at most once.
 async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
-    let timeout = timeout.clamp(LEAST, ATTEMPT);
+    let timeout = timeout.clamp(MIN_ATTEMPT_TIME, MAX_ATTEMPT_TIME);
     let end = Instant::now() + timeout;
     let asking = Asking { minor: MetaSync::MINOR, ..Asking::until(end + core.stretched(GRACE)) };
     let ask = |connection| async move {
-        sync(core, &connection, end.saturating_duration_since(Instant::now()).max(LEAST)).await
+        sync(core, &connection, end.saturating_duration_since(Instant::now()).max(MIN_ATTEMPT_TIME))
+            .await
     };
     let mut worst: Option<Unconfirmed> = None;
     let confirmed = core.first_answer(asking, ask, |unconfirmed| {
@@ -165,7 +166,7 @@ async fn sync(
             // Fetch the node's newer map even though it is unconfirmed. A read of known groups needs all fields that
             // their owners know.
             if failure.meta_index > core.topology.map().index {
-                follow::fetch(core, connection, Instant::now() + ATTEMPT + GRACE).await;
+                follow::fetch(core, connection, Instant::now() + MAX_ATTEMPT_TIME + GRACE).await;
             }
             (failure.code == Code::DeadlineExceeded, failure.detail)
         }

@@ -32,7 +32,7 @@ use crate::{concurrent::concurrently, core::Core};
 /// How long a node that is behind the client gets to confirm its map, in ms.
 const CONFIRM_MS: u32 = 500;
 /// The pause before the client checks an unverified node again.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A request with this index gets an answer without map updates, because no map is newer.
 const NO_UPDATES: MetaIndex = MetaIndex(u64::MAX);
 
@@ -90,7 +90,7 @@ impl Core {
                 .retain(|connection| connection.node() != NodeId(0) && !self.continues(connection));
             if !doubtful.is_empty() {
                 join_all(doubtful.iter().map(|connection| self.verify(connection))).await;
-                sleep(PAUSE).await;
+                sleep(RETRY_PAUSE).await;
             } else if changes.changed().await.is_err() {
                 return std::future::pending().await;
             }

@@ -19,7 +19,7 @@ type Address = (DatabaseId, PolicyId, i64);
 impl ShardFinder {
     pub(crate) fn find<'m>(&self, map: &'m ClusterMap, id: ShardId) -> Option<ShardPlace<'m>> {
         let mut index = self.0.locked();
-        if let Some(place) = index.get(&id).and_then(|address| look_at(map, *address, id)) {
+        if let Some(place) = index.get(&id).and_then(|address| shard_at(map, *address, id)) {
             return Some(place);
         }
         let place = map.shard(id)?;
@@ -31,7 +31,7 @@ impl ShardFinder {
     }
 }
 
-fn look_at(map: &ClusterMap, address: Address, id: ShardId) -> Option<ShardPlace<'_>> {
+fn shard_at(map: &ClusterMap, address: Address, id: ShardId) -> Option<ShardPlace<'_>> {
     let (database, policy, start) = address;
     let database = map.database(database)?;
     let policy = database.policy(policy)?;
@@ -87,7 +87,7 @@ mod tests {
         let start = |map, id| finder.find(map, ShardId(id)).map(|place| place.group.start);
         assert_eq!(start(&old, 7), Some(7));
         let index = finder.0.lock().unwrap().clone();
-        assert!((1..100).map(ShardId).all(|id| look_at(&old, index[&id], id).is_some()));
+        assert!((1..100).map(ShardId).all(|id| shard_at(&old, index[&id], id).is_some()));
         assert_eq!([start(&new, 7), start(&new, 150), start(&old, 150)], [None, Some(150), None]);
     }
 }

@@ -6,9 +6,9 @@
 use quorate_protocol::id::Version;
 
 /// The shortest step between two versions that counts as a leap, in ns.
-const SHORTEST: u64 = 1_000_000_000;
+const MIN_LEAP_NS: u64 = 1_000_000_000;
 /// The most leaps that are kept. Only a client that hears from no node collects more than a few.
-const MOST: usize = 16;
+const MAX_LEAPS: usize = 16;
 
 /// A jump in the client's versions. No version lies between `from` and `to`, and all tickets before `ticket` have
 /// versions of at most `from`.
@@ -39,13 +39,13 @@ impl Leaps {
         let leaps = &mut self.0;
         // Skip a short step, unless no recent leap is recorded. An occasional short step bounds the number of tickets
         // that may need a new version.
-        if leap.length() < SHORTEST && leaps.last().is_some_and(|last| last.to > binding) {
+        if leap.length() < MIN_LEAP_NS && leaps.last().is_some_and(|last| last.to > binding) {
             return;
         }
         leaps.push(leap);
         let bound = leaps.partition_point(|leap| leap.to <= binding);
         leaps.drain(..bound.saturating_sub(1));
-        if leaps.len() > MOST
+        if leaps.len() > MAX_LEAPS
             && let Some(shortest) = (1..leaps.len()).min_by_key(|at| leaps[*at].length())
         {
             leaps.remove(shortest);

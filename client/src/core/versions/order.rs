@@ -18,12 +18,12 @@ use super::{
 };
 
 /// A client counts as idle if it has neither issued nor adopted a version for this many ns.
-const IDLE: u64 = 1_000_000_000;
+const IDLE_AFTER_NS: u64 = 1_000_000_000;
 /// A batch whose version is at most this many ns old need not be refreshed. No other write can have begun and been
 /// acknowledged in that time.
-const FRESH: u64 = 10_000;
+const FRESH_VERSION_NS: u64 = 10_000;
 /// A version must be kept if nodes would accept it within this many ns, because it may still be in flight to them.
-const UNDER_WAY: u64 = 5_000_000_000;
+const IN_FLIGHT_NS: u64 = 5_000_000_000;
 
 /// The versions of one write, by shard. They differ if the write was raised after a later write had finished in some
 /// shard.
@@ -87,7 +87,7 @@ impl Order {
 
     /// Opens a write, and returns its ticket.
     pub(super) fn begin(&mut self, wall: u64, is_batch: bool) -> u64 {
-        let was_idle = wall.saturating_sub(self.clock.last().0) > IDLE;
+        let was_idle = wall.saturating_sub(self.clock.last().0) > IDLE_AFTER_NS;
         let ticket = self.append(wall, was_idle);
         if !is_batch {
             self.after_direct = self.tickets;
@@ -121,13 +121,13 @@ impl Order {
 
     /// The highest version that a node can have accepted by this time.
     fn limit(&self, time: u64) -> Version {
-        Version(time.saturating_add(self.skew).max(self.binding.0).saturating_add(UNDER_WAY))
+        Version(time.saturating_add(self.skew).max(self.binding.0).saturating_add(IN_FLIGHT_NS))
     }
 
     /// Forgets the adopted versions if the cluster would refuse them at this time. They came from a node that was cut
     /// off from the others.
     pub(super) fn unbind(&mut self, time: u64) {
-        if self.binding.0 > time.saturating_add(self.skew).saturating_add(UNDER_WAY) {
+        if self.binding.0 > time.saturating_add(self.skew).saturating_add(IN_FLIGHT_NS) {
             self.binding = Version(0);
             self.adopted = Version(0);
         }
@@ -196,7 +196,7 @@ impl Order {
     /// Gives an unsent write the version of one that begins now, and returns its ticket.
     pub(super) fn refresh(&mut self, ticket: u64, wall: u64) -> u64 {
         let version = self.version(ticket, None);
-        if version > self.adopted && wall <= version.0.saturating_add(FRESH) {
+        if version > self.adopted && wall <= version.0.saturating_add(FRESH_VERSION_NS) {
             return ticket;
         }
         let was_idle = self.was_idle(ticket);
@@ -280,7 +280,7 @@ mod tests {
     const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
 
     fn with_writes<const N: usize>() -> (Order, [u64; N]) {
-        let mut order = Order::new(IDLE);
+        let mut order = Order::new(IDLE_AFTER_NS);
         let tickets = [(); N].map(|()| order.begin(WALL, false));
         (order, tickets)
     }
@@ -294,7 +294,7 @@ mod tests {
         let versions = [first, second, third].map(|ticket| order.version(ticket, None));
         assert_eq!(versions, [5_001, 5_002, 5_003].map(Version));
         order.raise_unsent(Version(4_000), WALL);
-        order.raise_unsent(Version(WALL + IDLE + 1), WALL);
+        order.raise_unsent(Version(WALL + IDLE_AFTER_NS + 1), WALL);
         assert_eq!(order.version(first, None), versions[0], "one is lower, and one implausible");
     }
 
@@ -318,34 +318,37 @@ mod tests {
 
     #[test]
     fn a_batch_that_takes_a_point_moves_behind_what_was_written_meanwhile() {
-        let mut order = Order::new(IDLE);
+        let mut order = Order::new(IDLE_AFTER_NS);
         let batch = order.begin(WALL, true);
-        assert_eq!(order.refresh(batch, WALL + FRESH), batch);
+        assert_eq!(order.refresh(batch, WALL + FRESH_VERSION_NS), batch);
         order.observe(AHEAD, WALL);
         let batch = order.refresh(batch, WALL);
         assert!(order.version(batch, None) > AHEAD);
-        let batch = order.refresh(batch, IDLE);
-        assert_eq!((order.version(batch, None), order.open.len()), (Version(IDLE), 1));
-        order.begin(IDLE, true);
+        let batch = order.refresh(batch, IDLE_AFTER_NS);
+        assert_eq!((order.version(batch, None), order.open.len()), (Version(IDLE_AFTER_NS), 1));
+        order.begin(IDLE_AFTER_NS, true);
         assert!(order.takes_more(batch));
-        order.begin(IDLE, false);
+        order.begin(IDLE_AFTER_NS, false);
         assert!(!order.takes_more(batch));
     }
 
-    const HOUR: u64 = 3_600 * IDLE;
+    const HOUR: u64 = 3_600 * IDLE_AFTER_NS;
 
     #[test]
     fn a_corrected_clock_returns_to_the_time_and_stays_above_what_was_accepted() {
-        let mut order = Order::new(60 * IDLE);
+        let mut order = Order::new(60 * IDLE_AFTER_NS);
         let now = 10 * HOUR;
         let early = order.begin(now, false);
-        let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * IDLE, false));
+        let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * IDLE_AFTER_NS, false));
         assert_eq!(order.renew(now + 2 * HOUR, now), None, "the clock is still wrong");
-        order.renew(now + IDLE, now + IDLE).unwrap();
-        let late = order.begin(now + IDLE, false);
+        order.renew(now + IDLE_AFTER_NS, now + IDLE_AFTER_NS).unwrap();
+        let late = order.begin(now + IDLE_AFTER_NS, false);
         let versions =
             [early, wrong[0], wrong[1], late].map(|ticket| order.version(ticket, None).0);
-        assert_eq!(versions, [now, now + IDLE - 2, now + IDLE - 1, now + IDLE + 1]);
+        assert_eq!(
+            versions,
+            [now, now + IDLE_AFTER_NS - 2, now + IDLE_AFTER_NS - 1, now + IDLE_AFTER_NS + 1]
+        );
         // Nodes that tolerate more than this client expects have accepted a version.
         let accepted = order.begin(now + HOUR, false);
         order.observe(order.version(accepted, None), now + HOUR);
@@ -357,14 +360,14 @@ mod tests {
         fn whatever_the_clock_does_versions_follow_the_tickets_and_credible_ones_stay(
             steps in prop::collection::vec((0..8_u8, 0..6_usize, 0..3_usize), 1..120),
         ) {
-            let mut order = Order::new(60 * IDLE);
+            let mut order = Order::new(60 * IDLE_AFTER_NS);
             let mut now = 100 * HOUR;
             let mut given: Vec<(u64, Version)> = Vec::new();
             for (step, offset, pause) in steps {
-                now += [0, 2 * IDLE, HOUR][pause];
-                let ahead = [0, 0, 30 * IDLE, 90 * IDLE, 2 * HOUR, 50 * HOUR][offset];
+                now += [0, 2 * IDLE_AFTER_NS, HOUR][pause];
+                let ahead = [0, 0, 30 * IDLE_AFTER_NS, 90 * IDLE_AFTER_NS, 2 * HOUR, 50 * HOUR][offset];
                 let wall = if step == 7 { now - ahead } else { now + ahead };
-                let credible = Version(now + 60 * IDLE);
+                let credible = Version(now + 60 * IDLE_AFTER_NS);
                 let heard = given.iter().rev().find(|(_, version)| *version <= credible);
                 if let (0, Some((_, heard))) = (step, heard) {
                     order.observe(*heard, now);
@@ -388,7 +391,7 @@ mod tests {
         fn final_versions_never_change_and_follow_the_tickets_in_each_shard(
             steps in prop::collection::vec((0..5_u8, 0..8_usize, 0..2_usize, 0..40_u64), 1..60),
         ) {
-            let mut order = Order::new(IDLE);
+            let mut order = Order::new(IDLE_AFTER_NS);
             let mut open = Vec::new();
             let mut finals = [BTreeMap::new(), BTreeMap::new()];
             for (step, which, shard, lead) in steps {

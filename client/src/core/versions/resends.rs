@@ -15,7 +15,7 @@ use super::ShardVersions;
 use crate::receipt::Receipt;
 
 /// The maximum number of writes without parts whose versions are kept. The oldest are evicted first.
-const MOST: usize = 1_024;
+const MAX_KEPT_WRITES: usize = 1_024;
 
 /// The final versions of a failed write, and when its resend uses them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Resends {
         }
         let mut kept = self.0.locked();
         kept.insert(receipt.version, versions);
-        if kept.len() > MOST {
+        if kept.len() > MAX_KEPT_WRITES {
             kept.pop_first();
         }
     }
@@ -74,7 +74,7 @@ mod tests {
             history: None,
             follows_partial_write: false,
         };
-        for version in 0..=MOST {
+        for version in 0..=MAX_KEPT_WRITES {
             let mut receipt = receipt(version);
             resends.keep(&mut receipt, versions.clone());
             assert!(receipt.parts.is_empty());

@@ -22,27 +22,30 @@ use quorate_protocol::select::ANSWER_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// The range of page sizes, in encoded bytes.
-const PAGE: std::ops::Range<usize> = 256 << 10..8 << 20;
+const PAGE_BYTES: std::ops::Range<usize> = 256 << 10..8 << 20;
 /// The number of pages that are fetched concurrently. By default a node serves 32 queries per certificate, and other
 /// clients may share the certificate.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_PAGES: usize = 16;
 /// In a query with a limit, the first page gets this many bytes for each wanted row, window or name, but at least
 /// `MIN_FIRST_PAGE_BYTES`.
-const ITEM: usize = 256;
-const FEW: usize = 4 << 10;
+const BYTES_PER_ITEM: usize = 256;
+const MIN_FIRST_PAGE_BYTES: usize = 4 << 10;
 /// The factor by which each page is larger than the one before, up to the maximum size.
 const GROWTH: u32 = 4;
 
 /// The minimum memory of a read, in bytes: a fixed amount, and an amount for each replica that it reads.
-const LEAST: (usize, usize) = (256 << 10, 48 << 10);
+const MIN_FIXED_BYTES: usize = 256 << 10;
+const MIN_BYTES_PER_REPLICA: usize = 48 << 10;
 /// The memory above which a read gets no faster, in bytes: a fixed amount, and an amount for each replica.
-const AMPLE: (usize, usize) = (24 << 20, 2 << 20);
+const AMPLE_FIXED_BYTES: usize = 24 << 20;
+const AMPLE_BYTES_PER_REPLICA: usize = 2 << 20;
 
 /// Up to this many replicas, a read always gets enough memory to keep all of them open. More replicas may be read in
 /// sweeps.
-const TOGETHER: usize = 128;
+const MAX_OPEN_REPLICAS: usize = 128;
 /// The minimum memory of a read in sweeps, in bytes: a fixed amount, and an amount to keep track of each replica.
-const SWEPT: (usize, usize) = (4 << 20, 256);
+const SWEEP_FIXED_BYTES: usize = 4 << 20;
+const SWEEP_BYTES_PER_REPLICA: usize = 256;
 
 /// The limits of a read in sweeps, whose shards cannot all be open at once.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +73,7 @@ pub(crate) struct Budget {
 enum Size {
     /// Every page of a scan may have this many bytes.
     Pages(usize),
-    Own(Arc<OwnSize>),
+    Own(Arc<MemoryLimit>),
 }
 
 /// A memory limit for the whole query.
@@ -79,7 +82,7 @@ enum Size {
 /// decoded answer for its next series. An eighth is for results that wait for the application. The rest is for the
 /// pieces of the current series, about four of which are in flight at once.
 #[derive(Debug)]
-struct OwnSize {
+struct MemoryLimit {
     bytes: usize,
     /// Whether the query returns windows. They take four times their encoded size once decoded, so their answers are
     /// cut sooner.
@@ -93,7 +96,7 @@ struct OwnSize {
     covers_read_ahead: bool,
 }
 
-impl OwnSize {
+impl MemoryLimit {
     fn live(&self) -> usize {
         self.owners.saturating_sub(self.ended.load(Relaxed)).max(1)
     }
@@ -117,14 +120,15 @@ impl Budget {
     pub(crate) fn new(bytes: usize, owners: usize) -> Self {
         let owners = owners.max(1);
         // Half of the bytes are reserved for reading ahead.
-        let page = (bytes / owners / 2).clamp(PAGE.start, PAGE.end);
+        let page = (bytes / owners / 2).clamp(PAGE_BYTES.start, PAGE_BYTES.end);
         let left = bytes.saturating_sub(page.saturating_mul(owners)) / page;
         let ahead = left.max(owners / 16).min(owners);
         Self::of(Size::Pages(page), ahead)
     }
 
     fn of(size: Size, ahead: usize) -> Self {
-        let [ahead, permits] = [ahead, AT_ONCE].map(|count| Arc::new(Semaphore::new(count)));
+        let [ahead, permits] =
+            [ahead, MAX_CONCURRENT_PAGES].map(|count| Arc::new(Semaphore::new(count)));
         Self { size, few: None, is_for_front: false, ahead, permits }
     }
 
@@ -139,15 +143,15 @@ impl Budget {
         let owners = owners.max(1);
         let covers_read_ahead = bytes.is_some();
         let bytes = bytes.unwrap_or(query_bytes).max(Self::least(owners));
-        let is_swept = bytes < LEAST.0 + owners * LEAST.1;
+        let is_swept = bytes < MIN_FIXED_BYTES + owners * MIN_BYTES_PER_REPLICA;
         let (bytes, owners) = if is_swept {
-            let half = (bytes - owners * SWEPT.1) / 2;
-            (half, ((half - LEAST.0) / LEAST.1).min(TOGETHER))
+            let half = (bytes - owners * SWEEP_BYTES_PER_REPLICA) / 2;
+            (half, ((half - MIN_FIXED_BYTES) / MIN_BYTES_PER_REPLICA).min(MAX_OPEN_REPLICAS))
         } else {
             (bytes, owners)
         };
         let ended = AtomicUsize::new(0);
-        let size = OwnSize { bytes, has_windows, owners, ended, is_swept, covers_read_ahead };
+        let size = MemoryLimit { bytes, has_windows, owners, ended, is_swept, covers_read_ahead };
         Self::of(Size::Own(Arc::new(size)), owners.div_ceil(2))
     }
 
@@ -159,12 +163,17 @@ impl Budget {
             Self::within(own.covers_read_ahead.then_some(own.bytes), own.bytes, answers, false);
         // A read in sweeps has twice the memory, because it also has a buffer for series.
         let most = if own.is_swept { 2 * own.bytes } else { own.bytes };
-        (LEAST.0 + answers * LEAST.1 <= most).then_some(Self { few: self.few, ..budget })
+        (MIN_FIXED_BYTES + answers * MIN_BYTES_PER_REPLICA <= most)
+            .then_some(Self { few: self.few, ..budget })
     }
 
     /// The minimum memory of a read from this many owners, in bytes.
     const fn least(owners: usize) -> usize {
-        if owners > TOGETHER { SWEPT.0 + owners * SWEPT.1 } else { LEAST.0 + owners * LEAST.1 }
+        if owners > MAX_OPEN_REPLICAS {
+            SWEEP_FIXED_BYTES + owners * SWEEP_BYTES_PER_REPLICA
+        } else {
+            MIN_FIXED_BYTES + owners * MIN_BYTES_PER_REPLICA
+        }
     }
 
     /// The limits of the sweeps, or `None` if all shards can be open at once.
@@ -173,7 +182,7 @@ impl Budget {
         Some(Sweeping { owners: own.owners, kept_bytes: own.bytes })
     }
 
-    fn own(&self) -> Option<&OwnSize> {
+    fn own(&self) -> Option<&MemoryLimit> {
         if let Size::Own(own) = &self.size { Some(own) } else { None }
     }
 
@@ -191,14 +200,14 @@ impl Budget {
         // are lossless.
         match &self.size {
             Size::Pages(bytes) => *bytes as u32,
-            Size::Own(own) => (own.share() / 6).min(PAGE.end) as u32,
+            Size::Own(own) => (own.share() / 6).min(PAGE_BYTES.end) as u32,
         }
     }
 
     /// The range of sensible memory limits for a read from `owners` owners, in a client with this `query_bytes`.
     pub(crate) fn useful(owners: usize, query_bytes: usize) -> RangeInclusive<usize> {
         let least = Self::least(owners.max(1));
-        let ample = AMPLE.0 + owners.max(1) * AMPLE.1;
+        let ample = AMPLE_FIXED_BYTES + owners.max(1) * AMPLE_BYTES_PER_REPLICA;
         least..=ample.min(query_bytes).max(least)
     }
 
@@ -226,7 +235,9 @@ impl Budget {
     /// Adapts the budget to a query limit that is not sent to the owners. The size of an item is unknown, so the first
     /// page is small and later pages grow.
     pub(crate) fn for_limit(self, limit: Option<usize>) -> Self {
-        let few = limit.and_then(|limit| u32::try_from(limit.saturating_mul(ITEM).max(FEW)).ok());
+        let few = limit.and_then(|limit| {
+            u32::try_from(limit.saturating_mul(BYTES_PER_ITEM).max(MIN_FIRST_PAGE_BYTES)).ok()
+        });
         Self { few, ..self }
     }
 
@@ -239,7 +250,7 @@ impl Budget {
     pub(super) fn next(&self, bytes: u32) -> u32 {
         // In a sweep, only one shard at a time gets past its first page, so later pages may be larger.
         let swept = self.own().filter(|own| own.is_swept).map_or(0, |own| own.bytes / 48);
-        let most = self.page().max(swept.min(PAGE.end) as u32);
+        let most = self.page().max(swept.min(PAGE_BYTES.end) as u32);
         self.few.map_or(u32::MAX, |_| bytes.saturating_mul(GROWTH)).min(most)
     }
 
@@ -260,7 +271,7 @@ impl Budget {
 
     /// Waits until another page may be fetched.
     pub(super) async fn permit(&self) -> Option<SemaphorePermit<'_>> {
-        // The semaphore is never closed.
+        // Acquiring cannot fail, because the semaphore is never closed.
         self.permits.acquire().await.ok()
     }
 }
@@ -307,7 +318,10 @@ mod tests {
         let open = |bytes, owners| {
             Budget::within(Some(bytes), 0, owners, false).sweeping().map(|sweeping| sweeping.owners)
         };
-        assert!(least(10_000) < 7 << 20 && size_of::<crate::read::plan::Shard>() + 32 <= SWEPT.1);
+        assert!(
+            least(10_000) < 7 << 20
+                && size_of::<crate::read::plan::Shard>() + 32 <= SWEEP_BYTES_PER_REPLICA
+        );
         assert_eq!([open(0, 128), open(0, 129), open(0, 10_000)], [None, Some(37), Some(37)]);
         assert_eq!([open(64 << 20, 1_000), open(64 << 20, 10_000)], [None, Some(128)]);
         let by_default = Budget::within(None, 64 << 20, 10_000, false);

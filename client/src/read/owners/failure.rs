@@ -38,7 +38,7 @@ pub(super) enum Outlook {
 
 /// The longest time that a read waits for owners that it needs, while they are being compared or repaired, or are slow
 /// to store the map.
-const DEFERRAL: Duration = Duration::from_secs(30);
+const MAX_DEFERRAL: Duration = Duration::from_secs(30);
 
 /// Failed owners that are worth another attempt. For example, a restarted node answers only on a new connection. When
 /// no unused owner is left, each of these is asked once more for the same series.
@@ -75,7 +75,7 @@ impl OwnerRetries {
     /// Waits for the next owner whose pause is over, or that has a connection again.
     pub(crate) async fn next(&mut self, core: &Core) -> Option<NodeId> {
         if let Some((node, at)) = self.deferred.pop_front()
-            && at < *self.deadline.get_or_insert_with(|| Instant::now() + DEFERRAL)
+            && at < *self.deadline.get_or_insert_with(|| Instant::now() + MAX_DEFERRAL)
         {
             tokio::time::sleep_until(at).await;
             return Some(node);

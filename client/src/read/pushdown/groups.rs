@@ -35,7 +35,7 @@ use crate::{
     error::{Error, MAX_QUERY_BYTES},
     read::{
         Reduced, SeriesWindows,
-        gather::MANY,
+        gather::MIN_GATHERED_SHARDS,
         outline,
         owners::{Owners, budget::Budget, needs_scan},
         plan::{Shard, plan},
@@ -45,11 +45,11 @@ use crate::{
 };
 
 /// The maximum number of time ranges of one table that are read again separately. Each costs a round trip.
-const RANGES: usize = 4;
+const MAX_CORRECTION_RANGES: usize = 4;
 
 /// The budget allows decoded windows to take this many times the size at which answers are cut. A table may be as
 /// large.
-const DECODED: u32 = 4;
+const DECODED_SIZE_FACTOR: u32 = 4;
 
 /// Plans to read the shards of a query. `by_series` evaluates the series for which tables cannot be used.
 pub(in crate::read) fn reading(
@@ -64,13 +64,13 @@ pub(in crate::read) fn reading(
     let by_series = Comparison::new(core, &shards, by_series.clone());
     // Fix the table size now. The budget grows during the read, but all owners must end their tables at the same size.
     let cut = shards.first().and_then(|shard| shard.budget.cut()).unwrap_or(u32::MAX);
-    let bytes = grouping.bytes.min(cut.saturating_mul(DECODED));
+    let bytes = grouping.bytes.min(cut.saturating_mul(DECODED_SIZE_FACTOR));
     let grouping = Grouping { bytes, only_digests: false, ..grouping.clone() };
     let selection = query.selection(query.output()).grouped(grouping.clone());
     // The keys of very many tags may not fit into a request.
     let fits = encoded_bytes(&selection) <= MAX_QUERY_BYTES;
     let tables = fits.then(|| request(selection, by_series.request.digest));
-    let first_pages = (shards.len() >= MANY).then(|| {
+    let first_pages = (shards.len() >= MIN_GATHERED_SHARDS).then(|| {
         let Select { selection, digest, .. } = &**tables.as_ref().unwrap_or(&by_series.request);
         Question::Select { selection: selection.clone(), digest: *digest }
     });
@@ -388,7 +388,7 @@ fn ranges(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSe
     let gaps = (1..cells.len()).filter(|at| end(at - 1) < cells[*at].0);
     let mut cuts: Vec<usize> = gaps.collect();
     cuts.sort_by_cached_key(|at| !cells[*at].0.abs_diff(end(at - 1)));
-    cuts.truncate(RANGES - 1);
+    cuts.truncate(MAX_CORRECTION_RANGES - 1);
     cuts.extend([0, cells.len()]);
     cuts.sort_unstable();
     cuts.dedup();

@@ -20,9 +20,9 @@ use crate::{
 
 /// The minimum number of series that share a request. Their first pieces have fitted into one page, so their second
 /// pieces are small too.
-const FEW: usize = 4;
+const MIN_SHARED_SERIES: usize = 4;
 /// The maximum total size of the series keys in one request, in bytes.
-const KEY_BYTES: usize = 8 << 10;
+const MAX_KEY_BYTES: usize = 8 << 10;
 /// Series share a request only if their first pieces end within 1/`SLACK` of a piece's duration of each other, so that
 /// few rows are sent twice.
 const SLACK: u64 = 8;
@@ -71,14 +71,14 @@ impl SecondPieces {
             };
             if is_near(other.start, rest.start) && is_near(other.end, rest.end) && is_whole(key) {
                 bytes += key.len();
-                if bytes > KEY_BYTES {
+                if bytes > MAX_KEY_BYTES {
                     break;
                 }
                 keys.push(Bytes::copy_from_slice(key));
                 times = times.start.min(other.start)..times.end.max(other.end);
             }
         }
-        if keys.len() < FEW {
+        if keys.len() < MIN_SHARED_SERIES {
             return Ok(None);
         }
         let series = keys.clone();
@@ -86,7 +86,7 @@ impl SecondPieces {
         let selection =
             Selection { series, condition, from: times.start, to: times.end, ..whole.clone() };
         // Leave space for one more key, because the request for a later page names the key after which it starts.
-        if encoded_bytes(&selection) + KEY_BYTES.max(first.key.len()) > MAX_QUERY_BYTES {
+        if encoded_bytes(&selection) + MAX_KEY_BYTES.max(first.key.len()) > MAX_QUERY_BYTES {
             return Ok(None);
         }
         let comparison = all.comparison.with(Evaluator::new(selection)?);

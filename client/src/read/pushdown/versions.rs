@@ -24,7 +24,7 @@ use crate::{
 
 /// The minimum number of timestamps to fetch first if the answer may need only few rows. Each further piece is larger
 /// by the same factor.
-const FEW: u64 = 16;
+const FIRST_PIECE_TIMES: u64 = 16;
 /// The maximum size of a key's length prefix in a request, in bytes.
 const KEY_OVERHEAD: usize = 3;
 
@@ -96,7 +96,7 @@ impl Batch {
             if series.is_done() {
                 return Ok(series.finish());
             }
-            limit = limit.saturating_mul(FEW);
+            limit = limit.saturating_mul(FIRST_PIECE_TIMES);
             let rest = Selection {
                 series: vec![key.clone()],
                 from,
@@ -151,13 +151,13 @@ fn versions(evaluator: &Evaluator, limit: u64) -> Selection {
 /// The number of timestamps to fetch first, or 0 if the answer needs all rows.
 fn first_limit(evaluator: &Evaluator) -> u64 {
     match &evaluator.selection().output {
-        Output::Rows { limit: limit @ 1.., .. } => FEW.max(*limit),
+        Output::Rows { limit: limit @ 1.., .. } => FIRST_PIECE_TIMES.max(*limit),
         Output::Picked(pick)
             if matches!(pick.selector, Selector::First | Selector::Last)
                 && pick.grid.every() == 0
                 && !pick.fields.is_empty() =>
         {
-            FEW
+            FIRST_PIECE_TIMES
         }
         _ => 0,
     }

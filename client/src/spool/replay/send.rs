@@ -27,7 +27,7 @@ use crate::{
     receipt::Receipt,
     spool::{
         catalog::{Direct, StoredEntry},
-        is_for_good,
+        is_permanent_refusal,
         store::Store,
     },
     write::{route::Selection, selection, target::Target},
@@ -181,8 +181,9 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
             Ok(_) => Vec::new(),
             Err(error) => error.failed,
         };
-        let (refused, again): (Vec<_>, Vec<_>) =
-            failed.into_iter().partition(|failed| is_for_good(failed.code, &sender.target));
+        let (refused, again): (Vec<_>, Vec<_>) = failed
+            .into_iter()
+            .partition(|failed| is_permanent_refusal(failed.code, &sender.target));
         for FailedRows { rows, code, detail, .. } in &refused {
             let reason: Arc<str> = format!("{code}: {detail}").into();
             reasons.extend(rows.iter().map(|row| (*row, Arc::clone(&reason))));

@@ -19,7 +19,7 @@ use crate::subscribe::{StoredBatch, deduplicate::Name, events::cost};
 const LINGER: Duration = Duration::from_millis(250);
 /// How many of an owner's pending names are searched for a batch. An owner that has the name further back counts as not
 /// having announced it.
-const SEARCHED: usize = 1_024;
+const MAX_SEARCHED_NAMES: usize = 1_024;
 
 type Key = (Version, Name);
 
@@ -102,8 +102,10 @@ impl Shards {
         let live = shard.owners.values().filter(|owner| owner.usable);
         let mut naming = 0;
         for Owner { pending, .. } in live.clone() {
-            let Some(at) =
-                pending.iter().take(SEARCHED).position(|(_, announced, ..)| *announced == name)
+            let Some(at) = pending
+                .iter()
+                .take(MAX_SEARCHED_NAMES)
+                .position(|(_, announced, ..)| *announced == name)
             else {
                 continue;
             };
