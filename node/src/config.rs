@@ -128,7 +128,7 @@ pub struct NodeConfig {
     /// moves, backups and restores together. Default 50 MB; 0 for no limit. More ends those sooner, and delays writes more.
     pub transfer_bytes_per_s: u64,
     /// 'quorate status' and /health warn when the disk of the data directory has fewer free bytes than this.
-    /// Default 2 GiB. More leaves more time to make room. New groups avoid such a node.
+    /// Default 2 GiB. More leaves more time to free space. New groups avoid such a node.
     pub low_space_bytes: u64,
     /// When the node answers a write. `"commit"`, the default: after a sync. `"interval(50ms)"`: once the
     /// operating system has the write; a sync follows at most 50 ms later. An interval saves the time of the

@@ -124,14 +124,14 @@ pub struct GatewayConfig {
     pub max_head_bytes: u32,
     /// Bytes of a body as it is sent. Default 32 MiB. Proxmox VE sends up to 25 MB at once.
     pub max_body_bytes: u32,
-    /// Bytes of a body after it is unpacked. Default 64 MiB.
+    /// Bytes of a body after it is decompressed. Default 64 MiB.
     pub max_unpacked_bytes: u32,
-    /// Bytes of all requests together: their bodies, unpacked, and the batches that are built from them. Default: derived
+    /// Bytes of all requests together: their bodies, decompressed, and the batches that are built from them. Default: derived
     /// from `memory`. Beyond it requests are answered 503, and a request that alone needs more gets 413. The texts of
     /// queries take at most half of it.
     pub buffer_bytes: u32,
     /// Bytes of writes that are on their way to the nodes. Default: derived from `memory`. When they are used up,
-    /// requests wait for room until `timeout_ms`. More outlasts longer pauses of a node.
+    /// requests wait for capacity until `timeout_ms`. More outlasts longer pauses of a node.
     pub budget_bytes: u32,
     /// Requests with at most this many points share batches if they overlap. Default 200. Such batches make many small
     /// senders cheap; a request with more points, or with more than 256 KiB, is a batch of its own.
@@ -144,10 +144,10 @@ pub struct GatewayConfig {
     /// series takes about 900 bytes in each copy; 0 keeps none. Series that nobody has sent for 30 s are freed.
     pub known_series_bytes: u32,
     /// Copies of the series of Prometheus, which share those bytes. One request at a time uses each, while its samples are
-    /// encoded. Default 0: one for every two processor cores, at least one and at most four.
+    /// encoded. Default 0: one for every two CPU cores, at least one and at most four.
     pub known_series_copies: u16,
     /// How long a request of Prometheus waits for a copy while others use them, in milliseconds. Default 50.
-    /// After that it reads all of its labels, which takes three times the processor time.
+    /// After that it reads all of its labels, which takes three times the CPU time.
     pub known_series_wait_ms: u64,
     /// The limits of queries.
     pub query: Limits,

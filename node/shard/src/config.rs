@@ -33,10 +33,10 @@ pub struct Config {
     /// Memory for the fresh parts of all shards, in bytes. Default: derived from `memory`. When it is
     /// full, a write waits for up to `fresh_wait_ms`, and is then answered with "busy".
     pub fresh_bytes: u64,
-    /// Above this percentage of `fresh_bytes`, the node takes live writes only as fast as folds make room; default 75.
-    /// Less also slows peaks that would have fitted. With 100, writes wait for a whole fold when there is no room.
+    /// Above this percentage of `fresh_bytes`, the node takes live writes only as fast as folds free memory; default 75.
+    /// Less also slows peaks that would have fitted. With 100, writes wait for a whole fold when that memory is full.
     pub slow_fresh_percent: u64,
-    /// How long a live write waits for room before the node answers "busy", in milliseconds; default 1,000.
+    /// How long a live write waits for free memory before the node answers "busy", in milliseconds; default 1,000.
     pub fresh_wait_ms: u64,
     /// Percentage of `fresh_bytes` up to which the node takes hints from other nodes; default 75. The rest is for live
     /// writes alone.
@@ -50,7 +50,7 @@ pub struct Config {
     /// `memory`. More makes larger runs and less merging.
     pub fold_cells: u64,
     /// Threads that one fold, merge or dense pass spreads its work over; default 0, which is one for every two
-    /// processor cores, and at most 8. More lets one shard take more writes.
+    /// CPU cores, and at most 8. More lets one shard take more writes.
     pub fold_threads: usize,
     /// Age at which a part is due to be folded, in milliseconds; default 10,000. A shard that gets very little data
     /// waits up to 60 times as long.
@@ -81,16 +81,16 @@ pub struct Config {
     /// Memory for repairs, moves, verifications, backups and restores, in bytes. Default: derived from `memory`.
     /// More copies rows in larger runs, which need less merging, and lets more transfers work at once.
     pub repair_bytes: u64,
-    /// Priority of folds, from 0 to 19 (lowest), as for `nice(1)`; default 10. On a busy processor, a smaller number
+    /// Priority of folds, from 0 to 19 (lowest), as for `nice(1)`; default 10. On a busy CPU, a smaller number
     /// delays acknowledgements, and a larger one lets folds fall behind.
     pub fold_nice: u8,
     /// As `fold_nice`, for merges and dense passes; default 19. A smaller number slows folds down, and
     /// acknowledgements wait for folds once the memory for fresh data is full.
     pub merge_nice: u8,
-    /// As `fold_nice`, for repairs; default 10. On a busy processor, a smaller number ends repairs sooner and slows
+    /// As `fold_nice`, for repairs; default 10. On a busy CPU, a smaller number ends repairs sooner and slows
     /// live writes more.
     pub repair_nice: u8,
-    /// The share of one processor core that the repair of a lost copy is guaranteed, in percent; default 50, and at
+    /// The share of one CPU core that the repair of a lost copy is guaranteed, in percent; default 50, and at
     /// most 90. More refills a lost disk sooner under a flood of writes, and slows those writes more.
     pub heal_percent: u32,
     /// How long a background merge pauses after each transaction, in percent of the time that the transaction took;
@@ -125,7 +125,7 @@ pub struct Config {
     /// bytes. Folds of series that do not fit take several times as long.
     pub series_cache_bytes: usize,
     /// Memory for the series that the node has recently checked, in bytes. Default: derived from `memory`. With less,
-    /// writes of many series take more processor time.
+    /// writes of many series take more CPU time.
     pub checked_series_bytes: usize,
     /// Most memory of a scan for decoded blocks that several series share, in bytes; default 32 MiB. With less, a scan
     /// may decode blocks repeatedly.

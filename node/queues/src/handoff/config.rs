@@ -25,7 +25,7 @@ pub struct HandoffConfig {
     pub max_age_seconds: u64,
     /// Bytes of hints one sync may cover. Default: derived from `memory`.
     pub group_bytes: usize,
-    /// Bytes of hints that may wait for the disk. Default: derived from `memory`. Further hints wait for room, for
+    /// Bytes of hints that may wait for the disk. Default: derived from `memory`. Further hints wait for capacity, for
     /// as long as their senders wait.
     pub queue_bytes: usize,
     /// The largest hint, in bytes. Default 64 MiB.
