@@ -79,7 +79,7 @@ pub fn time_spans(parts: &[Rows], limit: Size) -> Vec<Range<i64>> {
                 .filter(|top| matches!(**top, Reverse((top_time, ..)) if top_time == time))
             {
                 let Reverse((_, at, row)) = *top;
-                point += size(&parts[at], row..row + 1);
+                point = point + size(&parts[at], row..row + 1);
                 match parts[at].times.get(row + 1) {
                     Some(later) => *top = Reverse((*later, at, row + 1)),
                     None => drop(PeekMut::pop(top)),

@@ -10,13 +10,13 @@ use crate::{
     rows::Presence,
 };
 
-/// Rows with a single value. Fields with odd ids hold strings of this length.
-fn write(time: i64, version: u64, field: u32, name: usize, length: usize) -> Rows {
+/// Rows with a single value. Fields with odd ids hold strings of `length` bytes.
+fn write(time: i64, version: u64, field: u32, name_padding: usize, length: usize) -> Rows {
     let values = match field % 2 {
         0 => Values::Integer(vec![length as i64]),
         _ => Values::String(vec![vec![b'x'; length].into()]),
     };
-    let name = Bytes::from(format!("{field}{}", "n".repeat(name)));
+    let name = Bytes::from(format!("{field}{}", "n".repeat(name_padding)));
     let column = Column { field: FieldId(field), name, present: Presence::all(1), values };
     Rows { times: vec![time], versions: vec![Version(version)], columns: vec![column] }
 }
