@@ -300,9 +300,9 @@ pub enum Change {
         /// A random number that identifies the new node's data directory.
         instance: u128,
     },
-    /// Marks shards as whole (fully replicated), because their owners have compared their copies in
-    /// these epochs and agree. No owner counts as lacking afterwards. A shard is skipped if too few
-    /// of its owners have agreed.
+    /// Marks shards as whole, because their owners have compared their copies in these epochs and
+    /// agree. No owner counts as lacking afterwards. A shard is skipped if too few of its owners
+    /// have agreed.
     Whole {
         /// The shards, each with the epoch in which its copies were compared.
         shards: Vec<(ShardId, Epoch)>,

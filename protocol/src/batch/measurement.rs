@@ -188,7 +188,7 @@ impl MeasurementBuilder {
     }
 
     /// If `line` begins with the series key that is predicted to come next, returns that series and
-    /// the length of the key.
+    /// the length of the key. Keys with two backslashes in a row are never found.
     pub(crate) fn next_series(&mut self, line: &[u8]) -> Option<(SeriesRef, usize)> {
         let (series, len) = self.table.by_next_spelling(line)?;
         Some((SeriesRef(series), len))

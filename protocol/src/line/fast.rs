@@ -4,8 +4,9 @@
 //! Otherwise it changes nothing except the prediction of the next series.
 //!
 //! A *plain* line has no leading or double blanks, no two backslashes in a row in its key, no
-//! backslashes or quotes in field names, and nothing after its last value. A known series costs one
-//! key comparison if the series arrive in their original order, and a hash lookup otherwise.
+//! backslashes or quotes in field names, and nothing after its last value but an optional
+//! timestamp. A known series costs one key comparison if the series arrive in their original order,
+//! and a hash lookup otherwise.
 
 use super::{MOST_FIELDS, Parser, number, plain::PlainCell, strict};
 use crate::{

@@ -1,4 +1,6 @@
 //! Shards that are not whole (fully replicated), because an owner has lost its disk or has left.
+//! They are whole again once their present owners agree, even if those are fewer than the
+//! replication factor.
 //!
 //! Invariants: a shard has an entry exactly while it is not whole. An owner counts as a copy only
 //! if it is known to have all data, never merely because it is up. Only nodes hold these entries.

@@ -152,7 +152,7 @@ impl MetaExport {
     pub const MINOR: u16 = 3;
 }
 
-/// The payload is a postcard-encoded [`Metadata`](crate::restore::Metadata), and then of the list
+/// The payload is a postcard-encoded [`Metadata`](crate::restore::Metadata), followed by the list
 /// of shards that are [not whole](crate::map::NotWhole). It may take several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaExported {}

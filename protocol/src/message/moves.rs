@@ -1,5 +1,5 @@
-//! Requests that start shard moves and report their progress. These ops were added in minor version
-//! 3.
+//! Requests that start shard moves and report their progress. These ops were added in minor
+//! version 3.
 //!
 //! Invariant: any node answers. It asks the members for their loads, and runs the same planner as the leader does.
 

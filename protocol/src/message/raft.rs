@@ -10,8 +10,7 @@ use crate::id::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftAppend {}
 
-/// The answer to the request above. The payload is the Raft library's result, encoded with
-/// postcard.
+/// The answer to [`RaftAppend`]. The payload is the Raft library's postcard-encoded result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftAppended {}
 
@@ -19,8 +18,7 @@ pub struct RaftAppended {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVote {}
 
-/// The answer to the request above. The payload is the Raft library's result, encoded with
-/// postcard.
+/// The answer to [`RaftVote`]. The payload is the Raft library's postcard-encoded result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVoted {}
 
@@ -28,8 +26,7 @@ pub struct RaftVoted {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftSnapshot {}
 
-/// The answer to the request above. The payload is the Raft library's result, encoded with
-/// postcard.
+/// The answer to [`RaftSnapshot`]. The payload is the Raft library's postcard-encoded result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftInstalled {}
 

@@ -51,9 +51,9 @@ pub struct Scan {
     pub rows: u32,
 }
 
-/// A frame of the answer to [`Scan`]. Each entry of the payload is `u32 key length | key | u32
-/// block length | row block`. The last frame has no MORE flag. A series may continue in the next
-/// frame.
+/// A frame of the answer to [`Scan`]. Each entry of the payload is
+/// `u32 key length | key | u32 block length | row block`. The last frame has no MORE flag. A series
+/// may continue in the next frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rows {
     /// The number of entries in the payload.

@@ -180,7 +180,7 @@ pub enum RepairMode {
     /// background.
     Later,
     /// The operator accepts the loss of some copies: the owner gathers the rows of the running
-    /// owners, and the shard then counts as whole (fully replicated).
+    /// owners, and the shard then counts as whole.
     Accept,
 }
 

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::id::{BatchId, MetaIndex, PolicyId, Sequence, ShardId};
 
 /// Renews the gateway's turn (its lease on running continuous queries) in the memory of one node,
-/// or asks whether the turn has ended. Op `0x0080`, on its own stream. The payload is the postcard
-/// of a list of [`Progress`](crate::definition::Progress), with the records that differ from the
-/// stored ones. Since minor 6, the postcard of a [`Handover`] may follow.
+/// or asks whether the turn has ended. Op `0x0080`, on its own stream. The payload is a
+/// postcard-encoded list of [`Progress`](crate::definition::Progress), with the records that differ
+/// from the stored ones. Since minor 6, a [`Handover`] may follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepTurn {
     /// The random number that identifies the gateway.
