@@ -113,7 +113,7 @@ impl BacklogEntry {
         self.id
     }
 
-    /// Records that the part has reached its level, so its remaining copies may be released.
+    /// Records that the part has reached its consistency level, so its remaining copies may be released.
     pub(crate) fn reached(&self) {
         self.backlog.with(|state| state.reach(self.id));
         self.backlog.make_room();

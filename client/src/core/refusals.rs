@@ -1,6 +1,6 @@
 //! Remembers which nodes have recently refused writes because of their disks.
 //!
-//! Invariant: there is at most one entry per node, and it stops counting by itself.
+//! Invariant: there is at most one entry per node, and it expires after a fixed time.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 

@@ -33,7 +33,8 @@ impl Core {
     /// The trusted time in ns since the Unix epoch. Returns `None` if no node has ever reported it.
     pub(crate) async fn trusted_time(&self, deadline: Instant) -> Option<u64> {
         let deadline = deadline.min(Instant::now() + TIMEOUT);
-        // Without an answer, the last reading stays in use. The box keeps the future of every write small.
+        // Without an answer, the last reading stays in use. The future is boxed so that the future of every write stays
+        // small.
         let _ = timeout_at(deadline, Box::pin(self.renew_trusted_time(deadline))).await;
         let (time, asked) = (*self.trusted_time.reading.locked())?;
         Some(time.saturating_add(self.env.clock.steady_ns().saturating_sub(asked)))

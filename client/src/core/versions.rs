@@ -113,8 +113,8 @@ impl Ticket {
         self.versions.order.locked().send(self.number)
     }
 
-    /// Whether a writer's batch may take another point. It may not once a write outside the writers has begun, because
-    /// that write belongs between the two points.
+    /// Whether a writer's batch may take another point. It may not once the client has begun a direct write, because
+    /// that write's version must lie between those of the earlier and the later point.
     pub(crate) fn takes_more(&self) -> bool {
         self.versions.order.locked().takes_more(self.number)
     }
@@ -320,7 +320,7 @@ impl Versions {
             && connection.welcome().minor >= ReadTimes::MINOR
             && !(self.observe(version) && self.knows_cluster_time())
         {
-            // The box keeps the future of every copy small.
+            // Box this rare path, so that the future of every copy stays small.
             Box::pin(self.read(connection, deadline)).await;
             self.observe(version);
         }

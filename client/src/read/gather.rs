@@ -1,8 +1,8 @@
 //! Batches requests: asks each node about all its shards of a query in one request, instead of one request for each
 //! shard.
 //!
-//! Invariant: gathering is only a shortcut. Whatever goes wrong, the shards concerned merely get no section, and are then
-//! read one by one, which handles failures.
+//! Invariant: batching is only an optimisation. If a batched request fails, its shards are read one by one, and that
+//! path handles failures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -206,7 +206,7 @@ impl<J: Join> Outlet<J> {
         self.left = 0;
     }
 
-    /// Takes the next piece of a series.
+    /// Adds the next piece of a series, and sends the batch if it is full.
     pub(super) async fn add(&mut self, key: &Bytes, piece: J::Piece) {
         if let Some(item) = self.join.add(key, piece)
             && self.push(key, item)
@@ -215,7 +215,7 @@ impl<J: Join> Outlet<J> {
         }
     }
 
-    /// Ends a series.
+    /// Finishes the current series, and queues its remaining data.
     pub(super) async fn end(&mut self, key: &Bytes) {
         if let Some(item) = self.join.end(key)
             && self.push(key, item)

@@ -178,7 +178,8 @@ impl<R: Paged> Owners<R> {
         true
     }
 
-    /// Waits until every source has its next entry, or has ended. An error names the source that failed.
+    /// Waits until every owner that is being read has its next entry, or has finished. An error has the index of the
+    /// owner that failed.
     async fn fill(&mut self) -> Result<(), (usize, OwnerFailure)> {
         // Every source gets its request before the first answer is awaited.
         self.sources.iter_mut().for_each(Pages::ask);
@@ -188,7 +189,7 @@ impl<R: Paged> Owners<R> {
         Ok(())
     }
 
-    /// Combines the entries of the lowest series key, and moves past them.
+    /// Combines the owners' entries for the lowest series key, and consumes them.
     fn take<T>(
         &mut self,
         combine: Combine<R::Entry, T>,
@@ -205,7 +206,7 @@ impl<R: Paged> Owners<R> {
         Ok(Some((key, series)))
     }
 
-    /// Stops reading from an owner that has failed.
+    /// Stops reading from an owner that has failed or stalled, and records whether it may be retried.
     fn dismiss(&mut self, source: usize, why: &OwnerFailure) {
         let node = self.sources.swap_remove(source).node();
         self.shard.owners.cold_sort_by_key(|owner| *owner == node);
@@ -216,7 +217,8 @@ impl<R: Paged> Owners<R> {
             why.count();
             core.note_detour();
             self.grace = core.patience().max(self.grace * 2);
-            // Owners that have failed get another chance. None of them may be left in `retries`, or it could count twice.
+            // Give the owners that failed earlier another chance. Clear `retries` too, or one of them could be added
+            // twice.
             self.retries = OwnerRetries::default();
             self.unused.clone_from(&self.shard.owners);
             self.unused.retain(|owner| self.sources.iter().all(|pages| pages.node() != *owner));
@@ -246,8 +248,8 @@ impl<R: Paged> Owners<R> {
         });
     }
 
-    /// Restarts after the last series with a newer map, because answers from different epochs do not form a quorum, and
-    /// neither do answers from before and after a deletion. Returns false if there is no newer map.
+    /// Restarts the read after the last delivered series, with a newer map. Answers from different epochs do not form a
+    /// quorum, and neither do answers from before and after a deletion. Returns false if there is no newer map.
     async fn restart_with_newer_map(&mut self, index: MetaIndex) -> bool {
         let core = &self.shard.core;
         let deadline = Instant::now() + core.config.connect_timeout;

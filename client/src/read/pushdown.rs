@@ -88,7 +88,7 @@ enum Rest {
 }
 
 impl Selecting {
-    /// Reads the series after `after`, or all series.
+    /// Starts to read the shard at the series after `after`, or at the first series.
     fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
         Self { all: Answers::new(shard, comparison, after), rest: None, second_pieces: None }
     }
@@ -197,7 +197,7 @@ impl Answers {
                     next => next?,
                 },
                 Source::Scanned(owners) => owners.next(scan::merge).await?.map(|(key, rows)| {
-                    // A cut would save nothing, because the whole series is in memory already.
+                    // Do not cut the answer into pieces, because the whole series is in memory already.
                     let series =
                         self.comparison.evaluator.clone().cut_after(usize::MAX).begin(key.clone());
                     let answer = series.and_then(|mut series| {

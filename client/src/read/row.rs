@@ -169,7 +169,8 @@ impl Row {
     /// If the value is not UTF-8, or cannot be parsed.
     pub fn parse_optional_tag<T: FromStr>(&self, name: &str) -> Result<Option<T>, RowError> {
         let Some(text) = self.tag(name) else { return Ok(None) };
-        // `Tags` has replaced invalid bytes, which could make two different series look alike.
+        // `Tags` has replaced invalid UTF-8 with U+FFFD. Reject such a value, because two different series could look
+        // alike.
         let is_replaced = text.contains(char::REPLACEMENT_CHARACTER)
             && !self.series.is_mixed
             && SeriesName::parse(&self.series.key).tag(name.as_bytes()) != Some(text.as_bytes());

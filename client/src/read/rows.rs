@@ -102,8 +102,8 @@ pub(super) fn scanned<R: Reader<Piece = Content>>(
     Ok(RowStream { items: merged(core, query, reading, JoinRows::new(query)?, outset) })
 }
 
-/// Passes rows on. If the query has a pick, it picks again from the rows that each shard has picked, because a window may
-/// span several shards.
+/// Joins the rows of a series from several shards. If the query has a pick, picks again from the rows that each shard
+/// has picked, because a window may span several shards.
 pub(super) struct JoinRows {
     newest_first: bool,
     pick: Option<Evaluator>,

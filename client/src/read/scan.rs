@@ -137,7 +137,7 @@ fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
     in_steps(parts, true)
 }
 
-/// Merges the parts of a series. There are several steps only if the rows have very different fields.
+/// Merges the parts of a series. The result has several pieces only if the rows have very different fields.
 fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
     if sparse::are_sparse(&parts) {
         let steps: Option<_> = sparse::join(sparse::bundles(parts), keeps_versions).collect();

@@ -257,13 +257,14 @@ impl<R: Reader> Merge<R> {
         Ok(())
     }
 
-    /// Whether a shard that was not started may have the next piece.
+    /// Whether a shard that was not started yet may have the next piece in the merge order.
     fn is_due(&self) -> bool {
         let is_first = |floor: &Place| self.next.peek().is_none_or(|Reverse(next)| floor < next);
         self.unstarted.last().is_some_and(is_first)
     }
 
-    /// Starts shards until the next piece is known. The waves grow, so that a long read needs few round trips.
+    /// Starts shards until the next piece is known. It starts them in growing waves, so that a long read needs few
+    /// round trips.
     async fn start_due(&mut self) -> Result<(), Error> {
         while self.is_due() {
             let mut wave = self.unstarted.split_off(self.unstarted.len().saturating_sub(self.wave));
@@ -451,7 +452,7 @@ mod tests {
 
     #[tokio::test]
     async fn shards_are_started_only_when_the_merge_reaches_their_first_keys() {
-        // A shard that fails shows that it was started. "a" has arrived after its shard was outlined.
+        // The failing shard reveals when it is started. "a" was written after its shard's outline was taken.
         let mut shards: Vec<Fake<'_>> = vec![("c", &[&["a", "c", "e"]]), ("b", &[&["b", "c"]])];
         let [same, failing]: [Fake<'_>; 2] = [("d", &[&["d"]]), ("f", &[&["!"]])];
         shards.extend([same, same, same, failing]);

@@ -54,7 +54,8 @@ impl<T: FromRow> Stream for TypedStream<T> {
     type Item = Result<T, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        // One series may have millions of rows, and the client's connections need the runtime meanwhile.
+        // Yield now and then. One series may have millions of rows, and the client's connections need the runtime
+        // meanwhile.
         ready!(self.series.poll_yield(context));
         let step = if self.newest_first { RowIter::next_back } else { RowIter::next };
         loop {

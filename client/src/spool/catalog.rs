@@ -81,7 +81,7 @@ pub(super) struct Cursor {
     offset: u64,
     /// The sequence of the next expected record.
     pub(super) sequence: u64,
-    /// Records before this sequence are already finished.
+    /// Records before this sequence number were already sent, and are skipped.
     floor: u64,
     /// Consecutive failed reads at this position.
     pub(super) failures: u32,
@@ -172,7 +172,7 @@ impl Catalog {
         self.more.notify_one();
     }
 
-    /// Takes out the segments whose records all lie before `floor`. Returns them, and the first remaining segment.
+    /// Removes the segments whose records all lie before `floor`. Returns them, and the first remaining segment.
     pub(super) fn release(&self, floor: u64) -> (Vec<Segment>, Option<Segment>) {
         let mut state = self.state.locked();
         let mut gone = Vec::new();
@@ -182,7 +182,7 @@ impl Catalog {
         (gone, state.segments.front().copied())
     }
 
-    /// Counts a new damaged or refused file of this length.
+    /// Adds the size of a new damaged or refused file to the spool's total.
     pub(super) fn kept(&self, bytes: u64) {
         self.state.locked().aside += bytes;
     }

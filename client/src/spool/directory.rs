@@ -100,7 +100,8 @@ impl Directory {
             LockError::Held(process) => SpoolError::InUse { folder: self.path.clone(), process },
             LockError::Io(source) => failed(source),
         })?;
-        // Any ancestor may be new too. An ancestor that cannot be opened existed before, and needs no sync.
+        // Sync all ancestors, because any of them may be new. An ancestor that cannot be opened existed before, and
+        // needs no sync.
         for above in self.path.ancestors().skip(1) {
             let is_here = above.as_os_str().is_empty();
             let _ = self.disk.sync_directory(if is_here { Path::new(".") } else { above });

@@ -86,7 +86,7 @@ impl Entry {
         out.extend_from_slice(&before.highest.0.to_le_bytes());
         out.extend_from_slice(&before.points.to_le_bytes());
         out.extend_from_slice(&self.points.to_le_bytes());
-        // Valid policy names are far shorter, so truncation only affects a name that matches no policy.
+        // The length is truncated only for a name that is far too long to match any policy.
         let length = u16::try_from(policy.len()).unwrap_or(u16::MAX);
         out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(policy.get(..usize::from(length)).unwrap_or_default());

@@ -183,7 +183,7 @@ impl SpoolLog {
         if bytes + needed > self.max_bytes
             && let Ok(aside) = self.directory.aside()
         {
-            // An operator may have deleted damaged or refused files.
+            // Measure the files again, because an operator may have deleted damaged or refused ones.
             self.catalog.set_aside(aside);
             bytes = self.catalog.bytes() + waiting;
         }

@@ -145,7 +145,7 @@ impl Replay {
         }
     }
 
-    /// Handles the result of one record.
+    /// Handles the result of sending one record.
     async fn note(&mut self, sent: Delivery) {
         let key = (sent.place, sent.sequence);
         self.sending.remove(&key);

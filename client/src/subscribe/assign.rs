@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Shared, shards::Wanted, stream};
 use crate::error::Error;
 
-/// Lower bound for the lag timeout when the interval between checks, a quarter of that timeout, is computed.
+/// The lower bound for the lag timeout when the check interval is computed. The interval is a quarter of that timeout.
 const MIN_LAG_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// Runs until the policy is dropped.

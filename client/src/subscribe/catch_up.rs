@@ -1,7 +1,7 @@
 //! Waits until a subscription has received all batches that the owners have stored so far.
 //!
-//! Invariant: the owners are asked after the call has begun, so their positions cover every write that was acknowledged
-//! before. The first answer to a new `Follow` is such a position.
+//! Invariant: the owners are asked for their journal positions after the call has begun, so the positions cover every
+//! write that was acknowledged before. An owner's first answer to a new `Follow` request is such a position.
 
 use std::{
     collections::BTreeMap,

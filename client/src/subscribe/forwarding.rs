@@ -100,7 +100,7 @@ pub(super) fn release(shared: &Shared) {
     }
 }
 
-/// Waits until the consumer has taken most of the buffer.
+/// In a forwarding subscription, waits until the consumer has drained most of the buffer.
 pub(super) async fn wait_for_consumer(shared: &Shared) {
     while shared.is_forwarding && shared.events.locked().bytes() > shared.options.buffer_bytes / 4 {
         shared.shards.locked().pause(Instant::now());

@@ -92,7 +92,7 @@ struct Failed {
     detail: String,
 }
 
-/// The actions that follow from one answer.
+/// The actions that the caller must take after one answer from a node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Actions {
     /// A gap to report before the batch.
@@ -105,7 +105,7 @@ pub(super) struct Actions {
     pub(super) again: bool,
 }
 
-/// Why the start of a subscription is not complete.
+/// The reason why a subscription has not finished starting.
 pub(super) struct StartStatus {
     /// All owners of some shard refuse permanently.
     pub(super) all_refuse: bool,
@@ -269,7 +269,7 @@ impl Shards {
         }
         if notice.length == 0 {
             let first = owner.floor.is_none();
-            // A gap before the start of the subscription does not matter.
+            // Ignore a gap that lies before the start of the subscription.
             let gap = notice.gap && (!first || shard.is_new);
             if gap || (first && !from_start) {
                 owner.doubt();
@@ -334,7 +334,7 @@ impl Shards {
         until
     }
 
-    /// Why the start is not complete, or `None` if it is.
+    /// Returns the reason why the subscription has not finished starting, or `None` if it has.
     pub(super) fn waits(&self, up: impl Fn(NodeId) -> bool) -> Option<StartStatus> {
         let mut waits = StartStatus { all_refuse: false, refused: None };
         let mut any = !self.planned;

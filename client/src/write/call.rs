@@ -300,7 +300,7 @@ impl<'a> Call<'a> {
         let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
         let rest = self.check_drops(database, policy, rest, conflicts).await;
         if let Some(rest) = rest.filter(|rest| rest.count() > 0) {
-            // The box keeps the future of every write small.
+            // Box this rare path, so that the future of every write stays small.
             Box::pin(self.complete_all(rest)).await;
         }
         self.claim = None;
@@ -371,8 +371,8 @@ impl<'a> Call<'a> {
         all_tried
     }
 
-    /// Routes rows as soon as the nodes can be written to. The version is fixed before any row is sent, once a
-    /// quorum of the owners has reported its highest version.
+    /// Routes rows once the first dials have ended. Fixes the write's version before any row is sent, after a quorum of
+    /// the owners has reported its highest version.
     async fn stamp_and_route(
         &mut self,
         map: &ClusterMap,
@@ -447,8 +447,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Waits for every part, and routes the rows of a part again if its group has changed. The loop ends because each
-    /// round uses a newer map. Returns the map of the last round.
+    /// Waits for every part, and routes the rows of a part again if its group has changed. The loop terminates because
+    /// each round uses a newer map. Returns the map of the last round.
     async fn collect_all(
         &mut self,
         mut map: Arc<ClusterMap>,

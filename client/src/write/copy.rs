@@ -9,8 +9,8 @@
 //! - A busy or slow owner gets a repair mark instead, because hints would amplify an overload. The
 //!   client waits for a slow owner until the deadline. Once the level is reached, it stops earlier
 //!   if other writes need the memory or the client is closed ([`crate::core::backlog`]).
-//! - An owner that has withdrawn because of its disk is asked again for as long as the level
-//!   depends on it, and then gets a hint.
+//! - An owner that has *withdrawn* (stopped taking writes because its disk is unhealthy) is asked again for as long as
+//!   the level depends on it, and then gets a hint.
 
 use std::{sync::Arc, time::Duration};
 
@@ -99,7 +99,7 @@ pub(crate) struct CopyTask {
     pub(crate) index: usize,
     pub(crate) owner: NodeId,
     pub(crate) events: mpsc::Sender<Event>,
-    /// Cancelled when the level no longer depends on any copy.
+    /// Cancelled once the part's outcome no longer depends on any copy.
     pub(crate) decided: CancellationToken,
     /// The tracing span that records the outcome of the copy.
     pub(crate) span: Span,
@@ -355,7 +355,8 @@ impl CopyTask {
                         }
                         is_full = true;
                     }
-                    // A truncation is in progress, and will soon decide whether the part is still in its group.
+                    // The shard group is being truncated. That will soon decide whether the part still belongs to the
+                    // group, so retry.
                     Ok(Placed::Refused { code: Code::GroupClosing, .. }) => closing = true,
                     // This holder's own clock may be the wrong one, so try the other candidates.
                     Ok(Placed::Refused { code: Code::ClockSkew, index }) => too_early = Some(index),

@@ -1,9 +1,10 @@
 //! The gate that decides whether hints for a part may still be placed.
 //!
-//! Invariant: a part that was reported as definitely failed has no hint on any node, and never gets one. For that
-//! purpose the gate closes only while no hint is durable, in flight or of unknown fate, and it never reopens. A copy
-//! passes the gate before it places a hint. The collector closes the gate before it reports a definite failure, and
-//! when another attempt takes the part over.
+//! Invariant: a part that was reported as definitely failed has no hint on any node, and never gets one.
+//!
+//! A copy must pass the gate before it places a hint. The collector closes the gate before it reports a definite
+//! failure, which succeeds only while no hint is durable, in flight or of unknown outcome. It also closes the gate when
+//! another attempt takes the part over. The gate never reopens.
 
 use std::sync::{Arc, Mutex};
 
@@ -44,8 +45,8 @@ impl Gate {
         state.closed
     }
 
-    /// Records that an owner has the part, or may have it. The collector could otherwise report a definite failure before it
-    /// has read that event, if the owner had refused an earlier attempt.
+    /// Records that an owner has the part, or may have it, so that the gate cannot close. Otherwise, if the owner had
+    /// refused an earlier attempt, the collector could report a definite failure before it reads the new event.
     pub(crate) fn keep_open(&self) {
         self.0.locked().placed = true;
     }

@@ -101,7 +101,8 @@ impl Call<'_> {
         self.claim = Some(core.field_claims.claim(ticket, self.version, fields));
     }
 
-    /// Lets earlier writes register their types first, for at most half of the remaining time.
+    /// Waits until the client's earlier writes have registered their conflicting field types, for at most half of the
+    /// remaining time.
     async fn wait_for_earlier_claims(&self) {
         let Some(claim) = &self.claim else { return };
         let begun = Instant::now();
@@ -151,7 +152,7 @@ impl Call<'_> {
         if self.outcomes.many_groups.is_none() {
             self.outcomes.many_groups = rest.lacks.many_groups(&core.topology.map());
         }
-        // The number of missing items at the last wait for another write's request.
+        // The number of items that were missing when this write last waited for another write's request.
         let mut heard = usize::MAX;
         let now = i64::try_from(self.latest_time).unwrap_or(i64::MAX);
         loop {
@@ -207,7 +208,7 @@ impl Call<'_> {
         let has_group = |time| !rest.lacks.lacks_group(&map, time);
         let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
         for (rows, refusal) in [(groupless, None), (others, fields)] {
-            // Without a refusal, the metadata was created and then dropped again.
+            // If there is no refusal, the metadata was created and then dropped again.
             let (code, detail) = refusal.unwrap_or_else(|| {
                 let detail = "the database or policy changed during the write";
                 (Code::StaleMeta, detail.to_owned())

@@ -93,7 +93,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// The same part for another attempt, which no node has answered yet.
+    /// Copies the part for another attempt, without the answers and the hint gate of this attempt.
     pub(super) fn again(&self) -> Self {
         Self {
             owners: self.owners.clone(),
@@ -213,7 +213,8 @@ struct Collector {
     record: Record,
     /// Nodes that keep a hint of this part for any owner.
     holders: BTreeSet<NodeId>,
-    /// Owners that refused the part because of their own clock, limit or map. Other owners may have accepted it.
+    /// The indexes of owners that refused the part because of their own clock, limit or map. Other owners may have
+    /// accepted it.
     alone: Vec<usize>,
     /// The owners in `alone` that would accept a hint: they refused because of their clock or the shard's epoch.
     by_hint: BTreeMap<usize, Code>,
@@ -437,7 +438,7 @@ impl Collector {
                 if self.holders.insert(holder) {
                     self.tracker.hinted();
                 }
-                // An owner that has fallen silent no longer counts as a possible holder.
+                // Recompute the number of holders needed, because a node that has fallen silent can no longer be one.
                 self.tracker.hints_suffice(hint_goal(&self.core, self.goal));
             }
             Event::Marked { owner, holder } => {
@@ -476,7 +477,8 @@ impl Collector {
             }
             Verdict::Impossible => {
                 let certainty = self.certainty();
-                // The owners usually agree, so a short wait for the others can make the failure definite.
+                // The owners usually refuse for the same reason, so wait briefly for the others. That can make the
+                // failure definite.
                 let differ = !self.alone.is_empty() || self.moved.is_some();
                 if certainty == Certainty::Indefinite && differ && self.tracker.may_be_definite() {
                     let grace = self.core.stretched(self.core.config.transport.mute_after);

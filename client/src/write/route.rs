@@ -7,8 +7,8 @@
 //! is sent. Only the row's time, the given time and the policy decide whether a row is dropped. Only rows that wait ask for
 //! new fields.
 //!
-//! Rows of one series and time wait together, because only within one part does the later row win. They also wait for a
-//! refused row, because a newer map may accept it.
+//! Rows of one series and time wait together, because the later row wins only if both are in one part. They also wait
+//! for a refused row, because a newer map may accept it.
 
 use std::collections::HashMap;
 

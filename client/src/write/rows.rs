@@ -57,7 +57,8 @@ fn by_fields(measurement: &MeasurementBuilder, mut rows: Vec<u32>) -> Vec<Vec<u3
             first_field[places[row].0] = field.min(first_field[places[row].0]);
         }
     }
-    // Series with the same fields become neighbours. A series keeps the order of its times, so its parts do not overlap.
+    // Sort so that series with the same fields are adjacent. Each series stays in time order, so its parts do not
+    // overlap.
     let place = |row: &u32| places[*row as usize];
     rows.sort_by_key(|row| (first_field[place(row).0], place(row)));
     let mut groups = Vec::new();

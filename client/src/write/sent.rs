@@ -1,6 +1,7 @@
 //! A write in two steps, which frees its batch before the cluster has answered.
 //!
-//! Invariant: there is one attempt, because a second one would need the rows.
+//! Invariant: the write is attempted only once, because a retry would need the batch, which the caller may have
+//! refilled.
 
 use std::{fmt, sync::Arc};
 

@@ -30,7 +30,7 @@ impl Writer {
     /// If the call is cancelled, the writer stays closed and keeps sending its points. Call it again to finish closing.
     #[boxed]
     pub async fn close(&self) {
-        // A second call does not extend the deadline.
+        // Only the first call sets the time, so a second call does not extend the deadline.
         let _ = self.shared.closed_at.set(Instant::now());
         self.end().await;
     }

@@ -66,7 +66,7 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// `waiting` is the number of points in the batch.
+    /// Creates the slot for a batch of `waiting` points.
     pub(super) const fn new(shared: Arc<Shared>, key: Key, number: u64, waiting: usize) -> Self {
         Self { shared, key, number, waiting, ended: false }
     }

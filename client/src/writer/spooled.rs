@@ -30,8 +30,8 @@ use crate::{
     write::{route::Selection, selection},
 };
 
-/// Whether a batch has timed out waiting for the cluster. Later batches are then spooled at once, and one of them at a
-/// time is also sent directly, to detect when the cluster is back.
+/// Tracks whether a batch has timed out waiting for the cluster. During such a stall, later batches are spooled at
+/// once. One of them at a time is also sent directly, to detect when the cluster is back.
 pub(super) struct Stall {
     is_on: AtomicBool,
     probe: Semaphore,

@@ -3,10 +3,12 @@
 //! Invariant: of two points with the same series and time, the point that is added later gets the higher version, even
 //! in another shard queue.
 //!
-//! A batch has the version of its last point. Points of one series and time share a shard queue while the policy is unchanged
-//! and either all or none of them need a change of metadata. When that condition changes, the open batches are closed.
-//! No batch is sent before the nodes have reported their highest versions; the waiting batches then rise above them,
-//! in the same order. The writer's lock protects this state.
+//! A batch has the version of its last point. Points of one series and time share a shard queue as long as the policy
+//! is unchanged, and either all or none of them need a change of metadata. When that condition changes, the open
+//! batches are closed.
+//!
+//! No batch is sent before the nodes have reported their highest versions. The waiting batches are then raised above
+//! those versions, in their original order. The writer's lock protects this state.
 
 use std::{
     collections::HashMap,

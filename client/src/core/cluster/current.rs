@@ -36,7 +36,7 @@ const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(100);
 /// The pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a map was not confirmed.
+/// The reason why a map could not be confirmed as current.
 #[derive(Clone)]
 pub(crate) struct Unconfirmed {
     /// Whether a majority has answered, but has changes that need a leader to be delivered.
@@ -179,8 +179,8 @@ async fn sync(
     })
 }
 
-/// Asks for the index of the current map, and for its updates only if the client lacks some. The first request travels on a
-/// lane, which costs less than a stream but cannot carry a large map.
+/// Asks a node for the index of the current map, and for the updates only if the client lacks some. The first request
+/// uses a shared lane, which is cheaper than a new stream but cannot carry a large map.
 async fn ask(
     core: &Core,
     connection: &Arc<Connection>,

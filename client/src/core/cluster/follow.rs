@@ -109,7 +109,7 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
         return;
     }
     let mut wanted = core.topology.wanted.subscribe();
-    // The node counts as behind if it does not send an index that is known to exist.
+    // The watched node counts as behind if it does not deliver a map index that is known to exist.
     let behind = async {
         loop {
             // Read the map before locking `wanted`. A reload takes the two locks in the opposite order, which could

@@ -1,9 +1,9 @@
 //! Tracks the order of one client's unfinished writes, and the versions that they have or would get. It has no clock
 //! and no tasks.
 //!
-//! Invariants: the versions of open writes ascend with their tickets, and fall only if no node can have accepted them. Once a
-//! write has its final version in a shard, neither that write nor an earlier one is raised there. A write is thus raised at
-//! most once in each shard, and never passes a later one.
+//! Invariants: the versions of open writes ascend with their tickets, and are lowered only if no node can have accepted
+//! them. Once a write has its final version in a shard, neither that write nor an earlier one is raised there. A write
+//! is thus raised at most once in each shard, and never overtakes a later one.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -19,8 +19,8 @@ use super::{
 
 /// A client counts as idle if it has neither issued nor adopted a version for this many ns.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
-/// A batch whose version is at most this many ns old need not be refreshed. No other write can have begun and been
-/// acknowledged in that time.
+/// A batch whose version is at most this many ns old keeps it when it takes another point. No other write can have
+/// begun and been acknowledged in that time.
 const FRESH_VERSION_NS: u64 = 10_000;
 /// A version must be kept if nodes would accept it within this many ns, because it may still be in flight to them.
 const IN_FLIGHT_NS: u64 = 5_000_000_000;
@@ -193,7 +193,7 @@ impl Order {
         ticket >= self.after_direct
     }
 
-    /// Gives an unsent write the version of one that begins now, and returns its ticket.
+    /// Gives an unsent write the version and the position of a write that begins now. Returns its new ticket.
     pub(super) fn refresh(&mut self, ticket: u64, wall: u64) -> u64 {
         let version = self.version(ticket, None);
         if version > self.adopted && wall <= version.0.saturating_add(FRESH_VERSION_NS) {

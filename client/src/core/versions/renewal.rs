@@ -1,7 +1,7 @@
 //! Replaces the versions of writes that were so far ahead that no node can have accepted them.
 //!
-//! Invariant: a new version depends only on the old one and on the number of the write. A batch in flight and its record in
-//! a spool therefore get the same one, in any process.
+//! Invariant: a replacement version depends only on the old version and on the write's ticket number. A batch in flight
+//! and its record in a spool therefore get the same replacement, in any process.
 
 use quorate_protocol::id::Version;
 

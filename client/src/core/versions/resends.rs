@@ -27,7 +27,7 @@ pub(crate) enum ResendVersions {
     IfUncovered(ShardVersions),
 }
 
-/// The versions of the failed writes that have no part, by the version of their receipts.
+/// The resend versions of failed writes that have no part, keyed by the version in their receipts.
 #[derive(Default)]
 pub(crate) struct Resends(Mutex<BTreeMap<Version, ResendVersions>>);
 

@@ -254,8 +254,8 @@ impl Budget {
         self.few.map_or(u32::MAX, |_| bytes.saturating_mul(GROWTH)).min(most)
     }
 
-    /// Whether a page has ended at the maximum size, and not at the query's limit. Only then is the next page worth
-    /// reading ahead.
+    /// Whether a page has reached the maximum size, instead of ending at the query's limit. Only then is the next page
+    /// worth reading ahead.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
         bytes >= self.page() as usize
     }

@@ -84,7 +84,7 @@ pub(super) async fn fetch<R: Paged>(
                 let last = Part { entries, end: Some(end) };
                 return if unread.is_empty() { Ok(last) } else { Err(unreadable(CUT_OFF)) };
             };
-            // A frame without a payload shows that the node is still working.
+            // A frame without a payload is a keep-alive, which shows that the node is still working on a slow page.
             if payload.is_empty() && slowness != Some(Slowness::VerySlow) {
                 signs += 1;
                 let now = Some(if signs == 1 { Slowness::Slow } else { Slowness::VerySlow });

@@ -122,7 +122,7 @@ enum State<E> {
         fetch: Fetch<E>,
         _room: OwnedSemaphorePermit,
     },
-    /// The current page is arriving.
+    /// The current page is still arriving.
     Arriving(Fetch<E>),
     Failed(OwnerFailure),
     Ended,
@@ -152,7 +152,7 @@ pub(in crate::read) struct Pages<R: Paged> {
 }
 
 impl<R: Paged> Pages<R> {
-    /// Reads the series after `after`, or all series.
+    /// Starts to read `node`'s answer at the series after `after`, or at the first series.
     pub(super) fn new(
         shard: &Shard,
         node: NodeId,

@@ -42,7 +42,7 @@ impl Comparison {
         Self { evaluator, request, agreed: count("agreed"), differed: count("differed") }
     }
 
-    /// The same comparison for another selection.
+    /// Returns the same comparison for another selection.
     pub(super) fn with(&self, evaluator: Evaluator) -> Self {
         let request = request(evaluator.selection().clone(), self.request.digest);
         Self { evaluator, request, ..self.clone() }

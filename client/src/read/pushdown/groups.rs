@@ -67,7 +67,7 @@ pub(in crate::read) fn reading(
     let bytes = grouping.bytes.min(cut.saturating_mul(DECODED_SIZE_FACTOR));
     let grouping = Grouping { bytes, only_digests: false, ..grouping.clone() };
     let selection = query.selection(query.output()).grouped(grouping.clone());
-    // The keys of very many tags may not fit into a request.
+    // Fall back to reading by series if the grouping has so many tag keys that the request is too large.
     let fits = encoded_bytes(&selection) <= MAX_QUERY_BYTES;
     let tables = fits.then(|| request(selection, by_series.request.digest));
     let first_pages = (shards.len() >= MIN_GATHERED_SHARDS).then(|| {
@@ -155,7 +155,7 @@ struct Correction {
 /// One owner's table, and the cells in which another owner differs from it, each as window start and group.
 type Compared = (Table, Vec<(i64, Bytes)>);
 
-/// Why the answers of the owners give no table.
+/// The reason why the owners' answers cannot be used as a table.
 enum NoTable {
     Declined,
     OtherSeries,

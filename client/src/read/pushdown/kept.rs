@@ -1,7 +1,7 @@
 //! Combines the pieces of one series that a sweep buffers, so that they take less memory than one piece from every
 //! shard.
 //!
-//! Invariant: the kept pieces give the same result as the pieces that were added.
+//! Invariant: the buffered pieces give the same query result as the original pieces would.
 
 use bytes::Bytes;
 use quorate_protocol::{

@@ -53,7 +53,8 @@ impl SecondPieces {
         else {
             return Ok(None);
         };
-        // The request has no condition, so it is only for series whose tags alone select all their rows.
+        // The shared request has no condition, so it can cover only series whose tags alone satisfy the query's
+        // condition.
         let is_whole = |key: &[u8]| matcher.decide(key) == Some(true);
         let Some((rest, (oldest, newest))) =
             first.rest.clone().filter(|_| is_whole(&first.key)).zip(rows.time_range())

@@ -1,7 +1,7 @@
 //! Evaluates the series in which owners differ, from their versioned rows.
 //!
-//! Invariants: the evaluator gets only times for which every asked owner has sent all its rows. The rows of a series come
-//! in bounded pieces, and no more pieces are fetched than the answer needs.
+//! Invariants: a timestamp is evaluated only once every asked owner has sent all its rows for it. The rows of a series
+//! come in bounded pieces, and no more pieces are fetched than the answer needs.
 
 use std::ops::Range;
 

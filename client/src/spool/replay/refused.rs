@@ -157,7 +157,8 @@ impl Refusals {
         let limit = (room / sections.len().max(1)).saturating_sub("# \n".len());
         let mut text = Vec::with_capacity(self.bytes);
         for ((policy, _, reason), lines) in sections {
-            // An unbalanced quote could turn the following lines into part of a string.
+            // Replace quotes and line breaks in the reason. An unbalanced quote could turn the following lines into
+            // part of a string.
             let reason =
                 [policy, reason].concat().replace('"', "'").replace(['\n', '\r', '\\'], " ");
             text.extend_from_slice(format!("# {}\n", cut(&reason, limit)).as_bytes());

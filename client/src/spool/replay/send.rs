@@ -46,7 +46,7 @@ pub(super) struct Sender {
     /// The write options. Each record supplies its own version and policy.
     options: WriteOptions,
     pub(super) store: Arc<Store>,
-    /// Only the record that holds this lock may retry.
+    /// The shared backoff. Only the record that holds this lock may retry.
     permit: Mutex<Backoff>,
     /// The number of successful attempts, by any record.
     successes: AtomicU64,

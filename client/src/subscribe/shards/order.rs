@@ -4,7 +4,8 @@
 //! But a majority of the owners has then stored the earlier batch first, so among any half of the owners, at least one
 //! announces it first.
 //!
-//! Invariants: a held batch is pending, so no floor passes it. The wait is bounded in time and in bytes. This module does no I/O.
+//! Invariants: a held batch stays in its owners' pending lists, so no owner's floor moves past it. The wait is bounded
+//! in time and in bytes. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -51,7 +51,7 @@ impl Shards {
         all.collect()
     }
 
-    /// Notes that a source waits for the consumer.
+    /// Records that a source is waiting for the consumer, so that the wait does not count as lag.
     pub(in crate::subscribe) const fn pause(&mut self, now: Instant) {
         self.paused = Some(now);
     }
@@ -84,7 +84,7 @@ impl Shards {
         has_any
     }
 
-    /// Records that the subscription has caught up since [`Self::begin_proof`].
+    /// Marks the owners that [`Self::begin_proof`] selected as proven, after the subscription has caught up.
     pub(in crate::subscribe) fn end_proof(&mut self) {
         for shard in self.shards.values_mut().filter(|shard| shard.can_prove()) {
             shard.owners.values_mut().for_each(|owner| owner.unproven &= !owner.on_trial);

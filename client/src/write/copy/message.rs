@@ -1,6 +1,6 @@
 //! The messages of a copy: the write itself, the hints that travel in it, and marks.
 //!
-//! Invariant: a hint that may be on disk, including a hint whose answer was lost, is recorded in the part's gate before
+//! Invariant: a hint that may be on disk, even one whose answer was lost, is recorded in the part's hint gate before
 //! any task learns its result.
 
 use std::{sync::Arc, time::Duration};
@@ -193,7 +193,8 @@ pub(super) async fn write(
                 let refused = Placed::Refused { code, index: written.meta_index };
                 let _ = carry.swap_remove(at).done.send(refused);
             }
-            // If the node's own copy has failed too, the hint travels with the next attempt.
+            // Report a full queue only if the node's own copy is settled. If that copy has failed too, the hint is sent
+            // again with the next attempt.
             Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) if has_stored || !store => {
                 let _ =
                     carry.swap_remove(at).done.send(Placed::NoSpace(FullNode { node, has_stored }));

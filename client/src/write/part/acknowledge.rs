@@ -1,7 +1,8 @@
-//! The last steps of a part that has reached its level, which make a later write win over an earlier one.
+//! The last steps for a part that has reached its level. They ensure that a later write wins over an earlier one.
 //!
 //! Invariants: a part of a live write is acknowledged only with its final version ([`crate::core::versions`]). If that
-//! is a new one, the part must reach its level with it too. A covered row never gets a new version.
+//! version is a new one, the part must reach its level again with it. A row that a deletion covers never gets a new
+//! version.
 
 use std::sync::Arc;
 

@@ -10,8 +10,8 @@ use crate::receipt::CopyState;
 
 impl Collector {
     /// Places hints for owners that refused the part because of their clock or the epoch, if the level was reached and
-    /// another owner stored the part. The clock of such an owner is wrong or unverified, and an owner with another
-    /// epoch is still an owner. Neither check applies to hints.
+    /// another owner stored the part. Such an owner still needs the part: its clock is wrong or unverified, or its map
+    /// is of another epoch. Neither check applies to hints.
     pub(super) async fn hint_refusing_owners(&mut self) {
         let reached = self.tracker.verdict() == Verdict::Reached && self.tracker.stored() > 0;
         for (owner, why) in std::mem::take(&mut self.by_hint) {
@@ -34,8 +34,8 @@ impl Collector {
         }
     }
 
-    /// Leaves repair marks for owners that refused the part because of their series limit or another group, on an owner
-    /// that stored it. Without a mark they would lack the part forever, and a hint would bypass their limit.
+    /// Leaves repair marks, on an owner that stored the part, for owners that refused it because of their series limit
+    /// or a changed group. Without a mark they would lack the part forever, and a hint would bypass their limit.
     pub(super) async fn mark_refusing_owners(&self) {
         let owners = &self.part.owners;
         let stored = |at: &usize| self.states[*at].held();
