@@ -112,6 +112,17 @@ class Copies(unittest.TestCase):
             self.assertEqual(len(host.run("quorate export d", QUORATE_DIR=copy).splitlines()), points)
             stop(node)
 
+    def test_the_recipe_for_a_move(self) -> None:
+        host = self.single()
+        recipe = blocks(DEPLOY, "Copying or moving the directory", "sh")[0]
+        recipe = recipe.replace("/srv/quorate", str(host.dir)).replace("/mnt/quorate", str(host.home / "moved"))
+        host.start(["sh", "-c", recipe])
+        wait_until("the moved node", lambda: host.attempt("quorate export d", QUORATE_DIR="moved").stdout == POINT)
+        host.kill()
+        start(host, "moved")
+        self.assertEqual(host.run("quorate export d", QUORATE_DIR="moved"), POINT)
+        self.assertFalse(host.dir.exists())
+
     def test_the_recipe_for_a_trial(self) -> None:
         host = Host(self, "n1")
         heading = "Trying something on a copy"
