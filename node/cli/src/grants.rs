@@ -72,9 +72,8 @@ async fn change(
     let client = connect.open(env).await?;
     let done = make(&client, changes).await;
     let map = client.map();
-    let grants = done;
     client.close().await;
-    let grants = grants?;
+    let grants = done?;
     let entry = grants.iter().find(|entry| entry.client == name);
     let mut out = Output::new();
     if connect.json {

@@ -18,8 +18,8 @@ use quorate_protocol::{
 use super::{Obstacle, Plan, Planned, admit};
 use crate::meta::{if_gone_for_good, unfinished_restore};
 
-/// The number of shards that a message names.
-const MAX_NAMED_SHARDS: usize = 5;
+/// The most shards or nodes that a message names.
+const MAX_NAMED: usize = 5;
 
 impl Plan<'_> {
     /// One line for each obstacle.
@@ -109,8 +109,7 @@ impl Plan<'_> {
         let more_room = || {
             let others = takers()
                 .filter(|taker| first.is_none_or(|at| !at.shard.owners.contains(&taker.id)));
-            let others: Vec<&str> =
-                others.map(|node| node.name.as_str()).take(MAX_NAMED_SHARDS).collect();
+            let others: Vec<&str> = others.map(|node| node.name.as_str()).take(MAX_NAMED).collect();
             format!("add a node, or free some space on {}", others.join(" or "))
         };
         match obstacle {
@@ -213,10 +212,10 @@ impl Obstacle {
 }
 
 fn name(shards: &[ShardId]) -> String {
-    let named: Vec<String> = shards.iter().take(MAX_NAMED_SHARDS).map(ShardId::to_string).collect();
+    let named: Vec<String> = shards.iter().take(MAX_NAMED).map(ShardId::to_string).collect();
     match shards.len() {
         1 => format!("shard {}", named.concat()),
-        count if count <= MAX_NAMED_SHARDS => format!("shards {}", named.join(", ")),
-        count => format!("shards {} and {} more", named.join(", "), count - MAX_NAMED_SHARDS),
+        count if count <= MAX_NAMED => format!("shards {}", named.join(", ")),
+        count => format!("shards {} and {} more", named.join(", "), count - MAX_NAMED),
     }
 }

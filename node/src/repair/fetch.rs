@@ -89,9 +89,8 @@ impl Source<'_> {
     pub(super) async fn fetch(&self, region: Region) -> Result<u64, ReconcileError> {
         let _claim = self.repairs.shards.claim(self.shard);
         let mut open = vec![Stretch { region, after: None }];
-        let run = Run::new(self.repairs.cx.config.shard.repair_run_bytes());
+        let mut run = Run::new(self.repairs.cx.config.shard.repair_run_bytes());
         let mut page = Page::new();
-        let mut run = run;
         let mut early = 0;
         let mut outcome = Ok(());
         while outcome.is_ok()

@@ -80,10 +80,10 @@ pub(crate) async fn run(forgetting: Arc<Forgetting>) {
         for (policy, expired) in due {
             let Some(database) = may_forget(&map, policy) else { continue };
             match forgetting.forget_unused(policy, candidates(&map, database, policy)).await {
-                Ok(has_marked) => {
-                    if !has_marked {
-                        searched.insert(policy, expired);
-                    }
+                Ok(true) => {}
+                // The search has marked no field.
+                Ok(false) => {
+                    searched.insert(policy, expired);
                 }
                 Err(Failure { detail, .. }) => {
                     if logged.get(&policy) != Some(&detail) {

@@ -55,7 +55,7 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
             weights(
                 &cx,
                 own,
-                sizes.map(|state| (state.shard, state.bytes + state.fresh_bytes, state.series)),
+                sizes.map(|size| (size.shard, size.bytes + size.fresh_bytes, size.series)),
             )
         });
         let publish = |remote: &Weights| {

@@ -371,7 +371,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         1 => (1u64..8).prop_map(|id| Event::Change(Change::Leave { node: NodeId(id) })),
         2 => (1u64..8, 7u128..10).prop_map(|(old, disk)| Event::Change(replace::replace(old, disk))),
         1 => (1u64..6, 1u32..4)
-            .prop_map(|copy| Event::Change(replace::whole(&[copy], &[1, 2, 3, 4, 5, 6], false))),
+            .prop_map(|(shard, epoch)| Event::Change(replace::whole(&[(shard, epoch)], &[1, 2, 3, 4, 5, 6], false))),
         1 => (1u64..8, 1u64..6).prop_map(|(node, shard)| Event::Change(replace::lose(node, &[shard]))),
         1 => (0u8..3).prop_map(|name| Event::Change(create(&format!("d{name}"), spec(0, 0)))),
         1 => (0u8..3).prop_map(|name| {

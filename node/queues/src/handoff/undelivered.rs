@@ -33,9 +33,8 @@ impl Exceptions {
     }
 
     /// Records the end of a pending run.
-    pub(super) fn add(&mut self, first: u64, end: u64, terminal: Terminal) {
+    pub(super) fn add(&mut self, first: u64, mut end: u64, terminal: Terminal) {
         let mut first = first.max(self.forgotten);
-        let mut end = end;
         if terminal == Terminal::Delivered || first >= end {
             return;
         }

@@ -1,4 +1,4 @@
-//! Finds the hint segments of InfluxDB 0.11: `hh/NODE/NUMBER_BYTES`.
+//! Finds the hint segments of InfluxDB 0.11: `hh/NODE/NUMBER`.
 //!
 //! Invariant: the segments of a node come in the order of their numbers, in which they were written. Any other
 //! file is reported, because it could contain hints.
