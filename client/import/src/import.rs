@@ -339,7 +339,8 @@ impl Import {
             }
         }
         measurements.retain(|measurement| measurement.counts != Counts::default());
-        Report { measurements, obstacles: self.hidden_databases().map(str::to_owned).collect() }
+        let obstacles = Vec::from_iter(self.hidden_databases().map(str::to_owned));
+        Report { measurements, obstacles }
     }
 }
 

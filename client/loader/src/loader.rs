@@ -164,7 +164,7 @@ impl Loader {
                 }
                 if let Some(mut again) = again {
                     aim(&mut again);
-                    history::create_groups(client, &*database, policy, again, parsing).await;
+                    history::create_groups(client, &database, policy, again, parsing).await;
                 }
                 Ok::<_, Error>(moves)
             };

@@ -133,14 +133,13 @@ impl Request {
     fn first_of(wanted: &[Wanted], batch: &[Piece], most: u128) -> Self {
         let times = wanted.first().map_or((0, 0), |result| result.window);
         let mut request = Self { count: 0, times, area: 0, is_cramped: false };
-        let mut groups = 0_u128;
         let mut in_window = 0;
         let mut bytes = 0;
-        for same in
-            wanted.chunk_by(|one, other| (one.window, one.group) == (other.window, other.group))
-        {
+        let by_group =
+            wanted.chunk_by(|one, other| (one.window, one.group) == (other.window, other.group));
+        for (groups, same) in (1_u128..).zip(by_group) {
             let Wanted { window: (start, _), group, .. } = same[0];
-            let area = (groups + 1) * u128::from(times.1.abs_diff(start));
+            let area = groups * u128::from(times.1.abs_diff(start));
             let is_older = start < request.times.0;
             if bytes >= REQUEST_BYTES || is_older && in_window >= MANY {
                 break;
@@ -151,7 +150,6 @@ impl Request {
             }
             bytes +=
                 batch[group].group.iter().map(|value| value.len() + VALUE_OVERHEAD).sum::<usize>();
-            groups += 1;
             in_window = if is_older { 1 } else { in_window + 1 };
             request.times.0 = start;
             request.area = area;
