@@ -260,7 +260,8 @@ impl Procedure {
 }
 
 fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
-    let (database, Some(name)) = (&query.database, &query.measurement) else { return Ok(()) };
+    let database = &query.database;
+    let Some(name) = &query.measurement else { return Ok(()) };
     let name = String::from_utf8_lossy(name);
     let found = measurement(crate::connect::database(map, database)?.schema(), database, &name)?;
     match query.field.as_ref().filter(|field| found.field(field).is_none()) {

@@ -106,7 +106,8 @@ impl Delivery {
     }
 
     async fn write(&self, gathered: &Gathered, parcels: &Parcels) {
-        let (batch, Some((_, of_oldest))) = (&gathered.batch, gathered.oldest) else { return };
+        let batch = &gathered.batch;
+        let Some((_, of_oldest)) = gathered.oldest else { return };
         let _share = reserve(&self.shared.memory_budget, store::memory(batch)).await;
         let give_up = Instant::now() + RETRY_FOR;
         loop {

@@ -108,7 +108,8 @@ impl Answer {
             None if self.watchdog.is_none() => self.begin().await?,
             None => timeout_at(self.deadline, self.begin()).await.map_err(|_| late())??,
         };
-        let (Some((bytes, position)), now) = (item, Instant::now()) else { return Ok(None) };
+        let Some((bytes, position)) = item else { return Ok(None) };
+        let now = Instant::now();
         if now >= self.deadline {
             return Err(late());
         }
