@@ -79,7 +79,7 @@ impl Admin<'_> {
             .filter_map(|(_, _, payload)| std::future::ready(postcard::from_bytes(&payload).ok()))
     }
 
-    /// Lists, for each node, the times of the rows that it has received after its cursor.
+    /// Lists, for each node, the times of the rows that it has received since its position in `cursors`.
     #[doc(hidden)]
     pub fn arrived_times(
         self,

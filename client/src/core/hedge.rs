@@ -168,7 +168,7 @@ impl Core {
             .min_by_key(|connection| tried.iter().position(|node| *node == connection.node()))
     }
 
-    /// Returns when this attempt is so late that another node should be asked too. Hedges are rate-limited, unless the
+    /// Waits until this attempt is so late that another node should be asked too. Hedges are rate-limited, unless the
     /// node is known to be slow, an attempt has failed, or half of the time is used up.
     async fn overdue(
         &self,

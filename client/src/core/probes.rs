@@ -303,7 +303,8 @@ fn downloaded(before: &NodeTraffic, now: &NodeTraffic) -> u64 {
     since(|traffic| traffic.received_bytes).saturating_sub(sent)
 }
 
-/// Returns when a caller that has waited since `begun` should check its node again. The interval grows with the wait.
+/// The time at which a caller that has waited since `begun` should check its node again. The interval grows with the
+/// wait.
 pub(super) fn next_check(begun: Instant) -> Instant {
     Instant::now() + begun.elapsed().clamp(MIN_PATIENCE, MIN_PATIENCE * 5)
 }

@@ -320,7 +320,8 @@ impl Ranking {
         }
     }
 
-    /// Restarts the count of losses after a probe, unless the connection has carried too little traffic for a verdict.
+    /// Restarts the count of losses after a probe, if the node is stalled or the connection has carried enough traffic
+    /// to measure its loss rate.
     pub(super) fn forget_losses(&mut self, now: NodeTraffic) {
         if self.rank(now.node) == Rank::Stalled || self.losses(&now).bytes > MEGABYTE / 4 {
             self.counted_from.insert(now.node, now);

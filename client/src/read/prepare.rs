@@ -95,7 +95,8 @@ fn groups<'m>(map: &'m ClusterMap, query: &Query) -> Option<&'m [Arc<Group>]> {
 fn covers(map: &ClusterMap, query: &Query) -> bool {
     let mut covered = query.from;
     for group in groups(map, query).unwrap_or_default() {
-        // A group that is being truncated may already end earlier and have a successor, so use the earlier end.
+        // Use the earlier end of a group that is being truncated. The truncation may be complete by now, and the group
+        // may have a successor that this map lacks.
         let end = group.closing().map_or(group.end, |truncation| truncation.at);
         if group.start <= covered {
             covered = covered.max(end);

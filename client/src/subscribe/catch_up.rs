@@ -76,8 +76,8 @@ pub(super) async fn positions(
     let Some(connection) = shared.core.connection(node) else { return Vec::new() };
     let mut left = shards.len();
     let (found, all) = mpsc::channel();
-    // The node first answers once for each shard, with the start position or with the end of the shard, before it sends
-    // any batch.
+    // Before it sends any batch, the node answers once for each shard: with its position in the journal, or with a
+    // notice that it does not serve the shard.
     let listener = move |(first, _): (Followed, _)| {
         if first.ended.is_none() {
             let _ = found.send((first.shard, (node, first.sequence)));

@@ -109,7 +109,8 @@ pub(super) struct Call<'a> {
     pub(super) latest_time: u64,
     /// The write's position in the order of the client's writes. It is `None` if the caller supplied the version.
     pub(super) ticket: Option<Arc<Ticket>>,
-    /// Whether this call is the write's last attempt. It is false for a writer, which retries by itself.
+    /// Whether the write ends with this call, which makes its versions final. It is false for a writer, which makes
+    /// further calls with the same ticket.
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,

@@ -7,7 +7,8 @@
 //! - A failed row that the batch lacks causes an error, and is never skipped silently.
 //! - A row that was refused permanently stays refused if another row of its series and time may be stored. Both have
 //!   the same version, so the larger value would win instead of the later row.
-//! - A resend never reports a definite failure for rows that an earlier attempt may have stored.
+//! - A resend never reports a definite failure for rows that an earlier attempt may have stored. If other rows of the
+//!   write have already reached their level, its error still reports a partial write.
 
 use std::{collections::HashSet, sync::Arc};
 

@@ -112,8 +112,8 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
     // The watched node counts as behind if it does not deliver a map index that is known to exist.
     let behind = async {
         loop {
-            // Read the map before locking `wanted`. A reload takes the two locks in the opposite order, which could
-            // deadlock.
+            // Read the map before locking `wanted`. A reload locks the map and then `wanted`, so reading the map under
+            // the lock of `wanted` could deadlock.
             let index = core.topology.map().index;
             if wanted.wait_for(|wanted| *wanted > index).await.is_err() {
                 return;

@@ -33,8 +33,8 @@ impl Leaps {
         Self(Vec::new())
     }
 
-    /// Records the step to a new ticket's version. Versions up to `binding` are never replaced, so older leaps are
-    /// dropped.
+    /// Records the step to a new ticket's version. Versions up to `binding` are never replaced, so only the last of the
+    /// leaps up to there is kept.
     pub(super) fn note(&mut self, leap: Leap, binding: Version) {
         let leaps = &mut self.0;
         // Skip a short step, unless no recent leap is recorded. An occasional short step bounds the number of tickets

@@ -275,12 +275,13 @@ mod tests {
 
     use super::*;
 
+    const SECOND: u64 = 1_000_000_000;
     const WALL: u64 = 1_000;
     const AHEAD: Version = Version(5_000);
     const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
 
     fn with_writes<const N: usize>() -> (Order, [u64; N]) {
-        let mut order = Order::new(IDLE_AFTER_NS);
+        let mut order = Order::new(SECOND);
         let tickets = [(); N].map(|()| order.begin(WALL, false));
         (order, tickets)
     }
@@ -294,7 +295,7 @@ mod tests {
         let versions = [first, second, third].map(|ticket| order.version(ticket, None));
         assert_eq!(versions, [5_001, 5_002, 5_003].map(Version));
         order.raise_unsent(Version(4_000), WALL);
-        order.raise_unsent(Version(WALL + IDLE_AFTER_NS + 1), WALL);
+        order.raise_unsent(Version(WALL + SECOND + 1), WALL);
         assert_eq!(order.version(first, None), versions[0], "one is lower, and one implausible");
     }
 
@@ -318,37 +319,34 @@ mod tests {
 
     #[test]
     fn a_batch_that_takes_a_point_moves_behind_what_was_written_meanwhile() {
-        let mut order = Order::new(IDLE_AFTER_NS);
+        let mut order = Order::new(SECOND);
         let batch = order.begin(WALL, true);
         assert_eq!(order.refresh(batch, WALL + FRESH_VERSION_NS), batch);
         order.observe(AHEAD, WALL);
         let batch = order.refresh(batch, WALL);
         assert!(order.version(batch, None) > AHEAD);
-        let batch = order.refresh(batch, IDLE_AFTER_NS);
-        assert_eq!((order.version(batch, None), order.open.len()), (Version(IDLE_AFTER_NS), 1));
-        order.begin(IDLE_AFTER_NS, true);
+        let batch = order.refresh(batch, SECOND);
+        assert_eq!((order.version(batch, None), order.open.len()), (Version(SECOND), 1));
+        order.begin(SECOND, true);
         assert!(order.takes_more(batch));
-        order.begin(IDLE_AFTER_NS, false);
+        order.begin(SECOND, false);
         assert!(!order.takes_more(batch));
     }
 
-    const HOUR: u64 = 3_600 * IDLE_AFTER_NS;
+    const HOUR: u64 = 3_600 * SECOND;
 
     #[test]
     fn a_corrected_clock_returns_to_the_time_and_stays_above_what_was_accepted() {
-        let mut order = Order::new(60 * IDLE_AFTER_NS);
+        let mut order = Order::new(60 * SECOND);
         let now = 10 * HOUR;
         let early = order.begin(now, false);
-        let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * IDLE_AFTER_NS, false));
+        let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * SECOND, false));
         assert_eq!(order.renew(now + 2 * HOUR, now), None, "the clock is still wrong");
-        order.renew(now + IDLE_AFTER_NS, now + IDLE_AFTER_NS).unwrap();
-        let late = order.begin(now + IDLE_AFTER_NS, false);
+        order.renew(now + SECOND, now + SECOND).unwrap();
+        let late = order.begin(now + SECOND, false);
         let versions =
             [early, wrong[0], wrong[1], late].map(|ticket| order.version(ticket, None).0);
-        assert_eq!(
-            versions,
-            [now, now + IDLE_AFTER_NS - 2, now + IDLE_AFTER_NS - 1, now + IDLE_AFTER_NS + 1]
-        );
+        assert_eq!(versions, [now, now + SECOND - 2, now + SECOND - 1, now + SECOND + 1]);
         // Nodes that tolerate more than this client expects have accepted a version.
         let accepted = order.begin(now + HOUR, false);
         order.observe(order.version(accepted, None), now + HOUR);
@@ -360,14 +358,14 @@ mod tests {
         fn whatever_the_clock_does_versions_follow_the_tickets_and_credible_ones_stay(
             steps in prop::collection::vec((0..8_u8, 0..6_usize, 0..3_usize), 1..120),
         ) {
-            let mut order = Order::new(60 * IDLE_AFTER_NS);
+            let mut order = Order::new(60 * SECOND);
             let mut now = 100 * HOUR;
             let mut given: Vec<(u64, Version)> = Vec::new();
             for (step, offset, pause) in steps {
-                now += [0, 2 * IDLE_AFTER_NS, HOUR][pause];
-                let ahead = [0, 0, 30 * IDLE_AFTER_NS, 90 * IDLE_AFTER_NS, 2 * HOUR, 50 * HOUR][offset];
+                now += [0, 2 * SECOND, HOUR][pause];
+                let ahead = [0, 0, 30 * SECOND, 90 * SECOND, 2 * HOUR, 50 * HOUR][offset];
                 let wall = if step == 7 { now - ahead } else { now + ahead };
-                let credible = Version(now + 60 * IDLE_AFTER_NS);
+                let credible = Version(now + 60 * SECOND);
                 let heard = given.iter().rev().find(|(_, version)| *version <= credible);
                 if let (0, Some((_, heard))) = (step, heard) {
                     order.observe(*heard, now);
@@ -391,7 +389,7 @@ mod tests {
         fn final_versions_never_change_and_follow_the_tickets_in_each_shard(
             steps in prop::collection::vec((0..5_u8, 0..8_usize, 0..2_usize, 0..40_u64), 1..60),
         ) {
-            let mut order = Order::new(IDLE_AFTER_NS);
+            let mut order = Order::new(SECOND);
             let mut open = Vec::new();
             let mut finals = [BTreeMap::new(), BTreeMap::new()];
             for (step, which, shard, lead) in steps {

@@ -186,8 +186,8 @@ impl Budget {
         if let Size::Own(own) = &self.size { Some(own) } else { None }
     }
 
-    /// Gives the memory of finished owners to the remaining ones. Many shards finish at once, because they lack the
-    /// query's measurement.
+    /// Gives the memory of finished owners to the remaining ones. Often many shards finish immediately, because they
+    /// lack the query's measurement.
     pub(crate) fn release(&self, owners: usize) {
         if let Some(own) = self.own() {
             own.ended.fetch_add(owners, Relaxed);
