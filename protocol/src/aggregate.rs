@@ -1,10 +1,13 @@
 //! Aggregates over windows of time, as partial results that can be merged.
 //!
-//! A [`Partial`] summarises some values of one field, with all that the seven aggregate functions
-//! need. Invariants: merging is commutative. It is also associative, except for the last bits of a
-//! sum of floats. Such a sum has about 106 bits, so results hardly ever differ. A partial has at
-//! least one value, and all its values have one type. Nodes compute partials from blocks and rows.
-//! Clients merge the partials of several shards, and of a window that is split across two answers.
+//! A [`Partial`] summarises some values of one field. It has enough to compute their count, sum,
+//! minimum, maximum, mean, first and last value. Nodes compute partials from stored blocks and
+//! rows. Clients merge the partials of several shards, and those of a window that is split across
+//! two answers.
+//!
+//! Invariants: a partial has at least one value, and all its values have one type. Merging is
+//! commutative. It is also associative, except for the last bits of a sum of floats. A sum of
+//! floats has about 106 bits of precision, so results hardly ever differ.
 
 use std::{cmp::Ordering, ops::Range};
 

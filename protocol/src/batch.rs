@@ -49,9 +49,9 @@ pub use values::Values;
 
 /// The maximum number of rows in an encoded part.
 pub const MAX_ROWS: usize = 1 << 20;
-/// The maximum number of cells in an encoded part or a row block. Cells are rows times fields plus
-/// series times tags, summed over all measurements. This bounds the memory for decoding, which is
-/// about 8 bytes per cell.
+/// The maximum number of cells in an encoded part, or in a row block (the encoded rows that a scan
+/// returns). A measurement has `rows * fields + series * tags` cells, and the limit applies to the
+/// sum over all measurements. This bounds the memory for decoding, which is about 8 bytes per cell.
 pub const MAX_CELLS: usize = 1 << 23;
 /// The maximum total size of the series keys in an encoded part, in bytes.
 pub const MAX_KEY_BYTES: usize = 1 << 26;

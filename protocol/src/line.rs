@@ -1,9 +1,11 @@
-//! Line protocol: `key fields [time]` on each line, parsed into a [`Batch`].
+//! Parses InfluxDB's line protocol, which has `key fields [time]` on each line, into a [`Batch`].
 //!
-//! Invariant: a text means the same as for the reference implementation, and the same lines are refused (see
-//! `SPEC.md`). A refused line leaves nothing in the batch and does not affect its neighbours. `strict`
-//! implements this meaning. `fast` reads plain lines, which are nearly all, and leaves every other line to
-//! `strict`. Clients parse; nodes never see text.
+//! Invariant: a text means the same as it does for InfluxDB, and the same lines are refused (see
+//! `SPEC.md`). A refused line leaves nothing in the batch and does not affect its neighbours.
+//!
+//! The module `strict` is the complete parser. The module `fast` reads the lines without unusual
+//! syntax, which are nearly all, and leaves every other line to `strict`. Only clients parse line
+//! protocol. Nodes receive encoded parts.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -285,8 +287,8 @@ impl<'b, 't> Parser<'b, 't> {
     fn run(mut self, fast: bool, portion: Portion) -> (Outcome, usize) {
         let mut outcome = Outcome::default();
         let mut at = 0;
-        // Newlines are counted lazily, when an error needs a line number. `counted` is how far that
-        // has got.
+        // Newlines are counted lazily, when an error needs a line number. `counted` is the offset
+        // up to which they have been counted.
         let mut counted = 0;
         let mut line = 1;
         while at < self.text.len().min(portion.bytes)
@@ -334,8 +336,8 @@ impl<'b, 't> Parser<'b, 't> {
         }
         self.new_fields += measurement.columns().len() - known;
         if measurement.has_mixed_fields() {
-            // Remove repeated names explicitly: a value of another type goes to another column, and
-            // would not be overwritten.
+            // If the line repeats a field, keep only its last value. Overwriting is not enough
+            // here, because values of different types go to different columns.
             let mut last = BTreeMap::new();
             for (at, cell) in self.cells.iter().enumerate() {
                 last.insert(cell.name.clone(), at);

@@ -1,8 +1,9 @@
 //! Versioned rows of one series: shards store them, scans return them, and reads merge them.
 //!
-//! Invariant: `times` and `versions` ascend by (time, version), each pair once. Every column has one entry for
-//! each row. Columns ascend by (field, type), each once. After [`Rows::merge`] every row has at least one field,
-//! and each (time, field) has only its winner: the highest (version, canonical value).
+//! Invariant: the rows ascend by (time, version), and no pair occurs twice. Every column has one
+//! entry for each row. Columns ascend by (field, type), and no pair occurs twice. After
+//! [`Rows::merge`], every row has at least one field. Each field then has only its winning value
+//! for each time. The highest version wins, and `ValueRef::canonical_cmp` breaks ties.
 
 use std::ops::Range;
 
@@ -31,7 +32,7 @@ pub struct Rows {
     pub columns: Vec<Column>,
 }
 
-/// Borrowed columns, in which the rows of several series may follow each other.
+/// A borrowed view of rows. Unlike `Rows`, it may contain several series, one after another.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RowsRef<'a> {
     /// The time of each row.
@@ -46,8 +47,8 @@ impl RowsRef<'_> {
     /// Copies the rows at these positions, which belong to one series. Columns without a value there are left out.
     #[must_use]
     pub fn copy(&self, range: Range<usize>) -> Rows {
-        // Skip unused columns: a block of many measurements has hundreds, of which one series uses
-        // few.
+        // Skip the columns that this series does not use. A stored block with many measurements has
+        // hundreds of columns, and one series uses only a few.
         let used = self.columns.iter().filter(|column| column.present.any_in(&range));
         let unknown = || vec![Version(0); range.len()];
         Rows {
@@ -101,16 +102,17 @@ impl Rows {
         16 * self.len() + columns
     }
 
-    /// Merges the rows of all parts, and resolves conflicts by last write wins. The result does not
-    /// depend on the order of the parts, on duplicates, or on earlier merges.
+    /// Merges several sets of rows of one series, and resolves conflicts by last write wins. The
+    /// result does not depend on the order of the inputs, on duplicates, or on earlier merges.
     #[must_use]
     pub fn merge(parts: Vec<Self>) -> Self {
         merge::merge(parts)
     }
 
-    /// Like [`Self::merge`], but yields the result in consecutive time ranges. Every row has a slot
-    /// in every column, so merging parts with different fields all at once could take far more
-    /// memory than the parts do. Without that risk, there is only one step.
+    /// Like [`Self::merge`], but yields the result in consecutive time ranges. This bounds memory.
+    /// Every row of a result has a slot for every field, so merging inputs with different fields
+    /// all at once could take far more memory than the inputs do. If the result would not grow that
+    /// much, the iterator yields it in one step.
     pub fn merge_in_steps(mut parts: Vec<Self>) -> impl DoubleEndedIterator<Item = Self> {
         let cuts = merge::cuts(&parts);
         (0..=cuts.len()).map(move |step| {

@@ -5,9 +5,10 @@
 //! them to an [`Output`]. An [`Evaluator`] computes it, one series at a time. A [`Reducer`]
 //! aggregates the selected rows of many series into [`Table`]s instead.
 //!
-//! Invariant: the evaluator is the only definition of what a selection means. A node feeds it the
-//! stored rows. A client feeds it merged rows if the owners differ, or run a version that is too
-//! old to evaluate the selection. The answer is the same either way.
+//! Invariant: the evaluator is the only definition of what a selection means. Usually a node runs
+//! it on its stored rows. If the owners disagree, or are too old to evaluate the selection, the
+//! client fetches their rows, merges them and runs the evaluator itself. The answer is the same
+//! either way.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -66,16 +67,17 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Turns this into a selection that aggregates the same rows into [`Table`]s. An [`Evaluator`]
-    /// then returns the windows of a single series.
+    /// Turns this into a selection that aggregates the same rows into [`Table`]s. If the result is
+    /// given to an [`Evaluator`] instead of a `Reducer`, it still computes the aggregates by
+    /// window, but for each series separately.
     #[must_use]
     pub fn grouped(self, grouping: Grouping) -> Self {
         let output = Output::Windows(grouping.grid.clone());
         Self { output, grouping: Some(Box::new(grouping)), ..self }
     }
 
-    /// Returns `First` or `Last` if a table needs only that one value of each series, and otherwise
-    /// `None`.
+    /// Returns `First` or `Last` if this is a grouped selection that needs only the first or only
+    /// the last value of each series, and otherwise `None`.
     #[must_use]
     pub fn end(&self) -> Option<Selector> {
         let grouping = self
@@ -117,12 +119,13 @@ impl Default for Selection {
 pub enum Output {
     /// One row for each time.
     Rows {
-        /// Whether the series is read from its end, so that a limit or a cut keeps the newest rows.
+        /// Whether the series is read from its end, so that the newest rows are kept if the answer
+        /// is limited in rows or bytes.
         newest_first: bool,
         /// The maximum number of rows of each series; 0 for no limit.
         limit: u64,
     },
-    /// The rows that a selector picks.
+    /// Only the rows with the smallest, largest, first or last value of a field in each window.
     Picked(Pick),
     /// The partial aggregates of each field in each window.
     Windows(Grid),
@@ -149,16 +152,17 @@ pub struct Grouping {
     pub tags: Vec<Bytes>,
     /// Whether the sums of numbers are wanted.
     pub sums: bool,
-    /// The selectors to compute. If several values have the same time, the largest counts as both
-    /// first and last.
+    /// Which of the minimum, maximum, first and last value to compute. If several values have the
+    /// same time, the largest counts as both first and last.
     pub selectors: Vec<Selector>,
     /// Whether the exact times of the minimum and the maximum are needed. Otherwise any time in
     /// their window may be returned.
     pub has_times: bool,
     /// The memory limit of one table, in bytes. A larger answer is split into several tables.
     pub bytes: u32,
-    /// Whether a table with digests omits its aggregates. A client sets this for the owners that
-    /// only confirm the table of another owner.
+    /// Whether to return only the digests of a table, without its aggregates. A client asks one
+    /// owner for the whole table, and sets this for the other owners, which only have to confirm
+    /// it. It has no effect if no digests were requested.
     pub only_digests: bool,
     /// Whether each series may contribute only its first or last value, which makes counts and sums
     /// meaningless. It takes effect if the selection has one field, one window, and `First` or
@@ -186,8 +190,8 @@ impl Grouping {
 
 /// Keeps only the rows that hold the smallest, largest, first or last value of a field in a window.
 ///
-/// The selector gives the same result over these rows as over all rows. Picking from picked rows
-/// changes nothing, so the same pick can combine the answers of several shards.
+/// Applying the selector to the kept rows gives the same result as applying it to all rows. So a
+/// client can apply the same `Pick` again to combine the answers of several shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pick {
     /// Which value of a window is picked.

@@ -23,7 +23,7 @@ const FORMAT: u8 = 1;
 /// value.
 const MIN_WINDOW_BYTES: usize = 4;
 
-/// Some windows of one field of one series.
+/// The aggregates of one field of one series, for some windows of time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldWindows {
     /// The canonical series key.
@@ -52,7 +52,8 @@ impl FieldWindows {
         }
     }
 
-    /// Appends the field and its windows, for a message that names the series once.
+    /// Appends the field and its windows without the series key. This is for a message that has the
+    /// key only once for all fields of the series.
     pub(crate) fn encode_without_key(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.field.0.to_le_bytes());
         put_bytes(out, &self.name);

@@ -1,5 +1,5 @@
-//! Summarises the floats of a column. It keeps several independent sums, which the CPU can compute
-//! in parallel.
+//! Computes the count, sum, minimum and maximum of a column of floats. The code keeps several
+//! independent sums, which the CPU can compute in parallel.
 //!
 //! Invariant: the smallest and the largest value follow the order of `total_cmp`, so negative zero is below zero.
 
@@ -35,8 +35,9 @@ impl FloatSummary {
 
     fn of_all(values: &[f64]) -> Self {
         let summary = Self::in_lanes::<4>(values);
-        // A lane's sum can overflow even though the sum in the original order would not, so retry
-        // with one lane.
+        // The values were spread over four separate sums (SIMD lanes). One of those can overflow
+        // even though the sum in the original order would not. In that case, retry with a single
+        // sum.
         if summary.sum.to_f64().is_some() { summary } else { Self::in_lanes::<1>(values) }
     }
 

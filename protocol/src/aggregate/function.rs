@@ -1,7 +1,8 @@
-//! The aggregate functions that can be computed from a partial aggregate.
+//! The aggregate functions of queries, such as sum and mean, and how each is computed from a
+//! `Partial`, the mergeable summary of one window's values.
 //!
-//! Invariant: a result that its type cannot hold is an error, never a wrong number. Numbers have all seven
-//! functions; booleans and strings have only count, first and last.
+//! Invariant: a result that does not fit into its type is an error, never a wrong number. All seven
+//! functions apply to numbers. Only count, first and last apply to booleans and strings.
 
 use super::{Partial, Sum};
 use crate::{point::Value, schema::FieldType};
@@ -11,13 +12,13 @@ use crate::{point::Value, schema::FieldType};
 pub enum Function {
     /// The number of values, as an integer.
     Count,
-    /// Their sum, in the field's type.
+    /// The sum of the values, in the field's type.
     Sum,
     /// The smallest value.
     Min,
     /// The largest value.
     Max,
-    /// Their arithmetic mean: a float.
+    /// The arithmetic mean of the values, as a float.
     Mean,
     /// The value of the earliest time.
     First,

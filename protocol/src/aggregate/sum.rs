@@ -1,9 +1,9 @@
-//! Sums that practically do not depend on the order of their values. Floats use compensated
-//! (double-double) summation.
+//! The sum of a field's values, for aggregates. The result practically does not depend on the order
+//! in which the values are added, because floats use compensated (double-double) summation.
 //!
-//! Invariants: sums of integers are exact. For floats, `low` holds the rounding error of `high`,
-//! and is smaller than half of its last bit. A sum that has overflowed has `high` = infinity and
-//! `low` = 0, and keeps these values.
+//! Invariants: sums of integers are exact. A sum of floats is two doubles, `high + low`. `low` is
+//! the rounding error of `high`, and is smaller than half of the last bit of `high`. A sum that has
+//! overflowed has `high` = infinity and `low` = 0, and keeps these values.
 
 use crate::point::ValueRef;
 

@@ -1,9 +1,9 @@
 //! The batch that an application fills, point by point, column by column, or from line protocol.
 //!
-//! Invariant: a batch holds only valid points, apart from type conflicts, which are found later.
-//! Rows keep their insertion order, so that the later of two rows with the same series and time can
-//! win. Clients split a batch by shard ([`Batch::rows_iter`]) and encode each part once
-//! ([`super::encode_part`]).
+//! Invariant: a batch holds only valid points, except that a value may have another type than its
+//! field. That conflict is found only when the batch is written. Rows keep their insertion order,
+//! so that the later of two rows with the same series and time can win. Clients split a batch by
+//! shard ([`Batch::rows_iter`]) and encode each part once ([`super::encode_part`]).
 
 use super::{
     Filler, Layout,
@@ -75,7 +75,8 @@ impl Batch {
         Ok(self.measurement_at(&escaped))
     }
 
-    /// Returns a filler that adds rows of this layout. This is the fastest way to fill a batch.
+    /// Returns a `Filler`, which adds rows with the measurement and columns that `layout` declares.
+    /// This is the fastest way to fill a batch.
     pub fn fill(&mut self, layout: &Layout) -> Filler<'_> {
         Filler::new(self.measurement_by_escaped(layout.escaped_name()), layout)
     }
@@ -99,7 +100,8 @@ impl Batch {
         self.names.find(escaped).map(|id| id as usize)
     }
 
-    /// Computes the series hashes that the line parser has deferred.
+    /// Computes the missing hashes of series keys. The line parser defers them, because hashing
+    /// four keys at once is faster.
     pub(crate) fn complete_hashes(&mut self) {
         self.measurements.iter_mut().for_each(|measurement| measurement.table.complete());
     }

@@ -1,7 +1,8 @@
-//! Encodings of single columns, shared by encoded parts, row blocks and the blocks of a shard's runs.
+//! The compact binary encodings of one column of numbers, times or field values. They are used in
+//! encoded parts, in the rows that scans return, and in the blocks that a shard stores.
 //!
 //! Invariant: each encoding has one decoder. Before it allocates, the decoder checks every count in
-//! the input against the remaining bytes. Its callers check the counts against
+//! the input against the remaining bytes. The decoder's callers also check the counts against
 //! [`super::MAX_CELLS`].
 
 pub(crate) mod column;

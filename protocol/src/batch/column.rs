@@ -1,4 +1,5 @@
-//! One field's values over a run of rows, as decoded batches and [`crate::rows::Rows`] hold them.
+//! A column: the values of one field for consecutive rows, some of which may have no value. Decoded
+//! batches and [`crate::rows::Rows`] consist of columns.
 //!
 //! Invariant: `present` and `values` have one entry per row.
 
@@ -16,7 +17,7 @@ pub struct Column {
     pub name: Bytes,
     /// Which rows have a value.
     pub present: Presence,
-    /// The values; slots of absent rows mean nothing.
+    /// The values, with one slot per row. A row without a value has a meaningless placeholder.
     pub values: Values,
 }
 

@@ -1,8 +1,9 @@
-//! Converts the integers of a batch to the types that their fields have in one cluster map.
+//! Converts the integers of a batch to the types that the cluster map lists for their fields. For
+//! example, `1i` becomes `1.0` in a field of floats.
 //!
-//! Invariant: the batch itself keeps the types that the application wrote. A write that is retried
-//! with a newer map converts its values again, so a converted value never decides the type of a
-//! field.
+//! Invariant: the batch itself keeps the types that the application wrote. If a write is retried
+//! with a newer map, the original values are converted again. So a converted value is never used to
+//! register the type of a field.
 
 use super::{Batch, FieldColumn, MeasurementBuilder};
 use crate::map::{Measurement, Schema};
@@ -18,15 +19,16 @@ pub struct Conversions {
 /// The conversions of one measurement.
 #[derive(Debug, Default)]
 struct Converted {
-    /// One column per converted field. It has every value that the field accepts, including those
-    /// that needed no conversion.
+    /// One column per converted field. Each column has all values that its field accepts, including
+    /// those that needed no conversion.
     columns: Vec<FieldColumn>,
     /// The number of converted values in each row. It is empty if there are no columns.
     counts: Vec<u32>,
 }
 
 impl Conversions {
-    /// Converts each integer whose field in `schema` has another type that holds the integer exactly.
+    /// Converts each integer to the type of its field in `schema`, if that type is different and
+    /// can represent the integer exactly.
     #[must_use]
     pub fn new(batch: &Batch, schema: Schema<'_>) -> Self {
         let convert = |measurement: &MeasurementBuilder| {
@@ -86,7 +88,7 @@ impl Converted {
                 }
             }
         }
-        // Each column is a sorted run, so the stable sort takes linear time.
+        // Each column added its values in row order, so the stable sort takes linear time.
         values.sort_by_key(|(row, _)| *row);
         for (row, value) in values {
             // The cast is lossless, because a batch numbers its rows with `u32`.

@@ -1,9 +1,11 @@
-//! Reading an encoded part.
+//! Decodes and verifies an encoded part: the binary form in which a batch's rows for one shard are
+//! sent and journalled.
 //!
 //! Invariant: the result of [`EncodedBatch::decode`] obeys every rule of the format. Any other
 //! input gives a typed error, using no more memory than [`super::MAX_ROWS`] and
 //! [`super::MAX_CELLS`] allow. Before a node acknowledges a part, it only runs
-//! [`EncodedBatch::check`], which builds no rows. It decodes the part when it reads or compacts it.
+//! [`EncodedBatch::check`], which builds no rows. The node decodes the part only later, for a query
+//! or for compaction.
 
 use std::{ops::Range, sync::Arc};
 

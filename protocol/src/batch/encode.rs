@@ -18,8 +18,8 @@ mod plan;
 mod tags;
 mod write;
 
-/// The number of columns up to which it is not worth finding out which of them the selected rows
-/// use.
+/// If a measurement has more columns than this, the encoder first finds out which of them the
+/// selected rows use. With fewer columns, that search does not pay off.
 const FEW_COLUMNS: usize = 64;
 
 /// Which rows of a batch go into a part.
@@ -126,7 +126,8 @@ pub fn encode_converted_part(
     out[..HEADER_LEN].copy_from_slice(&head.to_bytes());
     let checksum = crc32fast::hash(&out[CHECKED_FROM..]);
     out[CHECKED_FROM - 4..CHECKED_FROM].copy_from_slice(&checksum.to_le_bytes());
-    // Writers account for a part's memory by its length, so release the spare capacity.
+    // Release the spare capacity. Writers count only a part's length against their memory budget,
+    // so the spare capacity would go uncounted.
     out.shrink_to_fit();
     Ok(out.into())
 }
@@ -161,7 +162,8 @@ fn find_columns<'a>(
         });
     columns.clear();
     columns.extend(found);
-    // The sort is stable, so a converted column replaces the batch's own column of its field.
+    // Columns with converted types come first in the list, and the sort is stable. So
+    // `dedup_by_key` keeps the converted column of a field, and drops the original.
     columns.sort_by_key(|(id, _)| *id);
     columns.dedup_by_key(|(id, _)| *id);
 }

@@ -1,4 +1,6 @@
-//! Adds rows to a batch through the series handles of a layout, one row or whole columns at a time.
+//! The fastest way to add rows to a batch, either one row or whole columns at a time. The
+//! application first declares a measurement's columns in a `Layout`, and gets a `Series` handle for
+//! each set of tags. A `Filler` then takes only handles, times and values.
 //!
 //! Invariant: a batch has the same content whether its rows were added this way or as points. A
 //! refused row leaves the batch unchanged. [`super::Batch::fill`] creates the filler.
@@ -62,9 +64,9 @@ impl<'b> Filler<'b> {
         Self { measurement, bound }
     }
 
-    /// Adds a row: a time in nanoseconds since the Unix epoch and the values in the order of the
-    /// layout's columns. Rows may come in any order; of rows with equal series and time the later
-    /// one wins, field by field.
+    /// Adds a row. `time` is in nanoseconds since the Unix epoch, and `cells` has the values in the
+    /// order of the layout's columns. Rows may come in any order. If two rows have the same series
+    /// and time, the later one wins, field by field.
     ///
     /// # Errors
     /// Fails if the series belongs to another layout, if the number of values differs from the

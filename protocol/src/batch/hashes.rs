@@ -1,7 +1,9 @@
-//! Computes the series hashes of many keys at once.
+//! Hashes many series keys at once, which is faster than hashing them one by one. A key's hash
+//! decides the shard of its series.
 //!
-//! Invariant: the results equal those of [`crate::hash::series_hash`]. Each step of that hash
-//! depends on the previous one, so a CPU can interleave four keys in the time that one would take.
+//! Invariant: the results equal those of [`crate::hash::series_hash`]. Each step of that hash must
+//! wait for the previous step. The CPU can fill the waits with other keys, and so hashes four keys
+//! in the time that one would take.
 
 use crate::hash::series_hash;
 

@@ -117,7 +117,7 @@ impl BatchHeader {
         Ok(header)
     }
 
-    /// Reads the header and the checksum it names.
+    /// Reads the header and the checksum that is stored in it, without verifying the checksum.
     pub(super) fn read(bytes: &[u8]) -> Result<(Self, u32), DecodeError> {
         let mut reader = Fixed(bytes);
         if reader.take::<4>()? != MAGIC {

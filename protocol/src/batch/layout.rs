@@ -19,7 +19,8 @@ use crate::{
     schema::FieldType,
 };
 
-/// A measurement with its typed columns. It makes handles of series, for the fastest way to fill a batch.
+/// A measurement with its typed columns. A layout creates a `Series` handle for each set of tags.
+/// Adding rows with these handles is the fastest way to fill a batch.
 ///
 /// ```
 /// use quorate_protocol::batch::{Batch, Layout};
@@ -54,7 +55,8 @@ struct Inner {
     series: Mutex<SeriesTable>,
 }
 
-/// A handle of a series: made once by a [`Layout`], used in any number of batches.
+/// A handle that stands for one series. A [`Layout`] creates it once, and it can then be used in
+/// any number of batches.
 #[derive(Clone)]
 pub struct Series {
     layout: Layout,

@@ -1,8 +1,8 @@
 //! The rows of one measurement while a batch is being filled.
 //!
-//! Invariant: every row names a series of this measurement; a field name may have several columns,
-//! one per type, because which type is right is decided only when the batch is written. Filled by
-//! applications through [`super::Batch::measurement`] and by the line parser.
+//! Invariant: every row belongs to a series of this measurement. A field may have several columns,
+//! one per type, because the field's correct type is decided only when the batch is written.
+//! Applications add rows through [`super::Batch::measurement`], and the line parser adds them too.
 
 use bytes::Bytes;
 
@@ -181,21 +181,23 @@ impl MeasurementBuilder {
         SeriesRef(self.table.by_key(key))
     }
 
-    /// Looks up a series by its key exactly as an earlier line spelled it. Spellings with two
-    /// backslashes in a row are never found.
+    /// Looks up a series by the text of its key, exactly as an earlier line of line protocol had
+    /// it. A text with two backslashes in a row is never found.
     pub(crate) fn series_by_spelling(&mut self, spelling: &[u8]) -> Option<SeriesRef> {
         self.table.by_spelling(spelling).map(SeriesRef)
     }
 
-    /// If `line` begins with the series key that is predicted to come next, returns that series and
-    /// the length of the key. Keys with two backslashes in a row are never found.
+    /// If `line` begins with the series key that is predicted from the order of earlier lines,
+    /// returns that series and the length of the key. Keys with two backslashes in a row are never
+    /// found.
     pub(crate) fn next_series(&mut self, line: &[u8]) -> Option<(SeriesRef, usize)> {
         let (series, len) = self.table.by_next_spelling(line)?;
         Some((SeriesRef(series), len))
     }
 
-    /// Finds or adds the series for a new spelling without escapes, if it has the same tag keys as
-    /// the previous lines.
+    /// Finds or adds the series for `spelling`, which is the text of a line's series key. That text
+    /// must be new, and have no escapes. Returns `None` unless it has the same tag keys as the
+    /// previous lines.
     pub(crate) fn series_by_spelled_tags(&mut self, spelling: &[u8]) -> Option<SeriesRef> {
         self.table.by_spelled_tags(spelling).map(SeriesRef)
     }
@@ -205,7 +207,8 @@ impl MeasurementBuilder {
         self.table.learn_spelling(spelling);
     }
 
-    /// Remembers a non-canonical spelling of a series key, such as one with unsorted tags.
+    /// Remembers that a line wrote this series' key in a non-canonical form, for example with
+    /// unsorted tags.
     pub(crate) fn add_spelling(&mut self, spelling: &[u8], series: SeriesRef) {
         self.table.add_spelling(spelling, series.0);
     }
@@ -273,8 +276,8 @@ impl MeasurementBuilder {
         ColumnRef(count - 1)
     }
 
-    /// Adds a row. Rows may come in any order; of rows with equal series and time the later one
-    /// wins, field by field. A row that gets no value is not written.
+    /// Adds a row. Rows may come in any order. If two rows have the same series and time, the later
+    /// one wins, field by field. A row that gets no value is not written.
     ///
     /// # Errors
     /// Fails if the time is out of range.
@@ -331,8 +334,8 @@ impl MeasurementBuilder {
         self.columns[column.0 as usize].field
     }
 
-    /// Borrows the columns, the count of string bytes and the bound layouts at the same time, for a
-    /// `Filler`.
+    /// Borrows the columns, the count of string bytes and the mappings of layouts to this
+    /// measurement at the same time, for a `Filler`.
     pub(super) fn parts(&mut self) -> (&mut [FieldColumn], &mut usize, &[Bound]) {
         (&mut self.columns, &mut self.string_bytes, &self.bound)
     }

@@ -1,17 +1,18 @@
-//! Tells a cache of series lists when lookups miss so often that they are no longer worth their
-//! cost.
+//! Decides when to bypass a cache because it misses too often. It serves the caches that avoid
+//! encoding or checking the same list of series for each part again.
 //!
 //! Some writers never repeat a list. For example, Prometheus distributes its samples differently
 //! for each request. Looking up, copying and evicting such lists would be a tenth of the work.
-//! Invariant: a sample of the lists is always looked up, so the cache notices when they begin to
-//! repeat.
+//!
+//! Invariant: even while the cache is bypassed, some lists are still looked up. So the cache
+//! notices when lists begin to repeat.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 /// After `MAX_MISSES` consecutive misses, only one list in this many is looked up.
 const SAMPLE_INTERVAL: u32 = 17;
 
-/// Counts the lists that were seen since the last cache hit.
+/// Counts the lists of series that were seen since the last cache hit.
 #[derive(Debug, Default)]
 pub(super) struct Misses<const MAX_MISSES: u32>(AtomicU32);
 

@@ -1,11 +1,13 @@
-//! Which rows of a column have a value.
+//! A validity bitmap, which says which rows of a column have a value. A row with a value is
+//! *present*.
 //!
 //! Invariant: `bits` is `None` if and only if every row is present, and bits beyond `len` are zero,
-//! so that equal presences compare equal. Used by every [`super::Column`].
+//! so that two bitmaps with the same rows compare equal. Used by every [`super::Column`].
 
 use std::ops::Range;
 
-/// One bit per row; "all present" takes no memory.
+/// A bitmap with one bit per row, which is set if the row has a value. It allocates nothing if all
+/// rows have one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Presence {
     len: usize,
@@ -109,7 +111,7 @@ impl Presence {
         self.bits.as_deref()
     }
 
-    /// Adds the present rows of another presence of the same length.
+    /// Marks every row as present that is present in `other`, which must have the same length.
     pub fn union(&mut self, other: &Self) {
         let Some(words) = &mut self.bits else { return };
         let Some(more) = other.words() else {
@@ -143,7 +145,8 @@ impl Presence {
         self.runs_in(0..self.len)
     }
 
-    /// The parts of [`Self::runs`] within a range. This looks at no other row, so that many short ranges cost no more than a long one.
+    /// Like [`Self::runs`], but limited to a range of rows. It reads no rows outside the range, so
+    /// many short ranges cost no more than one long range.
     #[doc(hidden)]
     #[inline]
     pub fn runs_in(&self, range: Range<usize>) -> impl Iterator<Item = Range<usize>> {
@@ -201,7 +204,7 @@ impl Presence {
         }
     }
 
-    /// Adds the rows of a range of another presence.
+    /// Appends the bits that `other` has for a range of rows.
     #[inline]
     pub fn extend(&mut self, other: &Self, range: Range<usize>) {
         if other.is_all() {

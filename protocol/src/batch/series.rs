@@ -19,31 +19,32 @@ pub(super) use adopt::Adopted;
 pub(super) struct SeriesTable {
     /// The measurement's name, escaped.
     escaped: Vec<u8>,
-    /// The canonical series keys, and any other spellings of them that lines have used, such as
-    /// with unsorted tags.
+    /// The canonical series keys. This also has the other forms in which lines of line protocol
+    /// have written these keys, for example with unsorted tags.
     keys: Interner,
-    /// For each entry of `keys`, its series and whether the spelling is free of double backslashes.
-    /// See [`Self::by_spelling`].
+    /// For each entry of `keys`, its series and whether the entry's text is free of double
+    /// backslashes. See [`Self::by_spelling`].
     key_series: Vec<(u32, bool)>,
     /// For each series, the id of its canonical key in `keys`.
     series: Vec<u32>,
-    /// Per series, the hash of its key. The last ones may be missing while lines are being read:
-    /// see [`Self::complete`].
+    /// For each series, the hash of its key. The line parser defers hashing, so the newest series
+    /// may have no entry until [`Self::complete`] is called.
     hashes: Vec<u64>,
     tags: Vec<TagColumn>,
     shape: Shape,
     /// The tag keys of the most recent lines that added a new series.
     spelled: by_spelling::Shape,
-    /// The id in `keys` of the previous line's spelling, and its distance from the id of the line
-    /// before that. Together they predict the next spelling.
+    /// Predicts the series key of the next line of line protocol. The first number is the id in
+    /// `keys` of the previous line's key. The second is the step by which that id differed from the
+    /// id of the line before. The next line's id is predicted to be their sum.
     last: (u32, u32),
     /// Scratch buffers for building a series key, and for the positions of its tag values.
     scratch: Vec<u8>,
     values: Vec<(usize, usize, usize)>,
 }
 
-/// The tag keys of the most recent call. Applications usually repeat the same keys in the same
-/// order, so they need not be checked, escaped and sorted again.
+/// The tag keys of the most recent call of `SeriesTable::by_tags`. Applications usually repeat the
+/// same keys in the same order, so they need not be checked, escaped and sorted again.
 #[derive(Clone, Debug, Default)]
 struct Shape {
     /// The unescaped tag keys, in the order in which they were given.
@@ -250,7 +251,8 @@ impl SeriesTable {
         })
     }
 
-    /// Remembers a non-canonical spelling of a series key, such as one with unsorted tags.
+    /// Remembers that a line wrote this series' key in a non-canonical form, for example with
+    /// unsorted tags.
     pub(super) fn add_spelling(&mut self, spelling: &[u8], series: u32) {
         if self.keys.intern(spelling).1 {
             self.key_series.push((series, is_plain(spelling)));

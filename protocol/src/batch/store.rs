@@ -73,8 +73,8 @@ fn put<T>(slots: &mut Vec<T>, rows: &mut Option<Vec<u32>>, row: u32, value: T) {
 
 macro_rules! extenders {
     ($($name:ident($type:ty) $variant:ident;)*) => {$(
-        /// Sets the values of consecutive rows, all after the last row that has a value. If the store has another type,
-        /// the error is the type of the values.
+        /// Sets the values of consecutive rows, all after the last row that has a value. If the
+        /// column has another type, the error holds the type of the given values.
         pub(super) fn $name(&mut self, row: u32, all: &[$type]) -> Result<(), FieldType> {
             let Values::$variant(slots) = &mut self.values else {
                 return Err(FieldType::$variant);
@@ -89,7 +89,8 @@ macro_rules! extenders {
 
 macro_rules! setters {
     ($($name:ident($type:ty) $variant:ident;)*) => {$(
-        /// Sets a row's value. If the store has another type, the error is the type of the value.
+        /// Sets a row's value. If the column has another type, the error holds the type of the
+        /// given value.
         #[inline]
         pub(super) fn $name(&mut self, row: u32, value: $type) -> Result<(), FieldType> {
             let Values::$variant(slots) = &mut self.values else {

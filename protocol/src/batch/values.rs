@@ -1,7 +1,7 @@
 //! The values of a column, one slot per row.
 //!
-//! Invariant: all slots have one type. A slot whose row is absent holds zero, `false` or the empty
-//! string and means nothing. Used by every [`super::Column`].
+//! Invariant: all slots have one type. A row without a value has a meaningless placeholder in its
+//! slot: zero, `false` or the empty string. Used by every [`super::Column`].
 
 use std::ops::Range;
 

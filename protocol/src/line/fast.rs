@@ -1,12 +1,13 @@
-//! The fast path of the parser, which reads plain lines in one pass.
+//! The fast path of the line protocol parser. It reads *plain* lines, which have no unusual syntax,
+//! in one pass.
 //!
 //! Invariant: this path accepts a line only if [`super::strict`] would read the same point from it.
-//! Otherwise it changes nothing except the prediction of the next series.
+//! For any other line it changes nothing, except its guess of which series comes next.
 //!
 //! A *plain* line has no leading or double blanks, no two backslashes in a row in its key, no
 //! backslashes or quotes in field names, and nothing after its last value but an optional
-//! timestamp. A known series costs one key comparison if the series arrive in their original order,
-//! and a hash lookup otherwise.
+//! timestamp. Finding a known series costs one key comparison if the series repeat in the order in
+//! which they first came, and a hash lookup otherwise.
 
 use super::{MOST_FIELDS, Parser, number, plain::PlainCell, strict};
 use crate::{
@@ -35,8 +36,8 @@ impl<'t> Parser<'_, 't> {
         };
         let key = &line[..key_len];
         let escaped = series.is_none() && key.contains(&b'\\');
-        // With two backslashes in a row, the rules for the end of a line and of a name disagree, so
-        // leave the line to the strict parser.
+        // Leave a key with two backslashes in a row to the strict parser. Line protocol reads them
+        // in one way to find the end of a line, and in another to find the end of a name.
         if escaped && key.windows(2).any(|two| two == b"\\\\") {
             return None;
         }
@@ -77,8 +78,9 @@ impl<'t> Parser<'_, 't> {
         self.batch.find_measurement(key::measurement_of(key))
     }
 
-    /// Adds a series key that has not been seen in this spelling. `text` is the key and the space
-    /// after it. `measurement` is given only if it is known and the key has no backslash.
+    /// Finds or adds the series for a key that no earlier line wrote with exactly these bytes.
+    /// `text` is the key and the space after it. `measurement` is given only if it is known and the
+    /// key has no backslash.
     #[cold]
     fn new_series(
         &mut self,
@@ -100,8 +102,8 @@ impl<'t> Parser<'_, 't> {
         Some((measurement, series))
     }
 
-    /// Finds or adds the series with this canonical key, and remembers the line's spelling if that
-    /// differs.
+    /// Finds or adds the series with this canonical key, and remembers `spelling`, the key as the
+    /// line wrote it, if that is different.
     pub(super) fn add_series(&mut self, canonical: &[u8], spelling: &[u8]) -> (usize, SeriesRef) {
         let name = key::measurement_of(canonical);
         let measurement = self.batch.measurement_by_escaped(name);

@@ -49,8 +49,9 @@ fn short_float(eight: [u8; 8]) -> Option<Number> {
     let point = *eight.get(whole)? == b'.';
     let len = (others & others.wrapping_sub(u64::from(point))).trailing_zeros() as usize / 8;
     let count = len - usize::from(point);
-    // The mask accepts a comma or a space, which differ only in the bits 0x0c. It also accepts `$`
-    // and `(`, but no number continues with those.
+    // The number must be followed by a comma or a space. These two bytes differ only in the bits
+    // 0x0c, so mask those out. The test then also accepts `$` and `(`, which is harmless because no
+    // number continues with them.
     if count == 0 || *eight.get(len)? & !0x0c != b' ' {
         return None;
     }

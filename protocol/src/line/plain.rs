@@ -1,4 +1,5 @@
-//! The fields of plain lines, which are the lines that the parser's fast path handles.
+//! Reads the field values for the fast path of the line protocol parser, and adds them to the
+//! batch. That path handles *plain* lines, which have no unusual syntax.
 //!
 //! Invariant: this code reads the same values as [`super::strict`] does from the same bytes, and
 //! leaves anything unusual to it. Used by [`super::fast`].
@@ -15,8 +16,9 @@ use crate::{
     schema::FieldType,
 };
 
-/// A field of a plain line. It stays in separate scalars until the row is complete. A [`Value`]
-/// would be written in pieces and read as a whole, which stalls the CPU.
+/// A field that the parser's fast path has read. Its type and value are kept as separate scalars
+/// until the row is complete. A [`Value`] would be stored in memory piece by piece and then loaded
+/// as a whole, which stalls the CPU.
 pub(super) struct PlainCell<'t> {
     pub(super) name: &'t [u8],
     /// The field's column in the batch, if its name was the predicted one.

@@ -1,11 +1,13 @@
-//! The strict parser, which defines exactly what a line means.
+//! The complete parser of line protocol, which defines exactly what a line means. It reads every
+//! line that the fast path does not accept.
 //!
-//! Invariant: it accepts the same lines as the reference implementation, with the same keys, names,
-//! values and times, including its quirks. The reference has three different rules for where a line
-//! ends, where a name ends and what a backslash escapes, so this code keeps them apart too.
+//! Invariant: it accepts the same lines as InfluxDB, with the same keys, names, values and times,
+//! including InfluxDB's quirks. InfluxDB has three different rules for where a line ends, where a
+//! name ends and what a backslash escapes, so this code keeps them apart too.
 //!
 //! There are two deliberate differences. Empty field names and newlines in keys are refused,
-//! because the reference stores them wrongly or not at all. The `u` suffix is accepted in addition.
+//! because InfluxDB stores them wrongly or not at all. The `u` suffix of unsigned integers is
+//! accepted in addition.
 
 use std::{borrow::Cow, ops::Range};
 
@@ -23,8 +25,9 @@ fn fail<T>(reason: Reason, at: usize) -> Result<T, Failure> {
     Err(Failure { reason, at })
 }
 
-/// Where the line at `at` ends: a newline outside of quotes, or the end of the text. Quotes count
-/// after the first space, in values only.
+/// Returns where the line at `at` ends, which is at a newline outside of quotes or at the end of
+/// the text. A quote begins or ends a string only within a field value, after the line's first
+/// space.
 pub(crate) fn line_end(text: &[u8], mut at: usize) -> usize {
     let mut quoted = false;
     let mut fields = false;
@@ -115,7 +118,7 @@ impl<'t> Parser<'_, 't> {
         let end = range.end;
         while at < end {
             let name_end = bare(&line[..end], at, at, b'=');
-            // The reference implementation requires a value of at least one byte.
+            // InfluxDB requires a value of at least one byte.
             if name_end + 1 >= end {
                 return fail(Reason::InvalidFieldValue, at);
             }
@@ -332,8 +335,8 @@ fn token_end(line: &[u8], at: usize) -> usize {
         .map_or(line.len(), |len| at + len)
 }
 
-/// Where the value at `at` ends: a comma outside of quotes, where only quotes and backslashes can
-/// be escaped.
+/// Returns where the field value at `at` ends, which is at the first comma outside of quotes. In
+/// this scan, a backslash escapes only a quote or another backslash.
 fn value_end(line: &[u8], mut at: usize) -> usize {
     let mut quoted = false;
     while at < line.len() {
@@ -353,8 +356,7 @@ fn value(text: &[u8]) -> Result<Value, Reason> {
     match text.first() {
         None => Err(Reason::MissingFieldValue),
         Some(b'"') => {
-            // Like the reference implementation, strip the first and the last byte, even if the
-            // last is not a quote.
+            // Like InfluxDB, strip the first and the last byte, even if the last is not a quote.
             let inner = text.get(1..text.len() - 1).ok_or(Reason::UnbalancedQuotes)?;
             let string = unescape_string(inner);
             if string.len() > MAX_STRING_LEN {

@@ -1,4 +1,6 @@
-//! Series keys: the escaped measurement, then `,key=value` per tag, sorted bytewise by escaped key.
+//! Builds, checks and splits series keys, such as `cpu,host=a,region=eu`, which identify a series.
+//! A key is the escaped measurement followed by `,key=value` for each tag. The tags are sorted
+//! bytewise by their escaped keys.
 //!
 //! Invariant: a series has exactly one key, whether it came from a line, a [`super::PointBuilder`]
 //! or a decoded batch. Names in a key are *escaped*: a comma, a space and (in tags) an equals sign
@@ -167,8 +169,8 @@ pub(crate) fn check_field_name(name: &[u8]) -> Result<(), PointError> {
 }
 
 /// Refuses the unescaped names of a new field if no line can express them, because such data could
-/// be exported but not imported again. This is more lenient than the checks for points: for
-/// example, a line can have a newline after a backslash.
+/// be exported as line protocol but not imported again. This is more lenient than the checks for
+/// points: for example, a line can have a newline after a backslash.
 ///
 /// # Errors
 /// The first rule that a name breaks.

@@ -1,8 +1,8 @@
 //! Formats a point, or a row that was read back, as a canonical line of line protocol.
 //!
 //! Invariant: parsing a canonical line gives the same series key, field names, types, bits and
-//! time; two equal points have equal lines. Called by [`super::Point::to_line`], `export`, the
-//! `lp` output of queries and dry runs.
+//! time; two equal points have equal lines. This code serves [`super::Point::to_line`],
+//! `quorate export`, the `lp` output format of queries, and dry runs.
 
 use std::io::Write;
 

@@ -1,7 +1,7 @@
-//! The values of fields.
+//! The value of a field: a float, a signed or unsigned integer, a boolean or a string.
 //!
-//! Invariant: two values are equal if their bits are, so that replicas agree on it. No conversion
-//! rounds or truncates a value, except [`Value::as_f64`].
+//! Invariant: two values are equal if their bits are, so that all replicas agree on which values
+//! are equal. No conversion rounds or truncates a value, except [`Value::as_f64`].
 
 use std::{
     borrow::Cow,
@@ -122,9 +122,10 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// The order that breaks ties between values of equal version: the value's big-endian bits, or
-    /// a string's bytes, as unsigned bytes. It is not a numeric order: negative integers come after
-    /// positive ones. Values of different types, which one field never has, order by type.
+    /// The order that decides between two conflicting values with the same version. It compares a
+    /// number's big-endian bytes, or a string's bytes, as unsigned bytes. It is not a numeric
+    /// order: negative integers come after positive ones. Values of different types, which one
+    /// field never has, order by type.
     #[must_use]
     pub fn canonical_cmp(self, other: ValueRef<'_>) -> Ordering {
         match (self, other) {
@@ -166,8 +167,9 @@ impl<'a> ValueRef<'a> {
 
     /// The value that a field of this type stores for this value of line protocol, or `None` for a type conflict.
     ///
-    /// Only integers change their type, and only if the result is exactly equal. A float never becomes an integer, because
-    /// accepting only its whole values would bias a series.
+    /// Only integers change their type, and only if the result is exactly equal. A float never
+    /// becomes an integer. Otherwise a field would keep the whole floats of a series and refuse the
+    /// others, which would bias the data.
     #[doc(hidden)]
     #[must_use]
     #[inline]

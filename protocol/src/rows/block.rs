@@ -1,4 +1,5 @@
-//! The row block: a checksummed encoding of rows, which scans send.
+//! The *row block*: a checksummed encoding of the rows of one series, in which nodes send the
+//! results of scans.
 //!
 //! Invariant: a block that decodes obeys the rules of [`Rows`], except that it may hold overwritten
 //! values, which only a merge removes. The distinct versions are stored in a small table, and each

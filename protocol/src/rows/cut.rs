@@ -1,7 +1,10 @@
-//! Cuts data into pieces of a limited size: blocks, bundles, pages, frames, and the pieces of repairs and backups.
+//! Splits rows, or any other sequence of items, into pieces that stay within limits on rows, cells
+//! and bytes. This bounds the size of stored blocks, of the answers to reads, of network frames,
+//! and of the data that repairs and backups handle at once.
 //!
-//! Invariant: a piece exceeds a limit only if it consists of a single item. Every item counts with its own size, never with an
-//! average, so that this also holds for uneven data.
+//! Invariant: a piece exceeds a limit only if it consists of a single item. Every item counts with
+//! its own size, never with an average, so the limits are kept even if the items differ widely in
+//! size.
 
 use std::ops::{Add, Range};
 
@@ -29,11 +32,12 @@ impl Size {
     /// The limit that everything meets.
     pub const UNLIMITED: Self = Self { rows: usize::MAX, cells: usize::MAX, bytes: usize::MAX };
 
-    /// The limit for rows that are sent as one block. The rest of a frame is reserved for their
-    /// field names, their series key, and small entries that precede them.
+    /// The limit for rows that are sent as one block in one network frame. The rows may fill half
+    /// of the frame. The rest is reserved for their field names, their series key, and small
+    /// entries that precede them.
     pub const FRAME: Self = Self { rows: MAX_ROWS, cells: MAX_CELLS, bytes: MAX_PAYLOAD / 2 };
 
-    /// Whether no part of this size exceeds the limit.
+    /// Whether the rows, the cells and the bytes are all within `limit`.
     #[must_use]
     pub fn fits(self, limit: Self) -> bool {
         self.rows <= limit.rows && self.cells <= limit.cells && self.bytes <= limit.bytes
@@ -83,7 +87,8 @@ impl RowsRef<'_> {
         self.size_with(self.strings(), range)
     }
 
-    /// Cuts the rows at these positions, which belong to one series. Rows with the same time stay together.
+    /// Splits a range of rows of one series into ranges that fit `limit`. Rows with the same time
+    /// stay together.
     #[must_use]
     pub fn cuts(&self, range: Range<usize>, limit: Size) -> Vec<Range<usize>> {
         self.cuts_between(range, limit, |one, next| one == next)
@@ -139,8 +144,8 @@ impl Rows {
     /// Cuts the rows into pieces that ascend by their first times, or returns `None` if they fit as
     /// they are. Unlike [`RowsRef::cuts`], this also divides the rows of a single time if they are
     /// too large, first by version and then by field. So only a piece with a single value can
-    /// exceed the limit. With the names of its fields, a piece of several fields exceeds the limit
-    /// of bytes by at most a quarter.
+    /// exceed the limit. Field names do not count towards `limit.bytes`, but in a piece with
+    /// several fields they add at most a quarter of that limit.
     #[must_use]
     pub fn split(&self, limit: Size) -> Option<Vec<Self>> {
         if self.fits(limit) {

@@ -1,10 +1,11 @@
-//! Hashes values for digests, in scans, in the dense pass and in backups.
+//! Computes the digests by which copies of a shard's data are compared. A digest is the sum of the
+//! hashes of all values in a range. Scans, the dense pass and backups compute digests.
 //!
-//! Invariant: the hash of a value is the XXH3-128 of its *cell*, the byte string that
-//! `docs/spec/shards.md`, section 17, defines. The cell of a number always has 45 bytes, and half
-//! of the hashing depends only on its row. This file inlines XXH3 and does that half once for all
-//! columns, so that digests add little to the cost of a dense pass. Tests compare the result with
-//! the XXH3 library's.
+//! Invariant: the hash of a value is the XXH3-128 of its *cell*. That is a byte string with the
+//! series, time, version, field, type and value, as `docs/spec/shards.md`, section 17, defines it.
+//! The cell of a number always has 45 bytes, and half of the work of hashing it is the same for all
+//! fields of a row. This file inlines XXH3 and does that half once for all columns, so that digests
+//! add little to the cost of a dense pass. Tests compare the result with the XXH3 library's.
 
 use std::ops::Range;
 
@@ -16,7 +17,8 @@ use crate::{
     id::Version,
 };
 
-/// The length of the cell of a number: series, time, version, field, type and value.
+/// The number of bytes that are hashed for one numeric value. They hold its series, time, version,
+/// field, type and value.
 const NUMBER_BYTES: u64 = 45;
 /// The first 64 bytes of XXH3's default secret, as little-endian words.
 const SECRET: [[u64; 2]; 4] = [
@@ -144,12 +146,13 @@ struct Row {
     at: usize,
     low: u64,
     high: u64,
-    /// Bytes 29 to 31 of the cell: the end of the version.
+    /// Bytes 29 to 31 of the hash input, which are the last three bytes of the version.
     rest: u64,
 }
 
 impl Row {
-    /// For a cell of this length, XXH3 first mixes bytes 16 to 31 and 13 to 28, and then bytes 0 to 15.
+    /// Computes the part of the hash that all fields of row `at` share. For an input of 45 bytes,
+    /// XXH3 first mixes bytes 16 to 31 and 13 to 28, and then bytes 0 to 15.
     #[inline]
     fn new(cells: Cells<'_>, at: usize) -> Self {
         let time = cells.times[at].cast_unsigned();
@@ -163,7 +166,8 @@ impl Row {
         Self { at, low: low.wrapping_add(mix(series, SECRET[0])), high, rest: version >> 40 }
     }
 
-    /// Mixes in the last 16 bytes of the cell, and finishes the hash.
+    /// Mixes in the last 16 bytes of the input, which include the field and the value, and finishes
+    /// the hash.
     #[inline]
     fn hash(&self, series: u64, field: u64, value: u64) -> u128 {
         let last = [self.rest | field, value];

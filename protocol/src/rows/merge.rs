@@ -1,9 +1,12 @@
-//! Merging versioned rows.
+//! Merges several sets of rows of one series into one, and resolves conflicts by last write wins.
+//! In this file, a *part* is one of the input sets, and a *cell* is the slot for one field in one
+//! row.
 //!
-//! Invariant: for each time and field, the value with the highest (version, canonical value) wins,
-//! and the result depends only on these winners. So merging is associative, commutative and
-//! idempotent. The result has one row for each (time, version) pair among the winners. Apart from
-//! its result, a merge takes memory only in proportion to the cells of its parts.
+//! Invariant: for each time and field, the value with the highest version wins, and
+//! `ValueRef::canonical_cmp` breaks ties. The result depends only on these winners. So merging is
+//! associative, commutative and idempotent. The result has one row for each (time, version) pair
+//! among the winners. Apart from its result, a merge takes memory only in proportion to the cells
+//! of its parts.
 
 use std::{
     cmp::Reverse,
@@ -18,13 +21,15 @@ use crate::{
     point::ValueRef,
 };
 
-/// The maximum number of cells in one step of a merge. The rows of a single time may exceed it.
+/// The maximum number of cells (rows times fields) that one step of a large merge produces. The
+/// rows of a single time may exceed it.
 pub(super) const STEP_CELLS: usize = 1 << 20;
-/// A merge takes several steps only if its result would have this many times the cells of its parts.
+/// A merge takes several steps only if its result would have more than this many times as many
+/// cells (rows times fields) as its inputs.
 const GROWTH: usize = 4;
 
-/// A run of consecutive rows that is copied unchanged from one part. Runs are usually long, because
-/// parts mostly overlap in only a few rows.
+/// Consecutive rows that are copied unchanged from one input of the merge. These ranges are usually
+/// long, because the inputs mostly overlap in only a few rows.
 struct Taken {
     part: u32,
     rows: Range<usize>,
@@ -32,7 +37,7 @@ struct Taken {
     at: usize,
 }
 
-/// The value that wins its field, where several rows have the same time.
+/// The winning value of one field, at a time for which there are several rows.
 #[derive(Clone, Copy)]
 struct Winner<'a> {
     column: &'a Column,
@@ -41,7 +46,7 @@ struct Winner<'a> {
     at: u32,
 }
 
-/// A cursor of the k-way merge, which points to one row of a part. Cursors are ordered by (time,
+/// A cursor of the k-way merge, which points to one row of an input. Cursors are ordered by (time,
 /// version).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
@@ -49,19 +54,20 @@ struct Entry {
     version: Version,
     part: u32,
     row: u32,
-    /// The end of the row's stretch, which is a run of rows with strictly ascending times.
+    /// The index at which the cursor ends. Each cursor covers consecutive rows with strictly
+    /// ascending times.
     end: u32,
 }
 
 impl Entry {
-    /// The times and versions from this row to the end of its stretch.
+    /// The times and versions from the cursor's current row to its end.
     fn rest(self, parts: &[Rows]) -> (&[i64], &[Version]) {
         let part = &parts[self.part as usize];
         let rows = self.row as usize..self.end as usize;
         (&part.times[rows.clone()], &part.versions[rows])
     }
 
-    /// The row that is `count` rows further in the stretch.
+    /// Advances the cursor by `count` rows. Returns `None` if that reaches its end.
     fn skip(self, parts: &[Rows], count: usize) -> Option<Self> {
         let (times, versions) = self.rest(parts);
         let time = *times.get(count)?;
@@ -160,8 +166,8 @@ impl<'a> Columns<'a> {
         let mut columns = Vec::new();
         let mut winners = winners.into_iter();
         for holders in &self.holders {
-            // A field should have the same name in all parts. Taking the minimum only makes the
-            // result independent of their order.
+            // A field should have the same name in all parts. If the names do differ, taking the
+            // smallest keeps the result independent of the order of the parts.
             let Some((_, head)) = holders.iter().min_by_key(|(_, column)| &column.name) else {
                 continue;
             };
@@ -313,7 +319,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Cuts the parts into stretches whose times ascend strictly, and returns the first row of each.
+/// Splits each input into ranges of rows with strictly ascending times, and returns a cursor at the
+/// start of each range.
 fn stretches(parts: &[Rows]) -> impl Iterator<Item = Entry> {
     (0_u32..).zip(parts).flat_map(|(part, rows)| {
         let mut end = 0;
@@ -325,9 +332,9 @@ fn stretches(parts: &[Rows]) -> impl Iterator<Item = Entry> {
     })
 }
 
-/// Counts how many rows from `newest` on win outright. Such a row lies before `until`, and each
-/// `older` stretch has a row with the same time and a lower version. Data that was written twice
-/// has long runs of these rows.
+/// Counts the consecutive rows of the cursor `newest` that can be copied without comparing fields.
+/// Each of them lies before the time `until`, and overwrites a row with the same time and a lower
+/// version in every `older` cursor. Data that was written twice has many of these rows in sequence.
 fn winning_rows(parts: &[Rows], newest: Entry, older: &[Entry], until: Option<i64>) -> usize {
     let (times, versions) = newest.rest(parts);
     let wins = |at: &usize| {

@@ -1,8 +1,10 @@
-//! Sparse rows: a series with many fields, of which each row has only a few. A slot for every row
-//! and field would nearly always be empty.
+//! Merges the rows of a *sparse* series, which has many fields but only a few of them in each row.
+//! The usual form of rows has a slot for every row and field, and nearly all of these slots would
+//! be empty.
 //!
-//! Such rows are kept as *bundles*. A bundle is a [`Rows`] with some of the fields, and only the rows that have them. No field is in
-//! two bundles, so bundles need not be merged with each other, although their times overlap.
+//! The rows of a sparse series are therefore kept as *bundles*. A bundle is a [`Rows`] with some of
+//! the fields, and only the rows that have them. No field is in two bundles, so bundles need not be
+//! merged with each other, although their times overlap.
 //!
 //! Invariant: bundles have the same winning values as [`Rows::merge`] gives, and cost time and
 //! memory only in proportion to these values.
@@ -26,7 +28,8 @@ use crate::{
 
 /// Rows with up to this many fields are never sparse.
 pub const FEW_FIELDS: usize = 32;
-/// Rows are sparse if they have more slots than this for each value.
+/// Rows count as sparse if `rows * fields` is more than this many times the number of values that
+/// they really have.
 const SLOTS_PER_VALUE: usize = 8;
 
 /// Whether data with these numbers of rows, fields and values counts as sparse.
@@ -60,8 +63,9 @@ pub fn sparse_cells(parts: &[Rows]) -> Option<usize> {
     is_sparse(rows, fields, values).then(|| rows.saturating_mul(fields))
 }
 
-/// Cuts parts whose times may overlap into spans of time, which together cover all times. The rows of all parts in a span stay
-/// within the limit, unless they have a single time.
+/// Divides all time into consecutive spans, so that the rows of all `parts` in one span together
+/// fit `limit`. A span may exceed the limit only if all its rows have the same time. The times of
+/// the parts may overlap.
 #[must_use]
 pub fn time_spans(parts: &[Rows], limit: Size) -> Vec<Range<i64>> {
     let size = |part: &Rows, rows| part.borrowed().size(rows);
@@ -95,7 +99,8 @@ pub fn time_spans(parts: &[Rows], limit: Size) -> Vec<Range<i64>> {
     spans
 }
 
-/// Collects values field by field, in any order.
+/// Collects the values of a sparse series in a separate list for each field. Values may be added in
+/// any order.
 #[derive(Debug, Default)]
 pub struct Fields {
     fields: BTreeMap<(FieldId, FieldType), Rows>,
@@ -139,8 +144,9 @@ impl Fields {
         own.columns[0].extend(column, range);
     }
 
-    /// Resolves all conflicts, and returns the bundles in ascending order of field. Adjacent fields
-    /// with the same times and versions share a bundle.
+    /// Resolves all conflicts, and returns *bundles* in ascending order of field. A bundle is a
+    /// `Rows` with some of the fields, and only the rows that have them. Adjacent fields with the
+    /// same times and versions share a bundle.
     #[must_use]
     pub fn into_bundles(self) -> Vec<Rows> {
         let mut bundles: Vec<Rows> = Vec::new();
@@ -158,7 +164,8 @@ impl Fields {
     }
 }
 
-/// Merges parts into bundles.
+/// Merges sets of rows into bundles, each of which has some of the fields and only the rows that
+/// have them.
 #[must_use]
 pub fn bundles(parts: Vec<Rows>) -> Vec<Rows> {
     let mut fields = Fields::default();
@@ -167,8 +174,8 @@ pub fn bundles(parts: Vec<Rows>) -> Vec<Rows> {
 }
 
 /// Joins the result of [`bundles`] into rows with all fields, and yields them in consecutive time
-/// ranges. Without `keeps_versions`, the rows are those of [`Rows::collapse`]. A step is `None` if
-/// the rows of one time have more cells than a block may have.
+/// ranges. Without `keeps_versions`, the rows are those of [`Rows::collapse`]. An item is `None` if
+/// the rows of one time have more than `MAX_CELLS` cells (rows times fields).
 pub fn join(
     bundles: Vec<Rows>,
     keeps_versions: bool,

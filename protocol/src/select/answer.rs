@@ -1,6 +1,9 @@
-//! The answer to a selection for one series, and its form on the wire.
+//! The result that a node returns for one series when it evaluates a query's `Selection`, and the
+//! wire format of that result.
 //!
-//! Invariant: an answer is complete for the selected times outside `rest`. Asking again for `rest` continues it.
+//! Invariant: an answer that grows too large is cut off, and its `rest` then holds the time range
+//! that is missing. The answer is complete for all other selected times. The reader gets the
+//! remainder by asking again for `rest`.
 
 use std::ops::Range;
 
@@ -151,8 +154,8 @@ impl EncodedAnswer {
     }
 
     /// Decodes an entry of the answer to a selection with a [`Grouping`](super::Grouping). `None`
-    /// means that the node has declined to build a table. The reader must then read all series
-    /// after the previous entry with another output.
+    /// means that the node gave up building a table, for example for lack of memory. The reader
+    /// must then ask again, without a grouping, for all series after the previous entry.
     ///
     /// # Errors
     /// The content breaks a rule of the format.

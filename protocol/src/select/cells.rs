@@ -1,5 +1,6 @@
-//! Maps a group of series and a time window to its *cell*, which is a position in the flat columns
-//! of a table.
+//! Assigns positions in the result table of a query that aggregates by tags and time. Each pair of
+//! a group of series and a time window gets a *cell*, which is an index into every column of the
+//! table.
 //!
 //! Invariant: a group has at most one cell for each window, and only for windows in which it has rows.
 
@@ -15,7 +16,8 @@ const GROUP_BYTES: usize = 96;
 /// The additional memory of a cell that is stored in the `late` tree, in bytes.
 const LATE_BYTES: usize = 16;
 
-/// Consecutive rows, and the cell that they belong to.
+/// The index of a cell (one time window of one group of series), and the consecutive rows that fall
+/// into it.
 pub(super) type Run = (usize, Range<usize>);
 
 /// The limit on the memory of a table.
@@ -106,7 +108,8 @@ impl Cells {
         }
     }
 
-    /// Finds or adds the cell for a time. `next` becomes the position of the group's following window.
+    /// Finds or adds the cell for a time. `next` is updated to the index in `self.ascending[group]`
+    /// at which to look for the following window.
     fn find(&mut self, group: usize, grid: &Grid, time: i64, next: &mut usize) -> Cell {
         let known = &mut self.ascending[group];
         let is_last = known.last().is_none_or(|last| last.end <= time);
@@ -152,8 +155,8 @@ impl Cells {
     }
 }
 
-/// The run of rows that follows the run `before` and ends before the time `end`. The first row
-/// after `before` must exist, and is always included.
+/// The range of rows that directly follows the range `before`, and whose times are below `end`. The
+/// first row after `before` must exist, and is always included.
 #[inline]
 fn next_run(times: &[i64], before: Range<usize>, end: i64) -> Range<usize> {
     // Guess that this window has as many rows as the previous one, which holds for a steady

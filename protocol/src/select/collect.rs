@@ -1,8 +1,10 @@
-//! Collects the filtered rows of one series into the form of an [`Output`].
+//! Builds the answer to a query for one series from the rows that passed its filter. Depending on
+//! the [`Output`], it keeps the rows, keeps only those with a minimum, maximum, first or last
+//! value, or aggregates them by window. It cuts the answer off when that reaches its size limit.
 //!
-//! Invariant: where a collector stops depends only on the rows, and not on the pieces in which they
-//! came. It always takes at least one timestamp or window before it cuts the answer off, so
-//! continuing a cut answer makes progress.
+//! Invariant: where a collector stops depends only on the rows, and not on how they were divided
+//! among calls. It always takes at least one timestamp or window before it cuts the answer off. So
+//! a reader that asks for the remainder always makes progress.
 
 use std::{cmp::Ordering, collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -25,7 +27,7 @@ const PARTIAL_BYTES: usize = 64;
 /// A range of rows within borrowed columns. The rows belong to one series.
 pub(super) type Piece<'a> = (RowsRef<'a>, Range<usize>);
 
-/// The point at which a series needs no more rows.
+/// Says at which time the collector stopped taking the rows of a series, and why.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stop {
     /// The boundary of the consumed rows: all earlier times were consumed. If the series is read
@@ -44,11 +46,13 @@ struct Field {
     windows: Vec<(i64, Partial)>,
 }
 
-/// The row that has the best value of a field in the open window.
+/// The row with the smallest, largest, first or last value (as the selector asks) of one field in
+/// the current window so far.
 #[derive(Debug)]
 struct Picked {
     field: FieldId,
-    /// The field's position among the sorted names of [`Pick::fields`], if the pick names fields.
+    /// The field's position among the sorted names of [`Pick::fields`], or `None` if that list is
+    /// empty.
     named: Option<usize>,
     value: Value,
     /// A copy of the whole row. Fields that pick the same row share one copy.
@@ -68,11 +72,12 @@ pub(super) struct Collector {
     open: Option<i64>,
     /// The size of the open window's partial aggregates, in bytes.
     open_bytes: usize,
-    /// The start of a window that was read but deferred to the next answer, because its picked rows
-    /// had too many fields to fit.
+    /// The start of a window that was read but is left for the next answer, because the rows chosen
+    /// from it had too many fields to fit into this one.
     pub(super) deferred_window: Option<i64>,
-    /// The picked rows of the open window. This list and `fields` ascend by field. They are vectors
-    /// instead of maps, because most reads have few fields and very many series.
+    /// For each field, the row that the selector has chosen so far in the current window. This list
+    /// and `fields` are sorted by field. They are vectors instead of maps, because most reads have
+    /// few fields and very many series.
     picks: Vec<Picked>,
     fields: Vec<Field>,
 }
@@ -82,7 +87,8 @@ impl Collector {
         Self { most_bytes: most_bytes.max(1), ..Self::default() }
     }
 
-    /// Takes the next piece, and returns a stop if no more are needed.
+    /// Adds the next rows of the series. Returns `Some` if the answer is complete or full, so that
+    /// no more rows are needed.
     pub(super) fn add(&mut self, output: &Output, rows: Piece<'_>) -> Option<Stop> {
         match *output {
             Output::Rows { newest_first, limit } => self.add_rows(rows, newest_first, limit, false),
@@ -107,8 +113,8 @@ impl Collector {
         let (rows, all) = piece;
         let mut left = all.clone();
         let mut stop = None;
-        // Most pieces fit whole. If not, keep halving the number of rows to take at once, so that
-        // the loop below has to measure only a few rows one by one.
+        // Usually all these rows fit into the answer. If not, keep halving the number of rows to
+        // take at once, so that the loop below has to measure only a few rows one by one.
         let below_limit = if limit == 0 { u64::MAX } else { limit.saturating_sub(self.times + 1) };
         let mut count = left.len().min(usize::try_from(below_limit).unwrap_or(usize::MAX));
         while (1..=left.len()).contains(&count) {
@@ -148,7 +154,8 @@ impl Collector {
         stop
     }
 
-    /// Like [`Self::add`] for the bundles of a piece, if the output is picks or windows.
+    /// Like [`Self::add`], for sparse rows that are split by field into several `Rows` (bundles).
+    /// It does nothing unless the output is `Picked` or `Windows`.
     pub(super) fn add_bundles(&mut self, output: &Output, bundles: &[Rows]) -> Option<Stop> {
         let (Output::Picked(Pick { grid, .. }) | Output::Windows(grid)) = output else {
             return None;
@@ -165,8 +172,9 @@ impl Collector {
         self.add_picked(parts, pick, |_, time| joiner.row(time))
     }
 
-    /// Applies the pick to `parts`, which are row ranges with the start of their window, in
-    /// ascending order. `copy` returns the whole row for a position and its time.
+    /// Keeps the rows with the smallest, largest, first or last value of each window, as `pick`
+    /// asks. `parts` yields ranges of rows in ascending order, each with the start of its window.
+    /// `copy` returns the whole row for an index and its time.
     fn add_picked<'a>(
         &mut self,
         parts: impl IntoIterator<Item = (i64, Piece<'a>)>,
@@ -209,8 +217,9 @@ impl Collector {
         Some(Stop { edge, is_cut: false })
     }
 
-    /// Updates one field's pick with some rows of the open window. `shared` returns the copy of a
-    /// row that all fields share.
+    /// Applies `selector` to some rows of one field in the current window, and keeps the resulting
+    /// row if it beats the one chosen so far. `shared` returns the copy of a row that all fields
+    /// share.
     fn pick(
         &mut self,
         rows: RowsRef<'_>,
@@ -286,8 +295,8 @@ impl Collector {
         None
     }
 
-    /// Makes this window the open one. Returns false if it is a new window and the answer is
-    /// already full.
+    /// Makes the window that begins at `start` the one that receives rows. Returns false if it is a
+    /// new window and the answer is already full.
     fn enter_window(&mut self, start: i64) -> bool {
         if self.open != Some(start) {
             self.close_window();
@@ -297,7 +306,7 @@ impl Collector {
         self.open.is_some()
     }
 
-    /// Makes the open window a part of the result.
+    /// Finishes the window that has been receiving rows, and adds it to the result.
     pub(super) fn close_window(&mut self) {
         let Some(open) = self.open.take() else { return };
         self.size.bytes += std::mem::take(&mut self.open_bytes);
@@ -313,7 +322,8 @@ impl Collector {
         }
     }
 
-    /// Takes the result. The picks of the open window stay, because later rows may beat them.
+    /// Takes the result. The rows that a selector has chosen in the current window stay behind,
+    /// because later rows of that window may replace them.
     pub(super) fn drain(&mut self, output: &Output, key: &Bytes) -> Content {
         if !matches!(output, Output::Windows(_)) {
             return Content::Rows(Rows::merge(std::mem::take(&mut self.pieces)));
@@ -354,7 +364,7 @@ fn split(
     }
 }
 
-/// Divides a piece by window. Returns the start of each window with its rows.
+/// Divides a range of rows by time window. Returns the start of each window with its rows.
 fn windows<'a>(grid: &'a Grid, piece: Piece<'a>) -> impl Iterator<Item = (i64, Piece<'a>)> {
     let (rows, all) = piece;
     let first = all.start;
@@ -451,9 +461,10 @@ impl Size {
         }
     }
 
-    /// Like [`Self::add`], but returns false if the rows must be left for the next answer. A single
-    /// wide row gives every earlier row a slot for each of its fields, which could exceed the cells
-    /// that a block may have. After a result of false, this size is no longer valid.
+    /// Like [`Self::add`], but returns false if the rows must be left for the next answer. One row
+    /// with many new fields gives every earlier row a slot for each of those fields. Rows times
+    /// fields could then exceed what an encoded block may have. After a result of false, this size
+    /// is no longer valid.
     fn add_unless_too_wide(&mut self, rows: RowsRef<'_>, range: Range<usize>, most: usize) -> bool {
         let is_first = self.rows == 0;
         self.add(rows, range);
@@ -461,8 +472,8 @@ impl Size {
         is_first || self.rows.saturating_mul(self.fields.len()) <= most_cells
     }
 
-    /// Whether both the bytes and the cells are below `most`. Cells matter for sparse series,
-    /// because every row has a slot for every field.
+    /// Whether both the bytes and the cells (rows times fields) are below `most`. Cells matter for
+    /// sparse series, because every row has a slot for every field.
     fn is_below(&self, most: usize) -> bool {
         self.bytes < most && self.rows.saturating_mul(self.fields.len()) < most
     }

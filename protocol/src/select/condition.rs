@@ -1,4 +1,5 @@
-//! Conditions on tags and fields, and their form on the wire.
+//! The conditions on tags and fields by which a query filters rows, like a `WHERE` clause, and
+//! their wire format.
 //!
 //! Invariant: a condition travels as a flat list, and decoding refuses one that nests deeper than [`MAX_DEPTH`]. So no
 //! request can exhaust a node's stack.
@@ -234,7 +235,8 @@ fn copy(text: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(text.as_ref())
 }
 
-/// One term of a condition on the wire. The parts of a term follow it.
+/// One node of a condition's tree, as it is sent. The tree is sent as a flat list in prefix order,
+/// so the operands of `All`, `Any` and `Not` follow them.
 #[derive(Serialize, Deserialize)]
 enum Term {
     All(u64),
@@ -247,7 +249,7 @@ enum Term {
     FieldMatches(Bytes, String, bool),
 }
 
-/// A value on the wire. Bodies have no floats, so a float travels as its bits.
+/// A value on the wire. The format of message bodies has no floats, so a float is sent as its bits.
 #[derive(Serialize, Deserialize)]
 enum Constant {
     Float(u64),

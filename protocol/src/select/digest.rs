@@ -1,4 +1,5 @@
-//! The digest of the values behind an answer, by which a client sees whether owners agree.
+//! Hashes the values that a node has read to answer a query. The client compares these digests to
+//! see whether the owners of a shard agree.
 //!
 //! Invariant: a digest is a sum over values, so it does not depend on how the rows were cut into pieces. It leaves out
 //! versions, because owners that have the same values give the same answer whichever writes brought them.
@@ -30,9 +31,11 @@ pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 
     rows.columns.iter().map(of).fold(0, u64::wrapping_add)
 }
 
-/// Adds the values of each run of rows to the digest of its cell. A quorum read runs this over
-/// every value of a query, so it uses a cheaper hash than [`digest`], which must stay compatible
-/// with older nodes.
+/// Adds the hashes of values to the digests of a table, which has one digest for each group and
+/// window. Each of `runs` is an index into `digests` with a range of rows.
+///
+/// A quorum read hashes every value of a query here, so this uses a cheaper hash than [`digest`].
+/// That function cannot change, because it must stay compatible with older nodes.
 pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[Run], digests: &mut [u64]) {
     for column in rows.columns {
         let a = mix(seed ^ (u64::from(column.field.0) << 8 | column.kind() as u64));

@@ -1,7 +1,9 @@
-//! Evaluates a selection over the rows of one series after another.
+//! Evaluates a `Selection`, the filters and aggregates of a query, for one series after another.
+//! The caller pushes the rows of each series in *pieces*, which are consecutive ranges of time.
 //!
-//! Invariant: an answer, with its digest and its cut, depends only on the values of the series, and not on the pieces in
-//! which they were pushed. Owners store the same values in different blocks, and must still agree.
+//! Invariant: an answer depends only on the values of the series, and not on how they were divided
+//! into pieces. The same is true of its digest, and of the time at which a large answer is cut off.
+//! This matters because owners store the same values in different blocks, and must still agree.
 
 use std::{borrow::Cow, ops::Range, sync::Arc};
 
@@ -22,8 +24,8 @@ use crate::{
 /// The approximate size in bytes after which the answer for one series is cut.
 pub const ANSWER_BYTES: usize = 1 << 20;
 
-/// The maximum number of simple condition tests in one portion of work. That many take a few
-/// milliseconds.
+/// The maximum number of simple tests that a condition makes on rows before the caller gets a
+/// chance to yield. That many take a few milliseconds.
 const TESTS_AT_ONCE: usize = 1 << 20;
 
 /// A compiled [`Selection`]. Cloning it is cheap.
@@ -112,7 +114,8 @@ impl Evaluator {
         &self.compiled.read
     }
 
-    /// Whether the pieces of a series must be pushed newest first. Rows within a piece ascend in any case.
+    /// Whether the caller must push the newest rows of a series first. The rows within one push
+    /// always ascend by time.
     #[must_use]
     pub fn reads_newest_first(&self) -> bool {
         match &self.selection().output {
@@ -156,8 +159,9 @@ impl Evaluator {
         })
     }
 
-    /// Divides a piece of a series into portions that are quick to evaluate, in the order in which they must be pushed. The
-    /// caller can yield or stop between them. Only a large condition or much text makes more than one portion.
+    /// Divides some rows of a series into portions that are quick to evaluate, in the order in
+    /// which they must be pushed. The caller can yield or stop between them. Only a large condition
+    /// or much text makes more than one portion.
     pub fn portions(&self, rows: Rows) -> impl Iterator<Item = Rows> + use<> {
         let (tests, patterns) = self.compiled.tests;
         let limit = Size {
@@ -182,12 +186,12 @@ impl Evaluator {
     }
 
     /// The numbers of tests and of patterns in the condition, which decide where [`Self::portions`]
-    /// divides a piece.
+    /// divides the rows.
     pub(super) fn tests(&self) -> (usize, usize) {
         self.compiled.tests
     }
 
-    /// Narrows a piece to the selected times and the fields to read. Unless versions are kept, the
+    /// Narrows the rows to the selected times and the fields to read. Unless versions are kept, the
     /// result has one row per time.
     pub(super) fn selected(&self, mut rows: Rows) -> Rows {
         let Compiled { selection, read, .. } = &*self.compiled;
@@ -205,7 +209,8 @@ impl Evaluator {
         rows
     }
 
-    /// Like [`Self::selected`], for each bundle. Those that are then empty are left out.
+    /// Applies [`Self::selected`] to each bundle, which holds some fields of a sparse series.
+    /// Bundles that become empty are dropped.
     pub(super) fn selected_bundles(&self, bundles: Vec<Rows>) -> Vec<Rows> {
         bundles
             .into_iter()
@@ -309,8 +314,9 @@ impl SeriesEvaluator {
         self.stop.is_some()
     }
 
-    /// Takes the next piece of the series, in the order of [`Evaluator::reads_newest_first`]. The piece must be merged,
-    /// and must hold all versions of each of its times. Times and fields that are not selected are ignored.
+    /// Adds the next rows of the series, in the order that [`Evaluator::reads_newest_first`] asks
+    /// for. The rows must be the result of a merge, and all rows with the same time must come in
+    /// the same call. Times and fields that are not selected are ignored.
     pub fn push(&mut self, rows: Rows) {
         let Compiled { selection, matcher, answered, read, .. } = &*self.evaluator.compiled;
         if rows.is_empty() || self.stop.is_some() {
@@ -346,8 +352,8 @@ impl SeriesEvaluator {
         fits
     }
 
-    /// Whether [`Self::push_bundles`] may be used for the next piece. That requires an output of
-    /// windows or picks, and no condition to test on each row.
+    /// Whether [`Self::push_bundles`] may be used for the next rows. That requires the output
+    /// `Windows` or `Picked`, and no condition to test on each row.
     #[doc(hidden)]
     #[must_use]
     pub fn takes_bundles(&self) -> bool {
@@ -356,8 +362,9 @@ impl SeriesEvaluator {
         reduces && !self.filters && answered.len() == read.len()
     }
 
-    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, in time proportional
-    /// to their values. [`Self::takes_bundles`] must hold.
+    /// Like [`Self::push`], for sparse rows that are split by field into
+    /// [bundles](crate::rows::sparse). It takes time in proportion to the number of values. Call it
+    /// only if [`Self::takes_bundles`] returns true.
     #[doc(hidden)]
     pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
         if self.stop.is_some() {
@@ -368,7 +375,8 @@ impl SeriesEvaluator {
         bundles.iter().for_each(|bundle| self.add_digest(bundle.borrowed(), 0..bundle.len()));
     }
 
-    /// Adds the rows of the last piece to the digest, up to the point at which the answer stopped.
+    /// Adds the rows that were just pushed to the digest. If the answer became complete or full
+    /// within these rows, it adds only those up to that point.
     fn add_digest(&mut self, rows: RowsRef<'_>, all: Range<usize>) {
         let Some(seed) = self.evaluator.seed else { return };
         let times = &rows.times[all.clone()];
@@ -393,8 +401,9 @@ impl SeriesEvaluator {
         has_windows && !self.filters && self.evaluator.seed.is_none()
     }
 
-    /// Takes the summary of a field in the next piece instead of its rows. The piece must lie within one window and within
-    /// the selected times, and [`Self::takes_summaries`] must hold.
+    /// Adds a precomputed aggregate of one field, in place of the next rows of the series. Those
+    /// rows must lie within one window and within the selected times. Call it only if
+    /// [`Self::takes_summaries`] returns true.
     pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: Partial) {
         let Compiled { selection, answered, .. } = &*self.evaluator.compiled;
         if let (Output::Windows(grid), None) = (&selection.output, self.stop)
@@ -405,13 +414,14 @@ impl SeriesEvaluator {
         }
     }
 
-    /// Takes the result so far, so that a long series can be evaluated in bounded memory without a
-    /// cut. The last window that it returns may continue in the next result.
+    /// Takes the result so far, so that a long series can be evaluated in bounded memory without
+    /// cutting its answer off. The last window that it returns may continue in the next result.
     pub fn drain(&mut self) -> Content {
         self.collector.drain(&self.evaluator.selection().output, &self.key)
     }
 
-    /// Ends the series. Returns `None` if there is nothing to report: neither a result nor a digested value.
+    /// Ends the series. Returns `None` if there is nothing to report: the result is empty, and no
+    /// value went into the digest.
     #[must_use]
     pub fn finish(mut self) -> Option<SeriesAnswer> {
         self.collector.close_window();

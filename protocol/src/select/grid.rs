@@ -1,4 +1,6 @@
-//! Windows of time with an offset, in UTC or in the local time of a zone.
+//! Divides time into the windows of an aggregate query, as in `GROUP BY time(1d)`. This division is
+//! called a *grid*. Its windows may be shifted by an offset, and follow either UTC or the local
+//! time of a zone.
 //!
 //! A grid carries the clock changes of its zone as data. Nodes therefore need no zone database, and cannot disagree
 //! with their client about one.
@@ -23,8 +25,9 @@ const CHANGES: Range<i64> = -4_102_444_800 * SECOND..4_133_980_800 * SECOND;
 ///
 /// A window begins whenever the local clock shows the Unix epoch, plus the offset, plus a multiple
 /// of the window length. A clock change shortens or lengthens any window that is longer than the
-/// change, so a day may have 23 or 25 hours. A boundary that the change skips moves to the moment
-/// of the change. A boundary that it repeats counts only the first time.
+/// change, so a day may have 23 or 25 hours. If the clock jumps forward over the start of a window,
+/// that window begins at the moment of the jump. If the clock is set back and shows the start of a
+/// window twice, only the first time counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grid {
     every: u64,
@@ -34,7 +37,7 @@ pub struct Grid {
     zone: Vec<(i64, i32)>,
 }
 
-/// A period between two changes of the local clock.
+/// A period between two changes of the local clock, such as those for daylight saving time.
 struct Stretch {
     /// The times in which this period's window boundaries are valid. It excludes local times that
     /// are repeated after the clock was set back.

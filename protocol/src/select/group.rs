@@ -1,7 +1,8 @@
-//! The groups of series that have the same values in some tags, each named by a compact key.
+//! Groups series by the values of some tags, as in `GROUP BY host`. Each group is identified by a
+//! compact key, which is the concatenation of those values.
 //!
 //! Invariant: the keys of groups sort in the same order as their lists of values. Each value in a
-//! key ends with a zero byte, and contains none.
+//! key is followed by a zero byte, and any zero byte within the value is escaped.
 
 use std::{borrow::Cow, iter::zip};
 

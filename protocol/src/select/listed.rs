@@ -1,7 +1,10 @@
-//! Lists of names that come from series keys alone.
+//! Derives the names that a listing returns (series, measurements, tag keys or tag values) from
+//! series keys, without reading any rows.
 //!
-//! Invariant: every name is a series key from which tags or values were left out, still escaped. So the lists of several
-//! owners and shards merge bytewise, and [`crate::point::key::SeriesName::parse`] takes any name apart.
+//! Invariant: every name has the escaped form of a series key, with some tags or values left out.
+//! For example, the tag key `host` of `cpu` is listed as `cpu,host`. So the lists of several owners
+//! and shards can be merged in bytewise order, and [`crate::point::key::SeriesName::parse`] can
+//! split any name.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

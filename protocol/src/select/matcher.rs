@@ -1,7 +1,9 @@
-//! Compiled conditions, which are evaluated on a series' key or on the fields of its rows.
+//! Compiles the filter condition of a query, and evaluates it on a series key or on the fields of
+//! the series' rows.
 //!
-//! Invariant: if [`Matcher::decide`] gives a verdict for a series, [`Matcher::rows`] gives that verdict for each of its
-//! rows. So a series can be left unread, or read without a filter.
+//! Invariant: if [`Matcher::decide`] returns true or false for a series key, [`Matcher::rows`]
+//! returns the same for each row of that series. So the caller can skip the series, or read it
+//! without testing its rows.
 
 use std::borrow::Cow;
 

@@ -1,15 +1,19 @@
-//! Reduces consecutive series to tables, with a cell for each group and window.
+//! Aggregates many series on a node, for a query that groups by tags and time. The result is a
+//! sequence of *tables*, each of which covers some consecutive series. A table has one *cell* of
+//! aggregates for each group of series and each time window.
 //!
-//! Tables are split like content-defined chunks: the hash of a series' key decides whether the
-//! table ends after it, with a probability that grows with the series' rows. With a fixed limit
-//! instead, one late row would shift all later boundaries, and the tables of different owners could
-//! not be compared. A table that has used up its memory still takes series of the groups that it
-//! already has, because those mostly need no further cell.
+//! The client compares the tables of different owners, so they should end at the same series. The
+//! ends are therefore chosen as in content-defined chunking. The hash of a series' key decides
+//! whether the table ends after that series, with a probability that grows with the series' number
+//! of rows. With a fixed number of rows per table, one late row would shift all later ends.
+//!
+//! A table that has used up its share of memory still accepts series of the groups that it already
+//! has, because those series mostly need no further cell.
 //!
 //! Invariants: a table covers all series after the previous table's last key, up to its own. Its
-//! digests and its end depend only on the values of those series, and not on the pieces in which
-//! they were pushed. If its columns would exceed the memory limit, the reducer *declines*, and the
-//! reader must read the remaining series another way.
+//! digests and its end depend only on the values of those series, and not on how the rows were
+//! divided among calls. If a table would exceed the memory limit, the reducer gives up
+//! (*declines*), and the client must read the remaining series without a grouping.
 
 pub(super) mod recording;
 
@@ -34,8 +38,8 @@ use crate::{
     schema::FieldType,
 };
 
-/// The average number of rows per table. A read that is interrupted repeats at most the work for
-/// one table.
+/// The average number of input rows that are aggregated into one table. A read that is interrupted
+/// repeats at most the work for one table.
 pub(super) const TABLE_ROWS: usize = 1 << 20;
 /// The fixed cost of finding a series, expressed as an equivalent number of rows.
 const SERIES_ROWS: usize = 64;
@@ -56,7 +60,8 @@ pub struct Reducer {
     series: Option<Series>,
     runs: Vec<Run>,
     has_declined: bool,
-    /// The recording in progress, and the number of rows that the series had when it began.
+    /// While `begin_recording` is in effect, the aggregates that are being recorded for a node's
+    /// cache. The number is how many rows the current series had when the recording began.
     recording: Option<(Recording, usize)>,
 }
 
@@ -142,14 +147,15 @@ impl Reducer {
         matches!(self.series, Some(Series { is_done: false, .. })) && !self.has_declined
     }
 
-    /// Whether the reducer gave up (declined) during an earlier series, so that it will produce no
-    /// further entry.
+    /// Whether the reducer gave up during an earlier series, for example for lack of memory. It
+    /// then adds nothing more to the answer.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         self.has_declined && self.series.is_none()
     }
 
-    /// Takes the next piece of the series, as [`SeriesEvaluator::push`](super::SeriesEvaluator::push) does.
+    /// Adds the next rows of the series, as [`SeriesEvaluator::push`](super::SeriesEvaluator::push)
+    /// does.
     pub fn push(&mut self, rows: Rows) {
         let is_open = |series: &&mut Series| !series.is_done && !self.has_declined;
         let Some(series) = self.series.as_mut().filter(is_open) else { return };
@@ -190,22 +196,25 @@ impl Reducer {
         self.add(kept.borrowed(), 0..kept.len(), false, true);
     }
 
-    /// Whether [`Self::push_bundles`] may be used for the next piece, because the result does not
-    /// depend on which values share a row.
+    /// Whether [`Self::push_bundles`] may be used for the next rows. It may if each field can be
+    /// aggregated by itself, without knowing which values share a row.
     #[doc(hidden)]
     #[must_use]
     pub fn takes_bundles(&self) -> bool {
         self.end.is_none() && self.series.as_ref().is_none_or(|series| !series.filters)
     }
 
-    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, in time proportional
-    /// to their values. [`Self::takes_bundles`] must hold.
+    /// Like [`Self::push`], for sparse rows that are split by field into
+    /// [bundles](crate::rows::sparse). It takes time in proportion to the number of values. Call it
+    /// only if [`Self::takes_bundles`] returns true.
     #[doc(hidden)]
     pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
         let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else { return };
         let bundles = self.evaluator.selected_bundles(bundles);
-        // Where a table ends depends on the number of rows, and on the order in which its cells were added. Both must be those of the
-        // joined rows, because other owners may have the same values in that form.
+        // Where a table ends depends on its number of rows, and on the order in which its cells
+        // were created. Another owner may store the same values as whole rows instead of split by
+        // field, and its table must end at the same series. So count each time once, and create the
+        // cells in order of time.
         let mut times: Vec<_> =
             bundles.iter().flat_map(|bundle| bundle.times.iter().copied()).collect();
         times.sort_unstable();
@@ -248,10 +257,12 @@ impl Reducer {
         fits
     }
 
-    /// Takes the summary of a field instead of its rows, which must lie within one window and within the selected times.
+    /// Adds a precomputed aggregate of one field in place of its rows. Those rows must lie within
+    /// one window and within the selected times.
     pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: &Partial) {
-        // Create the cell first: even a field that is not in the answer gives its window a cell, as
-        // its rows would.
+        // Create the table's cell for this window before checking the field. Pushing the rows would
+        // create the cell even for a field that is not in the answer, and both ways must give the
+        // same table.
         if self.locate(&[partial.first.0], 0..1)
             && self.evaluator.answers(name)
             && let Some(at) = self.field((field, partial.kind()))
@@ -384,7 +395,7 @@ impl Reducer {
     }
 
     /// Finds or creates the cells of some rows, and stores the result in `self.runs`. Returns false
-    /// if the reducer declines, because the table would be too large.
+    /// if the table would be too large, in which case the reducer gives up.
     fn locate(&mut self, times: &[i64], rows: Range<usize>) -> bool {
         let Some(group) = self.group() else { return false };
         let limit = MemoryLimit { cell_bytes: self.width(), max_bytes: self.most_bytes };
@@ -395,7 +406,7 @@ impl Reducer {
     }
 
     /// Finds or creates the columns of a field, sized for all cells, and returns their position.
-    /// Returns `None` if the reducer declines, because the table cannot hold them.
+    /// Returns `None` if the table cannot hold these columns, in which case the reducer gives up.
     fn field(&mut self, id: (FieldId, FieldType)) -> Option<usize> {
         let (_, kind) = id;
         let OpenTable { fields, width, .. } = &mut self.table;
@@ -404,7 +415,8 @@ impl Reducer {
             *width += fields[at].width();
             at
         });
-        // Also decline a selector on strings, because the columns have a fixed width.
+        // Also give up if the minimum, maximum, first or last value of a string field is wanted.
+        // The table's columns have a fixed width, so they cannot hold strings.
         self.has_declined |= self.bytes() > self.most_bytes
             || kind == FieldType::String && !self.grouping.selectors.is_empty();
         if self.has_declined {

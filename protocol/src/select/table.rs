@@ -1,7 +1,9 @@
-//! The aggregates of many series by group and window, as a reader gets them.
+//! The table that a client decodes from a node's answer to an aggregate query. It has the
+//! aggregates of many series, for each group of series (by tag values) and each time window.
 //!
-//! Invariants: groups ascend by key, and the windows of a group by time. Every column that a table has is as long as its list
-//! of windows. Decoding takes at most a fixed multiple of the bytes that were received.
+//! Invariants: groups ascend by key, and the windows of a group by time. Every column that is
+//! present has one entry for each window of each group. Decoding takes at most a fixed multiple of
+//! the bytes that were received.
 
 use std::{cmp::Ordering, ops::Range};
 
@@ -70,7 +72,8 @@ impl FieldCells {
         }
     }
 
-    /// The time and the value that a selector has chosen in a cell, if that has values and the selector was asked for.
+    /// The minimum, maximum, first or last value of a cell, with its time. Returns `None` if the
+    /// cell has no values, or if the query did not ask for this selector.
     #[must_use]
     pub fn selected(&self, selector: Selector, cell: usize) -> Option<(i64, Value)> {
         let [time, bits] =
@@ -176,8 +179,9 @@ impl Table {
         !self.digests.is_empty()
     }
 
-    /// The window start and group key of each cell in which the two tables differ, because its
-    /// digests differ or only one table has it. A cell without a digest always counts as different.
+    /// Compares the tables of two owners, and returns the window start and group key of each cell
+    /// that differs. A cell differs if its digests differ, if only one table has it, or if it has
+    /// no digest.
     #[must_use]
     pub fn differences<'a>(&'a self, other: &'a Self) -> Vec<(i64, &'a Bytes)> {
         let cells = |table: &'a Self| {
@@ -206,7 +210,7 @@ impl Table {
         }
     }
 
-    /// Empties the cells of a group whose windows start within these times.
+    /// Empties those cells of one group whose window starts within `starts`.
     pub fn clear(&mut self, group: &[u8], starts: &Range<i64>) {
         let Ok(at) = self.groups.binary_search_by(|(key, _)| key[..].cmp(group)) else { return };
         for cell in self.groups[at].1.clone().filter(|cell| starts.contains(&self.starts[*cell])) {

@@ -1,7 +1,10 @@
-//! The flat columns into which the values of one field are added, with a position for each cell.
+//! Accumulates the counts, sums, minima, maxima, first and last values of one field, for a query
+//! that groups by tags and time. Each aggregate is a flat column with one entry per *cell*, which
+//! is one time window of one group of series.
 //!
-//! Invariants: sums of integers are exact, and sums of floats carry their rounding error along. The choice of a selector
-//! does not depend on the order of the values. A column that was not asked for stays empty.
+//! Invariants: sums of integers are exact, and sums of floats carry their rounding error along. The
+//! minimum, maximum, first and last value do not depend on the order in which values are added. A
+//! column that was not asked for stays empty.
 
 use std::array::from_fn;
 
@@ -17,10 +20,12 @@ use crate::{
 const SIGN: u64 = 1 << 63;
 /// The number of float sums that are computed in parallel.
 const LANES: usize = 4;
-/// The minimum number of rows at which a single run is divided among the lanes.
+/// If one window has at least this many consecutive rows, their values are spread over `LANES`
+/// parallel sums.
 const MIN_LONG_RUN_ROWS: usize = 4 * LANES;
 
-/// How well a value suits a selector, as a primary key and a tie-breaker. The highest score wins.
+/// Ranks a value as a candidate for the minimum, maximum, first or last value. The highest score
+/// wins, and the second number breaks ties.
 type Score = (u64, u64);
 
 #[derive(Debug)]
@@ -143,8 +148,8 @@ impl Totals {
         }
     }
 
-    /// Merges in `other`, which has one cell for each of the `runs`. The result has the same bits
-    /// as adding the values of those runs.
+    /// Merges in `other`, which holds the aggregates of each range of rows in `runs`, in order. The
+    /// result has the same bits as adding the values of those rows directly.
     pub(super) fn merge(&mut self, other: &Self, runs: &[Run]) {
         fn each<T: Copy>(ours: &mut [T], theirs: &[T], runs: &[Run], add: impl Fn(T, T) -> T) {
             runs.iter()
@@ -236,9 +241,9 @@ impl Totals {
     }
 }
 
-/// Adds each run of floats to the sum of its cell. Short runs of equal length take a lane each, so
-/// that the CPU adds several at once. The values of a run keep their order, so every sum has
-/// exactly the bits that [`sum_of`] gives it.
+/// Adds the floats in each range of rows in `runs` to the sum that the range belongs to. Short
+/// ranges of equal length are summed side by side, one in each SIMD lane. The values of a range
+/// keep their order, so every sum has exactly the bits that [`sum_of`] would give.
 fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
     let mut add = |cell: usize, run: (f64, f64)| sums[cell] = plus(sums[cell], run);
     let (groups, rest) = runs.as_chunks::<LANES>();
@@ -263,7 +268,8 @@ fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
     rest.iter().for_each(|(cell, rows)| add(*cell, sum_of(&slots[rows.clone()])));
 }
 
-/// Adds one value to the sum of each lane, and accumulates the rounding errors in `lows`.
+/// Adds one value to each of the parallel sums in `highs`, and accumulates the rounding errors in
+/// `lows`.
 #[inline]
 fn add_lanes(highs: &mut [f64; LANES], lows: &mut [f64; LANES], values: &[f64; LANES]) {
     for ((high, low), value) in highs.iter_mut().zip(lows).zip(values) {
@@ -273,7 +279,8 @@ fn add_lanes(highs: &mut [f64; LANES], lows: &mut [f64; LANES], values: &[f64; L
     }
 }
 
-/// The sum of some floats and its rounding error. Long runs are added in lanes, so that no step waits for the one before.
+/// The sum of some floats and its rounding error. A long slice is spread over several parallel
+/// sums, so that an addition need not wait for the previous one.
 #[inline]
 fn sum_of(values: &[f64]) -> (f64, f64) {
     let mut sum = (0.0, 0.0);
@@ -286,8 +293,8 @@ fn sum_of(values: &[f64]) -> (f64, f64) {
             add_lanes(&mut highs, &mut lows, chunk);
         }
         let all = highs.into_iter().zip(lows).fold(sum, plus);
-        // Keep the result only if it is finite: a lane can overflow even though the sum in the
-        // original order would not.
+        // Keep the result only if it is finite. One of the parallel sums can overflow even though
+        // the sum in the original order would not.
         if all.0.is_finite() {
             sum = all;
             rest = tail;

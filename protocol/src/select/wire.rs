@@ -1,7 +1,13 @@
-//! The wire format of a selection, in which a grouping is one more kind of output.
+//! The form in which a client sends a `Selection`, the filters and aggregates of a query, to a
+//! node.
 //!
-//! Invariant: a selection without a grouping has the bytes that it had before minor 5. The public [`Output`](super::Output) has
-//! no such variant, because released programs may match on all of its variants.
+//! The public `Selection` has separate fields for its output and for its optional grouping by tags
+//! and time. On the wire, a grouping is instead one more variant of the output, `Groups`. The
+//! public [`Output`](super::Output) cannot gain a `Groups` variant, because that would break
+//! programs that match on all of its variants.
+//!
+//! Invariant: a selection without a grouping is encoded exactly as it was before minor version 5 of
+//! the protocol added groupings. So older nodes can still read it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

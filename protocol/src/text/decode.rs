@@ -1,8 +1,9 @@
-//! Turns the bytes of a text into UTF-8 with newlines, piece by piece.
+//! A streaming decoder for input files. It converts UTF-16 or Latin-1 to UTF-8, and Windows line
+//! endings to plain newlines. The input may arrive in pieces of any size.
 //!
 //! Invariant: the result depends only on the text, and not on how it is split into pieces. An
-//! invalid character becomes a byte that never occurs in UTF-8, so that only its own line is
-//! refused.
+//! invalid character becomes a byte that never occurs in UTF-8, so that the parser refuses only the
+//! line with that character.
 
 use super::{
     encoding::{Encoding, Form, detect},
@@ -12,8 +13,8 @@ use super::{
 /// The replacement for an invalid character: a byte that never occurs in UTF-8.
 const NO_CHARACTER: u8 = 0xff;
 
-/// Windows-1252 from 0x80 to 0x9f; elsewhere it is Latin-1. The five bytes without a character are control
-/// characters.
+/// The characters of Windows-1252 for the bytes 0x80 to 0x9f. For all other bytes, that encoding
+/// equals Latin-1. The five bytes that it leaves undefined map to control characters.
 const WINDOWS: [char; 32] = [
     '€', '\u{81}', '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', '\u{8d}', 'Ž', '\u{8f}',
     '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',

@@ -24,7 +24,7 @@ pub fn is_formula(text: &str) -> bool {
 }
 
 /// Guards a CSV cell against formula injection by putting an apostrophe before it. A text that
-/// already looks like a guarded formula gets one too.
+/// begins with apostrophes and then a formula, such as `'=1`, also gets one more apostrophe.
 #[must_use]
 pub fn guard(text: &str) -> Cow<'_, str> {
     if is_formula(text.trim_start_matches('\'')) { format!("'{text}").into() } else { text.into() }

@@ -1,7 +1,9 @@
-//! Encodings by name, and their detection from the first bytes of a text.
+//! The character encodings that a user can name for an input text, and the detection of the
+//! encoding from the text's first bytes.
 //!
-//! Invariant: a byte-order mark overrides the encoding that the user has named. Without a mark, a text is taken for
-//! UTF-16 only if it begins with two ASCII characters in that form; no line begins with these bytes in UTF-8.
+//! Invariant: a byte-order mark overrides the encoding that the user has named. Without a
+//! byte-order mark, a text is detected as UTF-16 only if it begins with two ASCII characters in
+//! UTF-16. No valid line in UTF-8 begins with those bytes.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,5 @@
-//! Drops what Windows adds to lines: carriage returns before newlines, and byte-order marks.
+//! A streaming filter for input text that removes what Windows programs add: carriage returns
+//! before newlines, and byte-order marks.
 //!
 //! Invariant: the result depends only on the text, and not on how it is split into pieces. A
 //! byte-order mark is removed at the start of any line, because people concatenate files that each
@@ -148,8 +149,8 @@ impl LineEndings {
     }
 }
 
-/// Whether the first line ends with a carriage return. Returns `None` if more text is needed. A newline in a string
-/// ends no line.
+/// Whether the first line ends with a carriage return. Returns `None` if more text is needed. A
+/// newline within a quoted field value does not end the line.
 pub(super) fn is_from_windows(text: &[u8]) -> Option<bool> {
     let near = &text[..text.len().min(LOOKAHEAD_BYTES)];
     let end = line_end(near, 0);

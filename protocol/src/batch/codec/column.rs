@@ -149,7 +149,8 @@ pub(crate) fn presence(reader: &mut Reader<'_>, rows: usize) -> Result<Presence,
     open(reader, rows).map(|opened| opened.present)
 }
 
-/// Reads a column over `rows` rows. `string` makes a value from a slice of the encoded bytes.
+/// Reads a column over `rows` rows. The function `string` turns a slice of the encoded bytes into
+/// `Bytes`, by copying or sharing it.
 pub(crate) fn decode(
     reader: &mut Reader<'_>,
     rows: usize,

@@ -1,4 +1,5 @@
-//! Stores floats that are short decimals as integers.
+//! Compresses a column of floats with few decimal digits by storing them as integers. For example,
+//! 12.5 and 0.25 become 1250 and 25 with a *scale* of 2.
 //!
 //! Invariant: decoded values have the same bits. A scale `k` fits a column if every value equals `i / 10^k` for an
 //! integer `i`, bit for bit; then only the integers are stored. That holds for whole numbers (`k = 0`) and for measured
@@ -7,9 +8,9 @@
 
 use std::slice;
 
-/// The largest scale that the format allows.
+/// The largest scale (number of decimal places) that the format allows.
 pub const MAX_SCALE: u8 = 9;
-/// The largest scale that the writer tries.
+/// The largest scale (number of decimal places) that the encoder tries.
 const TRIED_SCALE: u8 = 6;
 /// How many values are sampled to choose the first scale to try.
 const SAMPLE: usize = 8;
@@ -51,7 +52,8 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
         let start = out.len();
         let mut wrong = 0;
         out.extend(chunk.iter().map(|value| {
-            // The low bits of the sum hold the integer if it is within 2^51, which saves a conversion.
+            // If the value is within 2^51, the low bits of `value + ROUND` are the value as an
+            // integer. That saves a conversion from float to integer.
             let sum = value + ROUND;
             let integer = sum.to_bits().wrapping_sub(ROUND.to_bits()).cast_signed();
             wrong |= (sum - ROUND).to_bits() ^ value.to_bits();

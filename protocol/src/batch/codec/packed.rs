@@ -1,10 +1,11 @@
 //! Frame-of-reference bit packing: integers are stored in chunks of 64, each as a base and as few
 //! bits per number as the chunk allows.
 //!
-//! A chunk is either *plain* (numbers minus the smallest of them) or *delta* (differences minus the
-//! smallest of them), whichever is shorter. Invariant: all arithmetic wraps at 64 bits, so every
-//! input has an encoding and decoding cannot overflow. The count of numbers is not stored, so the
-//! caller must know it.
+//! A *plain* chunk stores each number minus the smallest number. A *delta* chunk stores each
+//! difference between neighbours minus the smallest difference. The encoder takes the shorter form.
+//!
+//! Invariant: all arithmetic wraps at 64 bits, so every input has an encoding and decoding cannot
+//! overflow. The count of numbers is not stored, so the caller must know it.
 
 mod short;
 
@@ -15,7 +16,8 @@ use crate::batch::DecodeError;
 const CHUNK: usize = 64;
 /// The largest width in bits at which eight numbers fit into one 64-bit word.
 const MAX_NARROW_WIDTH: u8 = 8;
-/// The flag of a delta chunk, beside the width in the chunk's first byte.
+/// The bit in a chunk's first byte that says that the chunk stores differences between neighbours.
+/// The other bits hold the width of the packed numbers.
 const DELTA: u8 = 0x80;
 
 /// Appends the numbers.

@@ -1,4 +1,5 @@
-//! Reading untrusted bytes front to back.
+//! A cursor that reads numbers and byte strings from untrusted bytes, for the decoders of the
+//! binary formats.
 //!
 //! Invariant: nothing is read or allocated beyond the bytes that remain.
 

@@ -1,9 +1,10 @@
-//! Checks a part against all rules before it is acknowledged.
+//! Validates an encoded part against the rules of its format and against the cluster map. A node
+//! does this before it appends the part to its journal and acknowledges it.
 //!
-//! Invariant: [`EncodedBatch::check`] accepts exactly the parts that [`EncodedBatch::decode`] accepts, so that
-//! every acknowledged part can be folded. It uses the same readers, except those that would build values. It
-//! recognises series that were checked recently by their bytes ([`KnownSeries`]). Nodes call it before they
-//! append a part.
+//! Invariant: [`EncodedBatch::check`] accepts exactly the parts that [`EncodedBatch::decode`]
+//! accepts, so that every acknowledged part can be folded. The check runs the same code as
+//! decoding, but builds no values. If it has recently checked a list of series with the same bytes,
+//! it skips that list ([`KnownSeries`]).
 
 use bytes::Bytes;
 

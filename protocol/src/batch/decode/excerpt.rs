@@ -1,7 +1,8 @@
 //! Finds a few series in one measurement of a part, and decodes only their rows.
 //!
-//! A part has one list of series for each measurement, with a dictionary for each tag. A search reads only the dictionary of its
-//! tag, and builds only the keys that it has found.
+//! A part has one list of series for each measurement. The list is dictionary-encoded: each tag has
+//! a dictionary of its distinct values, and each series has an index into it. A search by tag reads
+//! only that tag's dictionary, and builds the keys of only the matching series.
 //!
 //! Invariant: for a valid part, every result equals what decoding the whole part gives. Only the
 //! returned data is checked, so an invalid part gives either an error or well-formed rows.
@@ -156,8 +157,9 @@ impl EncodedMeasurement {
         self.columns.len()
     }
 
-    /// The ascending positions of the series in which a tag has one of some values. The tag and the values are escaped, and the
-    /// values ascend.
+    /// Finds the series in which `tag` has one of `values`, and returns their ascending indices in
+    /// the measurement's list of series. `tag` and `values` must be escaped, and `values` must be
+    /// sorted.
     ///
     /// # Errors
     /// The series break a rule of the format.
@@ -187,7 +189,8 @@ impl EncodedMeasurement {
         Ok(Vec::new())
     }
 
-    /// The canonical keys of the series at some ascending positions.
+    /// The canonical keys of some series. `positions` are their ascending indices in the
+    /// measurement's list of series.
     ///
     /// # Errors
     /// The series break a rule of the format, or there is no such position.
@@ -216,8 +219,9 @@ impl EncodedMeasurement {
         if keys.iter().all(|key| key::is_series_key(key)) { Ok(keys) } else { Err(NO_KEY) }
     }
 
-    /// Finds the rows in the time range `within` for the series at these ascending positions.
-    /// [`EncodedColumn::decode_rows`] gives their values.
+    /// Finds the rows in the time range `within` for some series. `positions` are their ascending
+    /// indices in the measurement's list of series. [`EncodedColumn::decode_rows`] gives their
+    /// values.
     ///
     /// # Errors
     /// The times break a rule of the format, or there is no such position.

@@ -1,4 +1,5 @@
-//! A cache of decoded series keys, for later parts that list the same series.
+//! Caches the series keys of decoded parts. Writers often send the same list of series again, and a
+//! later part with that list can then reuse the keys.
 //!
 //! Invariant: the cache never changes the result of decoding, because it matches only identical
 //! bytes. Its size is bounded in bytes. It pays off because building and hashing keys is most of
@@ -21,8 +22,8 @@ pub struct SeriesList {
     /// The canonical keys with their hashes. They share one buffer, so copy a key to keep it for
     /// long.
     pub keys: Arc<Vec<(Bytes, u64)>>,
-    /// The list's number in its [`DecodedKeys`] cache, or `None` if it is not cached. Lists from
-    /// one cache with the same number are equal.
+    /// The id that a [`DecodedKeys`] cache gave this list, or `None` if the list is not cached. Two
+    /// lists with the same id from the same cache are equal.
     pub number: Option<usize>,
 }
 

@@ -1,9 +1,12 @@
-//! A cache of the series lists that were validated recently, keyed by their encoded bytes.
+//! Remembers which lists of series a node has recently validated in incoming parts, so that it need
+//! not validate the same list again.
 //!
-//! A *section* is the start of a measurement's block, up to the end of its tags. A writer that
-//! sends the same series again repeats these bytes. Invariant: the series of a cached section are
-//! valid and belong to the shard, because identical bytes passed these checks before. The cache is
-//! bounded in bytes, and a section that is not in it is simply checked again.
+//! The cache's key is a *section*: the first bytes of an encoded measurement, which hold its name
+//! and the tags of all its series. A writer that sends the same series again repeats these bytes.
+//!
+//! Invariant: the series of a cached section are valid and belong to the shard, because identical
+//! bytes passed these checks before. The cache is bounded in bytes, and a section that is not in it
+//! is simply checked again.
 
 use std::{
     collections::HashMap,
@@ -30,7 +33,7 @@ pub(super) struct ShardSlot {
 }
 
 impl Default for ShardSlot {
-    /// The slot of a group's only shard, to which every series belongs.
+    /// The position of the shard in a group that has only one. Every series belongs to that shard.
     fn default() -> Self {
         Self { shards: 1, index: 0 }
     }
@@ -54,8 +57,9 @@ pub(super) struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    /// Finds the section at the start of `block`. `reader` must be positioned at its tags. Returns
-    /// `None` if it has too few series to be worth caching, or is malformed.
+    /// Finds the section (the name and tags) at the start of the encoded measurement `block`.
+    /// `reader` must be positioned at the tags. Returns `None` if the section has too few series to
+    /// be worth caching, or is malformed.
     pub(super) fn find(block: &'a [u8], reader: &Reader<'a>, series: usize) -> Option<Self> {
         if series < MIN_CACHED_SERIES {
             return None;
@@ -130,14 +134,16 @@ impl KnownSeries {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks up a section. On a hit, returns the total length of its series keys.
+    /// Looks up a section, which is an encoded list of series. On a hit, returns the total length
+    /// of its series keys.
     pub(super) fn find(&self, section: &Section<'_>, place: ShardSlot) -> Option<usize> {
         let entry = self.entries().by_sum.get(&(section.sum, place)).cloned()?;
         (*entry.bytes == *section.bytes).then(|| self.misses.reset())?;
         Some(entry.key_bytes)
     }
 
-    /// Caches a section that has passed the check for this shard slot.
+    /// Caches an encoded list of series that is valid, and whose series all belong to the shard at
+    /// `place`.
     pub(super) fn add(&self, section: &Section<'_>, place: ShardSlot, key_bytes: usize) {
         let size = section.bytes.len() + ENTRY_BYTES;
         // A single part must not take up the whole cache.
@@ -152,8 +158,8 @@ impl KnownSeries {
             Some(old) => entries.bytes -= old.bytes.len() + ENTRY_BYTES,
             None => entries.sums.push(sum),
         }
-        // Evict pseudo-randomly. With FIFO eviction, a cycle of sections slightly larger than the
-        // cache would never get a hit.
+        // Evict pseudo-randomly. Writers repeat their lists of series in a cycle. If the cycle were
+        // slightly larger than the cache, FIFO eviction would give no hit at all.
         let mut draw = section.sum as usize;
         while entries.bytes > self.headroom && !entries.sums.is_empty() {
             let at = draw % entries.sums.len();

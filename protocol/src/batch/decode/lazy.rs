@@ -33,7 +33,8 @@ pub struct LazyMeasurement<S = SeriesList> {
     pub columns: Vec<EncodedColumn>,
 }
 
-/// The name and the series of a measurement, neither checked nor decoded. Equal bytes mean equal series.
+/// The name and the series of a measurement, as they are encoded in a part. They have not been
+/// checked. Two values with equal bytes list the same series.
 #[derive(Clone, Copy, Debug)]
 pub struct EncodedSeries<'a>(pub(super) &'a [u8]);
 
@@ -144,7 +145,8 @@ impl EncodedBatch {
         Ok(measurements)
     }
 
-    /// As [`Self::decode_lazily`], but the series stay encoded and unchecked, for a caller that may know them already.
+    /// As [`Self::decode_lazily`], but the series stay encoded and unchecked. This suits a caller
+    /// that may have decoded the same list of series before.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -153,7 +155,8 @@ impl EncodedBatch {
     }
 
     /// Like [`Self::decode_times`], but a measurement with a single float or integer field and at
-    /// most `most_rows` rows is returned in the flat list of samples.
+    /// most `most_rows` rows is returned in `Samples` instead, which is one flat list for the rows
+    /// of all such measurements.
     ///
     /// # Errors
     /// The part breaks a rule of the format.

@@ -1,4 +1,4 @@
-//! Reading one measurement of a part.
+//! Decodes one measurement of an encoded part: its name, series, times and columns.
 //!
 //! Invariant: every size is checked before memory is allocated for it. Rows and cells are limited
 //! by [`Budget`], keys by [`MAX_KEY_BYTES`], and everything else by the length of the input.
@@ -156,8 +156,8 @@ fn spend_rows(count: i64, budget: &mut Budget) -> Result<usize, DecodeError> {
     Ok(count)
 }
 
-/// Reads the number of tag columns. Each has one index per series, and these are charged to the
-/// budget before any is read.
+/// Reads the number of tag columns. Each tag column has one cell per series. All these cells are
+/// charged to `budget` before any of them is read.
 pub(super) fn tag_count(
     reader: &mut Reader<'_>,
     series: usize,

@@ -1,4 +1,5 @@
-//! Reads and replaces the field ids of a part.
+//! Reads and replaces the field ids in an encoded part. A node needs this when a field's id was
+//! removed from the cluster map after the writer had looked it up.
 //!
 //! Invariant: a renumbered part has the same values, batch id and version as the original.
 
@@ -29,8 +30,8 @@ impl EncodedBatch {
 }
 
 impl DecodedBatch {
-    /// Encodes the part with the ids of a schema, which comes from the map at `meta_index`. The caller has checked that
-    /// the schema lists every field with its type.
+    /// Encodes the part again with the field ids of `schema`, which comes from the map at
+    /// `meta_index`. The caller has checked that the schema lists every field with its type.
     ///
     /// # Errors
     /// The part has become too large.

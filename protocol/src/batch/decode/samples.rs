@@ -1,8 +1,9 @@
-//! Reads short measurements with one field of numbers into one flat list.
+//! Decodes the small measurements of a part into one flat list of rows, instead of into columns.
+//! This applies to measurements with few rows and a single field of floats or integers.
 //!
 //! Prometheus, Graphite and collectd have a measurement for each metric, so a part has hundreds of
-//! them with a row or two in each. Separate columns for them would cost many times more than the
-//! values themselves.
+//! measurements with a row or two in each. Separate columns for each measurement would cost many
+//! times more than the values themselves.
 //!
 //! Invariant: the samples follow every rule that the format has for times and columns. Their series are not checked.
 

@@ -1,8 +1,10 @@
-//! Reads the series of one measurement of a part as they are encoded: a dictionary and a column of indices for each tag.
+//! Reads and validates the list of series in one measurement of an encoded part. The list is
+//! dictionary-encoded: each tag has a dictionary of its distinct values, and each series has an
+//! index into it.
 //!
-//! Invariant: [`SeriesTags`] follow every rule that the format has for series. With one row in each series, building and
-//! hashing the keys would be most of the work of a node. So the rules are checked by column, and keys are built only for
-//! callers that ask for them.
+//! Invariant: [`SeriesTags`] follow every rule that the format has for series. The rules are
+//! checked tag by tag, and series keys are built only for callers that ask for them. Otherwise,
+//! building and hashing the keys would be most of a node's work when each series has one row.
 
 use bytes::Bytes;
 
@@ -49,7 +51,7 @@ pub(super) struct Buffers<'a> {
 }
 
 impl<'a> Tag<'a> {
-    /// Replaces this tag with the one that follows it, and keeps its buffers.
+    /// Reads the next tag from `reader` into `self`, and reuses the buffers of the previous tag.
     fn read_next(&mut self, reader: &mut Reader<'a>, series: usize) -> Result<(), DecodeError> {
         let Self { key, dictionary, indices } = self;
         let before = std::mem::replace(key, reader.bytes()?);
@@ -161,8 +163,9 @@ impl<'a> SeriesTags<'a> {
         sums.resize(series, name.len() as u128);
         for seed in 0..count as u64 {
             tag.read_next(reader, series)?;
-            // One pass computes two sums per series: its key length in the low 64 bits, which
-            // cannot overflow, and its hash in the high 64 bits.
+            // One pass computes two sums per series in one `u128`. The low 64 bits add up the
+            // length of the series key, and cannot overflow. The high 64 bits add up the hashes of
+            // its tags.
             tag.add_to(sums, numbers, |key, value| {
                 let hash = if series > 1 { wide_hash(value, seed) } else { 0 };
                 u128::from(hash) << 64 | (key.len() + value.len() + 2) as u128

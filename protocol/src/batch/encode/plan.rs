@@ -1,7 +1,9 @@
-//! Which rows of a measurement go into a part, and in which order.
+//! Plans the encoding of one measurement: which rows of the batch go into the part, and in which
+//! order.
 //!
 //! Invariant: series are in order of first appearance, and times strictly ascend within a series.
-//! Rows with the same series and time form one output row, and keep their order within it.
+//! Rows of the batch with the same series and time are combined into one *output row* of the part.
+//! They stay in insertion order, so that the later value wins.
 
 use super::{EncodeError, write::Places};
 use crate::{
@@ -63,8 +65,8 @@ impl Plan {
     fn group(&mut self, measurement: &MeasurementBuilder, places: &mut Places) {
         let Self { series, counts, order, rows, next, .. } = self;
         let series_of = |row: &u32| measurement.rows[*row as usize].series;
-        // Fast path: each series has one row and they are already in order, as is typical of a
-        // scrape.
+        // Fast path: each series has one row and they are already in order, as is typical when an
+        // agent collects all its metrics once.
         if rows.is_sorted_by(|a, b| series_of(a) < series_of(b)) {
             series.extend(rows.iter().map(series_of));
             counts.resize(rows.len(), 1);

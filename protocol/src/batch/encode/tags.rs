@@ -1,8 +1,10 @@
-//! The tags of the series of one measurement of a part.
+//! Encodes the list of series in one measurement of a part, with a dictionary of values for each
+//! tag.
 //!
 //! Invariant: the encoded tags depend only on the list of series, because the tags of a series
-//! never change. So a reused batch can cache them for the lists that recur. This pays off because
-//! tags are most of the work of encoding when each series has one row.
+//! never change. So a batch that is cleared and filled again can cache the encoded tags of each
+//! list of series that recurs. This pays off because tags are most of the work of encoding when
+//! each series has one row.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +25,8 @@ use crate::{
 /// The minimum number of series for using the cache. Shorter lists are as fast to encode as to look
 /// up.
 const MIN_CACHED_SERIES: usize = 16;
-/// Limits the cache: its lists together may hold this many times the number of series in the batch.
+/// The size limit of the cache, as a factor. All cached lists together may have this many times as
+/// many series as the batch's measurement has.
 const CACHE_SIZE_FACTOR: usize = 2;
 
 /// A cache of encoded tags, keyed by the list of series.
@@ -58,8 +61,8 @@ impl EncodedTags {
         self.kept().bytes
     }
 
-    /// Caches the encoded tags of a list. It clears the cache first if that would otherwise hold
-    /// more than `most` series.
+    /// Caches the encoded tags of a list. If the cache would then have more than `most` series, it
+    /// is cleared first.
     fn keep(&self, list: &[u32], bytes: &[u8], most: usize) {
         let mut kept = self.kept();
         if kept.series + list.len() > most {
@@ -132,8 +135,8 @@ fn encode(
     put_varint(out, tags.len() as u64);
     let Scratch { integers: indices, places, dictionary, .. } = scratch;
     indices.resize(list.len(), 0);
-    // The loop below writes every value at the end of the dictionary, even a repeated one, so it
-    // needs one spare entry.
+    // The loop below always writes a value after the dictionary's last entry, and keeps it only if
+    // it is new. So the dictionary needs one spare entry.
     dictionary.resize(list.len() + 1, 0);
     for tag in tags {
         // For each value of the batch, this is its index in the part's dictionary plus 1.

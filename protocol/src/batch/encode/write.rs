@@ -1,6 +1,6 @@
-//! Writes the block of one measurement of a part.
+//! Encodes one measurement of a part: its name, series, times and field values.
 //!
-//! Invariant: only what the part's rows use is written: tags, dictionary entries, series, fields.
+//! Invariant: a series, tag, tag value or field is written only if a row of the part uses it.
 
 use super::{plan::Plan, tags};
 use crate::{
@@ -14,8 +14,9 @@ use crate::{
     id::FieldId,
 };
 
-/// A scratch table that is indexed by series or by tag value. A reused batch has far more of these
-/// than one part does, so each caller clears only the entries that it has set.
+/// A scratch table that is indexed by series or by tag value. A reused batch has far more series
+/// and tag values than one part uses, so clearing the whole table would be slow. Instead, each
+/// caller clears only the entries that it has set.
 #[derive(Default)]
 pub(super) struct Places(Vec<u32>);
 
@@ -79,7 +80,8 @@ fn fields(
     out.extend_from_slice(&scratch.fields);
 }
 
-/// The values of a column in output order, absent ones left out.
+/// Collects a column's values in the order of the part's rows. Returns which rows have a value, and
+/// those values.
 fn gather(column: &FieldColumn, plan: &Plan, positions: &mut [u32]) -> (Presence, Values) {
     let store = &column.store;
     let rows = plan.times.len();

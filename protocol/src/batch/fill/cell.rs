@@ -1,4 +1,5 @@
-//! The types that can be one value of a row that is added through a `Filler`.
+//! The Rust types that an application can pass as one field value when it adds rows to a batch with
+//! a `Filler`.
 //!
 //! Invariant: `check` is called before `put`, and `put` cannot fail for a value that has passed it.
 //! Used by [`super::cells`] for rows and by [`super::whole_column`] for columns.
@@ -11,9 +12,11 @@ use crate::{
     schema::FieldType,
 };
 
-/// A value in a column of its type: `f64` or `f32`, `i64` or `i32`, `u64` or `u32`, `bool`, a string
-/// (`&str`, `String`, `&[u8]`, `Vec<u8>`, [`Bytes`]), a [`Value`] or [`ValueRef`] where the type is
-/// known at run time only, and an `Option` of any of these, which is absent if it is `None`.
+/// One field value of a row, which must have the type of its column.
+///
+/// A cell is an `f64` or `f32`, an `i64` or `i32`, a `u64` or `u32`, a `bool`, or a string (`&str`,
+/// `String`, `&[u8]`, `Vec<u8>`, [`Bytes`]). Use a [`Value`] or [`ValueRef`] if the type is known
+/// only at run time. An `Option` of any of these is a cell too, and `None` leaves the field out.
 pub trait Cell: sealed::Cell {}
 
 impl<T: sealed::Cell> Cell for T {}

@@ -1,4 +1,5 @@
-//! The types that can hold all values of a row that is added through a `Filler`.
+//! The Rust types in which an application can pass all field values of one row, such as tuples,
+//! when it adds rows to a batch with a `Filler`.
 //!
 //! Invariant: no value of a row is stored before all of them have been checked. Used by
 //! [`super::Filler::push`].

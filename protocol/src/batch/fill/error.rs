@@ -1,4 +1,4 @@
-//! The errors of adding rows by handles, which [`super::Filler`] returns.
+//! The errors that [`super::Filler`] returns when it refuses to add rows to a batch.
 //!
 //! Invariant: after an error, the batch is unchanged.
 

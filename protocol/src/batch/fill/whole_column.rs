@@ -1,4 +1,5 @@
-//! The types that can hold one column's values for many rows that are added through a `Filler`.
+//! The Rust types in which an application can pass one field's values for many rows, such as
+//! slices, when it adds rows to a batch with a `Filler`.
 //!
 //! Invariant: `check_all` is called before `put_all`. Used by [`super::Filler::push_columns`] and
 //! [`super::Filler::push_series`].

@@ -1,12 +1,15 @@
-//! Copies series from one table into another. This is how a layout's series get into a batch.
+//! Copies series, with their keys and tags, from one `SeriesTable` into another. The source belongs
+//! to a `Layout`, in which an application has declared its series. The target belongs to the batch
+//! that is being filled.
 //!
-//! Invariant: the result is the same series as a look-up by its key would give, with less work. Only the key is hashed,
-//! and it is not parsed. A tag value that came before is mapped by its number instead of its name, which halves the
-//! cost in a new batch. [`crate::batch::Filler`] uses this.
+//! Invariant: the result is the same series as a lookup by its key would give, but takes less work.
+//! The key is hashed, but not parsed. A tag value that was copied before is found by its id instead
+//! of its text, which halves the cost in a new batch. [`crate::batch::Filler`] uses this.
 
 use super::{SeriesTable, TagColumn};
 
-/// The mapping from the tags of the source table to those of this table.
+/// The mapping from the tags of a layout's series table (the source) to those of a batch's series
+/// table (the target).
 #[derive(Clone, Debug, Default)]
 pub(in crate::batch) struct Adopted {
     tags: Vec<Tag>,
@@ -14,9 +17,10 @@ pub(in crate::batch) struct Adopted {
 
 #[derive(Clone, Debug)]
 struct Tag {
-    /// The tag's column in this table.
+    /// The index of the tag's column in the target table.
     column: usize,
-    /// For each value of the source: its id in this table plus 1, or 0. The list may be shorter than the source's.
+    /// For each of the tag's values in the source table, its id in the target table plus 1. A value
+    /// that has not been copied yet has 0, or lies beyond the end of the list.
     values: Vec<u32>,
 }
 
@@ -27,7 +31,8 @@ impl Adopted {
 }
 
 impl Tag {
-    /// Maps the id of a value in the source to its id in this table.
+    /// Maps the id of a tag value in the source column `there` to its id in the target column
+    /// `here`. It adds the value to `here` if necessary.
     fn value(&mut self, id: u32, there: &TagColumn, here: &mut TagColumn) -> u32 {
         let at = id as usize;
         if self.values.len() <= at {
@@ -41,7 +46,8 @@ impl Tag {
 }
 
 impl SeriesTable {
-    /// Maps a series of the source to this table. `adopted` must belong to the same two tables in every call.
+    /// Finds or copies a series of the table `there` in this table, and returns its index here.
+    /// `adopted` must belong to the same two tables in every call.
     pub(in crate::batch) fn adopt(
         &mut self,
         there: &Self,

@@ -1,6 +1,7 @@
-//! Fast paths that find a series by its *spelling*, which is its key exactly as a line of line
-//! protocol has it. They handle known spellings, and new ones with the same tag keys as the
-//! previous lines.
+//! Lets the parser of line protocol find a line's series without parsing its tags in full. The
+//! lookup uses the *spelling*, which is the series key exactly as the line has it, perhaps with
+//! unsorted tags. It works for spellings that were seen before, and for new ones with the same tag
+//! keys as the previous lines.
 //!
 //! Invariant: the result is what the full parser in [`crate::line`] would read from the same bytes.
 //! Any unusual key (with an escape, another set or order of tags, or an equals sign in a value) is
@@ -23,8 +24,9 @@ pub(super) struct Shape {
     misses: u8,
 }
 
-/// The number of consecutive misses after which a new shape is learned. Without this delay, lines
-/// that alternate between sets of tags would relearn it each time.
+/// After this many consecutive new series with other tag keys than the remembered ones, the
+/// remembered keys are replaced. Without this delay, lines that alternate between two sets of tags
+/// would replace them each time.
 const MAX_MISSES: u8 = 3;
 
 impl Shape {
@@ -38,8 +40,9 @@ impl Shape {
                 return false;
             }
             let value = at + tag.len();
-            // Stopping at `=` rejects a value that contains one: neither the next tag nor the end
-            // of the key can match there.
+            // The search also stops at `=`, so that a value with an equals sign is rejected. After
+            // such a stop, the remaining text is neither the next tag nor empty, so this function
+            // returns false.
             let len = find(&spelling[value..], b',', b'=');
             let end = len.map_or(spelling.len(), |len| value + len);
             if end == value {
@@ -53,9 +56,9 @@ impl Shape {
 }
 
 impl SeriesTable {
-    /// Looks up the series of an earlier line with this spelling, whose tags may be unsorted.
-    /// Spellings with two backslashes in a row are never found, because the rules for the end of a
-    /// line and for the end of a name disagree about them.
+    /// Looks up the series of an earlier line that wrote its key with exactly these bytes. The tags
+    /// may be unsorted. A key with two backslashes in a row is never found, because line protocol
+    /// reads them in one way to find the end of a line, and in another to find the end of a name.
     pub(in crate::batch) fn by_spelling(&mut self, spelling: &[u8]) -> Option<u32> {
         let id = self.keys.find(spelling)?;
         let (series, plain) = self.key_series[id as usize];
@@ -71,8 +74,8 @@ impl SeriesTable {
         let next = last.wrapping_add(step);
         let &(series, plain) = self.key_series.get(next as usize)?;
         let spelling = self.keys.get(next);
-        // The key ends at the first unescaped space, and a known spelling contains none. Any
-        // newline in it is escaped, so it cannot end the line either.
+        // The key ends at the first unescaped space, and the remembered key contains none. Any
+        // newline in the remembered key is escaped, so the line cannot end within it either.
         if plain && line.get(spelling.len()) == Some(&b' ') && line.starts_with(spelling) {
             self.last.0 = next;
             Some((series, spelling.len()))
@@ -85,8 +88,9 @@ impl SeriesTable {
         self.last = (id, id.wrapping_sub(self.last.0));
     }
 
-    /// Finds or adds the series for a new spelling, if it has the same tag keys as the previous
-    /// lines. The spelling must contain no space, newline or backslash.
+    /// Finds or adds the series for `spelling`, the text of a series key that no earlier line had.
+    /// Returns `None` unless it has the same tag keys as the previous lines. The text must contain
+    /// no space, newline or backslash.
     pub(in crate::batch) fn by_spelled_tags(&mut self, spelling: &[u8]) -> Option<u32> {
         let mut shape = std::mem::take(&mut self.spelled);
         let known = spelling.starts_with(&self.escaped) && shape.find(spelling, self.escaped.len());

@@ -1,23 +1,28 @@
-//! Records what some rows of a series add to a table, so that a later query can add it again without the rows.
+//! Lets a node cache the work of an aggregate query. A *recording* holds the aggregates and
+//! digests, by time window, that some rows of one series added to the query's result table. A later
+//! query can *replay* the recording instead of reading those rows again.
 //!
-//! Invariant: replaying a recording changes a reducer exactly as pushing its rows would, down to the bits of its sums and the end
-//! of its table. That needs the same series, the same [`Reduction`], and a grid that divides those rows alike.
+//! Invariant: replaying a recording changes a reducer exactly as pushing its rows would, down to
+//! the bits of its sums and the end of its table. This requires that the later query reads the same
+//! series, computes the same aggregates ([`Reduction`]), and divides those rows into the same
+//! windows.
 
 use bytes::Bytes;
 
 use super::{Reducer, Selector, Totals, add_to_cells};
 use crate::{rows::RowsRef, select::Condition};
 
-/// Describes what a reducer computes from the rows of each window. It is part of the cache key of a
-/// recording.
+/// Describes which aggregates a query computes from the rows of each window. A node caches such
+/// aggregates as a `Recording`, and this is part of the cache key.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Reduction {
     /// The fields of the answer; empty for all.
     fields: Vec<Box<[u8]>>,
     /// The encoded [`row_filters`] of the condition.
     filters: Box<[u8]>,
-    /// The evaluator's numbers of tests and patterns. They decide which rows are added together,
-    /// and so how their sums are rounded.
+    /// The number of tests in the query's condition, and how many of them are regular expressions.
+    /// These numbers decide how many rows are evaluated and summed at once, and so how sums of
+    /// floats are rounded.
     tests: (usize, usize),
     sums: bool,
     selectors: Vec<Selector>,
@@ -34,8 +39,9 @@ impl Reduction {
     }
 }
 
-/// The conjuncts of a condition that test fields. The others hold for every row of a selected
-/// series, so a long list of hosts need not be part of each cache key.
+/// The terms of a condition's top-level AND that test fields. Only these go into the cache key. The
+/// other terms test only tags, so they are true for every row of a selected series. Leaving them
+/// out keeps a long list of hosts out of each key.
 fn row_filters(condition: &Condition) -> Vec<&Condition> {
     match condition {
         Condition::All(parts) => parts.iter().flat_map(row_filters).collect(),
@@ -51,8 +57,8 @@ pub struct Recording {
     pieces: Vec<Piece>,
 }
 
-/// The recorded windows of rows that were pushed in one call. Each list has one item per window, or
-/// is empty.
+/// The aggregates and digests, by window, of the rows that were pushed in one call. Each list has
+/// one item per window, or is empty.
 #[derive(Debug)]
 struct Piece {
     /// For each window, the time of one of its rows.
@@ -74,8 +80,9 @@ impl Recording {
 }
 
 impl Reducer {
-    /// Describes what the reducer computes. Returns `None` if it cannot record, because it needs
-    /// only the first or last value of each series.
+    /// Describes what the reducer computes, for use in a cache key. Returns `None` if the results
+    /// cannot be cached, which is the case if the query needs only the first or last value of each
+    /// series.
     #[doc(hidden)]
     #[must_use]
     pub fn reduction(&self) -> Option<Reduction> {
@@ -97,8 +104,9 @@ impl Reducer {
         })
     }
 
-    /// Starts recording the next rows of the current series, which must lie within the selected
-    /// times. [`Self::reduction`] must not be `None`.
+    /// Starts recording the aggregates of the next rows of the current series, so that they can be
+    /// cached. Those rows must lie within the selected times. [`Self::reduction`] must not be
+    /// `None`.
     #[doc(hidden)]
     pub fn begin_recording(&mut self) {
         let empty = Recording { rows: 0, pieces: Vec::with_capacity(1) };
@@ -112,8 +120,8 @@ impl Reducer {
         Some(Recording { rows: self.series.as_ref()?.rows - before, ..recording })
     }
 
-    /// Adds a recording to the table, in place of the rows of the current series that it was made
-    /// from.
+    /// Adds cached aggregates to the table. This has the same effect as pushing the rows of the
+    /// current series from which they were computed.
     #[doc(hidden)]
     pub fn replay(&mut self, recording: &Recording) {
         self.series.iter_mut().for_each(|series| series.rows += recording.rows);
@@ -124,9 +132,10 @@ impl Reducer {
         }
     }
 
-    /// Adds the rows whose cells `locate` has just found to the recording in progress, and then to
-    /// the table. Returns false if nothing is being recorded. The flags say whether the rows count
-    /// for the digests, and for the aggregates.
+    /// If a recording is in progress, aggregates the rows, and adds the result both to the
+    /// recording and to the table. Otherwise returns false. `locate` must just have been called for
+    /// these rows. `digests` says whether the rows count for the digests, and `reduces` whether
+    /// they count for the aggregates.
     pub(super) fn add_recorded(&mut self, rows: RowsRef<'_>, digests: bool, reduces: bool) -> bool {
         let Some((mut recording, before)) = self.recording.take() else { return false };
         let runs: Vec<_> = self.runs.iter().map(|(_, rows)| rows.clone()).enumerate().collect();
@@ -152,7 +161,8 @@ impl Reducer {
         true
     }
 
-    /// Adds a recorded piece to the table. `locate` must just have found the cells of its windows.
+    /// Adds the recorded aggregates of some windows to the table. `locate` must just have been
+    /// called for `piece.times`.
     fn add_piece(&mut self, piece: &Piece) {
         debug_assert_eq!(self.runs.len(), piece.times.len());
         if !piece.digests.is_empty() {

@@ -1,4 +1,5 @@
-//! A fast path for full chunks whose numbers lie close together, as most measured values do.
+//! A fast path for bit packing, which compresses integers in chunks of 64. It handles full chunks
+//! in which the numbers lie close together, as most measured values do.
 //!
 //! It works on 16-bit numbers, because every CPU can compare eight of them at once, and it shifts
 //! by constants, which is faster than by variables. Invariant: the results are exactly those of the
@@ -28,8 +29,8 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
     let (least, width) = frame(&numbers);
     let plain = Frame { base: origin + i64::from(least), width };
     if width > 0 {
-        // A chunk has only 63 differences. Fill the unused slot with a real one, so that it does
-        // not widen the frame.
+        // A chunk has only 63 differences. Fill the unused slot with a real one, so that the slot
+        // does not increase the number of bits that the differences need.
         let mut deltas = [numbers[1] - numbers[0]; CHUNK];
         for at in 0..CHUNK - 1 {
             deltas[at] = numbers[at + 1] - numbers[at];
