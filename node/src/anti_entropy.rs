@@ -1,16 +1,18 @@
-//! Anti-entropy: the node checks continually that its replicas have everything that the other
-//! owners of the same shards, its *co-owners*, have. It compares incrementally, by a log of recent
-//! writes, where Dynamo uses Merkle trees.
+//! Anti-entropy: the node checks continually that its replica of each shard has everything that the
+//! shard's other owners have. These other owners are called *co-owners*. Dynamo compares replicas
+//! with Merkle trees. This module instead compares them incrementally, with a log of recent writes.
 //!
-//! Every node logs what enters each of its shards ([`crate::arrivals`]), and keeps a cursor into
-//! each co-owner's log of that shard. Every few seconds it asks each co-owner what has arrived
-//! after the cursors. Usually both have stored the same batches, which sums of hashes show without
-//! reading a value. Otherwise the node compares the values of those times, and pulls the missing
-//! rows ([`crate::repair`]).
+//! Every node logs the writes that enter each of its shards ([`crate::arrivals`]). It also keeps a
+//! *cursor* for each shard and co-owner: the position in the co-owner's log up to which it has
+//! compared. Every few seconds it asks each co-owner what has arrived after the cursors. Usually
+//! both nodes have stored the same batches. They find that out by comparing sums of the batches'
+//! hashes, without reading a value. If the sums differ, the node compares the values in the time
+//! range of those batches, and pulls the missing rows ([`crate::repair`]).
 //!
 //! Invariant: a replica has everything that entered the co-owner's shard up to the cursor. A cursor
-//! is saved only once the data that it covers is folded, and sums are never saved. So a node that
-//! starts with a truncated journal or a restored directory has older cursors, and compares more.
+//! is saved only once the data that it covers is folded into the shard's file, and the sums of
+//! hashes are never saved. So a node that starts with a truncated journal or a restored directory
+//! has older cursors, and compares more.
 //!
 //! [`backlog`] decides what to compare with one co-owner, [`rounds`] asks and compares, and
 //! [`readiness`] tells readers and operators how far a replica was compared.
@@ -55,18 +57,20 @@ pub(crate) struct AntiEntropy {
     shards: ShardStore,
     /// Compares values and pulls the missing rows.
     repairs: Arc<Repairs>,
-    /// The hint queues. Each answer reports the hints that this node holds for the asking node,
-    /// which then waits for them instead of pulling the same rows.
+    /// The hint queues. When a co-owner asks for this node's recent writes, the answer also reports
+    /// the hints that are queued for that co-owner. The co-owner then waits for those hints instead
+    /// of pulling the same rows.
     handoff: Arc<Handoff>,
     started: Instant,
     /// The comparisons that are still to be done with each co-owner.
     backlogs: Mutex<BTreeMap<NodeId, Backlog>>,
     /// Wakes the task in [`rounds`] when a read is waiting for a comparison.
     wake: Notify,
-    /// When each co-owner was last told that a read waits for a comparison.
+    /// When this node last told each co-owner that a read is waiting for the two to compare their
+    /// replicas.
     hurried_co_owners: Mutex<BTreeMap<NodeId, Instant>>,
-    /// The shards for which a metric was last published, so that it can be cleared when a shard
-    /// goes.
+    /// The shards for which this module last published a metric. They are remembered so that the
+    /// metric can be cleared when the node no longer has the shard.
     published_shards: Mutex<BTreeSet<ShardId>>,
 }
 
@@ -93,19 +97,20 @@ fn is_enabled(cx: &Context) -> bool {
     cx.config.compare_s > 0 && cx.pool.dialer().local().minor >= Arrivals::MINOR
 }
 
-/// The part of the answer to [`Arrivals`] that follows the list of arrivals. It is sent since
-/// protocol minor version [`hint_limit::MINOR`].
+/// A report on undelivered hints. It is appended to the answer to [`Arrivals`], the request for a
+/// node's recent writes. Nodes send it since protocol minor version [`hint_limit::MINOR`].
 #[derive(Debug, Serialize, Deserialize)]
 struct HintReport {
     /// The hints that the answering node holds for the asking node.
     held: Held,
-    /// The shards in the list for which the answering node is itself still waiting for rate-limited
-    /// hints.
+    /// The shards for which the answering node is itself still waiting for rate-limited hints. Only
+    /// shards that appear in the same answer are named.
     awaited: BTreeSet<ShardId>,
 }
 
-/// Answers an [`Arrivals`] request with the log entries after the asking node's cursors. It works
-/// without a Raft majority, and never waits for a newer map.
+/// Answers an [`Arrivals`] request, in which another owner asks for this node's recent writes. The
+/// request says how far the asker has compared each shard's log of writes, and the answer lists the
+/// later entries. This works without a Raft majority, and never waits for a newer map.
 pub(crate) fn answer(
     anti_entropy: &AntiEntropy,
     asker: NodeId,

@@ -1,12 +1,19 @@
-//! The *ledger* of anti-entropy: for each shard, a log of the writes that have arrived on this
-//! node, and this node's cursors into the logs of the other owners. One file stores both.
+//! The *ledger* records which writes this node has received, and how far it has compared them with other owners, so
+//! that anti-entropy needs to compare only recent writes.
 //!
-//! Invariants: the logs cover everything in the shards. Entries that the file lacks are replayed
-//! from the journal. If that is not possible, or the file is gone or damaged, every shard that may
-//! have changed gets an entry for all of its times. A cursor is saved only once the shard has
-//! folded all data that it had when the cursor was advanced. At a start, the cursor is dropped if
-//! the shard has lost folded data since then. Losing the file never loses data: it only makes the
-//! next comparisons longer.
+//! For each shard, the ledger has a log of *arrivals*, which describe the writes that have entered the shard. Each
+//! write gets a *position* from a counter that all logs of the node share. The ledger also has a *cursor* for each
+//! shard and other owner: the position in that owner's log up to which this node has everything. One file stores the
+//! logs and the cursors.
+//!
+//! Invariants:
+//!
+//! - The logs cover everything in the shards. Entries that the file lacks are replayed from the journal. If that is not
+//!   possible, or the file is gone or damaged, every shard that may have changed gets an entry for its whole time
+//!   range.
+//! - A cursor is saved only once the shard has folded all data that it had when the cursor was advanced. At a start,
+//!   the cursor is dropped if the shard has lost folded data since then.
+//! - Losing the file never loses data. It only makes the next comparisons longer.
 
 mod log;
 
@@ -35,15 +42,17 @@ use crate::{
 
 pub(crate) use self::log::Extent;
 
-/// The file in the data directory.
+/// The name of the ledger's file in the data directory.
 const FILE: &str = "compared";
 const FORMAT: u32 = 1;
-/// A start skips this many positions, because peers may have seen positions that were not saved.
+/// How far the counter that numbers the log entries jumps ahead at each start. Other nodes may have seen numbers that
+/// were not saved before a crash, and those must not be used again.
 const POSITIONS_SKIPPED_AT_START: u64 = 1 << 30;
-/// The number of positions that a cursor keeps while they wait for a fold.
+/// The maximum length of `Cursor::waiting`, the list of a cursor's advances that cannot be saved until the shard is
+/// folded.
 const MAX_UNFOLDED_POSITIONS: usize = 8;
 
-/// The arrivals of each shard that has some.
+/// Entries from the logs of received writes, by shard. Shards without entries are left out.
 pub(crate) type ShardArrivals = Vec<(ShardId, Vec<Arrival>)>;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -51,9 +60,9 @@ struct Saved {
     format: u32,
     cluster: u128,
     position: u64,
-    /// The logs cover the journal up to this record.
+    /// The sequence number of the last journal record that is entered in the logs.
     through: Sequence,
-    /// Repairs may have written rows that the logs do not cover.
+    /// Whether a repair was running when the file was saved. It may have written rows that the logs do not cover.
     repairing: bool,
     shards: Vec<(ShardId, SavedShard)>,
 }
@@ -66,7 +75,8 @@ struct SavedShard {
     cursors: Vec<(NodeId, u64)>,
 }
 
-/// The last folded record of a shard, and its stored bytes. Every fold and every repair changes one of them.
+/// Shows whether a shard's file has changed. It consists of the sequence number of the last folded journal record, and
+/// the shard's stored size in bytes. Every fold and every repair changes one of the two.
 type Stamp = (Sequence, u64);
 
 const fn stamp(progress: Progress) -> Stamp {
@@ -75,9 +85,11 @@ const fn stamp(progress: Progress) -> Stamp {
 
 #[derive(Debug, Default)]
 struct Cursor {
-    /// This position holds even if the journal is lost.
+    /// The position in the other owner's log up to which this node has all data in the shard's file. It stays valid
+    /// even if the journal is lost.
     folded: u64,
-    /// Later positions, each with the journal record that must be folded first.
+    /// Later positions in the other owner's log. Each comes with the local journal record that must be folded before
+    /// the position may be saved.
     waiting: VecDeque<(u64, Sequence)>,
 }
 
@@ -85,9 +97,11 @@ struct Cursor {
 struct Shard {
     log: Log,
     cursors: BTreeMap<NodeId, Cursor>,
-    /// When the whole shard is compared next, in ms since the Unix epoch; 0 if that is not planned yet.
+    /// When the whole shard is next compared with the other owners, in ms since the Unix epoch. 0 if that is not
+    /// scheduled yet.
     due_ms: u64,
-    /// The stamp in the file that this start has read.
+    /// The shard's last folded record and stored size, according to the ledger file that was read when the node
+    /// started.
     found: Stamp,
 }
 
@@ -95,11 +109,13 @@ struct Shard {
 struct LedgerState {
     position: u64,
     through: Sequence,
-    /// The journal has records behind the file's last one that were not replayed.
+    /// Whether the logs may lack some writes. For example, the journal may have records that are newer than the ledger
+    /// file, but could not be replayed.
     has_gap: bool,
     /// The number of repairs that are writing rows.
     repairs: usize,
-    /// Whether the file lacks something that the journal does not have.
+    /// Whether the ledger has unsaved changes that a restart could not recover from the journal, so that it should be
+    /// saved soon.
     is_urgent: bool,
     shards: BTreeMap<ShardId, Shard>,
 }
@@ -112,23 +128,26 @@ impl LedgerState {
     }
 }
 
-/// What the file has now.
+/// Describes the current content of the ledger's file.
 #[derive(Debug, Default)]
 struct Written {
     hash: u64,
     repairing: bool,
 }
 
-/// See the module.
+/// The logs of the writes that have entered each shard, and how far this node has compared the logs of the other
+/// owners. Anti-entropy uses both to compare only recent writes.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     cluster: ClusterId,
     state: Mutex<LedgerState>,
-    /// Held from the snapshot until the file is written, so that files replace each other in order.
+    /// This lock is held from taking a snapshot of `state` until that snapshot is written, so that an older snapshot
+    /// never replaces a newer one.
     written: Mutex<Written>,
 }
 
-/// Notes the rows of a repair when it is dropped, whether they were stored or not.
+/// A guard for a repair that is writing rows. Dropping it adds the time range of those rows to the shard's log, whether
+/// they were stored or not.
 pub(crate) struct Repairing<'a> {
     ledger: &'a Ledger,
     shard: ShardId,
@@ -145,7 +164,8 @@ impl Drop for Repairing<'_> {
 }
 
 impl Ledger {
-    /// Reads the file. The journal is replayed into [`Self::note`] next, and [`Self::replayed`] follows.
+    /// Loads the ledger from its file. The caller must then pass each replayed journal record to [`Self::note`], and
+    /// finally call [`Self::replayed`].
     pub(crate) fn open(data: &DataDir, cluster: ClusterId, wall_ns: u64) -> Self {
         let bytes = data.read(&data.join(FILE)).ok().flatten();
         let saved = bytes.and_then(|bytes| decode(&bytes));
@@ -158,7 +178,9 @@ impl Ledger {
             Shard { log: Log::of(history), cursors, due_ms, found: stamp }
         };
         let state = LedgerState {
-            // The clock keeps the positions of a restored directory ahead of those that it has forgotten.
+            // `position` numbers the log entries, and must never repeat a number that other nodes have seen. A data
+            // directory that was restored from an old copy has forgotten its later numbers, so start no lower than the
+            // current time in ns.
             position: wall_ns.max(position + POSITIONS_SKIPPED_AT_START),
             through,
             has_gap,
@@ -169,12 +191,13 @@ impl Ledger {
         Self { cluster, state: Mutex::new(state), written: Mutex::default() }
     }
 
-    /// Notes a record of the journal after the shard has taken it. Records come in the order of their sequences.
+    /// Adds a journal record to its shard's log, after the shard store has accepted it. Records must come in the order
+    /// of their sequence numbers.
     pub(crate) fn note(&self, shard: ShardId, sequence: Sequence, batch: &EncodedBatch) {
         let header = batch.header();
         let to = header.max_time.saturating_add(1);
         let extent = Extent { from: header.min_time, to, highest: header.part.version };
-        // The header has the batch's id and the checksum of its rows.
+        // Hashing only the header is enough, because it has the batch's id and the checksum of its rows.
         let hash = batch.bytes().get(..HEADER_LEN).map(xxh3_64);
         let mut state = self.state.locked();
         if sequence > state.through {
@@ -184,7 +207,8 @@ impl Ledger {
         }
     }
 
-    /// Drops the cursors of the shards that have folded less than the file says.
+    /// Forgets how far a shard was compared with other owners, if the shard has folded fewer journal records than the
+    /// ledger file says. Such a shard has lost data.
     pub(crate) fn drop_outdated_cursors(&self, store: &ShardStore) {
         for (id, shard) in &mut self.state.locked().shards {
             if store.progress(*id).folded < shard.found.0 {
@@ -193,7 +217,9 @@ impl Ledger {
         }
     }
 
-    /// Holds the file against what the shards really have. `highest` is the journal's last sequence.
+    /// Completes the ledger after the journal was replayed. If the logs may lack some writes, each shard that has
+    /// changed since the ledger file was saved gets a log entry for its whole time range. `highest` is the journal's
+    /// last sequence number.
     pub(crate) fn replayed(&self, store: &ShardStore, highest: Sequence) {
         self.drop_outdated_cursors(store);
         let mut state = self.state.locked();
@@ -211,7 +237,9 @@ impl Ledger {
         unknown.into_iter().for_each(|id| state.note(id, Extent::ALL, None));
     }
 
-    /// Announces rows that a repair is about to write. The second value says whether [`Self::save`] must come first.
+    /// Announces that a repair is about to write rows with the times `from..=last`. Returns a guard that logs them when
+    /// it is dropped. The `bool` is true if the caller must call [`Self::save`] before it writes, so that a restart
+    /// after a crash knows that a repair was running.
     pub(crate) fn repairing(
         &self,
         shard: ShardId,
@@ -226,7 +254,8 @@ impl Ledger {
         (Repairing { ledger: self, shard, extent }, !is_known)
     }
 
-    /// The latest position, and the arrivals behind the cursors in the wanted shards.
+    /// Returns the position of the newest log entry, and the entries that follow `cursors` in each shard that
+    /// `is_wanted` accepts. `cursors` says how far the asking node has read the log of each shard.
     pub(crate) fn since(
         &self,
         cursors: &BTreeMap<ShardId, u64>,
@@ -236,14 +265,16 @@ impl Ledger {
         let now = Instant::now();
         let wanted = state.shards.iter().filter(|(id, _)| is_wanted(**id));
         let arrivals = wanted.map(|(id, shard)| {
-            // A cursor that is ahead belongs to a log that this node has lost.
+            // A cursor beyond the newest entry refers to an earlier log that this node has lost. Ignore it, and list
+            // the log from its start.
             let cursor = cursors.get(id).copied().filter(|cursor| *cursor <= state.position);
             (*id, shard.log.since(cursor.unwrap_or(0), now))
         });
         (state.position, arrivals.filter(|(_, arrivals)| !arrivals.is_empty()).collect())
     }
 
-    /// The latest position, and the times of what has arrived behind a position, each with its least age in ms.
+    /// Returns the position of the newest log entry, and the time ranges of the writes that were logged after the
+    /// position `after`. Each range comes with its shard, and the minimum time in ms since those writes arrived.
     pub(crate) fn times_after(&self, after: Option<u64>) -> (u64, Vec<(ShardId, Range<i64>, u32)>) {
         let state = self.state.locked();
         let now = Instant::now();
@@ -254,7 +285,8 @@ impl Ledger {
         (state.position, times.collect())
     }
 
-    /// Takes out the arrivals of a co-owner whose batches this node has taken too.
+    /// Filters `list`, which has entries from another owner's log of writes. It removes the entries whose batches this
+    /// node has stored too.
     pub(crate) fn keep_unmatched(&self, list: &mut ShardArrivals) {
         for (id, arrivals) in list {
             if let Some(shard) = self.state.locked().shards.get(id) {
@@ -263,7 +295,7 @@ impl Ledger {
         }
     }
 
-    /// The cursors into the log of a node.
+    /// Returns, for each shard, the position in the log of `node` up to which this node has all writes.
     pub(crate) fn cursors(&self, node: NodeId) -> BTreeMap<ShardId, u64> {
         let state = self.state.locked();
         let latest = |(id, shard): (&ShardId, &Shard)| {
@@ -273,13 +305,14 @@ impl Ledger {
         state.shards.iter().filter_map(latest).collect()
     }
 
-    /// Notes that a shard has everything up to a position in the log of a node.
+    /// Records that this node's copy of a shard has all writes up to `position` in the log of `node`. `own` says how
+    /// far the local copy is written and folded.
     pub(crate) fn advance(&self, shard: ShardId, node: NodeId, position: u64, own: Progress) {
         let mut state = self.state.locked();
         let cursor = state.shards.entry(shard).or_default().cursors.entry(node).or_default();
         cursor.folded = cursor.folded.min(position);
         cursor.waiting.retain(|(earlier, _)| *earlier < position);
-        // Of the positions that wait no longer, the next save needs only the latest.
+        // A position may be saved once its journal record is folded. If that is true of several, keep only the latest.
         while cursor.waiting.get(1).is_some_and(|(_, needs)| *needs <= own.folded) {
             cursor.waiting.pop_front();
         }
@@ -287,12 +320,13 @@ impl Ledger {
         cursor.waiting.push_back((position, own.last));
     }
 
-    /// At most `most` shards whose comparison as a whole is due. A shard without a date gets one, `period` from now.
+    /// Returns up to `most` shards that are due for a full comparison with the other owners. A shard whose comparison
+    /// is not scheduled yet is scheduled for `period` from now.
     pub(crate) fn due(&self, now_ms: u64, period: Duration, most: usize) -> Vec<ShardId> {
         let mut due = Vec::new();
         let latest = now_ms + period.as_millis() as u64;
         for (id, shard) in &mut self.state.locked().shards {
-            // A date that is too far ahead comes from a wrong clock.
+            // A due time that is too far ahead was set with a wrong clock, so it is replaced too.
             if shard.due_ms == 0 || shard.due_ms > latest + period.as_millis() as u64 {
                 shard.due_ms = latest;
             } else if shard.due_ms <= now_ms && due.len() < most {
@@ -302,7 +336,7 @@ impl Ledger {
         due
     }
 
-    /// Plans the next comparison of a whole shard.
+    /// Schedules the next full comparison of a shard for `due_ms`, in ms since the Unix epoch.
     pub(crate) fn plan(&self, shard: ShardId, due_ms: u64) {
         let mut state = self.state.locked();
         state.shards.entry(shard).or_default().due_ms = due_ms;
@@ -331,7 +365,7 @@ impl Ledger {
         self.state.locked().is_urgent
     }
 
-    /// Writes the file unless it would stay the same. Blocks.
+    /// Saves the ledger to its file, unless the content is unchanged. This call blocks on disk I/O.
     pub(crate) fn save(&self, data: &DataDir, store: &ShardStore) -> Result<(), DataError> {
         let mut written = self.written.locked();
         let saved = self.snapshot(store);
@@ -339,7 +373,7 @@ impl Ledger {
         let body = body.map_err(|error| data.failed(std::io::Error::other(error)))?;
         let hash = xxh3_64(&body);
         if hash != written.hash {
-            // After a failure either file may be on the disk.
+            // If the write fails, the disk may have the old or the new content, so forget what is known about the file.
             *written = Written::default();
             data.replace(&data.join(FILE), &[&hash.to_le_bytes()[..], &body].concat())
                 .inspect_err(|_| self.state.locked().is_urgent = true)?;
@@ -349,7 +383,8 @@ impl Ledger {
     }
 
     fn snapshot(&self, store: &ShardStore) -> Saved {
-        // The stamps come first, so that the logs cover at least what they stand for.
+        // Read the state of the shards' files before the logs. The saved logs then cover at least all data in the saved
+        // state of each shard.
         let stamps: BTreeMap<ShardId, Stamp> =
             store.shards().into_iter().map(|id| (id, stamp(store.progress(id)))).collect();
         let mut state = self.state.locked();

@@ -1,17 +1,28 @@
 //! The replay of hinted handoff: delivers the writes that this node has kept for other nodes.
 //!
-//! Each target has one task, which starts to deliver when the target is up. It pipelines a few
-//! messages, each with many records, on a lane of the lowest priority. The target answers each
-//! record separately.
+//! The node for which a hint is meant is its *target*. Each target has one task, which starts to
+//! deliver when the target is up. The task keeps a few messages in flight on a long-lived QUIC
+//! stream of the lowest priority. A message carries many hints, also called *records*, and the
+//! target answers each hint separately.
 //!
-//! Invariants: a record leaves its queue only after an answer, or because the map shows that its
-//! shard no longer needs it. There is no head-of-line blocking: a record that is refused for good,
-//! or whose shard is busy, never delays those after it. The rate limit applies to every second, and
-//! a wait for it ends at once when the node stops.
+//! Invariants:
 //!
-//! Reading order: `send.rs` sends one message. `retarget.rs` handles hints that need no message.
-//! `deferred.rs` has the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` passes
-//! hints on when this node leaves. `strays.rs` saves hints whose group has ended before them.
+//! - A hint leaves its queue only after the target has answered it, or because the map shows that
+//!   its shard no longer needs it.
+//! - There is no head-of-line blocking. A hint never delays later ones, even if it is refused for
+//!   good or its shard is busy.
+//! - The rate limit applies to every single second. A wait for the rate limit ends at once when the
+//!   node stops.
+//!
+//! The submodules, in reading order:
+//!
+//! - `send.rs` sends one message.
+//! - `retarget.rs` drops or redirects the hints that their target no longer needs.
+//! - `deferred.rs` tracks the hints that wait because their shard is busy.
+//! - `pace.rs` controls the rate of sending.
+//! - `hand_on.rs` passes hints to other nodes when this node leaves the cluster.
+//! - `strays.rs` rescues hints whose rows lie after the end of their shard group, because the group
+//!   was ended early.
 
 mod deferred;
 mod hand_on;
@@ -53,7 +64,8 @@ pub(crate) struct Deliveries {
     handoff: Arc<Handoff>,
     /// Stores a hint locally if this node has since become an owner of its shard.
     replicas: Arc<Replicas>,
-    /// Provides the client that rewrites a hint whose shard can no longer take its rows.
+    /// Provides a client of the cluster. If a hint's shard can no longer take its rows, that client
+    /// sends the rows as a new write.
     membership: Arc<Membership>,
     config: watch::Sender<DrainConfig>,
 }
@@ -230,8 +242,8 @@ impl Delivery {
                     picked.records.iter().map(|record| record.sequence).collect();
                 is_complete &=
                     retarget::sort(&self.deliveries, self.target, picked.records).await.is_some();
-                // Return the hints to the queue. The queue ignores those that were just dropped or
-                // redirected.
+                // Return the hints that `pick` took to the queue. The queue ignores the hints that
+                // `retarget::sort` has just dropped or redirected.
                 self.deliveries.handoff.put_back(self.target, &sequences);
             }
             next = picked.next;
@@ -328,8 +340,8 @@ impl Delivery {
         }
     }
 
-    /// Returns a few hints of each busy shard to the queue once the shard's backoff has passed, to
-    /// test whether it accepts them now.
+    /// Tests whether busy shards accept hints again. For each shard whose backoff has passed, a few
+    /// of the hints that were set aside go back into the queue, to be sent.
     fn retry_busy_shards(&mut self, now: Instant) {
         if self.aside.next_due().is_none_or(|due| due > now) {
             return;
@@ -370,7 +382,8 @@ impl Delivery {
         sent.stop
     }
 
-    /// Returns all hints of a shard that were set aside to the queue.
+    /// Puts a shard's hints back into the queue, after they were set aside because the shard was
+    /// busy.
     fn resume_shard(&mut self, shard: ShardId) {
         let sequences = self.aside.taken(shard);
         if !sequences.is_empty() {

@@ -65,8 +65,8 @@ use crate::{
     },
 };
 
-/// All components of a running node. Only two modules see them all: `start` builds this struct, and
-/// `service` answers requests from it.
+/// All components of a running node. Only two modules see them all: `start`, which builds this
+/// struct, and `service`, which uses it to answer requests.
 pub(crate) struct Core {
     pub(crate) cx: Arc<Context>,
     pub(crate) shards: ShardStore,
@@ -88,13 +88,13 @@ pub(crate) struct Core {
     pub(crate) transfers: image::Transfers,
     pub(crate) limit_watch: health::limits::LimitWatch,
     pub(crate) reports: reports::Reports,
-    /// A problem with the machine that the program hosting this node has reported, shown as a
-    /// notice.
+    /// A problem with the machine, as reported by the program that hosts this node. Operators see
+    /// it as a notice (a health warning).
     pub(crate) host_notice: std::sync::OnceLock<quorate_protocol::message::Notice>,
     /// Limits how many requests for disk usage run at once.
     pub(crate) usage_permits: query::usage::Permits,
-    /// The renewals of the lease that lets one gateway run the continuous queries and
-    /// subscriptions.
+    /// Tracks the renewals of a gateway's lease. That lease gives one gateway at a time the right
+    /// to run the continuous queries and subscriptions.
     pub(crate) renewals: turn::Renewals,
     /// This lock is held while a password is hashed, so that logins use at most one CPU core.
     pub(crate) password_hashing: Arc<tokio::sync::Mutex<()>>,
@@ -169,14 +169,15 @@ impl Service for NodeService {
         Box::pin(std::future::ready(verdict))
     }
 
-    /// Records the address and version of a peer that has connected. This is how the node usually
-    /// learns of a peer's restart, because the peer dials before this node's next dial is due.
+    /// Records the address and protocol version of a peer that has connected. This is how the node
+    /// usually learns that a peer has restarted: the peer dials this node before this node's next
+    /// attempt to dial the peer is due.
     fn seen(&self, peer: &Peer) {
         addresses::seen(&self.core.cx, peer);
         let node = peer.node;
         let minor = peer.minor;
-        // A member that is too old is still served, because refusing it could cost the cluster its
-        // majority.
+        // A member that runs too old a release is still served, because refusing it could cost the
+        // cluster its Raft majority.
         if node != NodeId(0) && self.core.cx.is_too_old(minor) {
             tracing::warn!(
                 %node,
@@ -199,8 +200,9 @@ impl Service for NodeService {
 
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
         let core = Arc::clone(&self.core);
-        // Thousands of `Follow` requests may stay open at once. They get a small future of their
-        // own, because the general one below is as large as the largest op needs.
+        // A `Follow` request subscribes to a shard, and thousands may stay open at once. They get a
+        // small future of their own, because the future for all other requests is as large as the
+        // largest op needs.
         if request.op == Follow::OP {
             return Box::pin(async move {
                 if let Some(refused) = Box::pin(refusal_for(&core, &peer, &request)).await {
@@ -237,8 +239,9 @@ impl Service for NodeService {
                     }
                 };
             }
-            // Like `stream!`, for requests that a peer may send to rebuild a lost replica. The work
-            // then gets the share of this node that is reserved for such repairs.
+            // Like `stream!`, for requests that a peer may send to rebuild a lost replica. Such a
+            // rebuild has a guaranteed share of this node's time, which `on_behalf_of` lets the
+            // handler use.
             macro_rules! stream_for_repair {
                 ($request:ty, $answer:ident) => {
                     match request.message::<$request>() {

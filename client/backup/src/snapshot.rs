@@ -1,6 +1,7 @@
-//! Describes the snapshots of a backup.
+//! Lists and summarises the snapshots in a backup directory. Each completed backup run adds one snapshot, which a
+//! manifest file describes.
 //!
-//! Invariant: a damaged manifest is listed as such, and hides no other snapshot.
+//! Invariant: a snapshot with a damaged manifest is listed as damaged, and the other snapshots are still listed.
 
 use std::{collections::BTreeMap, ops::Range, path::Path};
 
@@ -16,47 +17,48 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// Its number, counted from 1.
+    /// The snapshot's number, counted from 1.
     pub number: u64,
-    /// When its backup began, in ns since the Unix epoch. It has every write that was acknowledged at quorum before that,
-    /// except in the [lost](Self::lost) shards.
+    /// When the backup began, in ns since the Unix epoch. The snapshot has every write that was acknowledged at quorum
+    /// before that time, except in the [lost](Self::lost) shards.
     pub began_ns: u64,
     /// The name of the cluster.
     pub cluster: String,
-    /// Whether it has all databases of the cluster, and not a chosen one.
+    /// Whether the snapshot has all databases of the cluster, rather than one chosen database.
     pub is_whole_cluster: bool,
-    /// The names of its databases.
+    /// The names of the databases in the snapshot.
     pub databases: Vec<String>,
-    /// The number of its shards.
+    /// The number of shards in the snapshot.
     pub shards: usize,
-    /// The number of its values.
+    /// The number of values in the snapshot.
     pub values: u64,
-    /// The bytes of the files with its values, including those that it shares with other snapshots.
+    /// The size in bytes of the snapshot's data files, including the files that it shares with other snapshots.
     pub bytes: u64,
-    /// The bytes that the run which completed it has copied.
+    /// The number of bytes copied by the backup run that completed the snapshot.
     pub copied_bytes: u64,
-    /// The shards of which the cluster had lost values, or which could not be read. If there are any, the snapshot is
-    /// incomplete.
+    /// The shards that the backup could not read, or in which the cluster itself had lost values. If there are any, the
+    /// snapshot is incomplete.
     pub lost: Vec<LostShard>,
-    /// The databases that are left out because they were dropped during the run. Only [`backup`](crate::backup) knows
-    /// them; they are not stored.
+    /// The databases that are left out because they were dropped while the backup ran. This list is not stored, so only
+    /// the snapshot that [`backup`](crate::backup) returns has it.
     pub dropped_databases: Vec<String>,
 }
 
-/// A shard of which a snapshot may lack acknowledged values.
+/// A shard whose copy in a snapshot may lack acknowledged values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LostShard {
-    /// Its id in the cluster that was backed up.
+    /// The shard's id in the cluster that was backed up.
     pub shard: ShardId,
-    /// Its database.
+    /// The name of the shard's database.
     pub database: String,
-    /// Its retention policy.
+    /// The name of the shard's retention policy.
     pub policy: String,
-    /// Its times, in ns since the Unix epoch.
+    /// The shard's time range, in ns since the Unix epoch.
     pub times: Range<i64>,
-    /// Why it could not be read, unless the cluster is known to have lost values of it. Only [`backup`](crate::backup) knows
-    /// this; it is not stored.
+    /// The error that kept the backup from reading the shard. `None` if the shard is listed because the cluster itself
+    /// has lost some of its values. The error is not stored, so it is set only in the snapshot that
+    /// [`backup`](crate::backup) returns.
     pub unread: Option<String>,
 }
 
@@ -105,7 +107,7 @@ fn lost_shards(manifest: &Manifest) -> Vec<LostShard> {
 /// Returns the snapshots of a backup by their numbers. It reads only their manifests.
 ///
 /// # Errors
-/// The directory is no backup, cannot be read, or is being pruned.
+/// Fails if the directory is not a backup, cannot be read, or is being pruned.
 pub fn list(dir: &Path) -> Result<BTreeMap<u64, Result<Snapshot, Damage>>, Error> {
     let directory = Directory::for_reading(dir)?;
     let describe = |number| {

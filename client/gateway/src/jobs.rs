@@ -1,4 +1,5 @@
-//! Runs the continuous queries and the subscriptions of a cluster, on one gateway at a time.
+//! Runs a cluster's background *jobs*, which are its continuous queries and subscriptions. Only one
+//! gateway at a time runs them.
 //!
 //! The gateways choose that gateway by lease-based leader election. The lease is stored in the
 //! cluster's metadata, and is called the *turn*.
@@ -42,12 +43,15 @@ use crate::shared::Shared;
 /// How often a gateway renews its lease, or checks whether another gateway's lease has expired. It
 /// is also the timeout of the requests that repeat at this interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The timeout for fetching the definitions of the jobs, or for committing a metadata command.
+/// The timeout for fetching the definitions of continuous queries and subscriptions, or for
+/// committing a metadata command.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The minimum time between two requests for the definitions of the jobs.
+/// The minimum time between two requests for the definitions of continuous queries and
+/// subscriptions.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the definitions are fetched while there are no jobs to run. The polling is needed
-/// because the gateway's own rights may change, and only an admin runs jobs.
+/// How often the gateway fetches the definitions of continuous queries and subscriptions while it
+/// has none to run. Only a gateway with admin rights runs them, so it must poll to notice when its
+/// own rights change.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Converts nanoseconds to `i64`. A value that does not fit becomes `i64::MAX`.
@@ -64,7 +68,8 @@ fn truncated_error(error: &impl ToString) -> String {
     text
 }
 
-/// Takes part in the leader election until the gateway stops. It then releases the lease, so that
+/// Competes with the other gateways for the lease to run the continuous queries and subscriptions,
+/// and runs them while it holds the lease. When the gateway stops, this releases the lease, so that
 /// another gateway can take over at once.
 ///
 /// `stop` signals the shutdown, and carries the deadline for delivering the queued writes of
@@ -88,8 +93,8 @@ pub(crate) fn run(
     })
 }
 
-/// Polls the definitions of the jobs, and acquires, renews or releases the lease accordingly. It
-/// never returns.
+/// Polls the definitions of continuous queries and subscriptions, and acquires, renews or releases
+/// the lease to run them. It never returns.
 async fn election_loop(client: &Client, clock: &Clock, contender: &mut Contender) {
     let mut definitions = Definitions::default();
     let mut map = client.watch();

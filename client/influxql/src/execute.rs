@@ -1,9 +1,11 @@
-//! Runs a `SELECT` over a [`Source`]. Execution is pull-based, as in the iterator (Volcano) model,
-//! and works on batches of rows: each node of the plan's tree becomes a stream of `piece`s.
+//! Runs a `SELECT` over a [`Source`]. Execution is pull-based, as in the iterator (Volcano) model, and works on small
+//! batches of rows, called *pieces*. Each node of the plan's tree becomes a stream of pieces. The caller receives the
+//! result as a stream of *chunks*.
 //!
-//! - `scan` reads a measurement, in `portions` if it is large.
+//! - `scan` reads a measurement, and `portions` splits that read if it is large.
 //! - `regroup` collects the rows of subqueries.
-//! - `shape` converts the rows of both to columns, and `collect` gathers them by group.
+//! - `shape` converts the rows of measurements and subqueries to columns, and `collect` gathers them by `GROUP BY`
+//!   group.
 //! - `stage` runs the rows through `pipeline`s, `join`s their outputs, and computes the result
 //!   columns.
 //! - `together` lets the scans of many measurements share reads.
@@ -11,9 +13,9 @@
 //! - `lookup` asks the shards for the names that planning needs.
 //! - `seed` finds the values with which `fill(previous, 30d)` begins.
 //!
-//! Invariants: work is done only when the next chunk is requested. Every buffer that can grow large
-//! is charged to the query's budget before it grows, and every loop yields through that budget.
-//! Rows travel in small pieces, which are charged after they are built.
+//! Invariants: work is done only when the next chunk is requested. Every buffer that can grow large is charged to the
+//! query's memory budget before it grows. Only the small pieces are charged after they are built. Every loop yields to
+//! other tasks regularly, by a call on the same budget.
 
 mod collect;
 mod empty_windows;
@@ -94,27 +96,31 @@ fn begin(source: Arc<dyn Source>, select: &Select, budget: Budget) -> Arc<Run> {
     Arc::new(Run { source, together, budget, descending, has_read, seeds: seed::Credit::default() })
 }
 
-/// The chunks of a statement, measurement by measurement.
+/// Produces the result of a statement as a sequence of chunks of rows, one measurement after another.
 struct Answer {
     run: Arc<Run>,
     plan: Arc<Plan>,
     columns: Arc<[String]>,
     measurements: Box<dyn Iterator<Item = Bytes> + Send>,
     current: Option<(Bytes, Staging)>,
-    /// The series of the last chunk of the current measurement.
+    /// The series to which the previous chunk of the current measurement belonged. It shows whether the next chunk
+    /// continues that series.
     series: Option<(Group, Arc<Series>)>,
     zone: Option<chrono_tz::Tz>,
-    /// The first chunk, which was computed to find out whether the plan holds.
+    /// The first chunk of the result, until it is returned. It is computed in advance, because the first read shows
+    /// whether the statement was planned with an outdated cluster map.
     first: Option<Chunk>,
-    /// Whether the reader takes chunks of many series.
+    /// Whether the caller accepts chunks that hold several series.
     shares_chunks: bool,
-    /// The memory of the last chunk, which its reader has until it asks for the next.
+    /// The memory reservation for the chunk that was returned last. It is kept until the caller asks for the next
+    /// chunk.
     last: Option<Held>,
 }
 
 impl Answer {
-    /// Plans with the map at hand, which saves a round trip: the first read confirms the map anyway. If that shows the
-    /// plan to be out of date, the statement starts again before it has returned anything.
+    /// Plans the statement with the client's cached map, and computes its first chunk. Not checking the map beforehand
+    /// saves a round trip, because the first read checks it anyway. If the map turns out to be outdated, the statement
+    /// starts again before it has returned anything.
     async fn start(run: &Arc<Run>, select: &Select, context: &Context) -> Result<Self, Error> {
         let map = run.source.map();
         let attempt = Self::attempt(run, &map, select, context).await;
@@ -148,7 +154,7 @@ impl Answer {
         Ok(answer)
     }
 
-    /// The answer of a plan for some of its measurements.
+    /// Prepares to execute `plan` for the measurements in `names`.
     fn new(run: &Arc<Run>, plan: Arc<Plan>, names: BTreeSet<Bytes>, select: &Select) -> Self {
         let columns = [&plan.time].into_iter().chain(&plan.names).cloned().collect();
         let names = names.into_iter();
@@ -170,7 +176,7 @@ impl Answer {
         }
     }
 
-    /// The next chunk, counted against the limits of an answer.
+    /// Returns the next chunk, and counts its series and rows against the limits on the size of a result.
     async fn counted(mut self: Box<Self>) -> Result<Option<(Chunk, Box<Self>)>, Error> {
         let Some(chunk) = self.next().await? else { return Ok(None) };
         self.run.budget.count(usize::from(!chunk.continues) + chunk.later.len(), chunk.len())?;
@@ -232,7 +238,8 @@ fn setting<'a>(
     PlanContext { map, database, policy, level, now, fill_floor, budget: &run.budget, kinds }
 }
 
-/// Plans a statement, and keeps in `lookups` what the shards have said about its patterns and wildcards.
+/// Plans a statement. To expand regular expressions and wildcards, planning may have to ask the shards for names. Their
+/// answers are kept in `lookups`.
 async fn plan(
     run: &Run,
     select: &Select,

@@ -1,10 +1,10 @@
 //! Computes when a continuous query runs, and which time range each run covers.
 //!
-//! The schedule is that of InfluxDB's `RESAMPLE`. A run is *due* at each multiple of `EVERY`, and
-//! covers the windows within `FOR` before that time. A result can depend on the run's range, as
-//! with `fill(linear)`, so missed runs are caught up one by one. They are *joined* (coalesced into
-//! one run) only if that changes no result, as when the query's windows are independent of each
-//! other.
+//! The schedule is that of InfluxDB's `RESAMPLE`. A *run* is one execution of the query. A run is
+//! *due* at each multiple of `EVERY`, and covers the windows within `FOR` before that time. A
+//! result can depend on the run's range, as with `fill(linear)`, so missed runs are caught up one
+//! by one. Several runs are *joined* (coalesced into one) only if that changes no result, for
+//! example when the query's windows are independent of each other.
 //!
 //! Invariants: the runs that this module returns write the same final results as executing every
 //! scheduled run in order. The module does no I/O and reads no clock. Times are in ns since the
@@ -66,8 +66,9 @@ pub struct Schedule {
     fill_lookback: i64,
     /// How far past its time range a run may write `holt_winters()` forecasts, in ns.
     forecast_horizon: i64,
-    /// How a run can shorten the look-back of `fill(previous, 30d)` without changing a result.
-    /// `None` if the query has no such look-back, or if shortening it is unsafe.
+    /// `fill(previous, 30d)` looks back up to 30 days for a previous value. This field says how a
+    /// run can shorten that look-back without changing a result. `None` if the query has no such
+    /// look-back, or if shortening it is unsafe.
     lookback_cut: Option<Cut>,
     /// The conditions under which several runs of a query with `fill(previous, 30d)` may be joined
     /// into one. `None` if the query has no such look-back, or if joining is unsafe.
@@ -277,10 +278,11 @@ impl Schedule {
         }
     }
 
-    /// Returns the value that `now()` has while `run` executes.
+    /// Returns the value of `now()` during the execution of `run`.
     pub(crate) fn now_for_run(&self, run: &Run) -> i64 {
-        // The first run is due when the query is created, which can be any time. Round down to a
-        // regular due time, so that this run has the same window boundaries as later ones.
+        // With `GROUP BY time(1h, now())`, the window boundaries depend on `now()`. The first run
+        // is due when the query is created, which can be any time. Round down to a regular due
+        // time, so that this run has the same boundaries as later ones.
         if self.is_aligned_to_now { self.last_due(run.due) } else { run.due }
     }
 
@@ -324,9 +326,9 @@ impl Schedule {
         self.short_range_reason(i64::max)
     }
 
-    /// Returns a message if a run covers fewer windows than the query's functions need. Pass
-    /// `i64::min` as `combine_columns` to require that all columns lack windows, or `i64::max` if
-    /// one such column is enough.
+    /// Returns a message if a run covers fewer windows than the query's functions need, as can
+    /// happen with `moving_average()`. With `i64::min` as `combine_columns`, there is a message
+    /// only if this affects all result columns. With `i64::max`, one affected column is enough.
     fn short_range_reason(&self, combine_columns: fn(i64, i64) -> i64) -> Option<String> {
         let length = self.max_window_length();
         let longest_too_short =
@@ -380,8 +382,8 @@ impl Schedule {
     /// Returns how far outside its time range a run may read for transformations such as
     /// `derivative()`, in ns.
     pub(crate) fn transform_margin(&self) -> i64 {
-        // The look-back is exact only if all windows have the same length and are aligned with the
-        // run. A time zone or a subquery can break that, so the margin is doubled then.
+        // `transform_lookback` is exact only if all windows have the same length and are aligned
+        // with the run. A time zone or a subquery can break that, so the margin is doubled then.
         let is_exact = self.zone.is_none()
             && self.select.from.iter().all(|input| matches!(input, Input::Measurement(_)));
         self.transform_lookback.saturating_mul(if is_exact { 1 } else { 2 })
@@ -402,22 +404,24 @@ impl Schedule {
         run.times.start..run.times.end.saturating_add(ahead)
     }
 
-    /// Returns the end of the windows that `fill(previous, 30d)` can still fill from a point at
-    /// time `point`. Every run of those windows looks back far enough to see the point.
+    /// Returns the end of the last window that `fill(previous, 30d)` can fill with the value of a
+    /// point at time `point`. Every run that computes a window up to there looks back far enough to
+    /// see the point.
     pub(crate) fn fill_carries_until(&self, point: i64) -> i64 {
         self.window(point.saturating_add(self.fill_lookback)).end
     }
 
-    /// Whether a newer point at time `later` takes over as the value for `fill(previous, 30d)`
-    /// before the point at time `point` leaves the look-back. If so, no result changes when the
-    /// older point leaves it.
+    /// Whether a newer point at time `later` replaces the point at time `point` as the previous
+    /// value for `fill(previous, 30d)`, before the older point is more than those 30 days in the
+    /// past. If so, no result changes when runs can no longer look back to the older point.
     pub(crate) fn is_superseded(&self, point: i64, later: i64) -> bool {
         self.window(later).end.saturating_add(self.transform_margin())
             <= point.saturating_add(self.fill_lookback)
     }
 
-    /// For a query with `fill(previous, 30d)`, finds how many of the leading `windows` a single
-    /// joined run can compute, and returns the end of the last one.
+    /// For a query with `fill(previous, 30d)`, finds how far a single run can replace several
+    /// scheduled runs. The run begins at `windows.start`, and this returns the end of its last
+    /// window.
     ///
     /// The run produces at most `max_results` results per series, and replaces only runs that are
     /// due by `until`. Returns `windows.start` if runs cannot be joined.
@@ -428,9 +432,9 @@ impl Schedule {
         if warm_up == 0 {
             return end;
         }
-        // `moving_average()` gives no result for the first windows of a run. Stop at the first
-        // window that every scheduled run would leave empty for that reason, because a joined run
-        // would fill it. The extra half window allows for daylight saving changes.
+        // `moving_average()` gives no result for the first windows of a run. So some windows may
+        // stay empty in every scheduled run, while one long run would fill them. Stop at the first
+        // such window. The extra half window allows for daylight saving changes.
         let warm_up_length =
             warm_up.saturating_mul(self.max_window_length()).saturating_add(self.window_length / 2);
         let mut covered_until = windows.start;
@@ -443,8 +447,8 @@ impl Schedule {
         covered_until.min(end)
     }
 
-    /// Returns a single run that computes `windows`, except for windows that no run due by `until`
-    /// covers yet. Returns `None` if no window remains.
+    /// Returns a single run that computes `windows`. It is cut off where the last run that is due
+    /// by `until` ends. Returns `None` if no window remains.
     pub(crate) fn joined_run(&self, windows: Range<i64>, until: i64) -> Option<Run> {
         let times = windows.start..windows.end.min(self.times(self.last_due(until)).end);
         (!times.is_empty()).then_some(Run { due: until, times })
@@ -460,7 +464,8 @@ impl Schedule {
             .saturating_mul(self.max_window_length())
     }
 
-    /// Returns the time range of the first backfill step within `times`, widened to whole windows.
+    /// A backfill computes past windows in steps. This returns the time range of the first step of
+    /// a backfill over `times`, widened to whole windows.
     #[must_use]
     pub fn step_from(&self, times: Range<i64>) -> Range<i64> {
         let start = self.window(times.start).start;
@@ -582,8 +587,9 @@ impl Schedule {
         Some(Statement::Select(Box::new(Select { fill_lookback, ..self.select_for_range(&times) })))
     }
 
-    /// Returns `floor` if the query engine must stop the look-back at that time itself, because
-    /// [`Self::statement_with_floor`] does not shorten the look-back of this query.
+    /// `floor` is a time before which a run must not read points. Returns it if the query engine
+    /// must enforce this limit, because [`Self::statement_with_floor`] cannot write it into the
+    /// statement of this query.
     pub(crate) fn floor_for_engine(&self, floor: i64) -> Option<i64> {
         (self.lookback_cut == Some(Cut::BeforeRun)).then_some(floor)
     }

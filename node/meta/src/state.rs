@@ -50,8 +50,8 @@ use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
 /// Applies the command at log position `index` to the map. The map's index becomes `index` even if the command is
-/// refused, so that the proposer can wait for that index. Only [`Change::Run`] and [`Change::Checkpoint`] leave the
-/// map's index unchanged.
+/// refused, so that the node that proposed it can wait for that index. Only [`Change::Run`] and [`Change::Checkpoint`],
+/// which store the lease and progress of a gateway's background jobs, leave the map's index unchanged.
 pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outcome {
     let outcome = apply_change(map, index, command).unwrap_or_else(Refusal::into_outcome);
     if matches!(command.change, Change::Run { .. } | Change::Checkpoint { .. }) {
@@ -72,7 +72,8 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
     outcome
 }
 
-/// Returns a copy of the map with an operator's wish, such as a drain, applied to it. Dry runs use this.
+/// Returns a copy of the map in which an operator's wish is recorded, such as the wish to move all shards off a node.
+/// Dry runs use this.
 pub fn with_wish(map: &ClusterMap, wish: Wish) -> Result<ClusterMap, (Code, String)> {
     let mut map = map.clone();
     wishes::wish(&mut map, wish).map_err(|Refusal { code, detail }| (code, detail))?;
@@ -108,7 +109,9 @@ fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<O
             policies::alter(map, database, name, change)
         }
         Change::DropPolicy { database, name } => {
-            // The proposer's clock may be ahead, so pass time 0: no deletion record expires by age here.
+            // `forget_spent` removes the deletion records of the dropped policy, and also those that have expired by
+            // the given time. The clock of the node that proposed this command may be ahead, so pass time 0, at which
+            // no record has expired.
             policies::drop(map, database, name).inspect(|_| deletions::forget_spent(map, 0))
         }
         Change::SetDefaultPolicy { database, name } => policies::set_default(map, database, name),

@@ -1,13 +1,13 @@
 //! The journal: the node's write-ahead log, which all shards share. It uses group commit, so a single sync makes a
 //! whole group of concurrent writes durable.
 //!
-//! The node's sessions append one record for each batch. The shard store is the [`Sink`] that receives the records.
-//! Once it has flushed them into LMDB, they are *released*, and the journal may delete them.
+//! The node appends one record for each batch that it accepts. The shard store is the [`Sink`] that receives the
+//! records. Once the store has flushed records into LMDB, they are *released*, which means that the journal may delete
+//! them.
 //!
-//! Invariants: [`Journal::append`] answers only after the record was written, checksummed and
-//! synced, and after the sink has seen it. Only with [`Durability::Interval`] may the sync come
-//! later, and the answer then says so. The sink sees records in the order of their sequence
-//! numbers, without gaps.
+//! Invariants: [`Journal::append`] answers only after the record was written, checksummed and synced, and after the
+//! sink has seen it. The one exception is [`Durability::Interval`], with which the sync may come after the answer.
+//! `Appended::buffered` is then true. The sink sees records in the order of their sequence numbers, without gaps.
 
 mod batch_checksum;
 mod bounds;
@@ -125,13 +125,14 @@ pub struct JournalDamage {
 pub struct JournalStats {
     /// The total size of all segment files in bytes, including the spare ones.
     pub bytes: u64,
-    /// The number of segments in use, which have not been released yet.
+    /// The number of segments that are still in use, because their records are not all stored elsewhere yet.
     pub segments: u64,
-    /// The number of released segments that are kept for reuse.
+    /// The number of segment files whose records are no longer needed, and which are kept for reuse.
     pub spare_segments: u64,
     /// The sequence number of the newest record.
     pub last_sequence: Sequence,
-    /// The last sequence number in the oldest sealed segment. Releasing up to this number frees that segment.
+    /// The last sequence number in the oldest segment that is closed for appends. Calling `Journal::release` with this
+    /// number frees that segment.
     pub oldest_end: Option<Sequence>,
     /// The last sequence number that the [`BoundsFile`] records as synced.
     pub bound: Sequence,
@@ -155,7 +156,8 @@ pub struct Journal {
     durability: Durability,
     /// Wakes [`Self::keep_synced`] when a record was acknowledged without a sync.
     sync_wanted: Arc<Notify>,
-    /// Released segment files that are not needed as spares, and wait to be deleted.
+    /// The segment files that wait to be deleted, because their records are stored elsewhere and there are enough spare
+    /// files.
     surplus_segments: Surplus,
     disk: Arc<dyn Disk>,
     executor: Executor,
@@ -308,8 +310,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Frees the disk space of an idle journal. It does nothing unless all records are released and no record is newer
-    /// than `upto`.
+    /// Frees the disk space of an idle journal. It does nothing unless `release` was called for all records, and no
+    /// record is newer than `upto`.
     ///
     /// # Errors
     /// [`JournalError::Closed`] after [`close`](Self::close).
@@ -335,7 +337,8 @@ impl Journal {
         }
     }
 
-    /// Merges a failure of the committer into the result of the request. If the committer has died, it poisons the journal.
+    /// Flattens the nested result of a request to the committer, which performs the group commits. If the committer has
+    /// died, this also poisons the journal, so that it accepts no more appends.
     fn flatten_result(
         &self,
         result: Result<Result<Appended, JournalError>, SubmitError>,

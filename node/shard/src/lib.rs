@@ -37,10 +37,13 @@
 //! - `digest(shard, DigestFilter) -> Vec<BucketDigest>`;
 //! - `verify(shard) -> VerifyReport`, and `verify_dir(path)` for a directory that no process has open.
 //!
-//! Invariants: every scan that begins after a batch was accepted sees the batch, until it is deleted or dropped.
-//! `ShardStore::applied_through` advances only over records that are in a committed run (or in quarantine), so the
-//! journal may delete all records up to it. An acknowledgement only waits for the batch to be pushed onto a queue in
-//! memory.
+//! Invariants:
+//!
+//! - Every scan that begins after a batch was accepted sees the batch, until its values are deleted or its shard is
+//!   dropped.
+//! - `ShardStore::applied_through` advances only over journal records that are in a committed run or in quarantine. The
+//!   journal may therefore delete all records up to that sequence number.
+//! - The store delays the acknowledgement of a batch only while it pushes the batch onto a queue in memory.
 
 use std::{
     collections::BTreeSet,
@@ -172,8 +175,8 @@ struct Inner {
     open: OpenShards,
     /// The in-memory state (slot) of every shard, whether or not its files are open.
     slots: Slots,
-    /// The live slots, sorted by id. The list is cached so that the scheduler does not sort all shards each time it
-    /// looks for work. Each change of `slots` clears it.
+    /// The entries of `slots` for the shards that were not dropped, sorted by id. The list is cached so that the
+    /// scheduler does not sort all shards each time it looks for work. Each change of `slots` clears the cache.
     sorted_slots: Mutex<Option<Arc<[Arc<Slot>]>>>,
     /// The memory budget for the fresh batches of all shards.
     budget: Arc<Budget>,
@@ -207,7 +210,8 @@ struct Inner {
     format: AtomicU32,
     /// The maximum number of cells in a new block. Only tests lower it.
     max_block_cells: AtomicUsize,
-    /// The findings about blocks that release 0.1.5 wrote with too many cells, which the node has to act on.
+    /// Tracks the blocks that were found to have too many cells, so that the node can act on them. Release 0.1.5 wrote
+    /// such blocks.
     oversized: damage::oversized::Findings,
     /// The highest sequence number that any shard had folded when the store was opened.
     found_applied: Sequence,
@@ -232,7 +236,8 @@ enum SlotEntry {
 type Slots = DashMap<ShardId, SlotEntry, BuildHasherDefault<DefaultHasher>>;
 
 impl ShardStore {
-    /// The number of poisoned shards, and the error of the one with the lowest id.
+    /// Returns the number of poisoned shards, which take no writes after a failed sync or damage. Also returns the
+    /// error of the poisoned shard with the lowest id.
     pub fn stopped(&self) -> Option<(usize, ShardError)> {
         let slots = self.inner.slots_snapshot();
         let mut stopped: Vec<&Arc<Slot>> =
@@ -337,7 +342,8 @@ impl ShardStore {
             let mut fresh = slot.fresh();
             let was_too_small = fresh.paused_since(&inner.config).is_none();
             let is_pushed = fresh.push(sequence, batch);
-            // Once a shard has enough data for a fold, the scheduler must wake up to watch for a pause in its writes.
+            // A shard with enough fresh data is folded when its writes pause. So once it has that much, the scheduler
+            // must wake up to watch for the pause.
             let became_worth_folding = was_too_small && fresh.paused_since(&inner.config).is_some();
             is_pushed.then(|| became_worth_folding || fresh.bytes() >= inner.config.fold_bytes)
         });
@@ -353,8 +359,8 @@ impl ShardStore {
         Ok(())
     }
 
-    /// The highest sequence such that every accepted record up to it is folded, is in quarantine, or belongs to a
-    /// dropped shard. The journal may release these records.
+    /// Returns the journal sequence number up to which the journal may delete its records. Every accepted record up to
+    /// this number is folded, is in quarantine, or belongs to a dropped shard.
     #[must_use]
     pub fn applied_through(&self) -> Sequence {
         self.inner.applied_through()
@@ -366,11 +372,12 @@ impl ShardStore {
         self.inner.released.subscribe()
     }
 
-    /// The highest sequence number that any shard had folded when the store was opened. A journal that has lost its
-    /// files must continue above it, because a shard would skip a new record with an old number.
+    /// The highest journal sequence number that any shard had folded when the store was opened. A journal that has lost
+    /// its files must number its new records above this. Otherwise a shard would take a new record for one that it has
+    /// already folded, and skip it.
     ///
-    /// Shards that could not be read at the start are not included. Such a shard lowers its own applied sequence number
-    /// before it accepts a write.
+    /// Shards that could not be read at the start are not included. To make up for that, such a shard lowers its own
+    /// number of the last folded record before it accepts a write.
     #[must_use]
     pub fn found_applied(&self) -> Sequence {
         self.inner.found_applied
@@ -392,11 +399,11 @@ impl ShardStore {
         self.repeat_step(shard, Inner::fold).await
     }
 
-    /// Merges runs of the shard until no size tier has enough runs for another merge. It first waits for any running
-    /// compaction to end.
+    /// Merges runs of the shard until no size tier (a class of runs of similar size) has enough runs for another merge.
+    /// It first waits for any running compaction to end.
     ///
     /// # Errors
-    /// Fails if a merge fails. The old runs are then still live.
+    /// Fails if a merge fails. The runs that were to be merged then stay in use.
     #[boxed]
     pub async fn settle(&self, shard: ShardId) -> Result<(), ShardError> {
         self.repeat_step(shard, Inner::merge_now).await
@@ -459,7 +466,8 @@ impl ShardStore {
         slots.iter().filter(|slot| !slot.is_vacant()).map(size).collect()
     }
 
-    /// Returns the sequence number up to which the shard is folded, and the shard's fresh batches after it, in order.
+    /// Returns the sequence number of the last journal record that the shard has folded, and the later batches, which
+    /// are still in memory, in order.
     #[must_use]
     pub fn unfolded(&self, shard: ShardId) -> (Sequence, Vec<(Sequence, EncodedBatch)>) {
         let Some(slot) = self.inner.slot(shard) else {
@@ -589,8 +597,8 @@ impl Inner {
         let folded = fold::fold(self, slot)?;
         if folded {
             self.publish_released();
-            // This samples one run for overwritten rows. An error can be ignored: it only leaves the question open, and
-            // pruning reports a damaged run itself.
+            // Sample one run, to estimate whether it is worth rewriting without its overwritten rows. An error can be
+            // ignored: it only leaves the estimate unknown, and a rewrite reports a damaged run itself.
             let _ = compact::prune::look_for_overwrites(self, slot);
             self.record_new_run(slot)?;
         }
@@ -603,7 +611,8 @@ impl Inner {
         if let Some(SlotEntry::Live(slot)) = entry {
             slot.fresh().drop_all();
             // Take the write lock only to wait for a running fold. Later folds see that the shard is dropped. The lock
-            // must be released at once, because a merge that has the shard pinned may need it to finish.
+            // must be released at once: removing the shard waits for any merge that is using its files, and that merge
+            // may need the lock to finish.
             drop(slot.lock_writes_unchecked());
         }
         self.open.remove(shard)?;

@@ -1,4 +1,4 @@
-//! Settings of the HTTP server.
+//! Settings of the node's HTTP server for `/metrics` and `/health`.
 
 use std::time::Duration;
 
@@ -29,19 +29,20 @@ impl Default for HttpConfig {
 }
 
 impl HttpConfig {
-    /// Time for a head to arrive.
+    /// The timeout for receiving the request line and the headers of a request.
     #[must_use]
     pub const fn head_timeout(&self) -> Duration {
         Duration::from_millis(self.head_timeout_ms)
     }
 
-    /// Time for a whole request.
+    /// The timeout for receiving a request and sending its answer.
     #[must_use]
     pub const fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// How often what was counted is tidied up.
+    /// The interval at which the node aggregates the buffered samples of its metrics, so that they do not pile up in
+    /// memory. It is `upkeep_ms`, but at least 1 ms.
     #[must_use]
     pub fn upkeep(&self) -> Duration {
         Duration::from_millis(self.upkeep_ms.max(1))

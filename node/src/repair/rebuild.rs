@@ -1,19 +1,20 @@
-//! Re-replication: makes the copies of a shard equal again after a disk was replaced, or an owner
-//! has come or gone. This also advances moves.
+//! Re-replication: makes the copies of a shard equal again after a disk was replaced, or after an owner was added or
+//! removed. Moving a shard to another node relies on the same procedure.
 //!
-//! The map lists such shards as *not whole*. For each of them, one owner gathers the rows of the
-//! others, and the others then pull from it. One command records that all participants agree. The
-//! map and the live connections decide which owner gathers. No progress is stored, because a round
-//! is idempotent: after an interruption, the next one finds most of the work done.
+//! The map lists the shards that need this as *not whole*. Each is repaired in a *round*: one owner gathers the rows of
+//! the other owners, and they then pull from it. Finally, one Raft command records that all participants agree. The map
+//! and the live connections decide which owner gathers. No progress is stored, because a round is idempotent: after an
+//! interruption, the next round finds most of the work done.
 //!
 //! Invariants, each of which the model checking in `tests/moves/model.rs` shows to be needed:
 //!
-//! - Every owner is fenced before it is compared: it first ends the writes that older maps have
-//!   admitted ([`crate::replica::fence`]).
-//! - An agreement in one epoch counts for no other.
+//! - Every owner is *fenced* before it is compared. That is, it first finishes all writes that it admitted under older
+//!   maps ([`crate::replica::fence`]).
+//! - An agreement of the owners is valid only for the shard's epoch in which it was reached.
 //! - An owner that lacks data, or whose data directory is an old copy, does not count as a witness
 //!   that the shard is complete.
-//! - Before a round lets a copy go, the remaining copies are read ([`super::verify_remaining`]).
+//! - Before a round allows a copy to be deleted, the remaining owners verify their copies by reading them
+//!   ([`super::verify_remaining`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,7 +52,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 const MAX_DISAGREE_BACKOFF: Duration = Duration::from_secs(60);
 /// The longest backoff after a transient failure, such as a missing Raft leader.
 const MAX_FAILURE_BACKOFF: Duration = Duration::from_secs(15);
-/// How long an owner may take to finish the writes that are in progress when it is fenced.
+/// The timeout of a `Fence` request, which waits until an owner has finished the writes that it admitted under older
+/// maps.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to try to connect to an owner before it counts as down.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +70,7 @@ struct RebuildJob {
     /// The former owner from which the shard is being moved away, if it is up. It supplies rows to
     /// the owners, but receives none.
     former: Option<NodeId>,
-    /// The shard's entry in the map that this round uses.
+    /// The shard's entry in the cluster map, as it was when this job was created.
     place: Shard,
 }
 
@@ -94,7 +96,7 @@ fn leaving_owner(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<
     map.releasing(shard).filter(|node| repairs.cx.is_up(*node))
 }
 
-/// A shard whose last attempt has failed.
+/// The retry state of a shard whose replicas could not be brought in sync at the last attempt.
 struct Postponed {
     until: Instant,
     backoff: Backoff,
@@ -103,7 +105,7 @@ struct Postponed {
     why: Option<String>,
 }
 
-/// Why a round could not bring the replicas of a shard in sync.
+/// Why an attempt to bring the replicas of a shard in sync has failed.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error("its owners have changed")]
@@ -112,8 +114,8 @@ enum RoundError {
     /// them took part, and `needed` are required.
     #[error("{there} of the {needed} sound ones that it takes agree{}", .why.as_deref().unwrap_or_default())]
     TooFewOwners { there: usize, needed: usize, why: Option<String> },
-    /// An operator has accepted losing the data of the owners that are down. But this owner is up
-    /// and cannot be compared, so its data would be lost too.
+    /// An operator has accepted losing the data of the owners that are down. But `owner` is up and cannot be compared,
+    /// so going on would lose its data too.
     #[error(
         "node {owner} is up, and what only it has would be given up, since its copy cannot be compared ({why}): see to \
          that, or stop the node if its copy is lost"
@@ -200,9 +202,9 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
     }
 }
 
-/// Reconciles the owners of a shard that are up, and declares the shard whole, even if acknowledged
-/// writes are lost by that. An operator asks for this after giving up the other owners. It fails if
-/// an owner is up but cannot be compared.
+/// Reconciles the owners of a shard that are up, and then records in the map that the shard needs no more
+/// re-replication, even if that loses acknowledged writes. An operator asks for this after giving up on the owners that
+/// are down. It fails if an owner is up but cannot be compared.
 pub(crate) async fn accept(
     repairs: &Arc<Repairs>,
     shard: ShardId,
@@ -227,8 +229,8 @@ pub(crate) async fn accept(
         return Ok(());
     }
     let work = RebuildJob::of(repairs, &map, &place);
-    // Try to connect to every other owner first, so that one that has only just restarted is not
-    // given up.
+    // Try to connect to every other owner first. Otherwise an owner that has only just restarted would count as down,
+    // and its data as lost.
     for peer in work.others.iter().filter_map(|other| repairs.cx.pool.peer(*other)) {
         let _ = reach(&peer, Instant::now() + REACH_TIMEOUT).await;
     }
@@ -239,15 +241,15 @@ pub(crate) async fn accept(
         .map_err(|why| repairs.cx.failure(Code::NotReady, format!("shard {shard}: {why}")))
 }
 
-/// Lists the shards for which this node must run a round: shards in the middle of a move first,
-/// then the oldest.
+/// Lists the shards whose replicas this node must bring in sync. Shards in the middle of a move come first, and the
+/// others follow from the oldest to the newest.
 fn pending_jobs(repairs: &Repairs, map: &ClusterMap) -> Vec<RebuildJob> {
     if map.not_whole.is_empty() && map.moves.is_empty() || repairs.membership.freshness.is_old() {
         return Vec::new();
     }
     let mut all: Vec<(i64, RebuildJob)> = Vec::new();
-    // A round is useful only if an owner was removed, or an owner that lacks data is up. Otherwise
-    // it would change nothing in the map.
+    // Reconciling a shard is useful only if an owner was removed, or if an owner that lacks data is up. Otherwise it
+    // would change nothing in the map.
     let is_useful = |state: &NotWhole| {
         state.gone > 0 || state.lacking.iter().any(|owner| repairs.cx.is_up(*owner))
     };
@@ -263,16 +265,17 @@ fn pending_jobs(repairs: &Repairs, map: &ClusterMap) -> Vec<RebuildJob> {
             all.push((place.group.start, RebuildJob::of(repairs, map, &place)));
         }
     }
-    // A shard in the middle of a move goes first, because its round is short and its writes need an additional owner.
+    // A shard in the middle of a move goes first. It is quick to reconcile, and until then its writes need an
+    // additional owner.
     all.cold_sort_by_key(|(start, work)| {
         (map.move_of(work.shard).is_none_or(|running| !running.vouches), *start, work.shard)
     });
     all.into_iter().map(|(_, work)| work).collect()
 }
 
-/// Chooses the owner that runs the round and collects the rows of the others. This is the first
-/// owner that is up and lacks data, because it must fetch the most anyway, or else the first owner
-/// that is up.
+/// Chooses the owner that reconciles a shard by collecting the rows of the other owners. Among the owners in `up`, it
+/// prefers the first that lacks data, because that owner must fetch the most anyway. If none lacks data, it takes the
+/// first.
 fn gatherer(map: &ClusterMap, place: &ShardPlace<'_>, up: &[NodeId]) -> Option<NodeId> {
     let mut lacking = up.iter().filter(|owner| map.is_lacking(place.shard.id, **owner));
     lacking.next().or(up.first()).copied()
@@ -286,12 +289,13 @@ struct Round<'a> {
     progress: &'a watch::Sender<Repaired>,
     /// Whether an operator has accepted losing the rows that no running owner has.
     accepts_loss: bool,
-    /// The reason why the first owner that is up could not be reconciled, for the error message.
+    /// The first reason why a running owner could not be reconciled. It becomes part of the error message.
     why: Option<String>,
 }
 
 impl Round<'_> {
-    /// Gathers the rows, distributes them, and records in the metadata that the shard is whole.
+    /// Pulls the rows of the other owners, lets those owners pull from this node, and records in the metadata that the
+    /// replicas agree.
     async fn run(mut self) -> Result<(), RoundError> {
         let repairs = self.repairs;
         let work = self.work;
@@ -307,15 +311,15 @@ impl Round<'_> {
             let gathered = self.gather(agreed, &times).await?;
             agreed = self.distribute(gathered, &times).await?;
         }
-        // Fence the owners again. Copying may have taken hours, and an owner that has restarted
+        // Ask the owners again to vouch for their data. Copying may have taken hours, and an owner that has restarted
         // meanwhile may have lost data.
         let mut agreed = self.fence(agreed).await?;
         agreed.cold_sort();
         if let Some(former) = work.former.filter(|former| !agreed.contains(former))
             && self.map.not_whole_of(work.shard).is_none()
         {
-            // The round's only purpose was to release the former owner, so without it the command
-            // would change nothing.
+            // The only purpose of this attempt was to let the former owner of a moved shard delete its copy. That owner
+            // could not be compared, so the Raft command would change nothing.
             let node = self.map.name_of(former);
             let why = self.why.unwrap_or_default();
             return Err(RoundError::Failed(format!(
@@ -357,8 +361,8 @@ impl Round<'_> {
         self.require_enough(fenced)
     }
 
-    /// If this round will let a move delete a replica, first makes the remaining owners among
-    /// `nodes` verify their replicas by reading them.
+    /// If the shard is being moved, a successful attempt lets the old owner delete its replica. Before that, this makes
+    /// the other nodes in `nodes` verify their replicas by reading them.
     async fn verify_remaining_copies(&self, nodes: &[NodeId]) -> Result<(), RoundError> {
         let active_move =
             self.map.move_of(self.work.shard).filter(|running| running.step != MoveStep::Filling);
@@ -432,8 +436,8 @@ impl Round<'_> {
         self.require_enough(agreed)
     }
 
-    /// Adds a repair mark for each owner that the map lists as complete but that took no part in
-    /// this round, so that it is compared when it returns.
+    /// Adds a repair mark for each owner that is not in `agreed`, so that it is compared when it returns. Owners that
+    /// the map already lists as lacking data need no mark.
     async fn mark_others(&self, agreed: &[NodeId]) -> Result<(), RoundError> {
         let snapshot = self.repairs.cx.routing.current();
         let place = snapshot.shard(self.work.shard).ok_or(RoundError::OwnersChanged)?;

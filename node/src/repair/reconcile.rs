@@ -1,14 +1,18 @@
-//! Range-based set reconciliation with one other owner: compares digests of both copies of a shard,
-//! narrows the ranges that differ ([`super::narrow`]), and fetches their rows ([`super::fetch`]).
+//! Repairs this node's copy of a shard from one other owner, by range-based set reconciliation. It
+//! compares digests of both copies, narrows down where they differ ([`super::narrow`]), and fetches
+//! those rows ([`super::fetch`]).
+//!
+//! A *region* is a time range together with a range of series hashes. A comparison divides a region
+//! into a grid of *cells*, with one digest for each cell.
 //!
 //! Invariants:
 //!
 //! - Concurrent writes do no harm, because storing a row is idempotent.
-//! - Only the times that the other owner has at the beginning are compared, so later writes do not
-//!   prolong a repair.
-//! - Each fetched region is compared once more.
-//! - Two copies do not count as equal while they differ in rows that are ahead of this node's
-//!   clock.
+//! - The repair covers only the time range that the other owner's copy has when the repair begins,
+//!   so later writes do not prolong it.
+//! - After a region was fetched, it is compared once more.
+//! - Rows whose versions are ahead of this node's clock are not fetched. Two copies that differ in
+//!   such rows do not count as equal.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,10 +36,10 @@ use crate::{context::peer_health::Condition, executor::Stopped, shard::BucketDig
 /// The base timeout of one request for digests. It is long because the other owner reads the whole
 /// region.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The read speed that the timeout assumes: it grows by one second for this many rows in the other
-/// owner's copy.
+/// The number of rows that the other owner is assumed to read per second. The timeout of a request
+/// for digests grows by the time needed to read that owner's whole copy at this speed.
 const ROWS_PER_SECOND: u64 = 20_000;
-/// The encoded size of one cell's digest in an answer.
+/// The encoded size of one `BucketDigest` in the answer to a request for digests.
 const CELL_BYTES: usize = 36;
 /// The size of the largest answer that this node accepts.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
@@ -120,8 +124,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Compares a region cell by cell. Each cell that differs is either fetched, or subdivided and
-/// compared again.
+/// Divides a region into a grid of cells by time and series, and compares the digests of each cell
+/// with the other owner's. A cell that differs is either fetched, or subdivided and compared again.
 async fn reconcile_with(
     source: &Source<'_>,
     task: Task,
@@ -156,9 +160,9 @@ async fn reconcile_with(
     if future_rows > 0 { Err(ReconcileError::Early(future_rows)) } else { Ok(()) }
 }
 
-/// Fetches a region, and repeats that until this copy has `expected` values in it, or as many as
-/// the other owner has by now. Returns the number of rows that were skipped because their versions
-/// are ahead of this node's clock.
+/// Fetches the rows of a region from the other owner. It tries again until this node has `expected`
+/// values in the region, or as many as the other owner has by now. Returns the number of rows that
+/// were skipped because their versions are ahead of this node's clock.
 async fn fetch(source: &Source<'_>, region: Region, expected: u64) -> Result<u64, ReconcileError> {
     // Count values of all versions, because a newer write may have replaced a value since the
     // comparison.

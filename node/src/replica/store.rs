@@ -1,10 +1,13 @@
 //! A replica's side of a write: validates a batch for a shard that this node owns, and appends it
 //! to the journal, which is the write-ahead log.
 //!
-//! Invariants: a refused batch was not appended. The node answers `ShardGone` only if its map is at
-//! least as new as the batch's. While a shard group is being truncated, the node either refuses a
-//! batch that lies after the proposed end, or includes that batch in the latest time that it
-//! reports for the truncation ([`super::latest_times`]).
+//! Invariants:
+//!
+//! - A refused batch was not appended.
+//! - The node answers `ShardGone` only if its map is at least as new as the map that the batch was encoded with.
+//! - Truncating a shard group (ending it early) cuts off no accepted batch. For a truncation, the node reports the
+//!   latest timestamp that it has accepted ([`super::latest_times`]). A batch that lies after the proposed end is
+//!   either refused, or included in that report.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -45,7 +48,8 @@ impl From<Code> for Refusal {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Live {
-        /// The error code if the batch would exceed the limit on the number of series.
+        /// `Some` if the batch must be refused because it would exceed the limit on the number of series. It holds the
+        /// error code to answer with.
         refused: Option<Code>,
         /// The shard's epoch in the sender's current map. The epoch that is encoded in the batch
         /// may be older.
@@ -99,13 +103,13 @@ impl Replicas {
         // Copy the batch, because it is a slice of a much larger receive buffer, which would
         // otherwise stay in memory until the batch is folded into the shard's file.
         let bytes = Bytes::copy_from_slice(batch.bytes());
-        // Record the batch's latest time, so that a truncation of the group does not cut before it.
-        // This must follow all other checks, because a recorded time counts as accepted.
+        // Record the batch's latest timestamp, so that the shard group is not ended early at a time before it. This
+        // must follow all other checks, because the node treats a recorded timestamp as that of an accepted batch.
         let recorded_time = self.accepted.accept(part.shard, header.max_time, || {
             self.check_ownership(&self.cx.routing.current(), header)
         })?;
-        // Raise the node's highest version before appending. Afterwards the journal may release the
-        // record at any time, and the node must still remember its version.
+        // The node tracks the highest version that it has seen. Raise it before appending: afterwards the journal may
+        // delete the record at any time, and the node must still remember the record's version.
         match origin {
             Origin::Live { .. } => self.saw_version(part.version),
             Origin::Hint => self.saw_passed_on(part.version),
@@ -117,7 +121,8 @@ impl Replicas {
             // this node answers.
             Origin::Hint => self.journal.append_durable(part.shard, bytes).await,
         };
-        // If it is unknown whether the batch reached the journal, its time stays recorded.
+        // If it is unknown whether the batch reached the journal, its latest timestamp stays recorded, so that the
+        // shard group is not ended before that time.
         if appended.as_ref().err().is_none_or(JournalError::definite) {
             recorded_time.end();
         }
@@ -130,11 +135,12 @@ impl Replicas {
         })
     }
 
-    /// Checks and stores a hint, leaving out the values that have been deleted since. The hint may
-    /// have been queued by any node, including this one or an earlier release. Returns its sequence
-    /// number in the journal, or 0 if all of its values were deleted. If the hint is refused
-    /// permanently, this node logs the violated rule, because the sender gets only the error code
-    /// when it quarantines the hint.
+    /// Checks and stores a hint, leaving out the values that were deleted after it was written. The hint may have been
+    /// queued by any node, including this one or a node of an earlier release. Returns its sequence number in the
+    /// journal, or 0 if all of its values were deleted.
+    ///
+    /// If the hint is refused permanently, this node logs which rule it violates. The sender cannot log that, because
+    /// it receives only the error code before it quarantines the hint.
     pub(crate) async fn take_hint(&self, batch: EncodedBatch) -> Result<Sequence, Refusal> {
         let _in_flight = self.passed_on.enter();
         let snapshot = &self.cx.routing.current();
@@ -191,10 +197,11 @@ pub(crate) fn check_time_range(place: &ShardRoute, first: i64, last: i64) -> Res
     Ok(())
 }
 
-/// The error code for a shard that is missing from this node's map: either the shard was deleted,
-/// or the map is too old to know it. `batch_index` is the index of the map that the batch was
-/// encoded with. The request's own index cannot decide this, because a hint's holder may have an
-/// outdated map too.
+/// Chooses the error code for a shard that is missing from this node's map: `ShardGone` if the shard was deleted, or
+/// `StaleMeta` if the map may be too old to know it.
+///
+/// `batch_index` is the index of the map that the batch was encoded with, so that map had the shard. The map index in
+/// the request cannot be used instead, because a node that delivers a hint may have an outdated map too.
 pub(crate) fn missing_shard_code(snapshot: &Snapshot, batch_index: MetaIndex) -> Code {
     if snapshot.map.index >= batch_index { Code::ShardGone } else { Code::StaleMeta }
 }

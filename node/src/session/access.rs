@@ -1,11 +1,11 @@
-//! The access control tables: which roles may use which op and which metadata command. The rows for
-//! ops come from the protocol's table, and those for commands are defined here.
+//! The access control tables, which say which roles may use which op and which metadata command. Each row of a table is
+//! a `Rule`. The rules for ops come from the protocol's table of ops, and the rules for commands are defined here.
 //!
-//! Invariants: an op without a row is not served. Ops between nodes are never accepted from a
-//! client's certificate. The same rows appear in `SPEC.md` and `docs/spec/metadata.md`, and a test
-//! compares them. Only the roles of the certificate are checked here, for every request and before
-//! the service sees it. [`crate::service::grants`] then checks the databases that the request
-//! touches.
+//! Invariants: an op without a rule is not served. Ops between nodes are never accepted from a client's certificate.
+//! The same rules appear in `SPEC.md` and `docs/spec/metadata.md`, and a test compares them with this file.
+//!
+//! Only the roles of the certificate are checked here, for every request and before its handler sees it.
+//! [`crate::service::grants`] then checks the rights in the databases that the request touches.
 
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{
@@ -27,37 +27,38 @@ pub enum Who {
     Client(Role),
     /// Clients with the role read or write.
     Any,
-    /// No client.
+    /// Only nodes, and no client.
     Nodes,
     /// No peer, because nodes propose this change themselves.
     Nobody,
-    /// The change that is asked for has a row of its own.
+    /// It depends on the metadata change that the request proposes. Each kind of change has its own rule in `CHANGES`.
     ByChange,
 }
 
-/// The grant that a limited client needs besides its role.
+/// The rights in databases that a request needs in addition to the certificate's role. This applies to clients that are
+/// limited to certain databases by grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grant {
-    /// No grant: the request reveals no content of a database, or needs a role that grants do not limit.
+    /// No grant is needed. The request reveals no content of a database, or it needs a role that grants do not limit.
     None,
-    /// The row's role on the database of each shard that is named.
+    /// The client needs the role in `Rule::who` for the database of each shard that the request names.
     Shard,
-    /// The row's role on the named database, or on the database of the named policy.
+    /// The client needs the role in `Rule::who` for the database that the request names, directly or through a policy.
     Database,
-    /// The row's role on all databases.
+    /// The client needs the role in `Rule::who` for all databases.
     All,
 }
 
-/// One row.
+/// The access rule for one op, or for one kind of metadata change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
     /// The op, or the variant number of the change.
     pub number: u16,
     /// The name of the op or change.
     pub name: &'static str,
-    /// Who may ask.
+    /// The certificates that may make the request.
     pub who: Who,
-    /// The grant that a limited client needs too.
+    /// The rights in databases that a client also needs, if grants limit it to certain databases.
     pub grant: Grant,
 }
 
@@ -65,7 +66,7 @@ const READ: Who = Who::Client(Role::Read);
 const WRITE: Who = Who::Client(Role::Write);
 const ADMIN: Who = Who::Client(Role::Admin);
 
-/// Every op that a service can be asked for, as the table in [`quorate_protocol::message`] says.
+/// The access rules of all ops, derived from the table in [`quorate_protocol::message`].
 pub const OPS: &[Rule] = &RULES;
 
 const RULES: [Rule; message::OPS.len()] = {
@@ -101,7 +102,7 @@ const fn grant(granted: Granted) -> Grant {
     }
 }
 
-/// Every change of metadata: row `n` is variant `n` of [`Change`].
+/// The access rules of all metadata changes. Entry `n` is for variant `n` of [`Change`].
 pub const CHANGES: &[Rule] = &[
     change(0, "Bootstrap", Who::Nobody, Grant::None),
     change(1, "AddNode", Who::Nobody, Grant::None),
@@ -138,12 +139,14 @@ pub const CHANGES: &[Rule] = &[
     change(31, "GrantToken", ADMIN, Grant::None),
     change(32, "BeginMoves", Who::Nodes, Grant::None),
     change(33, "EndGroup", Who::Nodes, Grant::None),
-    // Admins ask for a deletion with the op `Delete`, which chooses its version.
+    // Admins do not propose this change directly. They send the op `Delete`, whose handler chooses the deletion's
+    // version.
     change(34, "Delete", Who::Nodes, Grant::None),
     change(35, "Restore", ADMIN, Grant::None),
     change(36, "CountMoves", Who::Nodes, Grant::None),
     change(37, "CancelMoves", ADMIN, Grant::None),
-    // Admins ask with the op `MakeWish`, which refuses what can never be fulfilled.
+    // Admins do not propose this change directly. They send the op `MakeWish`, whose handler refuses a wish that can
+    // never be fulfilled.
     change(38, "Wish", Who::Nodes, Grant::None),
     change(39, "SetRoom", Who::Nodes, Grant::None),
     change(40, "SeparateSchemas", Who::Nodes, Grant::None),
@@ -166,7 +169,7 @@ pub const CHANGES: &[Rule] = &[
     change(57, "StayNew", ADMIN, Grant::None),
     change(58, "Forget", Who::Nodes, Grant::None),
     change(59, "LetGroupsGrow", ADMIN, Grant::None),
-    // A load that knows its whole input asks for its groups in advance.
+    // Writers may propose this, because a bulk load that knows its whole input creates its shard groups in advance.
     change(60, "CreateGrownGroups", WRITE, Grant::Database),
     change(61, "CreateGrowingDatabase", Who::Nodes, Grant::None),
     change(62, "CreateGrowingPolicy", Who::Nodes, Grant::None),
@@ -180,7 +183,7 @@ const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Denied {
-    /// The certificate lacks every role that would do.
+    /// The certificate has none of the roles that allow the request.
     #[error("needs a certificate with role {0}; issue one with `quorate certs client --role {0}`")]
     Role(Role),
     /// Only nodes may ask.
@@ -198,7 +201,7 @@ pub enum Denied {
 }
 
 impl Denied {
-    /// The registered code.
+    /// The protocol's error code for this refusal.
     #[must_use]
     pub const fn code(&self) -> Code {
         match self {
@@ -217,18 +220,20 @@ pub fn allowed(request: &Frame, identity: &Identity) -> Result<(), Denied> {
     rule(request)?.who.permits(identity)
 }
 
-/// The row of a request: of its op, or of the change that it asks for.
+/// Looks up the access rule for a request. This is the rule of its op or, if the request proposes a metadata change,
+/// the rule of that change.
 ///
 /// # Errors
-/// [`Denied::Unknown`]; [`Denied::Body`] for a change that cannot be read; [`Denied::Nobody`] for one
-/// that was added to the protocol and forgotten here.
+/// Returns [`Denied::Unknown`] for an unknown op, and [`Denied::Body`] for a change that cannot be decoded. Returns
+/// [`Denied::Nobody`] for a change that exists in the protocol but is missing from `CHANGES`.
 pub fn rule(request: &Frame) -> Result<&'static Rule, Denied> {
     let rule = OPS.iter().find(|rule| rule.number == request.op);
     let rule = rule.ok_or(Denied::Unknown(request.op))?;
     if rule.who != Who::ByChange {
         return Ok(rule);
     }
-    // The whole change is decoded, so that every sender of garbage gets the same error.
+    // Only the variant number is needed. But decode the whole change, so that a malformed change gets the same error
+    // whatever role its sender has.
     Change::decode(&request.payload).map_err(FrameError::from)?;
     let number = postcard::take_from_bytes::<u32>(&request.payload).map_err(FrameError::from)?.0;
     CHANGES.iter().find(|rule| u32::from(rule.number) == number).ok_or(Denied::Nobody)

@@ -1,9 +1,9 @@
-//! One stream of a session: requests come in, answers go out.
+//! Serves one QUIC stream of a peer's connection. One task reads the requests and starts their handlers, and another
+//! task writes the answers.
 //!
-//! Invariants: the reader never waits for a service. An unknown or forbidden op fails only its
-//! request, and a malformed frame closes the connection. If the peer stops reading, its requests on
-//! this stream are cancelled. Each stream has one writer, which finishes the stream when the peer
-//! has finished and all answers are out.
+//! Invariants: the reading task never waits for the handler of a request. An unknown or forbidden op fails only its own
+//! request, but a malformed frame closes the connection. If the peer stops reading, its requests on this stream are
+//! cancelled. The writing task finishes the stream when the peer has sent its last request and all answers are written.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -31,14 +31,14 @@ use crate::{
     limits::{self, Held, Quota},
 };
 
-/// Answers that may wait for a stream's writer.
+/// The maximum number of answers that wait to be written to one stream.
 const MAX_QUEUED_ANSWERS: usize = 64;
-/// The number of requests that a stream remembers before it first removes those that have ended.
+/// The size of `Stream::running` above which the requests that have ended are first removed from it.
 const SWEEP_THRESHOLD: usize = 64;
-/// When a peer that has too many open requests may come back, in milliseconds.
+/// How long a peer that has too many unanswered requests is told to wait before it retries, in milliseconds.
 const BUSY_MS: u32 = 20;
 
-/// Serves a stream.
+/// Spawns the two tasks that serve a stream. One reads its requests, and the other writes their answers.
 pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameReader) {
     let (answers, queued) = mpsc::channel(MAX_QUEUED_ANSWERS);
     let gone = session.end.child_token();
@@ -61,7 +61,8 @@ pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameRe
                 stream.session.violated(code, why, &error.to_string());
             }
         }
-        // After a clean end, dropping `answers` lets the writer finish after the last answer.
+        // Dropping `stream` drops its sender of answers. If the peer has ended the stream normally, the writing task
+        // then finishes after the last answer.
         let _finished = stream.session.finished.token();
         let gone = stream.gone.clone();
         drop(stream);
@@ -69,7 +70,7 @@ pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameRe
     });
 }
 
-/// Why a stream is given up.
+/// The errors that make the node stop reading a stream.
 #[derive(Debug, thiserror::Error)]
 enum Broken {
     #[error(transparent)]
@@ -88,7 +89,7 @@ enum Broken {
     Overloaded(std::time::Duration),
 }
 
-/// The close code and reason, if the peer is at fault.
+/// If the error is the peer's fault, returns the code and the reason with which to close the connection.
 const fn blame(error: &Broken) -> Option<(Close, &'static str)> {
     match error {
         Broken::Stream(stream) if !stream.is_violation() => None,
@@ -105,13 +106,14 @@ struct Stream {
     outlet: Arc<Outlet>,
     /// Cancelled when the peer no longer wants the answers.
     gone: CancellationToken,
-    /// Open requests of this stream, to cancel them by id.
+    /// The requests of this stream by id, so that the peer can cancel them. Requests that have ended are removed only
+    /// from time to time.
     running: BTreeMap<u64, (CancellationToken, std::sync::Weak<Open>)>,
-    /// The number of remembered requests at which those that have ended are removed.
+    /// The size of `running` above which the requests that have ended are removed from it.
     sweep_at: usize,
-    /// A request of several frames that is not complete.
+    /// The request that is still arriving in several frames: its first frame, and its payload so far.
     partial: Option<(Frame, BytesMut)>,
-    /// Tells the writer its priority, once known.
+    /// Sends the class of the stream's first request to the writing task, which sets the stream's priority from it.
     class: Option<tokio::sync::oneshot::Sender<Class>>,
 }
 
@@ -144,8 +146,8 @@ impl Stream {
         }
     }
 
-    /// Reads the next frame, with the room that was reserved when it began to arrive. The future may be dropped only
-    /// when the session ends.
+    /// Reads the next frame. Also returns the memory that was reserved for it when it began to arrive, if any. This is
+    /// not cancel safe, so the future may be dropped only when the session ends.
     async fn next(
         &self,
         reader: &mut FrameReader,
@@ -181,7 +183,8 @@ impl Stream {
         }
     }
 
-    /// Waits for room for a frame, which other requests release when they are answered.
+    /// Reserves `bytes` of the peer's memory quota for a frame. If the quota is used up, this waits up to `limit` for
+    /// other requests to be answered, which frees their memory.
     async fn reserve(&self, bytes: usize, limit: std::time::Duration) -> Result<Held, Broken> {
         let headroom = &self.session.share.requests;
         if let Some(held) = headroom.try_take(bytes) {
@@ -192,7 +195,7 @@ impl Stream {
         taken.ok().flatten().ok_or(Broken::Overloaded(limit))
     }
 
-    /// Collects the frames of a request that may have several.
+    /// Reassembles a request that may span several frames. Returns the request once its last frame has arrived.
     fn join(&mut self, frame: Frame) -> Result<Option<Frame>, Broken> {
         let Some((first, whole)) = &mut self.partial else {
             if !frame.more() {
@@ -236,7 +239,7 @@ impl Stream {
         let held = if bytes == 0 || !self.session.is_counted() {
             None
         } else if held.is_none() {
-            // The frame arrived in one piece, so no room was reserved for it yet.
+            // The frame arrived in one piece, so no memory was reserved for it yet.
             let taken = self.session.share.requests.try_take(bytes);
             if taken.is_none() {
                 limits::busy("request_bytes");
@@ -249,18 +252,19 @@ impl Stream {
         } else {
             held
         };
-        // Answered requests are forgotten here, and not when they end. That needs no lock, and the limit on open
-        // requests bounds their number.
+        // Finished requests are removed from `running` here, and not by their own tasks, so `running` needs no lock.
+        // The limit on unanswered requests bounds its size.
         if self.running.len() > self.sweep_at {
             self.running.retain(|_, (_, open)| open.strong_count() > 0);
-            // Doubling the threshold keeps the cost of a sweep constant for each request.
+            // Doubling the threshold keeps the amortised cost of this cleanup constant for each request.
             self.sweep_at = SWEEP_THRESHOLD.max(2 * self.running.len());
         }
         let reused = self.running.get(&request.id);
         if reused.is_some_and(|(_, open)| open.upgrade().is_some_and(|open| !open.is_answered())) {
             return Err(Broken::Reused(request.id));
         }
-        // Requests that hang on the disk may have taken all places, and this one is asked to find that out.
+        // `ReadVitals` asks about this node's health, including whether its disk hangs. Answer it before the limit on
+        // unanswered requests is applied, because requests that wait for a hung disk may have used up that limit.
         if request.op == ReadVitals::OP
             && let Some(vitals) = self.session.shared.service.vitals(self.session.peer.node)
         {
@@ -338,8 +342,8 @@ impl Stream {
         session.requests.spawn(async move {
             let last = tokio::select! {
                 biased;
-                // No answer is sent. The work may have had its effect, so the requester must see a lost connection and
-                // not a refusal.
+                // The stream is closing, so no answer is sent. The request may already have taken effect, so the peer
+                // must see a lost connection and not a refusal.
                 () = gone.cancelled() => return open.abandon(),
                 () = cancel.cancelled() => failure(Code::Cancelled, ""),
                 () = work => failure(Code::Internal, "no answer was given"),
@@ -351,7 +355,7 @@ impl Stream {
     }
 }
 
-/// Waits until a query may be worked on.
+/// Waits for a permit from the quota that limits the number of concurrent queries.
 async fn permit_of(queries: &Quota) -> Option<Held> {
     if let Some(permit) = queries.try_take(1) {
         return Some(permit);
@@ -391,7 +395,7 @@ async fn write(
                 }
                 return;
             }
-            // Dropping the answers releases their room.
+            // Dropping the answers frees the memory quota that they hold.
             answers.clear();
             frames.clear();
         }

@@ -83,15 +83,17 @@ pub(super) async fn open(
     let ledger = Arc::new(Ledger::open(&data, identity.cluster(), node_env.env.clock.wall_ns()));
     let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));
     let saved_versions = data.versions()?;
-    // Ignore replayed versions that are implausibly far ahead, as after a broken clock. The node
-    // reports only its highest version to clients, so such a version would mask all valid ones.
+    // The node reports the highest version that it has seen to its clients. Versions in the journal
+    // that are implausibly far ahead, as after a broken clock, must not count for that, because
+    // they would hide the highest valid version.
     let time =
         saved_versions.version.0.max(saved_versions.floor_ns).max(node_env.env.clock.wall_ns());
     let version_limit = Version(time.saturating_add(config.max_clock_skew_ns()));
     let mut highest_version = saved_versions.version;
     let mut highest_stored = shards.highest_version();
-    // Do this before the replay. A cursor is outdated if its shard has folded less than when the
-    // cursor was saved, and the folds of the replay would hide that.
+    // A cursor records how far this node has compared a shard with another owner. It is outdated if
+    // the shard has folded fewer journal records than when the cursor was saved. Check that before
+    // the journal is replayed, because the replay folds records and would hide the difference.
     ledger.drop_outdated_cursors(&shards);
     let mut unfoldable_shards = BTreeSet::new();
     let (journal, recovery) = Journal::open_with_bounds(
@@ -111,8 +113,9 @@ pub(super) async fn open(
         },
     )?;
     ledger.replayed(&shards, recovery.highest);
-    // Save the ledger at once, because the journal may now reuse sequence numbers that the old
-    // ledger file lists as already logged.
+    // Save the ledger (anti-entropy's log of writes) at once. If the journal has lost records, it
+    // may now reuse their sequence numbers, and the old ledger file lists those numbers as already
+    // logged.
     if let Err(error) = ledger.save(&data, &shards) {
         tracing::warn!(%error, "the record of comparisons could not be saved");
     }
@@ -173,8 +176,8 @@ pub(super) async fn open(
     }
     if marks.was_damaged() {
         // The file of repair marks was damaged. A lost mark may have recorded damage in any local
-        // shard, so all shards become suspect. Lost marks about other owners need no action,
-        // because anti-entropy finds those differences.
+        // shard, so all shards are suspected of damage. Lost marks about other owners need no
+        // action, because anti-entropy finds the data that those owners lack.
         losses.note(Owner::Here, None, None);
         shards.shards().into_iter().for_each(|shard| losses.suspect(shard));
     }
@@ -186,9 +189,9 @@ pub(super) async fn open(
         stored_cluster_file.as_ref(),
         recovery.highest,
     );
-    // A directory that is an old copy has lost writes. Record that as a loss, so that quorum reads
-    // avoid this node until it is repaired. Anti-entropy alone would not ensure this, because it
-    // does not wait for owners that are down.
+    // A data directory that was restored from an old copy lacks the writes since then. Record that
+    // as a loss, so that quorum reads avoid this node until it is repaired. Anti-entropy alone
+    // would not ensure this, because it does not wait for owners that are down.
     if freshness.was_old {
         losses.note(Owner::Here, None, None);
     }
@@ -332,8 +335,9 @@ fn assemble(
     }
 }
 
-/// Records the journal's unreadable records as losses, so that repair fetches them. `had_journal`
-/// is true if the shards hold records from a journal, so that one must have existed.
+/// Reports the journal's unreadable records to `losses`, so that repair fetches their rows from
+/// other owners. `had_journal` is true if the shards have data from a journal, which proves that a
+/// journal existed before this start.
 fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
     let Recovery { damaged_records: records, unreadable_segments: segments, .. } = *recovery;
     // A journal always has at least one segment, so finding none means that it was lost.
@@ -357,8 +361,8 @@ fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
         losses.note(Owner::Here, None, None);
     }
     for damage in recovery.damage.iter().filter(|damage| damage.records > 0) {
-        // The damage names the shard of its last record only. If it spans several records, any
-        // shard may be affected.
+        // A damaged byte range names only the shard of its last record. If the range spans several
+        // records, any shard may be affected.
         let shard = damage.shard.filter(|_| damage.records == 1);
         losses.note(Owner::Here, shard, None);
     }

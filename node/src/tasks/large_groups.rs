@@ -2,16 +2,16 @@
 //! passes), repairs and moves handle pieces of bounded size. Later points get a new group, which
 //! covers the rest of the old group's time range.
 //!
-//! A group that has grown beyond a week ends at a much lower size, but not within its first seven
-//! days.
+//! A policy with little data may get groups that span several weeks. Such a group is ended at a much smaller shard
+//! size, but not within its first seven days.
 //!
-//! The owners ask for the end, because they know the sizes. The leader refuses while a member that
-//! the group needs is silent.
+//! Ending a group early is called a *truncation*. The owners of a shard propose it, because they know the shard's size.
+//! The Raft leader refuses the proposal while a member whose consent is needed does not respond.
 //!
-//! Invariant: the wanted end lies so far after the shard's latest point that writers do not reach
-//! it before the truncation is decided or given up, so their writes do not wait. In the present
-//! group it also lies that far after the present. A shard whose latest time does not advance, as
-//! with overwrites, is left alone: an end would not help it.
+//! Invariant: writes do not have to wait for a truncation. The proposed end lies so far after the shard's latest point
+//! that writers do not reach it before the truncation is decided or given up. If the group contains the current time,
+//! the end also lies that far after the current time. A shard whose latest timestamp does not advance, as with
+//! overwrites, is left alone, because ending its group would not stop it from growing.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -33,14 +33,16 @@ use crate::{
     shard::{ShardSize, ShardStore},
 };
 
-/// The timeout of one command, in ms.
+/// The timeout for proposing a metadata command, in ms.
 const TIMEOUT_MS: u32 = 5_000;
-/// A large shard also has at least this many bytes for each series, because the next group stores all keys again.
+/// A shard counts as large only if it also has at least this many bytes for each series. Otherwise ending its group
+/// would gain little, because the next group stores all series keys again.
 const BYTES_PER_SERIES: u64 = 1 << 10;
-/// The least distance between the latest point and the wanted end, in ns. It allows for senders whose clocks differ.
+/// The minimum distance between a shard's latest point and the proposed end of its group, in ns. It allows for writers
+/// whose clocks differ.
 const LEAST_MARGIN_NS: i64 = 60_000_000_000;
 
-/// The latest time in a shard, and when the node first saw it.
+/// The latest timestamp in a shard, and the moment when the node first saw that timestamp.
 #[derive(Clone, Copy)]
 struct Latest {
     time: i64,
@@ -49,10 +51,11 @@ struct Latest {
 
 /// What the node remembers of a large shard.
 struct Large {
-    /// The shard's last journal record. A shard without new records is not opened.
+    /// The sequence number of the shard's last journal record at the previous check. If it is unchanged, the shard is
+    /// not opened again.
     last: Sequence,
     latest: Option<Latest>,
-    /// Whether the log has said that the group could not end.
+    /// Whether a warning was already logged that the shard's group could not be ended.
     logged: bool,
 }
 
@@ -97,14 +100,14 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
 }
 
 impl Large {
-    /// Ends the group of a shard that is being written, if it can end. The end is not before `earliest`.
+    /// Tries to end the group of a large shard that is still being written. The new end is not before `earliest`.
     async fn examine(&mut self, cx: &Context, shards: &ShardStore, size: ShardSize, earliest: i64) {
         let Ok(Some(time)) = shards.latest(size.shard).await else { return };
         if self.latest.is_some_and(|latest| latest.time == time) {
             return;
         }
         let latest = Latest { time, seen: Instant::now() };
-        // The latest time falls when points are deleted.
+        // Go on only if the latest timestamp has advanced. It can also go back, when points are deleted.
         let Some(earlier) = self.latest.replace(latest).filter(|earlier| earlier.time < time)
         else {
             return;
@@ -129,37 +132,44 @@ impl Large {
     }
 }
 
-/// How long a truncation may stay undecided, with as much again to spare.
+/// Returns twice the time for which a proposal to end a group early may stay undecided. The factor is a safety margin.
 const fn longest_truncation(cx: &Context) -> Duration {
     Duration::from_nanos(cx.config.truncate_patience_ns().saturating_mul(2))
 }
 
-/// How far the latest time advances within `period` at its recent pace, in ns. A backfill is faster than the clock.
+/// Estimates how far the shard's latest timestamp will advance within `period`, in ns, from two observations. This can
+/// be much more than `period`, because a backfill writes old data faster than real time.
 fn margin(earlier: Latest, latest: Latest, period: Duration) -> i64 {
     let elapsed = (latest.seen - earlier.seen).as_nanos().max(1);
     let advance = u128::from(latest.time.abs_diff(earlier.time)) * period.as_nanos() / elapsed;
     i64::try_from(advance).unwrap_or(i64::MAX).max(LEAST_MARGIN_NS)
 }
 
-/// The end to ask for. There is none if the group ends soon anyway, or if its last truncation speaks against another.
+/// Returns the new end to propose for `group`, which lies at least `margin` after its `latest` point. Returns `None` if
+/// the group ends soon anyway. Also returns `None` if an earlier attempt to end it is still undecided, or was given up
+/// only recently.
 fn wanted_end(group: &Group, latest: i64, margin: i64, now_ns: u64) -> Option<i64> {
-    // Live senders may be writing to other shards of the present group.
+    // If the group contains the current time, its end must also lie after that time. Applications may be writing
+    // current points to the group's other shards.
     let now = i64::try_from(now_ns).ok().filter(|now| (group.start..group.end).contains(now));
     let at = latest.max(now.unwrap_or(latest)).checked_add(margin)?;
     (may_end(group, now_ns) && at.checked_add(margin)? < group.end).then_some(at)
 }
 
-/// Whether the last truncation of a group allows another one.
+/// Whether a new attempt to end the group early may begin. It may not while the last attempt is undecided, or for
+/// `RETRY_NS` after that attempt was given up.
 pub(crate) fn may_end(group: &Group, now_ns: u64) -> bool {
     group.truncation.as_ref().is_none_or(|last| match last.state {
         TruncationState::Closing => false,
-        // `end` looks whether the point that has kept the group is still there.
+        // The last attempt failed because the group had a point right at its end. The function `end` checks whether
+        // that point is still there.
         TruncationState::Kept => true,
         TruncationState::Reopened => last.since_ns.saturating_add(RETRY_NS) <= now_ns,
     })
 }
 
-/// Asks for the end and waits for the outcome. Returns the group's new end, if it has one.
+/// Proposes to end `group` at the time `at`, and waits for the decision. Returns the group's new end, or `None` if the
+/// group is unchanged.
 pub(crate) async fn end(
     cx: &Context,
     shards: &ShardStore,
@@ -175,7 +185,7 @@ pub(crate) async fn end(
         map.index >= proposed.index
             && map.group(group.id).is_none_or(|(_, group)| group.closing().is_none())
     };
-    // After the timeout the group still has its old end.
+    // A timeout needs no handling. The group then still has its old end, so the result is `None`.
     let _ = timeout(longest_truncation(cx), cx.meta.watch().wait_for(is_decided)).await;
     Ok(cx.meta.map().group(group.id).map(|(_, now)| now.end).filter(|end| *end < group.end))
 }

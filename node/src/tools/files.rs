@@ -1,8 +1,8 @@
 //! Distinguishes Quorate's files from other files in the same directories, and deletes only
 //! Quorate's.
 //!
-//! Invariant: an entry is deleted only if a rule has claimed it, or if it is a directory that
-//! contains only claimed entries.
+//! Invariant: a directory entry is deleted only if a `Rule` says that Quorate has created it, or if it is a directory
+//! that contains only such entries.
 
 use std::{
     fs, io,
@@ -17,39 +17,40 @@ use rustix::{
     process::geteuid,
 };
 
-/// Says whose the entry at a path is.
+/// A function that decides whether Quorate has created the file or directory at a path.
 pub type Rule = fn(&Path) -> Owner;
 
-/// The owner of an entry of a directory.
+/// Who has created a file or directory.
 #[derive(Clone, Copy, Debug)]
 pub enum Owner {
     /// Quorate has made the entry and everything in it.
     Quorate,
-    /// Somebody else has made it.
+    /// Another program or a person has created the entry.
     Other,
-    /// It is a directory, and this rule decides about its entries.
+    /// The entry is a directory that may hold both Quorate's and other files. The rule decides for each entry in it.
     Mixed(Rule),
 }
 
 impl Owner {
-    /// Quorate if the condition holds, and otherwise somebody else.
+    /// Returns `Quorate` if `is_own` is true, and `Other` otherwise.
     #[must_use]
     pub const fn own_if(is_own: bool) -> Self {
         if is_own { Self::Quorate } else { Self::Other }
     }
 }
 
-/// The entries of some directories, by their owner.
+/// The entries of some directories, divided into Quorate's own and all others.
 #[derive(Debug, Default)]
 pub struct Files {
     /// Quorate's files and directories, in the order in which they are deleted.
     pub own: Vec<PathBuf>,
-    /// The entries that stay.
+    /// The entries that do not belong to Quorate, and are not deleted.
     pub others: Vec<PathBuf>,
 }
 
 impl Files {
-    /// Sorts the entries of a directory, which need not exist.
+    /// Uses `rule` to divide the entries of a directory into Quorate's own and all others. A missing directory counts
+    /// as empty.
     pub fn sort(directory: &Path, rule: &dyn Fn(&Path) -> Owner) -> io::Result<Self> {
         let mut files = Self::default();
         for path in entries(directory)? {
@@ -70,7 +71,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Adds files that are deleted after the present ones.
+    /// Adds the entries of `later`. Its files will be deleted after those that `self` already lists.
     pub fn append(&mut self, later: Self) {
         self.own.extend(later.own);
         self.others.extend(later.others);
@@ -81,7 +82,8 @@ impl Files {
         self.own.iter().try_for_each(|path| check_deletable(path))
     }
 
-    /// Deletes Quorate's files. It follows no link, and empties a directory on which a disk is mounted.
+    /// Deletes Quorate's files, without following symbolic links. A directory that is a mount point cannot be removed,
+    /// so it is only emptied.
     pub fn delete(&self) -> io::Result<()> {
         for path in &self.own {
             let is_directory = path.is_dir() && !path.is_symlink();
@@ -108,21 +110,23 @@ fn check_deletable(path: &Path) -> io::Result<()> {
     if found.is_dir() {
         return entries(path)?.iter().try_for_each(|entry| check_deletable(entry));
     }
-    // The first means an immutable file, and the second one that is mounted for reading. A file's own mode does not matter.
+    // `Errno::PERM` means that the file is immutable, and `Errno::ROFS` that it is mounted read-only. Both prevent
+    // deleting it. Other errors are ignored, because a file's own permission bits do not matter for deleting it.
     match access(path, Access::WRITE_OK) {
         Err(error @ (Errno::PERM | Errno::ROFS)) if found.is_file() => Err(at(path)(error.into())),
         _ => Ok(()),
     }
 }
 
-/// The name of an entry, which for the draft of a file is the name of that file.
+/// Returns the file name of `path` without the suffix `.new`. A file has that suffix while it is being written, until
+/// it is renamed to its final name.
 #[must_use]
 pub fn final_name(path: &Path) -> &str {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     name.strip_suffix(".new").unwrap_or(name)
 }
 
-/// The sorted paths in a directory, which need not exist.
+/// Returns the sorted paths of a directory's entries. A missing directory counts as empty.
 pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths: Vec<_> = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -1,18 +1,18 @@
 //! A zero-copy reader of the protobuf wire format, which yields the fields of a message one by one.
 //!
-//! Invariant: reading allocates nothing, regardless of the message's content. An empty label has
-//! two bytes on the wire and 64 as a struct of two `Bytes`, so 64 MiB of them would decode into 2
-//! GiB. Therefore requests are read field by field, and the endpoints keep only the current series
-//! or data point.
+//! Invariant: reading allocates nothing, regardless of the message's content. Decoding a whole request into structs
+//! could take far more memory than the request has bytes. For example, an empty Prometheus label has 2 bytes on the
+//! wire and 64 as a struct of two `Bytes`, so 64 MiB of them would decode into 2 GiB. Therefore requests are read field
+//! by field, and the endpoints keep only the current series or data point.
 
-/// The body is no protobuf, or goes beyond a limit that no real request reaches.
+/// The error for a request body that is not valid protobuf, or that exceeds a limit that no real request reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Malformed(pub(crate) &'static str);
 
 const DAMAGED: Malformed = Malformed("the body is no protobuf of this kind");
 
-/// The value of a field, as the wire has it.
+/// The value of a protobuf field, by wire type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Value<'a> {
     /// An integer, a boolean or an enum.
@@ -21,12 +21,13 @@ pub(crate) enum Value<'a> {
     Fixed64(u64),
     /// A string, a message, or packed numbers.
     Bytes(&'a [u8]),
-    /// Four bytes, which no request here has.
+    /// A value of four bytes. The requests that the gateway reads do not use this wire type.
     Fixed32(u32),
 }
 
 impl Value<'_> {
-    /// Adds the eight-byte numbers of a repeated field, packed or not, until there are more than `most`.
+    /// Appends this value's eight-byte numbers to `numbers`. The value belongs to a repeated field, which may be packed
+    /// or not. At most `most + 1` numbers are kept, so that the caller can see that there were too many.
     pub(crate) fn add_to(self, numbers: &mut Vec<u64>, most: usize) -> Result<(), Malformed> {
         let remaining = (most + 1).saturating_sub(numbers.len());
         match self {
@@ -46,7 +47,7 @@ impl Value<'_> {
     }
 }
 
-/// The fields of a message that are still to come. They end behind an error.
+/// An iterator over the remaining fields of a protobuf message. It ends after the first error.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Fields<'a>(&'a [u8]);
 
@@ -55,12 +56,12 @@ impl<'a> Fields<'a> {
         Self(message)
     }
 
-    /// How many bytes are still to come.
+    /// The number of bytes that are not read yet.
     pub(crate) const fn left(&self) -> usize {
         self.0.len()
     }
 
-    /// The next message or string with this number; what stands before it is passed over.
+    /// Returns the next nested message or string that has the field number `number`. The fields before it are skipped.
     #[inline]
     pub(crate) fn next_bytes(&mut self, number: u32) -> Result<Option<&'a [u8]>, Malformed> {
         for field in self.by_ref() {
@@ -81,7 +82,8 @@ impl<'a> Fields<'a> {
             1 => Value::Fixed64(u64::from_le_bytes(*self.chunk()?)),
             2 => Value::Bytes(self.bytes()?),
             5 => Value::Fixed32(u32::from_le_bytes(*self.chunk()?)),
-            // Groups, which are older than all of these messages.
+            // Wire types 3 and 4 delimit protobuf's deprecated groups, which none of the supported protocols uses. Wire
+            // types 6 and 7 are undefined.
             _ => return Err(DAMAGED),
         };
         match u32::try_from(key >> 3) {
@@ -130,7 +132,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The number that these bytes are, if they are one number and nothing else.
+/// Decodes `bytes` as a single varint. Returns `None` if they are invalid, or if more bytes follow the varint.
 #[inline]
 pub(crate) fn only_varint(bytes: &[u8]) -> Option<u64> {
     let mut fields = Fields::of(bytes);
@@ -140,7 +142,8 @@ pub(crate) fn only_varint(bytes: &[u8]) -> Option<u64> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u32, Value<'a>), Malformed>;
 
-    // A call returns its field through memory, which takes longer than reading it.
+    // This is always inlined, because a real call would return the field through memory, which takes longer than
+    // decoding the field.
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
@@ -154,7 +157,7 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// The numbers of a packed field. They end behind an error.
+/// Iterates over the varints of a packed repeated field. The iterator ends after the first error.
 pub(crate) fn varints(packed: &[u8]) -> impl Iterator<Item = Result<u64, Malformed>> {
     let mut rest = Fields(packed);
     std::iter::from_fn(move || {
@@ -169,7 +172,7 @@ pub(crate) fn varints(packed: &[u8]) -> impl Iterator<Item = Result<u64, Malform
     })
 }
 
-/// A name and what it stands for, in fields 1 and 2: a label, or an attribute.
+/// Reads a message that has a name in field 1 and a value in field 2, such as a Prometheus label or an OTLP attribute.
 #[inline]
 pub(crate) fn pair(message: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
     let mut name: &[u8] = &[];
@@ -184,7 +187,8 @@ pub(crate) fn pair(message: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
     Ok((name, value))
 }
 
-/// Appends a field with a number below 16, whose message [`pair`] reads as this name and value.
+/// Appends a field whose content is a message with a name and a value, in the form that [`pair`] reads. The field
+/// number `number` must be below 16.
 #[inline]
 pub(crate) fn put_pair(out: &mut Vec<u8>, number: u32, name: &[u8], value: &[u8]) {
     let size = |text: &[u8]| 1 + prost::length_delimiter_len(text.len()) + text.len();
@@ -255,7 +259,7 @@ mod tests {
             prop_assert_eq!(read, every);
         }
 
-        /// Whatever comes, reading ends, and an error is the last thing it says.
+        /// Reading ends for any input, and no field follows an error.
         #[test]
         fn any_bytes_come_to_an_end(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let fields: Vec<_> = Fields::of(&bytes).take(201).collect();

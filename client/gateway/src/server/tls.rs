@@ -35,23 +35,25 @@ pub(crate) use pair::Pair;
 use super::reject::{PLAIN, reject_connection};
 use crate::{error::TlsError, http::refusal::Refusal};
 
-/// The least time between two looks at the files.
+/// The minimum interval at which the certificate and key files are polled for changes.
 const LEAST_POLL: Duration = Duration::from_millis(100);
-/// When to look again at files that somebody may be renewing.
+/// How soon the certificate and key files are read again after they were found unusable. They may be in the middle of a
+/// renewal.
 const SETTLE: Duration = Duration::from_millis(500);
-/// How often the log names a lasting fault.
+/// How often the warning is repeated that the certificate expires soon.
 const TELL_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// How often the log names a failed handshake; the metric counts all.
+/// The minimum time between two log messages about failed handshakes. The metric counts every failure.
 const TELL_FAILURES_EVERY: Duration = Duration::from_secs(600);
 /// The first byte of a TLS connection. No HTTP method begins with it.
 const HANDSHAKE: u8 = 22;
-/// Seconds after which somebody may come again who sent without TLS: sooner, nobody has mended the URL.
+/// The `Retry-After` value, in seconds, for a client that sent plain HTTP to the TLS port. An earlier retry is
+/// pointless, because somebody must first change the client's URL to `https://`.
 const MENDED: u32 = 30;
 
-/// The most encrypted bytes that wait for a slow reader.
+/// The maximum number of encrypted bytes that are buffered for a client that reads slowly.
 const UNSENT_BYTES: usize = 32 << 10;
 
-/// The certificate that new connections get.
+/// The server certificate and key that the gateway presents to new connections.
 #[derive(Debug)]
 struct Presented(RwLock<Arc<CertifiedKey>>);
 
@@ -72,12 +74,12 @@ pub(crate) struct Tls {
     acceptor: TlsAcceptor,
     presented: Arc<Presented>,
     look: Notify,
-    /// When the log last named a failed handshake.
+    /// When a failed handshake was last logged.
     told: Mutex<Option<Instant>>,
 }
 
 impl Tls {
-    /// With the certificate that is there now; [`Self::follow`] takes later ones.
+    /// Creates the acceptor with the current certificate of `pair`. [`Self::follow`] loads renewed certificates later.
     pub(crate) fn new(pair: &Pair) -> Result<Self, TlsError> {
         if pair.is_nameless() {
             let file = pair.file().display();
@@ -97,7 +99,8 @@ impl Tls {
         Ok(Self { acceptor, presented, look: Notify::new(), told: Mutex::default() })
     }
 
-    /// Shakes hands, for at most `time_limit`.
+    /// Performs the TLS handshake. Returns `None` if it fails or takes longer than `time_limit`, or if the peer sends
+    /// nothing before it closes the connection.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
@@ -118,7 +121,8 @@ impl Tls {
         None
     }
 
-    /// None for a peer that only looked whether somebody listens, as load balancers do.
+    /// Performs the TLS handshake. Returns `None` if the peer closes the connection without sending anything, as the
+    /// health checks of load balancers do.
     async fn shake_hands(&self, stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
@@ -132,12 +136,13 @@ impl Tls {
         Err(io::Error::other("it sent HTTP without TLS; its URL must begin with https://"))
     }
 
-    /// Looks at the files now instead of at the end of `tls_poll_ms`.
+    /// Triggers a check of the certificate and key files now, instead of at the end of the `tls_poll_ms` interval.
     pub(crate) fn check_now(&self) {
         self.look.notify_one();
     }
 
-    /// Looks at the files now and then, and takes what is new. Runs until it is dropped.
+    /// Polls the certificate and key files at the interval `every`, and loads them when they have changed. Runs until
+    /// the future is dropped.
     pub(crate) async fn follow(&self, mut pair: Pair, every: Duration) {
         let mut warned = None;
         loop {
@@ -151,7 +156,8 @@ impl Tls {
                 let found = pair.changed();
                 (pair, found)
             });
-            // Only a panic in there ends it; the certificate in use stays.
+            // This fails only if the blocking task has panicked. Polling then ends, and the current certificate stays
+            // in use.
             let Ok((held, found)) = looked.await else { return };
             pair = held;
             match found {
@@ -178,8 +184,8 @@ fn count(outcome: &'static str) {
     metrics::counter!("quorate_gateway_tls_reloads_total", "outcome" => outcome).increment(1);
 }
 
-/// Publishes when the certificate ends, and warns once a day when less than a fifth of its time is left: whoever renews
-/// certificates has done so by then.
+/// Publishes the certificate's expiry time as a metric. Warns once a day when less than a fifth of its lifetime is
+/// left, because a routine renewal would have happened by then.
 fn watch_end(pair: &Pair, warned: &mut Option<Instant>) {
     let Some((begin, end)) = pair.validity() else { return };
     let since_1970 = end.duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -1,16 +1,19 @@
-//! Turns names that Quorate does not allow into names that it allows.
+//! Renames the databases, policies, measurements, tags and fields of an InfluxDB import, if Quorate does not allow
+//! their names.
 //!
-//! Invariants: an allowed name stays unchanged. The new name of a database, policy, measurement or
-//! field differs from the names of all its siblings, so nothing is merged.
+//! Invariants: an allowed name stays unchanged. The new name of a database, policy, measurement or field differs from
+//! all other names in the same scope, such as the other fields of the measurement. So the data of two names is never
+//! merged.
 
 use std::collections::HashSet;
 
 use quorate_protocol::{name, restore::RESTORING};
 
-/// A name that is too long is cut to this length, so that it can be made unique.
+/// The length in bytes to which an overlong name of a database or policy is cut. It leaves room for a suffix that makes
+/// the name unique.
 const CUT_LABEL: usize = name::MAX_BYTES - 8;
 
-/// The names that are taken among the neighbours of a name.
+/// The names that are already in use in one scope, such as the fields of one measurement.
 pub(super) struct Names(HashSet<Vec<u8>>);
 
 impl Names {
@@ -18,7 +21,7 @@ impl Names {
         Self(taken.map(<[u8]>::to_vec).collect())
     }
 
-    /// Takes this name, with as many `_` after it as make it unique.
+    /// Appends `_` to `name` until it is unique, and then records and returns it.
     pub(super) fn unused(&mut self, mut name: String) -> String {
         while !self.0.insert(name.clone().into_bytes()) {
             name.push('_');
@@ -27,7 +30,8 @@ impl Names {
     }
 }
 
-/// For databases and policies.
+/// Turns the name of a database or retention policy into one that Quorate allows. Forbidden characters become `_`, and
+/// an overlong name is shortened.
 pub(super) fn fix_label(name: &str) -> String {
     let fix = |c: char| if name::is_printable(c) && !"/\\".contains(c) { c } else { '_' };
     let mut fixed =
@@ -46,7 +50,7 @@ pub(super) fn fix_field(name: &str) -> String {
     fix_text(name, b"\t\0", b",= ")
 }
 
-/// For tag keys and tag values, which need not be UTF-8.
+/// Turns a tag key or tag value into one that Quorate allows. It need not be UTF-8.
 pub(crate) fn fix_tag(name: &[u8]) -> Vec<u8> {
     fix(name, b"", b"")
 }
@@ -56,7 +60,11 @@ fn fix_text(name: &str, leading: &[u8], escaped: &[u8]) -> String {
     String::from_utf8_lossy(&fix(name.as_bytes(), leading, escaped)).into_owned()
 }
 
-/// Replaces newlines, a first byte out of `leading`, and backslashes at the end or before a byte out of `escaped`.
+/// Replaces these bytes of `name` with `_`:
+///
+/// - every newline,
+/// - the first byte, if it is in `leading`,
+/// - a backslash that ends the name, or that precedes a byte in `escaped`.
 fn fix(name: &[u8], leading: &[u8], escaped: &[u8]) -> Vec<u8> {
     let fixed = name.iter().enumerate().map(|(at, &byte)| match byte {
         b'\n' => b'_',

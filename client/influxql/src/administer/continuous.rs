@@ -1,6 +1,7 @@
 //! Checks and creates continuous queries.
 //!
-//! Invariant: the stored text names every database and policy, so a later change of the default policy moves no query.
+//! Invariant: the stored text of a query names every database and retention policy explicitly. So changing the default
+//! policy later does not change where a query reads or writes.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ impl ContinuousQuery {
     /// Reads a stored `CREATE CONTINUOUS QUERY`, without its [`Owner`].
     ///
     /// # Errors
-    /// The text is anything else.
+    /// Fails if the text is not a single `CREATE CONTINUOUS QUERY` statement.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let commands = parse_commands(Owner::split(text).1, &Bound::default())
             .map_err(|why| Error::statement(why.to_string()))?;
@@ -33,7 +34,7 @@ impl ContinuousQuery {
         }
     }
 
-    /// The stored points that the statement and its subqueries read.
+    /// Returns the measurements that the statement and its subqueries read.
     #[must_use]
     pub fn sources(&self) -> Vec<&Measurement> {
         fn of(select: &Select) -> Vec<&Measurement> {
@@ -46,7 +47,8 @@ impl ContinuousQuery {
         of(&self.select)
     }
 
-    /// Calls `change` with the database and the policy of the target and of each source.
+    /// Calls `change` with the database name and the policy name of the `INTO` target, and of each measurement in a
+    /// `FROM` clause.
     ///
     /// # Errors
     /// The first error of `change`.
@@ -74,7 +76,8 @@ impl ContinuousQuery {
         continuous::Query::of(&self.resolved(map).ok()?, 0).ok()?.warning(map)
     }
 
-    /// The query with the names of all databases and policies, which must exist.
+    /// Returns a copy of the query in which every database and policy is named explicitly. Fails if one of them does
+    /// not exist.
     fn resolved(&self, map: &ClusterMap) -> Result<Self, Error> {
         let mut query = self.clone();
         let own = source::database(map, Some(&self.database))?;
@@ -97,11 +100,13 @@ impl Engine {
         self.create_for(context.owner.as_ref(), query, context.now, None).await
     }
 
-    /// Creates a continuous query at the time `now`. With `from`, it makes up for all windows from that time on, and
-    /// never writes an earlier one. It then also continues any earlier query with its text, and owns that one's results.
+    /// Creates a continuous query at the time `now`.
+    ///
+    /// With `from`, the query also computes all past windows from that time on, and never writes an earlier window. It
+    /// then also treats the results of any earlier query with the same text as its own, so it may replace them.
     ///
     /// # Errors
-    /// The query could never write, another one has its name, or the cluster does not answer.
+    /// Fails if the query could never write a result, if another query has its name, or if the cluster does not answer.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -142,7 +147,8 @@ impl Engine {
                 policy.name
             )));
         }
-        // Without INTO, and long before any point, the statement is planned and does nothing.
+        // Check the statement with a trial run. The trial has no `INTO` and covers a window long before any point, so
+        // it is planned but reads and writes nothing.
         let mut trial = schedule.statement(&schedule.window(i64::MIN / 2));
         if let Statement::Select(select) = &mut trial {
             select.into = None;
@@ -159,7 +165,8 @@ impl Engine {
         let name = query.name.clone();
         let database = query.database.clone();
         let text = owner.map_or_else(|| query.to_string(), |owner| owner.join(&query.to_string()));
-        // A bound parameter can have a value that no literal can spell.
+        // Check that the text to be stored can be parsed again. A bound parameter can have a value that no InfluxQL
+        // literal can express.
         ContinuousQuery::parse(&text)?;
         let edit = Edit::CreateQuery { database, name, text, due, from };
         if continues {
@@ -167,7 +174,9 @@ impl Engine {
             match self.cluster()?.admin().change_metadata(change).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.retryable() => return Err(error.into()),
-                // Beside an earlier node, the plain command has this meaning. It also explains any other refusal.
+                // Fall back to the plain `Define` command below. `DefineAt` is refused while the cluster has a node of
+                // an earlier release, and `Define` then has the same effect. If the refusal had another cause, `Define`
+                // fails too and reports it.
                 Err(_) => {}
             }
         }
@@ -177,7 +186,8 @@ impl Engine {
         }
     }
 
-    /// Whether the same query exists with another owner, which it then keeps. Scripts create their queries at every start.
+    /// Whether the same query already exists, possibly created by another user or token. Creating it again then
+    /// succeeds, and the query keeps its owner. This is allowed because scripts create their queries at every start.
     async fn runs_already(&self, query: &ContinuousQuery) -> Result<bool, Error> {
         let client = self.cluster()?;
         let known = client.admin().definitions().await?;

@@ -1,13 +1,16 @@
 //! Conflict resolution for continuous queries: decides whether a computed value is written, given
-//! the value that the target already stores for the same series, field and time.
+//! the value that is already stored for the same series, field and time. A query reads points from
+//! its *source* (`FROM`), and writes results to its *target* (`INTO`).
 //!
 //! A *punctual* run is a scheduled run that executes on time and for the first time.
 //!
 //! Invariants:
 //!
 //! - Only a punctual run or [`Purpose::Overwrite`] replaces a value that the query did not write.
-//! - Only `Overwrite` replaces the result of a finished window whose source has lost points, or a
-//!   result that was written between a backup and its restore.
+//! - Only `Overwrite` replaces the result of a finished window if the source has lost points of
+//!   that window.
+//! - Only `Overwrite` replaces a result that was written after a backup of the source and before
+//!   that backup was restored.
 
 use quorate_protocol::{
     definition::Tally,
@@ -77,9 +80,9 @@ pub(super) struct ResultFacts {
     /// Whether a deletion in the target may have removed an earlier result for the same series,
     /// field and time.
     pub(super) may_be_deleted: bool,
-    /// `Some` if the window already has results and the query is unrepeatable, which means that
-    /// computing it again could give different rows. The flag is true if an earlier attempt of this
-    /// same run may have written those results.
+    /// `Some` if the window already has results, and computing the query again could give different
+    /// rows. The `bool` is true if an earlier attempt of this same run may have written those
+    /// results.
     pub(super) window_written_by_this_run: Option<bool>,
 }
 

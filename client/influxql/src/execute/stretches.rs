@@ -1,16 +1,21 @@
-//! Reads many shards a few at a time, and each shard only once.
+//! Splits a scan over a long time range into several smaller reads, so that only a few shards are open at a time. Each
+//! shard is read only once.
 //!
-//! The client library merges the series of all shards of a read by key. It therefore keeps all
-//! those shards open, and the more shards there are, the smaller their pages get. A scan does not
-//! need that order. It divides its time range into *stretches* (time slices of whole shard groups),
-//! and reads them one after another. The number of shards in a stretch is chosen to fit the read's
-//! memory, based on the size of the previous stretch's answer. A scan that keeps only the first or
-//! last rows of one group starts at that end, and stops when it has those rows.
+//! A single read through the client library merges the series of all its shards by key. It therefore keeps all those
+//! shards open, and the more shards there are, the less data each request may fetch. A scan does not need its series in
+//! key order. It divides its time range into *stretches*, each of which covers some consecutive shard groups, and reads
+//! them one after another. The number of shards in a stretch is chosen to fit the read's memory, based on the size of
+//! the previous stretch's answer.
 //!
-//! Invariants: together the stretches cover exactly the read's time range, whatever the cluster map
-//! says. A stretch is skipped only if the stretches already read have all the rows that the scan
-//! keeps. Only the last stretch of a scan passes on the series keys of its items, so these keys
-//! never descend, and all series before a key have been delivered completely.
+//! Some scans keep only the first or last rows of a single `GROUP BY` group. Such a scan starts at that end of its time
+//! range, and stops when it has those rows.
+//!
+//! Invariants:
+//!
+//! - Together the stretches cover exactly the read's time range, whatever the cluster map says.
+//! - A stretch is skipped only if the stretches already read have all the rows that the scan keeps.
+//! - Only the last stretch of a scan passes on the series keys of its results, and earlier stretches pass an empty key.
+//!   So the keys never descend, and a key shows that all series before it have been delivered completely.
 
 use std::{ops::Range, sync::Arc};
 
@@ -30,24 +35,31 @@ use crate::{
     source::{self, Items},
 };
 
-/// The least replicas of a stretch, which are as many as a read asks at once.
+/// The usual minimum number of shard replicas that are read together, as one stretch of the time range. It equals the
+/// number of replicas that a read asks at once.
 const FEW: usize = 16;
-/// A stretch of all rows has fewer if its read lacks this much for each. Its series would come in pieces that are not worth a request.
+/// The memory that a scan of raw rows should have for each replica that it reads. With less, it reads fewer than `FEW`
+/// replicas together. Otherwise each request would fetch too few rows to be worth its cost.
 const ROWS_BYTES: usize = 768 << 10;
-/// The most replicas of a stretch. A read always has the memory to keep so many open.
+/// The maximum number of shard replicas that are read together. A read always has the memory to keep this many open.
 const MANY: usize = 128;
-/// The memory of the query for each replica of a stretch. A read takes at least a fifth of this, however small the answer is.
+/// The memory that a query must have for each shard replica that it reads at the same time. Dividing the query's memory
+/// limit by this gives the maximum number of such replicas. Reading a replica takes at least a fifth of this, however
+/// small the answer is.
 const REPLICA_BYTES: usize = 256 << 10;
-/// The answer of a stretch should take this fraction of a read's memory. Each shard's answer then fits into one page.
+/// The shards that are read together should return about `1 / SHARE` of the read's memory. Each shard's answer then
+/// fits into a single reply.
 const SHARE: usize = 8;
-/// For a scan that may stop early: the groups of the first stretch, of which the newest is often one that was made ahead of time,
-/// and the factor by which each stretch is longer than the one before.
+/// The number of shard groups that a scan reads first if it may stop early, as for `last()`. One would be too few,
+/// because the newest group was often created ahead of time and is still empty.
 const NEAREST: usize = 2;
+/// For a scan that may stop early, each read covers at most this many times as many replicas as the one before.
 const GROWTH: usize = 4;
-/// The most changes of a grid's clock in a stretch, for which a request has room. Each month is one.
+/// The maximum number of changes of the UTC offset, such as for daylight saving, that fit into one request with
+/// `GROUP BY time()` windows. With windows of calendar months, each month counts as one change.
 const CHANGES: usize = 400;
 
-/// What a scan still lacks.
+/// The data that a scan still needs before it can stop early.
 #[derive(Clone)]
 enum Lack {
     /// A value of each of these fields.
@@ -80,21 +92,24 @@ impl Lack {
     }
 }
 
-/// The part of a read that has not begun.
+/// The remaining part of a read that is divided into *stretches*. Each stretch covers the time range of a few
+/// consecutive shard groups.
 #[derive(Clone)]
 pub(super) struct Stretches {
     run: Arc<Run>,
     query: Query,
     newest_first: bool,
     lack: Option<Lack>,
-    /// Whether the scan takes every row, and not what the nodes make of them.
+    /// Whether the scan fetches all raw rows, instead of letting the nodes aggregate, select or limit them.
     takes_all_rows: bool,
-    /// The windows to which the nodes reduce.
+    /// The `GROUP BY time()` windows by which the nodes aggregate the rows.
     grid: Option<Arc<Grid>>,
-    /// The replicas of the last stretch, and the memory of its answer. `None` before the first.
+    /// The number of shard replicas in the most recently begun time range, and the size of their answers in bytes.
+    /// `None` before the first time range is read.
     last: Option<(usize, usize)>,
     has_ended: bool,
-    /// Whether the scan has no further read, of other series.
+    /// Whether this is the scan's last read. A scan with a long list of tag values has one read for each part of the
+    /// list.
     is_final: bool,
 }
 
@@ -126,7 +141,8 @@ impl Stretches {
         }
     }
 
-    /// The same read for each part of a list.
+    /// Splits this read into one read for each of `parts`, which are the pieces of a long list of tag values in the
+    /// condition.
     pub(super) fn divide(self, parts: Vec<Part>) -> impl Iterator<Item = Self> {
         let mut left = parts.len();
         parts.into_iter().map(move |part| {
@@ -135,12 +151,14 @@ impl Stretches {
         })
     }
 
-    /// Whether the read may stop early. It then needs rows, and cannot tell from tables that it has enough.
+    /// Whether the read may stop early, once it has the first or last rows that it wants. Such a read must fetch rows,
+    /// because aggregates by group and window do not show whether it has enough.
     pub(super) const fn may_stop(&self) -> bool {
         self.lack.is_some()
     }
 
-    /// The items that `read` gives for each stretch.
+    /// Calls `read` with the query for each stretch of the time range in turn, and concatenates the results into one
+    /// stream.
     pub(super) fn read(
         self,
         read: impl Fn(Query) -> Items<(Bytes, Reduced)> + Send + 'static,
@@ -153,7 +171,8 @@ impl Stretches {
                     let key = if rest.has_ended && rest.is_final { key } else { Bytes::new() };
                     return Ok::<_, Error>(Some(((key, item), (rest, read, items))));
                 }
-                // The memory of a read is free before the next one is sized.
+                // Free the memory of the finished read first, because the size of the next read depends on the free
+                // memory.
                 drop(items);
                 let Some(query) = rest.next().await else { return Ok(None) };
                 items = read(query);
@@ -171,12 +190,14 @@ impl Stretches {
         }
     }
 
-    /// Takes the next stretch off the times that remain.
+    /// Removes the next stretch from the remaining time range, and returns the query for it. Returns `None` if nothing
+    /// more needs to be read.
     async fn next(&mut self) -> Option<Query> {
         if self.has_ended || self.last.is_some() && self.lack.as_ref().is_some_and(Lack::is_met) {
             return None;
         }
-        // Measurements share a read only if they ask for the same times.
+        // Several measurements can share one read only if they ask for the same time range. So a shared read is not
+        // divided by time.
         let is_whole = self.lack.is_none() && self.run.together.shares(&self.query).await;
         let map = self.run.source.map();
         let (replicas, cut) = if is_whole { (0, None) } else { self.cut(&map) };
@@ -195,7 +216,8 @@ impl Stretches {
         Some(Query { from: times.start, to: times.end, ..self.query.clone() })
     }
 
-    /// The time at which the next stretch must end for its grid to fit into a request, unless all that remains fits.
+    /// Returns the time at which the next read must end, so that its request describes at most `CHANGES` changes of the
+    /// UTC offset. Returns `None` if the whole remaining time range fits into one request.
     fn furthest(&self) -> Option<i64> {
         let mut changes = self.grid.as_ref()?.changes(self.query.from..self.query.to).iter();
         let change =
@@ -203,7 +225,8 @@ impl Stretches {
         change.map(|(at, _)| *at)
     }
 
-    /// The replicas of the next stretch, and the time at which it is cut off, unless it takes all that remains.
+    /// Chooses the shard groups to read next. Returns the number of shard replicas that will be asked, and the time
+    /// that separates these groups from the remaining ones. The time is `None` if no group remains.
     fn cut(&self, map: &ClusterMap) -> (usize, Option<i64>) {
         let groups = source::shard_groups(map, &self.query);
         let replicas = |group: &Arc<Group>| -> usize {
@@ -231,7 +254,8 @@ impl Stretches {
         (sum, None)
     }
 
-    /// How many replicas the next stretch should have, if its first group has `nearest`.
+    /// Returns how many shard replicas the next read should cover. `nearest` is the number of replicas to ask in its
+    /// first shard group.
     fn wanted(&self, nearest: usize) -> usize {
         let may_stop = self.may_stop();
         let budget = &self.run.budget;
@@ -248,12 +272,14 @@ impl Stretches {
     }
 }
 
-/// What a scan needs, and whether from the newest end, if it keeps only the nearest rows of one group.
+/// Checks whether a scan can stop early, because it keeps only the first or last rows of a single `GROUP BY` group. If
+/// so, returns the data that it needs, and whether it reads the newest data first.
 fn need(scan: &Scan) -> Option<(Lack, bool)> {
     let Scan { query, dimensions, selector, shape, work, .. } = scan;
     let is_fixed =
         |tag: &String| query.condition.as_ref().is_some_and(|condition| fixes(condition, tag));
-    // Rows that the engine may still reject do not count.
+    // The scan cannot stop early if the query engine filters rows after reading them, because a row that was read may
+    // still be rejected.
     if selector.filter.is_some() || shape.filter.is_some() || !dimensions.iter().all(is_fixed) {
         return None;
     }

@@ -1,9 +1,14 @@
-//! Deletes exactly the given values, with few deletion records.
+//! Deletes an exact set of values, for `quorate rewrite` and `quorate delete --where`. The cluster deletes by *deletion
+//! records*, each of which has a predicate on series, field and time. It has room for a limited number of records, so
+//! this module covers the values with few of them.
 //!
-//! Invariants: a record names its policy and every tag key of its measurement, including the keys
-//! that its series lack. It is sent only after a read with the same predicate has found nothing but
-//! saved values. A write that arrives between that read and the record would be lost. So at times
-//! that live senders may still write, a record covers a single value and no gap.
+//! Invariants:
+//!
+//! - A record names its retention policy and every tag key of its measurement, including the keys that its series lack.
+//! - A record is sent only after a read with the same predicate has found only values that are to be deleted. Those
+//!   values were saved to a file before.
+//! - A write that arrives between that read and the record would be deleted too. So in the time range that running
+//!   applications may still write to, a record covers a single value and no time between values.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,10 +29,11 @@ use super::{
     stop,
 };
 
-/// Up to this many series, each record ends with the last value of its own series. More series share their records.
+/// With up to this many series, the time range of each deletion record ends with the last value to delete in its own
+/// series. With more, series share records that cover their combined time range.
 const FEW_SERIES: usize = 16;
 
-/// The values of some series within some times.
+/// A planned deletion record. It covers some series within a time range, either in one field or in all fields.
 pub(super) struct Record {
     series: Vec<Bytes>,
     field: Option<Bytes>,
@@ -44,8 +50,8 @@ impl Record {
     }
 }
 
-/// Lists the values that the series have for each tag. This is short, and nodes can index it, but it may also hold for other
-/// combinations of those values.
+/// Builds a condition that matches `series`, by listing the values that they have for each tag. Such a condition is
+/// short, and nodes can use their index for it. But it may also match series with other combinations of those values.
 fn condition(series: &[Bytes], tag_keys: &BTreeSet<Vec<u8>>) -> Condition {
     let names: Vec<SeriesName> = series.iter().map(|key| SeriesName::parse(key)).collect();
     let own = names.iter().flat_map(|name| &name.tags).map(|(key, _)| key);
@@ -61,7 +67,7 @@ fn condition(series: &[Bytes], tag_keys: &BTreeSet<Vec<u8>>) -> Condition {
     Condition::All(keys.into_iter().map(test).collect())
 }
 
-/// What a record counts against the room for records.
+/// Returns the size of a deletion record, as it counts against the cluster's limit on the total size of such records.
 pub(super) fn weight(measurement: Bytes, field: Option<Bytes>, tags: Condition) -> usize {
     let predicate =
         Predicate { measurement: Some(measurement), field, tags, ..Predicate::default() };
@@ -71,7 +77,8 @@ pub(super) fn weight(measurement: Bytes, field: Option<Bytes>, tags: Condition) 
 }
 
 impl Side<'_> {
-    /// The records that cover `doomed`, and nothing else of `stored`. [`Self::delete`] sends the last one first.
+    /// Plans deletion records that cover the values in `doomed`, and no other value in `stored`. [`Self::delete`] sends
+    /// them in reverse order.
     pub(super) fn records(self, doomed: &Points, stored: &Points, is_recent: bool) -> Vec<Record> {
         let mut records = match self.field {
             _ if is_recent => single_records(doomed),
@@ -84,12 +91,14 @@ impl Side<'_> {
                     .collect()
             }
         };
-        // The values go before their companions, without which they would mean something else.
+        // Delete the values of the selected field first, and only then the fields that describe them, such as the start
+        // time of an OTLP metric. Without those fields, the values would mean something else. The last record is sent
+        // first.
         records.sort_by_key(|record| record.field.as_deref() == self.field.map(str::as_bytes));
         records
     }
 
-    /// The tag keys that the measurement of a series has at these times.
+    /// Returns the tag keys that occur within `times` in the measurement of `series`.
     pub(super) async fn tag_keys(
         self,
         series: &[u8],
@@ -103,7 +112,8 @@ impl Side<'_> {
         Ok(keys)
     }
 
-    /// Sends records that may cover only values of `doomed`. `deleted` is told how many values have gone so far.
+    /// Sends the deletion records to the cluster, after checking that each covers only values in `doomed`. The callback
+    /// `deleted` receives the number of values that were deleted so far.
     pub(super) async fn delete(
         self,
         mut records: Vec<Record>,
@@ -154,7 +164,7 @@ impl Side<'_> {
     }
 }
 
-/// One record for each value.
+/// Plans a separate deletion record for each value in `doomed`.
 fn single_records(doomed: &Points) -> Vec<Record> {
     let mut records = Vec::new();
     for (track, values) in &doomed.tracks {
@@ -167,7 +177,7 @@ fn single_records(doomed: &Points) -> Vec<Record> {
     records
 }
 
-/// What the series of one record have in common.
+/// The field and the time range of a deletion record. Series with the same extent can share one record.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Extent {
     field: Option<Bytes>,
@@ -175,7 +185,8 @@ struct Extent {
     to: i64,
 }
 
-/// Few records for the values of one field, or for whole points.
+/// Plans a small number of deletion records that cover the values in `doomed`, but no other value in `stored`. A record
+/// may cover many series and times. With `field`, the records delete only that field, and otherwise whole points.
 fn shared_records(doomed: &Points, stored: &Points, field: Option<&Bytes>) -> Vec<Record> {
     let series = doomed.series();
     let all = doomed.times();
@@ -223,7 +234,8 @@ fn times_of<'a>(values: impl Iterator<Item = &'a Timed>) -> Vec<i64> {
     times
 }
 
-/// Joins the times of `gone` that have none of `kept` between them.
+/// Groups the sorted timestamps in `gone` into ranges. A range ends where a timestamp of `kept` lies between two of
+/// `gone`.
 fn runs(mut gone: &[i64], kept: &[i64]) -> impl Iterator<Item = Range<i64>> {
     std::iter::from_fn(move || {
         let first = *gone.first()?;

@@ -1,8 +1,17 @@
-//! Reads the selected values piece by piece, and saves them with their new values.
+//! The *survey* is the first phase of `quorate rewrite` and `quorate delete --where`. It reads the values that the
+//! command selects, computes their replacements, and saves both to local files. It also collects *obstacles*, which are
+//! reasons why the command must not go on.
 //!
-//! Invariants: a survey changes nothing in the cluster. All series with one target are read together, so two values that
-//! would become one always meet in the same piece. Memory holds one piece, and the keys of the selected series. A dry run goes
-//! on after an obstacle, so that it finds them all.
+//! The values are read in *pieces* that fit into memory, each with some series in some time range. The *target* of a
+//! series is the series to which its values are rewritten.
+//!
+//! Invariants:
+//!
+//! - A survey changes nothing in the cluster.
+//! - All series with the same target are read together. So two values that would overwrite each other are always in the
+//!   same piece, where the conflict is found.
+//! - Memory holds only one piece, and the keys of the selected series.
+//! - A dry run goes on after an obstacle, so that it finds all obstacles.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -32,60 +41,64 @@ use super::{
     stop,
 };
 
-/// The number of values that a piece should have.
+/// The number of values that should be read and saved at a time, as one piece.
 const PIECE_VALUES: u64 = 100_000;
-/// The most memory of the list of series.
+/// The maximum memory for the list of selected series, in bytes.
 const LIST_BYTES: usize = 256 << 20;
-/// Each recent value costs a deletion record, so more than these are left for a later run.
+/// The maximum number of values with timestamps close to the present that one run deletes. Each needs a deletion record
+/// of its own. If there are more, they are all left for a later run.
 const MOST_RECENT: u64 = 1_000;
 const EXAMPLES: usize = 3;
 
-/// A series, with the values that a query selects of it.
+/// A series, with the number and the time range of its values that a query selects.
 pub(super) struct Series {
     pub(super) key: Bytes,
     pub(super) values: u64,
     pub(super) times: Range<i64>,
 }
 
-/// A series that the job changes.
+/// A series that the command changes, with the key of the series that receives its values.
 struct Source {
     series: Series,
     target: Bytes,
 }
 
-/// What a survey gathers from all policies.
+/// The findings of a survey, which is the read-only first phase of a rewrite, across all retention policies.
 pub(super) struct Survey {
     pub(super) preview: Preview,
     scalings: Scalings,
 }
 
-/// What the pieces of one policy share.
+/// The state of the survey of one retention policy, whose values are read in several pieces.
 struct Scope<'a> {
     policy: &'a str,
     metrics: Metrics,
     unsettled: Unsettled,
-    /// The times at which live senders may write, if values are deleted.
+    /// The time range around the present to which running applications may still write. It is empty unless the command
+    /// deletes values.
     recent: Range<i64>,
-    /// Whether the values at those times stay.
+    /// Whether the values within `recent` are left unchanged.
     leaves_recent: bool,
-    /// The numbers of values that were read, that are selected, and that stay for a sender.
+    /// The number of selected values that were read so far, out of `total`. `held` counts the values that are left
+    /// unchanged because an application may still overwrite them.
     done: u64,
     total: u64,
     held: u64,
 }
 
-/// The values around one piece.
+/// The stored values that were read for one piece of a rewrite, which covers some series in a time range.
 #[derive(Default)]
 pub(super) struct Found {
     pub(super) selected: Points,
-    /// The other values of the same series.
+    /// The values of the same series that the command does not select.
     pub(super) others: Points,
-    /// The values of the targets.
+    /// The values that are already stored in the series to which the selected values are rewritten.
     pub(super) taken: Points,
 }
 
 impl Mend<'_> {
-    /// Checks the cluster, and saves what is not saved yet. If the result has obstacles, [`Self::apply`] refuses it.
+    /// Checks the cluster, and saves the selected values to files, unless an earlier run has saved them. Returns a
+    /// preview of the change. If the preview lists obstacles, [`Self::apply`] refuses to make the change.
     #[boxed]
     pub async fn survey(&mut self) -> Result<Preview> {
         let mut preview = Preview::default();
@@ -116,7 +129,8 @@ impl Mend<'_> {
                 preview.count(Trouble::Scaled) + preview.count(Trouble::Recomputed);
         }
         self.report_troubles(&mut preview);
-        // A change of type cannot be limited to the safe times.
+        // If a continuous query has computed some of the selected values from values that were already scaled, suggest
+        // commands that avoid those times. That is not possible for a change of type, which affects the whole field.
         if preview.count(Trouble::Recomputed) > 0
             && !self.is_decided(Trouble::Recomputed)
             && !matches!(procedure, Procedure::Retype(_))
@@ -127,12 +141,13 @@ impl Mend<'_> {
         Ok(preview)
     }
 
-    /// Stops at the obstacles so far, before more time is spent on saving values.
+    /// Fails if `preview` already lists a reason why the command must not go on, so that no more time is spent on
+    /// saving values. A dry run continues.
     pub(super) fn check_unless_dry_run(&self, preview: &Preview) -> Result<()> {
         if self.choices.dry_run { Ok(()) } else { preview.check() }
     }
 
-    /// The series of which a query selects values.
+    /// Lists the series in which `query` selects at least one value.
     pub(super) async fn series(&self, query: Query) -> Result<Vec<Series>> {
         let mut all = Vec::new();
         if query.from >= query.to {
@@ -141,7 +156,8 @@ impl Mend<'_> {
         let mut bytes = 0;
         let mut stream = self.client.aggregate_by(query, Grid::WHOLE).await?;
         while let Some(found) = stream.next().await.transpose()? {
-            // The key of the target is about as long.
+            // Count the key twice, because the key of the series that will receive the values is also kept, and is
+            // about as long.
             bytes += size_of::<Source>() + 2 * found.key.len();
             if bytes > LIST_BYTES {
                 stop!(
@@ -159,7 +175,7 @@ impl Mend<'_> {
         Ok(all)
     }
 
-    /// The number of values of a query that the job would change now.
+    /// Counts the values that `query` selects and that the command would change now.
     pub(super) async fn count(&self, query: Query) -> Result<u64> {
         let job = self.job();
         let moves_only_series = job.moves_only_series(query.policy.as_deref().unwrap_or_default());
@@ -170,7 +186,7 @@ impl Mend<'_> {
         Ok(all.iter().map(|series| series.values).sum())
     }
 
-    /// The series that the job changes, in the order of their targets.
+    /// Returns the series that the command changes, sorted by the key of the series that receives their values.
     fn sources(&self, policy: &str, all: Vec<Series>, preview: &mut Preview) -> Vec<Source> {
         let job = self.job();
         let mut sources = Vec::new();
@@ -180,7 +196,8 @@ impl Mend<'_> {
                 Ok(target) if target != series.key || !job.moves_only_series(policy) => {
                     sources.push(Source { series, target });
                 }
-                // A second run could not tell the scaled values from the others.
+                // The series would receive scaled values beside its own. If the command were run again, it could not
+                // tell the two apart.
                 Ok(_) if job.scale().is_some() => {
                     let key = String::from_utf8_lossy(&series.key);
                     let why = format!(
@@ -307,7 +324,8 @@ impl Mend<'_> {
         Ok(())
     }
 
-    /// Reads the values of a group within some times. Returns `None` if they are too many.
+    /// Reads the values that the series in `group` have within `times`. Returns `None` if they need too much memory, so
+    /// that the caller must split the time range.
     async fn read_piece(
         &self,
         scope: &Scope<'_>,
@@ -369,7 +387,8 @@ impl Mend<'_> {
         Ok(fits.then_some(found))
     }
 
-    /// Returns the new values of a piece. Afterwards, the selected values are those that leave their place.
+    /// Computes the new values for the selected values in `found`. Afterwards, `found.selected` has exactly the old
+    /// values that will be deleted or overwritten.
     fn plan_piece(
         &self,
         scope: &Scope<'_>,
@@ -393,7 +412,8 @@ impl Mend<'_> {
             preview,
         };
         let Plan { mut after, skipped } = planner.plan(&found.selected)?;
-        // A drop takes the skipped values too, so they must be saved.
+        // Values that the plan skips normally stay as they are. But a change of type drops the whole field, including
+        // those values, so they stay selected and are saved too.
         if !matches!(job.procedure(), Procedure::Retype(_)) {
             found.selected.subtract(&skipped);
             found.others.absorb(skipped);
@@ -422,7 +442,8 @@ impl Mend<'_> {
         Ok(())
     }
 
-    /// Adds a piece to the files, and counts its deletion records.
+    /// Appends the old and new values of a piece to the command's local files, and counts the deletion records that the
+    /// piece will need.
     fn save_piece(
         &self,
         piece: &mut Piece,
@@ -461,7 +482,8 @@ fn by_measurement(sources: &[Source]) -> Vec<&[Source]> {
     sources.chunk_by(is_same).collect()
 }
 
-/// Cuts series into groups of about one piece or one request, but never between two with the same target.
+/// Splits the series into groups of about `PIECE_VALUES` values, whose keys fit into one request. Series that are
+/// rewritten to the same series always stay in one group.
 fn groups(sources: &[Source]) -> Vec<&[Source]> {
     let mut values = 0;
     let mut bytes = 0;
@@ -479,7 +501,8 @@ fn groups(sources: &[Source]) -> Vec<&[Source]> {
     sources.chunk_by(is_joined).collect()
 }
 
-/// Cuts the times of a group into those of its pieces, the latest first. Each lies inside `recent` or outside it.
+/// Splits the time range of some series into ranges of about `PIECE_VALUES` values each, the latest first. Each range
+/// lies completely inside or completely outside `recent`.
 fn windows(group: &[Source], recent: &Range<i64>) -> Vec<Range<i64>> {
     let spans = group.iter().map(|source| source.series.times.clone());
     let Range { start, end } = spans.reduce(hull).unwrap_or_default();

@@ -1,9 +1,15 @@
-//! Encodes row groups as blocks, and commits them as a new run.
+//! Writes a new run to a shard's file, as in a fold or a merge. It encodes *row groups* (sorted rows of consecutive
+//! series) as blocks, and commits the blocks in several transactions. The run becomes *live* (visible to reads) only
+//! with the last transaction.
 //!
-//! Invariants: blocks come in the order of their keys, after the versions of the run. A transaction stays below the
-//! configured size unless it has a single block. The unfinished run is protected from garbage collection until
-//! [`FinishedRun`] is dropped. The last blocks are not committed here, but in the transaction that makes the run live.
-//! Every block passes the checks of a reader before it is stored, so a run with one that fails never becomes live.
+//! Invariants:
+//!
+//! - The table of the run's versions is written first. The blocks follow in the order of their keys.
+//! - A transaction stays below the configured size, unless it has a single block.
+//! - The unfinished run is protected from garbage collection until [`FinishedRun`] is dropped.
+//! - The last blocks are not committed here, but in the transaction that makes the run live.
+//! - Before a block is stored, it must pass the checks that a reader applies. So a run with an invalid block never
+//!   becomes live.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -34,11 +40,13 @@ use crate::{
     store::handle::{OpenShard, RunGuard, Tables},
 };
 
-/// A thread is worth starting for this many cells, which take 2 MiB as numbers.
+/// The number of cells (field values) to encode that justifies starting another thread. As 8-byte numbers, they take 2
+/// MiB.
 const THREAD_CELLS: usize = 1 << 18;
-/// The most row groups that wait for each thread.
+/// The maximum number of row groups that wait to be encoded, for each encoding thread.
 const THREAD_GROUPS: usize = 8;
-/// A version table of its own is cheap for a block that has this many cells for each change of the version.
+/// A block can store its own table of versions instead of using its run's. That costs little space if the block has at
+/// least this many cells for each change of version between consecutive rows.
 const CELLS_PER_VERSION: usize = 32;
 
 /// The key and the bytes of a block that is not committed yet.
@@ -50,13 +58,14 @@ pub(crate) struct Writer<'a> {
     building: RunGuard<'a>,
     run: Run,
     encoder: Encoder<'a>,
-    /// The row groups that wait until there are enough for all threads, and their size in cells of 8 bytes.
+    /// The row groups that wait to be encoded until there are enough to keep all threads busy. The next field is their
+    /// size, in units of 8 bytes.
     waiting: Vec<RowGroup>,
     waiting_cells: usize,
     pending: Vec<NewBlock>,
     pending_bytes: usize,
     pages: usize,
-    /// All rows of the next block come after this series and time.
+    /// The series and time at which the previous block ends. All rows of the next block must come after it.
     after: (SeriesId, i64),
 }
 
@@ -73,14 +82,15 @@ pub(crate) struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Another encoder for the same run.
+    /// Creates another encoder for the same run, to be used on another thread.
     pub(crate) fn fork(&self) -> Self {
         let versions = self.versions.clone();
         let lists = self.lists.clone();
         Self { versions, lists, scratch: Scratch::default(), blocks: Vec::new(), ..*self }
     }
 
-    /// Returns the block with the time of its first row, unless the groups are empty.
+    /// Encodes `groups` as one block, and returns it with the time of its first row. Returns `None` if there are no
+    /// rows.
     fn encode(&mut self, groups: &[RowGroup]) -> Option<(i64, EncodedGroup)> {
         let (series, start) = run::start_of(groups)?;
         let shares = !matches!(groups, [group] if self.stands_alone(group));
@@ -100,7 +110,8 @@ impl Encoder<'_> {
         Some((start, EncodedGroup { series, times: block::range(groups), rows, bytes }))
     }
 
-    /// Whether a block shares nothing with its run, so that merges can copy it without decoding.
+    /// Whether the block for `group` should be self-contained, without references to the versions and times that its
+    /// run stores for several blocks. Merges can copy a self-contained block without decoding it.
     fn stands_alone(&self, group: &RowGroup) -> bool {
         let cells = group.times.len() * group.columns.len();
         let changes = || group.versions.chunk_by(|a, b| a == b).count();
@@ -140,7 +151,7 @@ impl Sink for Encoder<'_> {
 /// The part of a run that is not committed yet.
 pub(crate) struct FinishedRun<'a> {
     pub(crate) blocks: Vec<NewBlock>,
-    /// The run's entry in the state record, or `None` if it has no blocks.
+    /// The description of the run for the shard's list of runs, or `None` if the run has no blocks.
     pub(crate) run: Option<Run>,
     _building: RunGuard<'a>,
 }
@@ -153,7 +164,7 @@ impl<'a> Writer<'a> {
         Self::new(work, work.density(), work.raise_format()?, versions.into_iter().map(Ok))
     }
 
-    /// Starts a run for the rows of some runs of a shard.
+    /// Starts a new run that will hold the rows of the existing `runs` of a shard.
     pub(crate) fn for_runs(
         work: Work<'a>,
         density: Density,
@@ -164,7 +175,8 @@ impl<'a> Writer<'a> {
         Self::new(work, density, is_format_2, AllVersions::of(work, shard, runs, is_format_2)?)
     }
 
-    /// Starts a run for what remains of a run, in its format and with the same places of its versions.
+    /// Starts a new run that will replace `run`, and hold some or all of its rows. It has the same format and the same
+    /// table of versions, so each version keeps its index in that table.
     pub(crate) fn for_rest(
         work: Work<'a>,
         shard: &OpenShard,
@@ -214,7 +226,9 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
-    /// Writes ascending versions as one table, or as pages if they are too many for that. Format 1 then has neither.
+    /// Writes the run's versions, which must ascend, as one table. If they are too many for that, they are split into
+    /// several entries, called pages. Format 1 has no pages, so in that case it stores no versions for the run as a
+    /// whole.
     fn write_versions(
         &mut self,
         mut versions: impl Iterator<Item = Result<Version, ShardError>>,
@@ -244,25 +258,27 @@ impl<'a> Writer<'a> {
             firsts.push(*first);
         }
         self.pages = firsts.len();
-        // Encoders read the pages from the file.
+        // Commit the pages of versions now, because the encoders read them from the file.
         self.commit()?;
         let places = PagedPlaces { shard: self.work.shard, run: self.run.id, firsts };
         self.encoder.versions = Some(Arc::new(places));
         Ok(())
     }
 
-    /// The number of pages that the versions of the run take.
+    /// The number of entries (pages) into which the run's table of versions was split. 0 if it was not split.
     pub(crate) const fn pages(&self) -> usize {
         self.pages
     }
 
-    /// Makes no lists, for a caller that copies those of another run with [`Self::add_shared`].
+    /// Stops this writer from creating the lists of times or versions that several blocks share. It is for a caller
+    /// that copies those lists from another run with [`Self::add_shared`].
     pub(crate) fn without_lists(mut self) -> Self {
         self.encoder.lists = None;
         self
     }
 
-    /// Adds an entry that blocks share.
+    /// Adds data to the run that several of its blocks refer to, such as a list of times or a part of the table of
+    /// versions. `slot` identifies that data within the run.
     pub(crate) fn add_shared(&mut self, slot: i64, value: Vec<u8>) -> Result<(), ShardError> {
         self.add(BlockKey::shared(self.run.id, slot), value)
     }
@@ -276,12 +292,12 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// An encoder whose blocks [`Self::append`] takes.
+    /// Creates an encoder for this run. Pass it to [`Self::append`] to add the blocks that it has encoded.
     pub(crate) fn encoder(&self) -> Encoder<'a> {
         self.encoder.fork()
     }
 
-    /// The size of the blocks so far.
+    /// The total size in bytes of the blocks that were added so far.
     pub(crate) const fn bytes(&self) -> u64 {
         self.run.bytes
     }
@@ -318,7 +334,8 @@ impl<'a> Writer<'a> {
         self.run.bytes += block.len() as u64;
         self.run.min_time = self.run.min_time.min(times.0);
         self.run.max_time = self.run.max_time.max(times.1);
-        // The lists of a block were made before the block was finished, so none is left behind.
+        // Store the new lists of times or versions that blocks share. A block's lists are created while it is encoded,
+        // so this includes every list that the block refers to.
         for (slot, list) in self.encoder.lists.as_deref().map(Lists::take_new).unwrap_or_default() {
             self.add_shared(slot, list)?;
         }
@@ -335,7 +352,8 @@ impl<'a> Writer<'a> {
         if (first, times, view.rows()) != (Some(block.series), block.times, block.rows) {
             return Err(BlockError::Invalid("its head does not describe its rows"));
         }
-        // A series that shares a block has no other one.
+        // If a block has several series, none of them may have another block in the run. So such a block counts as
+        // covering all times of its series.
         let (from, to) = match spans {
             [_, .., last] => ((block.series, i64::MIN), (last.series, i64::MAX)),
             _ => ((block.series, start), (block.series, times.1)),
@@ -403,7 +421,7 @@ impl Sink for Writer<'_> {
     }
 }
 
-/// Stores blocks.
+/// Appends `blocks` to the shard's table of runs, within the transaction `txn`.
 pub(crate) fn store(
     work: &Work<'_>,
     txn: &mut RwTxn<'_>,

@@ -1,7 +1,9 @@
-//! Searches fresh batches for the series that a read names, without the [index](super::fresh_index).
+//! Finds the series that a read asks for in the fresh batches, which are those still in memory. It searches the batches
+//! directly, without building the [index](super::fresh_index) of their series.
 //!
-//! The index costs work for every series of a batch. Under a flood of writes, a panel of one host would pay that for the whole
-//! backlog. A search reads one tag of each distinct list of series instead, and the read then decodes only the rows that it has found.
+//! Indexing a batch costs work for each of its series. Under a flood of writes, a dashboard panel for a single host
+//! would pay that for all batches in memory. A search instead looks up one tag in a batch's encoded list of series, and
+//! only once for batches with the same list. The read then decodes only the rows that were found.
 //!
 //! Invariant: a search finds every series of a batch that the read wants. It may find others too.
 
@@ -17,10 +19,12 @@ use quorate_protocol::{
 use super::{access::Access, scope::Scope};
 use crate::write::fresh::Entry;
 
-/// With more series in a batch, a read is likely to have many pages, and those share their work through the index.
+/// The most matching series in one batch for which a direct search is used instead of the index. A read of more series
+/// probably takes many requests, and the index lets them share the work.
 const FEW: usize = 32;
 
-/// A test that all wanted series pass. Tags and values are escaped.
+/// A filter on tag values that every series wanted by a read passes. Other series may pass it too. Its tag keys and
+/// values are escaped, as in series keys.
 pub(super) enum Search {
     TagIn(Vec<u8>, Vec<Vec<u8>>),
     All(Vec<Self>),
@@ -28,13 +32,15 @@ pub(super) enum Search {
 }
 
 impl Search {
-    /// The search for a read, unless the read does not name its series, or has too many conditions.
+    /// Builds the filter for a read. Returns `None` if the read is not limited to certain series keys or tag values, or
+    /// if it has too many conditions.
     pub(super) fn new(scope: &Scope) -> Option<Self> {
         let keys = Some(&scope.series[..]).filter(|keys| keys.len() <= FEW).and_then(Self::of_keys);
         keys.or_else(|| Self::of(&scope.condition)).filter(|search| search.cost() <= FEW)
     }
 
-    /// Returns `None` if the condition names no values that its series must have.
+    /// Builds the filter for a read's condition. Returns `None` if the condition does not require any tag to have
+    /// specific values.
     fn of(condition: &Matcher) -> Option<Self> {
         let escaped = |text: &[u8]| {
             let mut out = Vec::with_capacity(text.len());
@@ -51,7 +57,9 @@ impl Search {
         }
     }
 
-    /// The test for a list of keys: each tag that they all have must have the value of one of them.
+    /// Builds a filter that all the series in `keys` pass. It tests each tag that occurs in every key, and allows the
+    /// values that the keys have for that tag. For example, `cpu,host=a` and `cpu,host=b,rack=1` give "`host` is `a` or
+    /// `b`".
     fn of_keys(keys: &[Bytes]) -> Option<Self> {
         Self::all(tags_of(keys.first()?).filter_map(|(tag, _)| {
             let value = |key: &[u8]| {
@@ -65,14 +73,16 @@ impl Search {
         Some(parts.collect::<Vec<_>>()).filter(|parts| !parts.is_empty()).map(Self::All)
     }
 
-    /// The empty value stands for series without the tag, which no dictionary lists.
+    /// Builds the test that `tag` has one of `values`. Returns `None` if a value is empty. An empty value matches the
+    /// series without the tag, which cannot be found in a batch's dictionary of tag values.
     fn tag_in(tag: Vec<u8>, values: impl Iterator<Item = Vec<u8>>) -> Option<Self> {
         let mut values: Vec<_> = values.collect();
         values.sort_unstable();
         values.iter().all(|value| !value.is_empty()).then_some(Self::TagIn(tag, values))
     }
 
-    /// The ascending positions of all series that pass, and of at most [`FEW`] others. Returns `None` if the series are invalid.
+    /// Returns the ascending indices of the series in `measurement` that pass the filter. Up to [`FEW`] other series
+    /// may be included. Returns `None` if the encoded series are invalid.
     pub(super) fn positions(&self, measurement: &EncodedMeasurement) -> Option<Vec<usize>> {
         match self {
             Self::TagIn(tag, values) => measurement.having(tag, values).ok(),
@@ -96,7 +106,8 @@ impl Search {
         }
     }
 
-    /// The number of dictionaries that a search reads.
+    /// The number of tag lookups that this search makes in a batch. Each reads the batch's dictionary of values for one
+    /// tag.
     fn cost(&self) -> usize {
         match self {
             Self::TagIn(..) => 1,
@@ -104,7 +115,9 @@ impl Search {
         }
     }
 
-    /// Takes the large batches with few wanted series out of `entries`, and returns those that have any.
+    /// Searches the large batches in `entries` for the wanted series of the measurement `name`. A batch with few
+    /// matches or none is removed from `entries`, so that it need not be indexed. Returns the removed batches that have
+    /// a match.
     pub(super) fn take(
         &self,
         access: &Access,
@@ -121,7 +134,8 @@ impl Search {
             }
             let block = entry.batch.block(name).filter(|block| block.len() >= large);
             let measurement = block.and_then(|block| entry.measurement(block, large));
-            // The index takes a few series as quickly as a search, and knows which batches have their newest rows.
+            // Leave a batch with few series to the index. Indexing it is as quick as searching it, and the index also
+            // knows which batches have the newest rows of a series.
             let Some(measurement) =
                 measurement.filter(|measurement| measurement.series_count() > FEW)
             else {

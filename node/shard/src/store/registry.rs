@@ -1,11 +1,17 @@
-//! The bookkeeping of the pool: which shards are open, which are in use, and which one to close next. Writable shards
-//! are closed in least recently used (LRU) order. A read-only shard is picked at random from the less recently used
-//! half.
+//! The bookkeeping for the *pool*, the limited set of shards whose files are open. It tracks which shards are open and
+//! which are in use, and chooses the shard to close next. Writable shards are closed in least recently used (LRU)
+//! order. A read-only shard is picked at random from the less recently used half.
 //!
-//! Invariants: nothing here does I/O. A shard is pinned while its handle has a second owner, and a handle gets one only
-//! here, under the pool's lock. Open shards, and claims that open or close one, together stay within the limit.
-//! An open shard is either active or resting. A resting one is read-only and not pinned, so it cannot change. Opening a shard
-//! therefore examines only the few active ones, although thousands may rest.
+//! A thread *pins* an open shard to keep it open while it uses it. A thread *claims* a shard to get exclusive access
+//! while it checks, opens, closes or replaces the shard's files.
+//!
+//! Invariants:
+//!
+//! - Nothing here does I/O.
+//! - A shard is pinned while a clone of its `Arc` exists. That `Arc` is first cloned only here, under the pool's lock.
+//! - The pool's size limit counts the open shards, and the shards that are being opened or closed.
+//! - An open shard is either *active* or *resting*. A resting shard is read-only and not pinned, so it cannot change.
+//!   Opening a shard therefore examines only the few active shards, although thousands may rest.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,9 +33,9 @@ use crate::error::ShardError;
 
 struct Entry {
     shard: Arc<OpenShard>,
-    /// The value of [`Registry::clock`] at the last pin.
+    /// The value of [`Registry::clock`] when a thread last began to use the shard.
     used: u64,
-    /// The number of sweeps since the last use.
+    /// The number of calls of `Registry::sweep` since the shard was last used.
     sweeps: u32,
 }
 
@@ -47,46 +53,52 @@ impl Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Vacancy {
     Free,
-    /// This shard has to be closed first.
+    /// Another shard can be opened after this one is closed.
     Close(ShardId),
     /// The pool is full, and all of its shards are in use.
     Taken,
 }
 
-/// An open shard that was not used during the last `sweeps` intervals between sweeps.
+/// An open shard that was not used during the last `sweeps` intervals between calls of `Registry::sweep`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unused {
     pub(super) id: ShardId,
     pub(super) sweeps: u32,
     pub(super) is_writable: bool,
-    /// Whether its page tables may not fit into memory beside those of the smaller unused shards.
+    /// Whether keeping the shard open may cost too much memory. The page tables of its memory map are counted together
+    /// with those of all smaller unused shards.
     pub(super) is_large: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Registry {
     open: BTreeMap<ShardId, Entry>,
-    /// The open shards that are writable, or were pinned since the last call of [`Self::settle`].
+    /// The open shards that are writable, or that were in use since the last call of [`Self::settle`].
     active: BTreeSet<ShardId>,
-    /// The other open shards, by their last use, and the size of their maps together.
+    /// The open shards that are not in `active`, keyed by the `clock` value of their last use. The next field is the
+    /// total size of their memory maps.
     resting: BTreeMap<u64, ShardId>,
     resting_map_bytes: usize,
-    /// The claimed shards, and whether each takes a place in the pool.
+    /// The shards to whose files one thread has exclusive access, in order to check, open, close or replace them. The
+    /// `bool` is true if the shard counts against the limit on open shards, although it is not in `open`.
     claimed: BTreeMap<ShardId, bool>,
-    /// The shards whose file is about to be replaced. They get no new pins.
+    /// The shards whose file is about to be replaced. No further thread may begin to use them.
     pub(super) draining: BTreeSet<ShardId>,
-    /// A logical clock that grows with every use.
+    /// A counter that grows with every use of a shard. It orders the shards by their last use.
     clock: u64,
-    /// The number of threads that wait for the end of a pin or a claim.
+    /// The number of threads that wait for another thread to stop using a shard.
     pub(super) waiting: usize,
     pub(super) closed: bool,
-    /// The outlines of closed shards. An open shard keeps its own. One that was only read also leaves the number of its opening.
+    /// The outlines (time range and first series keys) of closed shards, with which reads can skip a shard without
+    /// opening it. An open shard keeps its outline itself. If a shard was only read while it was open, its
+    /// `OpenShard::opening` number is kept here too, and is reused when the shard is opened again.
     pub(super) outlines: BTreeMap<ShardId, (Arc<Outline>, Option<u64>)>,
-    /// The poisoned shards. They get no summary, so the next start must open and recover them.
+    /// The shards that were poisoned by a failed sync or by damage. No summary of their state is saved when they are
+    /// closed, so the next start must open and recover them.
     pub(super) distrusted: BTreeSet<ShardId>,
     /// The shards that must not be opened again, with the reason. Reading their files may kill the process.
     pub(super) blocked: BTreeMap<ShardId, Arc<str>>,
-    /// Shards whose files have passed their check.
+    /// The shards whose files have passed the integrity check that precedes their first opening by this process.
     pub(super) checked: BTreeSet<ShardId>,
 }
 
@@ -118,7 +130,7 @@ impl Registry {
         )
     }
 
-    /// Pins a shard if it is open.
+    /// Returns a handle to the shard if it is open. The shard is pinned (kept open) until the handle is dropped.
     pub(super) fn pin(&mut self, id: ShardId) -> Result<Option<Arc<OpenShard>>, ShardError> {
         if self.closed {
             return Err(ShardError::Closed);
@@ -135,7 +147,7 @@ impl Registry {
         }))
     }
 
-    /// Makes a shard active if it is resting.
+    /// Moves a shard from `resting` to `active`, if it is in `resting`.
     fn activate(&mut self, id: ShardId) {
         if let Some(entry) = self.open.get(&id)
             && self.resting.remove(&entry.used).is_some()
@@ -145,13 +157,14 @@ impl Registry {
         }
     }
 
-    /// Lets the active shards rest that are read-only and no longer pinned.
+    /// Moves the shards that are read-only and no longer in use from `active` to `resting`.
     pub(super) fn settle(&mut self) {
         self.active.retain(|id| {
             let Some(entry) = self.open.get(id).filter(|entry| !entry.is_pinned()) else {
                 return true;
             };
-            // A pin ends outside the lock, and its thread may have made the shard writable just before.
+            // A thread drops its handle without taking the pool's lock, and may have made the shard writable just
+            // before. The fence makes that change visible here.
             fence(Ordering::Acquire);
             if !entry.is_writable() {
                 self.resting.insert(entry.used, *id);
@@ -169,7 +182,8 @@ impl Registry {
         self.active_entries().filter(|(_, entry)| entry.is_writable())
     }
 
-    /// Adds a shard that was opened under a claim, whose place it takes, and pins it.
+    /// Adds a shard that the calling thread has claimed and opened, and returns a handle that keeps it open. From now
+    /// on the entry in `open` counts against the limit on open shards, instead of the entry in `claimed`.
     pub(super) fn insert(&mut self, id: ShardId, shard: OpenShard) -> Arc<OpenShard> {
         let shard = Arc::new(shard);
         let used = self.tick();
@@ -179,7 +193,8 @@ impl Registry {
         shard
     }
 
-    /// Claims a shard that is not in use, and hands over its handle if it is open.
+    /// Gives the calling thread exclusive access to the files of a shard, which must not be in use. If the shard is
+    /// open, it is removed from the pool and returned.
     pub(super) fn claim(&mut self, id: ShardId, will_open: bool) -> Option<OpenShard> {
         self.activate(id);
         self.active.remove(&id);
@@ -192,7 +207,7 @@ impl Registry {
         self.claimed.remove(&id);
     }
 
-    /// Lets a shard start afresh after its damaged files were moved away.
+    /// Allows a shard to be opened and trusted again, after its damaged files were moved away.
     pub(super) fn forgive(&mut self, id: ShardId) {
         self.distrusted.remove(&id);
         self.blocked.remove(&id);
@@ -222,11 +237,17 @@ impl Registry {
             && self.active_entries().all(|(_, entry)| entry.is_pinned())
     }
 
-    /// Picks the least recently used shard if the pool is full. If that one is open only for reading, it instead
-    /// [draws](Self::draw_reader) one.
-    /// Few writable shards stay open, because each takes memory and file descriptors. Within their quarter of the pool they are closed
-    /// last, so that a read of many shards does not cost folds their series caches.
-    /// The pool also makes way while it lacks address space or memory, but never waits for that.
+    /// Decides whether a shard must be closed before another can be opened, and which one.
+    ///
+    /// If the pool is full, this picks the least recently used shard. If that shard is read-only, it instead picks a
+    /// read-only shard [at random](Self::draw_reader).
+    ///
+    /// Only a few writable shards stay open, because each takes memory and file descriptors. But while they fill at
+    /// most a quarter of `limits.assured`, they are closed last. Otherwise a read of many shards would evict them, and
+    /// folds would lose their caches of series.
+    ///
+    /// An unused shard is also closed if address space or memory is short, but the caller never has to wait for that
+    /// reason.
     pub(super) fn room(&mut self, limits: &Limits) -> Vacancy {
         self.settle();
         let writers = self.writers().count();
@@ -251,7 +272,8 @@ impl Registry {
         }
     }
 
-    /// The last use and the id of the least recently used writable shard that is not pinned.
+    /// Finds the least recently used writable shard that is not in use now. Returns the `clock` value of its last use,
+    /// and its id.
     fn oldest_writer(&self) -> Option<(u64, ShardId)> {
         let unpinned = self.writers().filter(|(_, entry)| !entry.is_pinned());
         unpinned.map(|(id, entry)| (entry.used, id)).min()
@@ -261,22 +283,25 @@ impl Registry {
         self.writers().map(|(_, entry)| entry.shard.writer_bytes()).sum()
     }
 
-    /// Draws by lot among the resting shards in the less recently used half of the pool. Otherwise a read of a few more shards than
-    /// the pool holds would always close those that it needs next time.
+    /// Picks a random unused read-only shard from the less recently used half of the pool. Strict LRU order would fail
+    /// for a repeated read of slightly more shards than the pool holds: it would always close the shard that is needed
+    /// next.
     fn draw_reader(&self) -> Option<ShardId> {
         let old = (self.open.len() / 2).saturating_sub(self.active.len()).max(1);
         let lot = xxh3_64_with_seed(&[], self.clock) % old as u64;
         self.resting.values().nth(lot as usize).copied()
     }
 
-    /// A read-only shard to close, if the open shards and so many `more` exceed the memory that the writable ones leave.
+    /// Returns a read-only shard to close if memory is short. Memory is short if the open shards, plus `more` that are
+    /// about to be opened, need more than the writable shards leave free.
     fn surplus_reader(&self, limits: &Limits, more: usize) -> Option<ShardId> {
         let further = (self.open.len() + more).saturating_sub(limits.assured) as u64;
         let fits = further == 0 || further * READER_BYTES + self.writer_bytes() <= limits.bytes;
         if fits { None } else { self.draw_reader() }
     }
 
-    /// The shard to close after a write, which may have made its shard writable or larger. The last writable one stays open.
+    /// Returns the shard to close after a write, if the pool now exceeds a limit. A write may have made its shard
+    /// writable, or increased its memory use. The last writable shard stays open.
     pub(super) fn surplus(&mut self, limits: &Limits) -> Option<ShardId> {
         self.settle();
         let writers = self.writers().count();
@@ -286,7 +311,7 @@ impl Registry {
         writer.map(|(_, id)| id).or_else(|| self.surplus_reader(limits, 0))
     }
 
-    /// Ends an interval, and returns the shards that were not used during all of it.
+    /// Returns the open shards that were not used since the previous call. It is called at regular intervals.
     pub(super) fn sweep(&mut self, limits: &Limits) -> Vec<Unused> {
         let mut idle = Vec::new();
         for (&id, entry) in &mut self.open {
@@ -299,7 +324,7 @@ impl Registry {
             }
             entry.sweeps += 1;
         }
-        // The smallest shards gain most from staying open.
+        // Count the smallest shards against the memory limit first, because they gain most from staying open.
         idle.cold_sort_by_key(|(map_bytes, ..)| *map_bytes);
         let mut unused = Vec::with_capacity(idle.len());
         let mut page_tables = 0;

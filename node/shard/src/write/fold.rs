@@ -1,10 +1,10 @@
 //! A *fold* is the memtable flush of a log-structured merge tree: it writes the oldest batches that
 //! a shard has in memory to its file, as a sorted run.
 //!
-//! Invariants: a crash may interrupt a fold at any point. One transaction makes the run live and marks its journal
-//! records as applied ([`super::publish`]), and only then do the batches leave memory. Accepted data is thus always in
-//! memory or in a live run, so a scan that reads memory first and the runs second misses nothing. Acknowledgements
-//! never wait for a fold.
+//! Invariants: a crash may interrupt a fold at any point without losing data. One transaction makes the run *live*
+//! (visible to reads) and marks its journal records as applied ([`super::publish`]). Only then do the batches leave
+//! memory. Accepted data is thus always in memory or in a live run, so a scan that reads memory first and the runs
+//! second misses nothing. Acknowledgements never wait for a fold.
 
 use std::sync::{
     Arc, OnceLock,
@@ -56,8 +56,8 @@ pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
     Ok(true)
 }
 
-/// Writes as many of the oldest batches as fit into the fold's memory as one run. Returns the sequence number of the
-/// last batch that is now applied.
+/// Writes the oldest batches as one run, taking as many as fit into the fold's memory. Returns the journal sequence
+/// number of the last batch that is now in the shard's file.
 fn write_run(
     work: Work<'_>,
     entries: &[Arc<Entry>],
@@ -82,7 +82,7 @@ fn write_run(
     Ok(last)
 }
 
-/// Splits a batch that needs more than `memory_bytes` into several runs. Only the last run marks the batch as applied.
+/// Writes a batch that needs more than `memory_bytes` as several runs. Only the last run marks the batch as applied.
 /// After a crash the whole batch is folded again, and the duplicate rows change no query result.
 fn write_fragments(
     work: Work<'_>,
@@ -142,8 +142,8 @@ fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory_bytes: u64) -> us
 /// Validates and decodes the oldest batches, as many as fit into the fold's memory. Returns their rows, and the
 /// sequence number of the last batch taken, or `None` if not even the first batch fits.
 ///
-/// `stripped` has one cell for each batch. If a deletion removes values from a batch, its cell stores the remaining
-/// batch, from which the returned rows are read.
+/// `stripped` has one `OnceLock` for each batch. If a deletion covers values of a batch, a copy of the batch without
+/// those values is stored there, and the returned rows are read from that copy.
 fn gather_rows<'a>(
     work: Work<'_>,
     entries: &'a [Arc<Entry>],

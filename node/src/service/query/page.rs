@@ -1,8 +1,10 @@
-//! Encodes the results of a read into the frames of one page.
+//! Encodes the results of a read as a *page*, which is the answer to one request for a shard. A page has a size limit,
+//! and is sent as one or more frames. A client reads a large result page by page.
 //!
-//! Invariant: a page ends between two series, never within one, so that the next page can continue
-//! after a key. The exception is a reader that wants no more rows. No frame exceeds the protocol's
-//! limit: rows are split into blocks that fit, and joined entries may continue in the next frame.
+//! Invariants: a page ends between two series, never within one, so that the next page can continue after a series key.
+//! The exception is a page that reaches the request's limit on rows. No frame exceeds the protocol's size limit. Rows
+//! are split into blocks that fit. Other entries may continue in the next frame if the client concatenates the frames
+//! (`PageEntry::IS_JOINED`).
 
 use std::mem::take;
 
@@ -11,7 +13,7 @@ use quorate_protocol::frame::{MAX_PAYLOAD, Message};
 
 use crate::{repair::compressed::compress, shard::ScanError};
 
-/// Payload bytes after which a frame is sent.
+/// A frame is sent once its payload has this many bytes.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// The fewest bytes that are read from a shard at a time.
@@ -19,49 +21,50 @@ const LEAST_BYTES: usize = 4 << 10;
 /// The estimated memory of a row with one or two fields.
 const ROW_BYTES: usize = 64;
 
-/// The limit of a request, where 0 means no limit.
+/// Converts a limit from a request to `usize`. A limit of 0 means no limit.
 const fn most(limit: u32) -> usize {
     if limit == 0 { usize::MAX } else { limit as usize }
 }
 
-/// The bytes to read from a shard at a time for an answer with these limits. Reading more than the answer takes would
-/// be wasted.
+/// Returns how many bytes to read from a shard at a time, for a request that allows `limit` bytes and `rows` rows.
+/// Reading more than fits into the answer would be wasted.
 pub(super) fn at_a_time(limit: u32, rows: u32) -> usize {
     most(limit).min(most(rows).saturating_mul(ROW_BYTES)).max(LEAST_BYTES)
 }
 
-/// An entry of a page, which belongs to one series.
+/// One item in the answer to a read, such as a block of rows. Each entry belongs to one series.
 pub(super) trait PageEntry {
-    /// The header of a frame, which counts the entries.
+    /// The message type that heads each frame of the answer. It has the number of entries in the frame.
     type Answer: Message + Send + Sync;
 
-    /// Whether a series has only one entry, and the asker joins the payloads of all frames. A page can then end after
-    /// any entry, and a frame anywhere.
+    /// Whether each series has only one entry, and the client concatenates the payloads of all frames before it decodes
+    /// them. The answer can then end after any entry, and a frame can end in the middle of an entry.
     const IS_JOINED: bool = false;
 
-    /// The key of its series.
+    /// The key of the entry's series.
     fn key(&self) -> &Bytes;
 
-    /// The key after which a read continues, given what [`Self::key`] has returned for a joined entry.
+    /// Converts a result of [`Self::key`] to the series key after which a read continues. It is used only if
+    /// `IS_JOINED` is true.
     fn series(key: &Bytes) -> Bytes {
         Bytes::copy_from_slice(key)
     }
 
-    /// The time of its last row, if a read can continue there.
+    /// The time of the entry's last row, if a read can continue after that time within the series.
     fn last_time(&self) -> Option<i64> {
         None
     }
 
-    /// Removes the rows up to a time, and returns whether some are left.
+    /// Removes the entry's rows up to and including the time `through`. Returns whether any rows are left.
     fn skip(&mut self, _through: i64) -> bool {
         true
     }
 
-    /// Appends its pieces, and calls [`Page::end_entry`] wherever a frame may end.
+    /// Encodes the entry into `page`, and calls [`Page::end_entry`] wherever a frame may end.
     fn put(&self, page: &mut Page);
 
-    /// Keeps at most the first `most` rows, if this kind of entry can be cut. Returns the number kept. Rows of one time
-    /// count once. Entries of a read without a limit on rows count none.
+    /// Truncates the entry to its first `most` rows, if this kind of entry can be truncated. Returns the number of rows
+    /// kept, where rows with the same time count as one. Returns 0 for the kinds of read that have no limit on rows.
     fn cut(&mut self, _most: usize) -> usize {
         0
     }
@@ -70,29 +73,32 @@ pub(super) trait PageEntry {
     fn answer(entries: u32, complete: bool) -> Self::Answer;
 }
 
-/// The frames that are not sent yet, and the room that is left in the requested page.
+/// Builds a page, which is the answer to one read request for a shard. It holds the frames that are not sent yet, and
+/// tracks how many more bytes and rows the request allows.
 pub(super) struct Page {
     /// The full frames, each with the number of its entries.
     full: Vec<(u32, Bytes)>,
-    /// The entries and the payload of the next frame.
+    /// The number of entries in the frame that is being filled. The next field is that frame's payload.
     entries: u32,
     payload: BytesMut,
     scratch: Vec<u8>,
     left: usize,
-    /// Rows that are still wanted.
+    /// The number of rows that may still be added before the request's limit is reached.
     rows: usize,
-    /// The key of the last entry, and the time of its last row.
+    /// The series key of the last entry that was added. The next field is the time of that entry's last row.
     last: Bytes,
     last_time: Option<i64>,
-    /// All series up to this key are complete. For joined entries, only [`Self::rewind`] updates it.
+    /// All series up to this key are complete, so a restarted read continues after it. For entries with `IS_JOINED`,
+    /// only [`Self::rewind`] updates it.
     after: Option<Bytes>,
-    /// Whether the entries may repeat what the page has of its last series.
+    /// Whether the read has restarted, so that its next entries may repeat rows of the last series in the page.
     is_rewound: bool,
     compresses: bool,
 }
 
 impl Page {
-    /// A page of the series after `after`, with about `limit` payload bytes and `rows` rows at most; 0 for no end.
+    /// Creates an empty page for the series after the key `after`. The page takes about `limit` payload bytes, and at
+    /// most `rows` rows. For both, 0 means no limit.
     pub(super) fn new(after: Option<Bytes>, limit: u32, rows: u32) -> Self {
         Self {
             full: Vec::new(),
@@ -109,7 +115,7 @@ impl Page {
         }
     }
 
-    /// Makes the frames compressed, or not.
+    /// Sets whether the payloads of the frames are compressed.
     pub(super) fn compressed(self, compresses: bool) -> Self {
         Self { compresses, ..self }
     }
@@ -119,7 +125,8 @@ impl Page {
         self.after.clone()
     }
 
-    /// Prepares for a read that begins again, and frees what memory it can.
+    /// Prepares the page for a restart of the shard's read, which continues after the last complete series. Also frees
+    /// the buffers that are not in use.
     pub(super) fn rewind<E: PageEntry>(&mut self) {
         if E::IS_JOINED && !self.last.is_empty() {
             self.after = Some(E::series(&take(&mut self.last)));
@@ -131,8 +138,9 @@ impl Page {
         }
     }
 
-    /// Adds the next entries of a read, which `is_over` if they are its last. If the page has ended, this returns whether
-    /// the read is complete.
+    /// Adds the next entries of a read to the page. `is_over` is true if the read has no more entries after these.
+    /// Returns `None` if the page can take more. Otherwise the page has ended, and the `bool` says whether the read is
+    /// complete.
     pub(super) fn add<E: PageEntry>(
         &mut self,
         entries: Vec<Result<E, ScanError>>,
@@ -150,14 +158,16 @@ impl Page {
             self.last_time = entry.last_time();
             entry.put(self);
         }
-        // The last entry may have been cut.
+        // The limit on rows is reached. Report the read as incomplete even if `is_over` is true, because the limit may
+        // have cut rows off the last entry.
         if self.rows == 0 {
             return Ok(Some(false));
         }
         Ok((is_over || E::IS_JOINED && self.left == 0).then_some(is_over))
     }
 
-    /// Counts what was put as one entry of the answer, after which a frame may end.
+    /// Ends an entry, which consists of the bytes appended since the last call. If the current frame is now large
+    /// enough, it is closed.
     pub(super) fn end_entry(&mut self) {
         self.entries += 1;
         if self.payload.len() >= FRAME_BYTES {
@@ -166,7 +176,8 @@ impl Page {
         }
     }
 
-    /// Removes what the page has already from an entry of a read that has begun again. Returns whether anything is left.
+    /// After a read has restarted, removes the rows that are already in the page from `entry`. Returns whether the
+    /// entry has anything left.
     fn is_new(&self, entry: &mut impl PageEntry) -> bool {
         match self.last_time.filter(|_| *entry.key() == self.last) {
             Some(through) => entry.skip(through),
@@ -174,7 +185,8 @@ impl Page {
         }
     }
 
-    /// Whether an entry of this series belongs to the page.
+    /// Whether an entry of the series `key` may still be added. The current series is always continued, but a new
+    /// series begins only if the page has bytes left.
     fn enters<E: PageEntry>(&mut self, key: &Bytes) -> bool {
         if self.last == *key {
             return true;
@@ -190,15 +202,16 @@ impl Page {
         enters
     }
 
-    /// Appends a piece behind its length.
+    /// Appends `piece` to the current frame, prefixed with its length as a `u32`.
     pub(super) fn piece(&mut self, piece: &[u8]) {
-        // Keys, blocks and windows are far below 4 GiB: a key is limited, the others are cut.
+        // The length fits into a `u32`. A piece is a series key, whose length is limited, or a block of rows or
+        // windows, which is split when it is large.
         self.payload.put_u32_le(piece.len() as u32);
         self.payload.put_slice(piece);
         self.left = self.left.saturating_sub(4 + piece.len());
     }
 
-    /// Appends a piece that is still to be encoded.
+    /// Appends the bytes that `encode` writes to the current frame, prefixed with their length.
     pub(super) fn encoded(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = take(&mut self.scratch);
         bytes.clear();
@@ -213,7 +226,8 @@ impl Page {
         (entries, if self.compresses { compress(payload, entries) } else { payload })
     }
 
-    /// Takes the full frames, and with `all` the entries after them too. Each has a payload.
+    /// Removes and returns the full frames. With `all`, it also returns the frame that is still being filled. No
+    /// returned frame has an empty payload.
     pub(super) fn frames<E: PageEntry>(&mut self, all: bool) -> Vec<(E::Answer, Bytes)> {
         let open = (all && !self.payload.is_empty()).then(|| self.seal());
         let mut frames = Vec::new();
@@ -226,12 +240,12 @@ impl Page {
         frames
     }
 
-    /// The bytes of the entries after the full frames.
+    /// The payload size of the frame that is being filled, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.payload.len()
     }
 
-    /// The last frame, which has those entries.
+    /// Closes the frame that is being filled, and returns it as the last frame of the page.
     pub(super) fn last<E: PageEntry>(&mut self, complete: bool) -> (E::Answer, Bytes) {
         let (entries, payload) = self.seal();
         (E::answer(entries, complete), payload)

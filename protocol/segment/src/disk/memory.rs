@@ -1,9 +1,9 @@
 //! A file system in memory that simulates crashes and power cuts.
 //!
-//! Invariant: it distinguishes synced data from data that was only written. [`MemoryDisk::crash`] builds a state that a
-//! machine could find afterwards. After a kill, everything written is there. After a power cut, any part of the
-//! unsynced data may be gone, including directory entries. Directories count as durable once created. This disk is also
-//! much faster than a real one.
+//! Invariant: this file system distinguishes synced data from data that was only written. [`MemoryDisk::crash`] builds
+//! a state that a machine could find after a crash. If only the process was killed, everything written is there. After
+//! a power cut, any part of the unsynced data may be gone, including directory entries. Directories count as durable
+//! once created. This disk is also much faster than a real one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,29 +15,31 @@ use quorate_memory::MutexExt;
 
 use super::{Disk, DiskFile, Entry, Open};
 
-/// What survives of the bytes that were written but not synced.
+/// Chooses which of the written but unsynced bytes survive a simulated crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// All of them: a killed process.
+    /// All unsynced bytes survive, as when only the process is killed.
     All,
-    /// None, and no directory entry that was not synced.
+    /// Only synced data survives. All unsynced bytes and all unsynced directory entries are lost.
     Synced,
-    /// The first so many bytes, in the order of writing.
+    /// This many unsynced bytes survive, namely those that were written first.
     First(usize),
-    /// The last so many bytes, in the order of writing: caches write back in any order.
+    /// This many unsynced bytes survive, namely those that were written last. That can happen because caches write back
+    /// in any order.
     Last(usize),
-    /// A random subset of the sectors, which this seed chooses, with the old bytes in the others. A sector that was
-    /// written several times may have any of its states. The unsynced directory entries are all there, or all gone.
+    /// A random subset of the unsynced sectors survives, chosen by this seed. The other sectors keep their old bytes. A
+    /// sector that was written several times may have any of its states. The unsynced directory entries either all
+    /// survive, or are all lost.
     Sectors(u64),
 }
 
-/// The unit that a disk stores whole or not at all.
+/// The size of a sector in bytes. A disk writes a sector either completely or not at all.
 const SECTOR: usize = 512;
 
-/// Draws what a power cut keeps. The generator is SplitMix64.
+/// Chooses at random which unsynced changes survive a power cut. The random generator is SplitMix64.
 struct Dice {
     state: u64,
-    /// The chance of each sector, in eighths.
+    /// The probability that an unsynced sector survives, in eighths.
     eighths: u64,
 }
 
@@ -59,7 +61,7 @@ impl Dice {
         self.next() % 8 < self.eighths
     }
 
-    /// The file as the cut leaves it.
+    /// Returns the content of a file after the power cut.
     fn cut(&mut self, content: &Content) -> Vec<u8> {
         let mut image = content.synced.clone();
         let mut cached = content.synced.clone();
@@ -83,7 +85,7 @@ impl Dice {
     }
 }
 
-/// Files in memory; clones share them.
+/// A simulated disk that keeps its files in memory. Clones share the same files.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
     tree: Arc<Mutex<Tree>>,
@@ -158,7 +160,8 @@ impl MemoryDisk {
         Self::default()
     }
 
-    /// The disk as the next start would find it; this one goes on unchanged.
+    /// Returns a copy of the disk as it would be after a crash, with the unsynced data that `keep` chooses. `self` is
+    /// not changed.
     #[must_use]
     pub fn crash(&self, keep: Keep) -> Self {
         let after = Self::new();
@@ -210,9 +213,11 @@ impl MemoryDisk {
         after
     }
 
-    /// The disk as the next process finds it after a process was killed while syncs failed. This disk is unchanged.
-    /// Everything written can be read, but unsynced data is only in the cache, which considers it clean: a sync does
-    /// not make it durable unless it is written again.
+    /// Returns a copy of the disk as it would be after syncs have failed and the process was then killed. `self` is not
+    /// changed.
+    ///
+    /// Everything written can still be read, but unsynced data is only in the page cache, which considers it clean. So
+    /// a later sync does not make that data durable, unless it is written again.
     #[must_use]
     pub fn kill(&self) -> Self {
         let after = Self::new();
@@ -231,7 +236,8 @@ impl MemoryDisk {
                 fresh.live.insert(path.clone(), copy(file));
             }
             for (path, file) in &tree.synced {
-                // One file, also if only the cache knows that it has another name by now.
+                // After an unsynced rename, a file has its old name in `synced` and its new name in `live`. Both names
+                // must refer to the same copy.
                 let same = tree.live.iter().find(|(_, other)| Arc::ptr_eq(file, other));
                 let same = same.and_then(|(path, _)| fresh.live.get(path).cloned());
                 fresh.synced.insert(path.clone(), same.unwrap_or_else(|| copy(file)));
@@ -246,7 +252,7 @@ impl MemoryDisk {
         self.tree.locked().live.get(path).map(|file| file.content.locked().live.clone())
     }
 
-    /// Replaces a file, durably: the way a test damages one.
+    /// Replaces the content of a file, as if it were written and synced. Tests use this to damage a file.
     pub fn replace(&self, path: &Path, bytes: Vec<u8>) {
         let content = Content { live: bytes.clone(), synced: bytes, pending: Vec::new() };
         let file = MemoryFile { content: Mutex::new(content), clock: Arc::clone(&self.clock) };

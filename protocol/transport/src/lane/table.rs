@@ -1,9 +1,14 @@
-//! The open requests and the send queue of a lane. This module does no I/O and reads no clock.
+//! Tracks the requests of a *lane*, which is a long-lived QUIC stream that carries many requests at once. The table
+//! knows which requests wait to be sent, and which wait for an answer. This module does no I/O and reads no clock, and
+//! [`super::Lane`] protects the table with a mutex.
 //!
-//! Invariants: a request is in `queue` until the writer takes it, and counts as sent from then on. It is in `open`
-//! until it is answered, or until it is abandoned unsent. At most one `Cancel` is queued per open request, so the
-//! permits of the requests bound the whole table. Ids increase, so `queue` is in order of submission. [`super::Lane`]
-//! uses the table under its lock.
+//! Invariants:
+//!
+//! - A request is in `queue` until the task that writes to the stream takes it. From then on it counts as sent.
+//! - A request is in `open` until it is answered, or until its caller abandons it before it was sent.
+//! - The table's size is bounded. Each open request holds semaphore permits that limit the number of requests, and at
+//!   most one `Cancel` message is queued for it.
+//! - Request ids increase, so `queue` is in the order of submission.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,31 +20,31 @@ use crate::connection::{Lost, NotSent, RequestError};
 
 pub(super) type Answer = oneshot::Sender<Result<Frame, RequestError>>;
 
-/// The state of a request when it was abandoned.
+/// The state that a request was in when its caller stopped waiting for the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Abandoned {
     /// The request was still queued, and will never be sent.
     Unsent,
     /// The request was sent, so the peer gets a `Cancel`.
     Sent,
-    /// The answer was there already, or the lane had failed.
+    /// The answer had already arrived, or the stream had failed.
     Answered,
 }
 
 #[derive(Debug)]
 struct Open {
-    /// `None` once the caller has abandoned the request.
+    /// The channel that delivers the answer to the caller. `None` once the caller has stopped waiting.
     answer: Option<Answer>,
     payload_bytes: usize,
     _held: HeldPermits,
 }
 
-/// The frames that the writer sends next.
+/// The frames that are to be written to the stream next.
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    /// Requests in order; None if the lane has failed.
+    /// The requests to send, in order. `None` if the stream has failed.
     pub(super) frames: Option<Vec<Frame>>,
-    /// Ids of requests to cancel, all of them sent before.
+    /// The ids of the requests to cancel. All of these requests were sent earlier.
     pub(super) cancels: VecDeque<u64>,
 }
 
@@ -49,7 +54,7 @@ pub(super) struct Table {
     queue: BTreeMap<u64, Frame>,
     cancels: VecDeque<u64>,
     open: BTreeMap<u64, Open>,
-    /// The payloads of all open requests together.
+    /// The total payload size of all requests in `open`, in bytes.
     open_bytes: usize,
     failed: Option<Lost>,
 }
@@ -89,7 +94,7 @@ impl Table {
     }
 
     pub(super) fn answered(&mut self, frame: Frame) -> Result<(Answer, Frame), StreamError> {
-        // Answers on lanes are single frames, to requests that were sent.
+        // On this kind of stream, a valid answer is a single frame, and belongs to a request that was already sent.
         let expected = !frame.more() && !self.queue.contains_key(&frame.id);
         let open = expected.then(|| self.close(frame.id)).flatten();
         let open = open.ok_or(StreamError::UnexpectedId(frame.id))?;

@@ -1,8 +1,9 @@
-//! The source that one run executes against. It reads from the cluster, and checks each batch of
-//! results against the write rule in `rule`.
+//! Connects one run (execution) of a continuous query to the cluster, as the `Source` of the query engine. Reads go
+//! straight to the cluster. Each batch of results is first checked against the *write rule* in `rule`, which decides
+//! whether a result may replace a stored value.
 //!
-//! Invariant: a batch is checked with a cluster map that includes every data loss that the run's
-//! reads have seen.
+//! Invariant: a batch of results is checked with a cluster map that is at least as new as the maps of the run's reads.
+//! So the check knows of every loss of source points, such as a deletion, that has affected the results.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -35,30 +36,34 @@ use crate::{
     source::{self, Items, Source, forward},
 };
 
-/// While results are compared, they take this many times the size of their batch.
+/// The memory needed to compare results with the stored values, as a multiple of the size of the results' batch.
 pub(super) const COMPARED: usize = 12;
 
-/// Results on their way through the rule.
+/// Results of a continuous query that still have to be checked against the stored values before they are written.
 pub(super) enum Results<'a> {
     Batch(&'a Batch),
-    /// Those of several runs, by series. Each place has only the result that decides, and their memory is counted.
+    /// The results of several runs, by series key. If several runs computed the same field and time, only the result
+    /// that counts is included. Their memory is already charged to the query's budget.
     Gathered(BTreeMap<Bytes, Cells>),
 }
 
-/// The cluster as one run sees it: its writes go through the rule.
+/// The `Source` for one run of a continuous query. It forwards reads to the cluster. It writes a result only if the
+/// result may replace the value that is stored for the same series, field and time.
 #[derive(Clone)]
 pub(super) struct Running {
     pub(super) pass: Arc<Pass>,
     pub(super) run: Run,
-    /// The index of the map and the version with which the run began.
+    /// The index of the cluster map when the run began. The next field is the write version that the run took at that
+    /// time.
     pub(super) index: MetaIndex,
     pub(super) version: Version,
-    /// The time at which its look-back was cut, if it was.
+    /// The time before which the run reads no points, if its look-back for `fill(previous, 30d)` was shortened.
     pub(super) floor: Option<i64>,
 }
 
 impl Running {
-    /// Checks the owner's rights, and takes the map and the version of a run that has read nothing yet.
+    /// Begins a run, before it reads anything. Checks the rights of the user or token that owns the query, records the
+    /// current map index, and chooses the version for the run's writes.
     pub(super) async fn begin(
         pass: &Arc<Pass>,
         run: &Run,
@@ -80,7 +85,8 @@ impl Running {
     pub(super) async fn store(&self, level: Level, results: Results<'_>) -> Result<(), Error> {
         let Pass { executor, purpose, kept, only, .. } = &*self.pass;
         let Executor { query, computer, .. } = &**executor;
-        // A read at quorum has brought the map up to date, so the map has every loss that the read has seen.
+        // The run's quorum reads have brought the client's map up to date. So the map has every deletion or other loss
+        // of points that has affected those reads.
         let map = self.client().map();
         computer.check_owner(query, &map).await?;
         let recorded = computer.deletions(query, &map).await?;
@@ -123,9 +129,11 @@ impl Running {
             Results::Gathered(all) => (budget.hold(), all),
         };
         let reads_itself = executor.relations.locked().reads_itself;
-        // Versions advance no faster than the clock.
+        // Estimate the lowest version that an earlier execution of this run can have used. Versions advance no faster
+        // than the clock, so subtract the time since the run was due.
         let lowest = Version(present.0.saturating_sub(now.abs_diff(self.run.due)));
-        // The runs of one turn go in order, so a forecast of this turn is never that of a later run.
+        // While this gateway holds the lease for continuous queries, it executes runs in order. So a forecast that it
+        // has written since it took the lease cannot come from a later run than this one.
         let own = executor.first_version.get().filter(|_| query.schedule.has_forecasts());
         let executed = lowest..own.copied().unwrap_or(Version(u64::MAX));
         let comparison = Comparison {
@@ -190,7 +198,8 @@ impl Running {
         let Err(error) = self.client().write(database, batch, &options).await else {
             return Ok(Vec::new());
         };
-        // A deletion is newer than this run. The next attempt is another run, with another version.
+        // A deletion has a higher version than this run's writes. Give up, because the next attempt is a new run with a
+        // new version.
         if error.failed.iter().any(|failed| failed.code == Code::Deleted) {
             return Err(Error::Interrupted);
         }
@@ -233,7 +242,8 @@ impl Source for Running {
 
     fn copies(&self, measurement: &[u8]) -> bool {
         let Pass { executor, only, .. } = &*self.pass;
-        // With `:MEASUREMENT`, the failure of a measurement that is not selected must not fail the backfill.
+        // A backfill may be limited to some target measurements. With `INTO :MEASUREMENT`, skip the other source
+        // measurements, so that an error in one of them does not fail the backfill.
         let filter =
             executor.computer.filter.as_ref().filter(|_| executor.query.measurement.is_none());
         filter.is_none_or(|filter| filter.has_measurement(measurement))

@@ -1,30 +1,33 @@
-//! Regular expressions that only list texts, such as `^(a|b\.c)$`, `^a$|^b$`, `^(a|b):9100$` and `(a|b).*`.
+//! A fast path for regular expressions that only list alternative strings, such as `^(a|b\.c)$`, `^a$|^b$`,
+//! `^(a|b):9100$` and `(a|b).*`. They are matched by binary search in a sorted list of the strings.
 //!
-//! Dashboards write their variables in this way, with thousands of values. A sorted list takes little more memory than
-//! its text, whereas an automaton takes a hundred times as much.
+//! Dashboards expand their template variables to such expressions, with thousands of values. A sorted list takes little
+//! more memory than the expression's text, whereas a compiled automaton takes a hundred times as much.
 //!
-//! Invariant: a list matches the same texts as its expression does in Go.
+//! Invariant: a list matches the same strings as its expression does in Go, the language of InfluxDB.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-/// How deep the groups of a list may nest.
+/// The maximum nesting depth of parentheses in an expression that is treated as a list.
 const MAX_DEPTH: usize = 8;
 /// The characters that need an escape to stand for themselves.
 pub(super) const SPECIAL: &[u8] = br"\^$.|?*+()[]{}";
 
-/// The texts of which an expression matches one.
+/// A regular expression that only lists alternative strings, such as `^(a|b)$`. It is stored as a sorted list of those
+/// strings, which are called its values.
 pub(crate) struct List {
-    /// Valid UTF-8 in each of the ranges.
+    /// The bytes of all values. Each range in `values` is valid UTF-8.
     bytes: Bytes,
-    /// In ascending order of their texts, each text once.
+    /// The range of each value in `bytes`. The values are sorted, and have no duplicates.
     values: Vec<Range<u32>>,
     before: Gap,
     behind: Gap,
 }
 
-/// What may lie between a value and one end of a text.
+/// The characters that a matching string may have before or after the listed value. For example, `^a$` allows nothing
+/// after the `a`, and `^a` allows anything.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Gap {
     #[default]
@@ -35,12 +38,12 @@ enum Gap {
 }
 
 impl List {
-    /// The most bytes that [`Self::read`] takes.
+    /// An upper bound on the memory that [`Self::read`] needs for `pattern`, in bytes.
     pub(super) fn most_bytes(pattern: &str) -> usize {
         2 * headroom(pattern) + values(pattern) * size_of::<Range<u32>>()
     }
 
-    /// Reads an expression, if it is a list.
+    /// Parses a regular expression. Returns `None` if it is more than a list of alternative strings.
     pub(super) fn read(pattern: &str) -> Option<Self> {
         let headroom = u32::try_from(headroom(pattern)).ok()? as usize;
         let bytes = Vec::with_capacity(pattern.len());
@@ -78,7 +81,7 @@ impl List {
         self.values.len()
     }
 
-    /// At least the length of all values together.
+    /// An upper bound on the total length of all values, in bytes.
     pub(crate) const fn text_bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -115,9 +118,11 @@ impl List {
             .any(|at| self.has_prefix_of(&text[at..], earliest_end.saturating_sub(at)))
     }
 
-    /// Whether a text begins with a value of at least `least` bytes.
+    /// Whether `text` begins with one of the list's values that is at least `least` bytes long.
     fn has_prefix_of(&self, mut text: &[u8], least: usize) -> bool {
-        // The greatest value up to the text is its longest prefix, or shares all of that prefix with it.
+        // Find the greatest value that sorts at or before `text`. If it is a prefix of `text`, it is the longest such
+        // value. Otherwise any value that is a prefix lies within the bytes that the two have in common, so shorten
+        // `text` to those and repeat.
         loop {
             let above = self.values.partition_point(|span| &self.bytes[wide(span)] <= text);
             let Some(value) = self.values[..above].last() else { return false };
@@ -135,17 +140,19 @@ const fn wide(range: &Range<u32>) -> Range<usize> {
     range.start as usize..range.end as usize
 }
 
-/// The bytes that the values may take. A text beside a group is repeated for each value in it.
+/// The maximum number of bytes for all values of `pattern`. They can be longer than the pattern, because `x(a|b)`
+/// expands to `xa` and `xb`.
 const fn headroom(pattern: &str) -> usize {
     3 * pattern.len() + 1_024
 }
 
-/// At least the number of values.
+/// An upper bound on the number of alternatives in `pattern`.
 fn values(pattern: &str) -> usize {
     pattern.bytes().filter(|byte| *byte == b'|').count() + 1
 }
 
-/// One end of an alternative: its `^` or `$`, and its `.*`.
+/// Describes the start or the end of one alternative in a regular expression: whether it has an anchor (`^` or `$`),
+/// and whether it has `.*`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Edge {
     is_anchored: bool,
@@ -153,7 +160,9 @@ struct Edge {
 }
 
 impl Edge {
-    /// Joins this end with that of a group, which `text` separates from it.
+    /// Combines this edge, which is outside a pair of parentheses, with the edge `inner` inside them. `text` is the
+    /// literal text between the two, such as the `x` in `^x(a|b)`. Returns `None` if one edge cannot express the
+    /// combination.
     fn around(self, text: &Range<u32>, inner: Self) -> Option<Self> {
         let touches = text.is_empty() && self.gap == Gap::Nothing;
         let is_anchored = self.is_anchored || inner.is_anchored;
@@ -170,7 +179,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Reads alternatives, which must all have the same ends. `dots` is what `.*` matches here.
+    /// Parses alternatives that are separated by `|`. They must all have the same anchors and `.*` at their start and
+    /// end, which are returned. `dots` says what `.*` matches at this point of the expression.
     fn alternatives(&mut self, dots: Gap, depth: usize) -> Option<(Edge, Edge)> {
         let edges = self.alternative(dots, depth)?;
         while self.accept("|") {
@@ -222,7 +232,7 @@ impl Reader<'_> {
         if self.accept(".*") { dots } else { Gap::Nothing }
     }
 
-    /// Reads characters that stand for themselves.
+    /// Parses a run of literal characters, appends them to `bytes` without their escapes, and returns their range.
     fn text(&mut self) -> Option<Range<u32>> {
         let from = self.bytes.len();
         loop {

@@ -1,6 +1,6 @@
-//! The results, for scripts and for people.
+//! Formats the results of the write benchmark, as JSON for scripts and as text for people.
 //!
-//! Invariants: the keys of the JSON object never change their meaning. What was not measured is null.
+//! Invariants: the keys of the JSON object never change their meaning. A figure that was not measured is `null`.
 
 use quorate_protocol::consistency::Level;
 use serde_json::{Value, json};
@@ -20,16 +20,17 @@ use crate::{
     table::{bytes, count, first_few, grouped, round},
 };
 
-/// Where the CPU time and the memory of a named cluster's nodes are.
+/// Tells the user where to find the CPU time and memory of the nodes. It is shown when the benchmark ran against an
+/// existing cluster, whose nodes it cannot measure itself.
 const NODE_METRICS: &str = "read process_cpu_seconds_total and quorate_memory_used_bytes from /metrics of each node, \
                             before and during a run";
 
-/// All of a run.
+/// The settings and the measurements of one run of the write benchmark.
 pub(super) struct Figures {
     pub(super) plan: BenchPlan,
     pub(super) subject: Subject,
     pub(super) hosts: u64,
-    /// In ns, unless all rows go into one shard.
+    /// The time range of one shard, in ns. `None` if all rows go into one shard.
     pub(super) shard_duration: Option<u64>,
     pub(super) fault: Fault,
     pub(super) values: Rounding,
@@ -49,7 +50,8 @@ impl Figures {
         self.driven.rows as f64 / self.driven.took.as_secs_f64().max(1e-9)
     }
 
-    /// Values of so many rows, once for each copy.
+    /// Returns the number of field values in `rows` rows, multiplied by the number of replicas. The result is at least
+    /// 1, because callers divide by it.
     fn values(&self, rows: u64) -> f64 {
         (rows * FIELDS.len() as u64 * self.copies as u64).max(1) as f64
     }
@@ -66,7 +68,8 @@ impl Figures {
         self.driven.latencies.value_at_quantile(quantile) as f64 / 1e3
     }
 
-    /// Of what the machine can carry of the same bytes.
+    /// Returns the measured throughput as a fraction of the machine's limit. That limit is the lower of two rates in
+    /// bytes per second: appending to a synced file, and sending over QUIC.
     fn limit_share(&self) -> Option<f64> {
         let Limit { append, quic } = self.limit?;
         let bytes_per_row = self.load.sent_bytes as f64 / self.driven.rows.max(1) as f64;
@@ -248,13 +251,13 @@ impl Figures {
         }
     }
 
-    /// Rows a second by the level of the read.
+    /// The rates at which the rows were read back, in rows per second, by consistency level.
     fn read_rates(&self) -> serde_json::Map<String, Value> {
         let rates = self.checked.rates.iter();
         rates.map(|(level, rate)| (level.to_string(), rate.round().into())).collect()
     }
 
-    /// Whether everything was written, and is there.
+    /// Fails if a write has failed, or if an acknowledged row was missing when the rows were read back.
     pub(super) fn verdict(&self) -> Result<(), Fail> {
         if self.checked.missing > 0 {
             return Err(Fail::failed(format!(
