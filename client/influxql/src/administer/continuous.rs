@@ -186,8 +186,8 @@ impl Engine {
         }
     }
 
-    /// Whether the same query already exists, possibly created by another user or token. Creating it again then
-    /// succeeds, and the query keeps its owner. This is allowed because scripts create their queries at every start.
+    /// Whether the same query already exists, possibly owned by another user. Creating it again then succeeds, and the
+    /// query keeps its owner. This is allowed because scripts create their queries at every start.
     async fn runs_already(&self, query: &ContinuousQuery) -> Result<bool, Error> {
         let client = self.cluster()?;
         let known = client.admin().definitions().await?;

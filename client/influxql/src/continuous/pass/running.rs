@@ -62,8 +62,8 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Begins a run, before it reads anything. Checks the rights of the user or token that owns the query, records the
-    /// current map index, and chooses the version for the run's writes.
+    /// Begins a run, before it reads anything. Checks the rights of the user that owns the query, records the current
+    /// map index, and chooses the version for the run's writes.
     pub(super) async fn begin(
         pass: &Arc<Pass>,
         run: &Run,
