@@ -1,7 +1,9 @@
-//! A boxed future whose code is compiled only in the crate that creates it.
+//! A boxed future whose code is compiled only in the crate that creates it. This saves compile time
+//! in the crates that call an async function.
 //!
-//! Invariant: only [`Boxed::new`] names the code that polls and drops the inner future, so a crate that merely awaits
-//! or drops a [`Boxed`] compiles none of it. Unlike a trait object, it needs no single lifetime for all that it borrows.
+//! Invariant: only [`Boxed::new`] names the code that polls and drops the inner future, so a crate
+//! that merely awaits or drops a [`Boxed`] compiles none of that code. Unlike a boxed `dyn Future`,
+//! a `Boxed` needs no single lifetime for everything that the future borrows.
 
 use std::{
     mem::ManuallyDrop,
@@ -21,7 +23,8 @@ pub struct Boxed<F: Future> {
 }
 
 impl<F: Future> Boxed<F> {
-    /// Boxes a future. Call this in a function that is `#[inline(never)]`, and neither generic nor `async`.
+    /// Boxes a future. Call this in a function that is `#[inline(never)]`, and neither generic nor
+    /// `async`. Otherwise the crates that call that function compile the future's code again.
     pub fn new(future: F) -> Self {
         Self {
             slot: ManuallyDrop::new(Some(Box::pin(future))),

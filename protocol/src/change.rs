@@ -1,8 +1,9 @@
-//! Changes of metadata, as clients and nodes request them and as the Raft log stores them.
+//! The commands that change the cluster's metadata, such as creating a database. Clients and nodes
+//! request them, and the Raft log stores them.
 //!
-//! Invariant: variants and fields are only ever appended, because logs on disks contain them. The result of a
-//! change is decided when it is applied, from the state at that index, so simultaneous requests cannot
-//! contradict each other.
+//! Invariant: variants and fields are only ever appended, because Raft logs on disks contain the
+//! existing encoding. The result of a change is decided only when it is applied, from the metadata
+//! at its log index. So simultaneous requests cannot contradict each other.
 
 mod minor;
 mod outcome;
@@ -82,15 +83,18 @@ impl NewField {
     }
 }
 
-/// A node's reply to the truncation of a group, with the latest time that it has already accepted.
+/// A node's reply to a truncation, which is an attempt to end a shard group earlier. The reply has
+/// the latest point time that the node has already accepted, because the group must not end before
+/// that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consent {
     /// The group.
     pub group: GroupId,
     /// The index of the command that began the truncation.
     pub truncation: MetaIndex,
-    /// The latest time, at or after the requested end, that the node has stored or holds a hint for
-    /// in any shard of the group. From now on, the node accepts no later time for the group.
+    /// The time of the latest point that the node has accepted for the group, in a shard or in a
+    /// hint. Only points at or after the requested end count. From now on, the node accepts no
+    /// later point for the group.
     pub highest: Option<i64>,
 }
 
@@ -105,7 +109,7 @@ pub enum Change {
         /// The cluster's name, as in its certificates.
         name: String,
     },
-    /// Adds a member. Repeating this with the same name and instance returns the same id.
+    /// Adds a member. Repeating this with the same `name` and `instance` returns the same node id.
     AddNode {
         /// The node's name, as in its certificate.
         name: String,
@@ -116,7 +120,7 @@ pub enum Change {
         /// A random number that identifies the node's data directory.
         instance: u128,
     },
-    /// A member has another address or zone after a restart.
+    /// Records that a member has another address or zone after a restart.
     UpdateNode {
         /// The member.
         node: NodeId,
@@ -138,8 +142,8 @@ pub enum Change {
         /// The database's name.
         name: String,
     },
-    /// Makes sure that there is a live group for each of these times. Refused for more than
-    /// [`MAX_NEW_GROUPS`] new ones.
+    /// Makes sure that each of these times lies in a live (not deleted) shard group. It is refused
+    /// if that takes more than [`MAX_NEW_GROUPS`] new groups.
     CreateGroups {
         /// The policy.
         policy: PolicyId,
@@ -161,9 +165,10 @@ pub enum Change {
     /// Removes a member permanently, and leaves each of its live shards to the other owners. This
     /// is refused while it is the only owner of a shard.
     ///
-    /// If the member is running, the other owners first pull the points that only it has. The change is refused with
-    /// `NotReady` while that goes on, so ask again, and with `Invalid` if no other owner of a shard can pull now.
-    /// [`Change::Leave`] skips this step. Nodes of protocol 1.2 and earlier always skip it.
+    /// If the member is running, the other owners first pull the points that only this member has.
+    /// While they do, the change is refused with `NotReady`, and the caller should ask again. It is
+    /// refused with `Invalid` if no other owner of a shard can pull now. [`Change::Leave`] skips
+    /// the pulling, and nodes of protocol 1.2 and earlier always skip it.
     LeaveNode {
         /// The member.
         node: NodeId,
@@ -225,8 +230,9 @@ pub enum Change {
         /// How long a group must already have been expired at the time of the command, in ns.
         grace_ns: u64,
     },
-    /// Begins to truncate every live group of a policy that reaches beyond `at`. Each gets an end as near to `at` as
-    /// its accepted points allow. A truncation that has begun already continues unchanged.
+    /// Begins to truncate (end earlier) every live shard group of a policy that reaches beyond
+    /// `at`. Each group gets an end as near to `at` as its accepted points allow. A truncation that
+    /// has begun already continues unchanged.
     TruncateGroups {
         /// The database's name.
         database: String,
@@ -235,15 +241,16 @@ pub enum Change {
         /// The wanted end, in ns.
         at: i64,
     },
-    /// Records a member's replies for groups that are being truncated. The reply of the last member
-    /// completes a truncation.
+    /// Records a member's replies for shard groups that are being truncated (ended earlier). A
+    /// truncation is complete once every member has replied.
     ConsentGroups {
         /// The member.
         node: NodeId,
-        /// For each group, the latest time that the member has accepted.
+        /// For each group, the time of the latest point that the member has accepted.
         groups: Vec<Consent>,
     },
-    /// Abandons the truncations that not every member has answered. Their groups stay unchanged.
+    /// Abandons the truncations (attempts to end a shard group earlier) that not every member has
+    /// answered. Those groups keep their ends.
     ReopenGroups {
         /// The minimum age of a truncation at the time of the command, in ns.
         older_ns: u64,
@@ -278,8 +285,9 @@ pub enum Change {
         /// The access to revoke, which must not be empty.
         access: Access,
     },
-    /// Removes all of a client's grants. The client then falls under the default grants for other
-    /// clients, or is limited only by its certificate if there are none.
+    /// Removes all of a client's grants. The client then gets the default grants, which apply to
+    /// every client without its own. If there are no default grants, only its certificate limits
+    /// the client.
     ForgetGrants {
         /// The client's name, as in `Grant`.
         client: String,
@@ -300,23 +308,26 @@ pub enum Change {
         /// A random number that identifies the new node's data directory.
         instance: u128,
     },
-    /// Marks shards as whole, because their owners have compared their copies in these epochs and
-    /// agree. No owner counts as lacking afterwards. A shard is skipped if too few of its owners
-    /// have agreed.
+    /// Marks shards as whole (fully replicated), because their owners have compared their copies
+    /// and found them equal. Afterwards the map no longer lists those owners as possibly missing
+    /// data. A shard is skipped if too few of its owners have agreed.
     Whole {
         /// The shards, each with the epoch in which its copies were compared.
         shards: Vec<(ShardId, Epoch)>,
-        /// The nodes whose copies agree, ascending. For each shard, only its owners count, plus a
-        /// former owner that a move is still releasing.
+        /// The nodes whose copies were found equal, ascending. For each shard, only its owners
+        /// count. A former owner counts too, while it still keeps its copy in the last step of a
+        /// move.
         agreed: Vec<NodeId>,
         /// Whether an operator has accepted the loss of any data that only the lost disks had. The
         /// agreement of a majority of a shard's owners is then enough.
         confirmed: bool,
     },
-    /// Like `LeaveNode`, but the shards' epochs grow, and they are not whole until their owners
-    /// have agreed. It is also refused while a shard cannot safely lose the node. Nodes propose it
-    /// instead of `LeaveNode` once every member supports it. A client that sends this change itself
-    /// gives up the points that only this member has.
+    /// Removes a member like `LeaveNode`, and also increases the epochs of its shards. Those shards
+    /// do not count as fully replicated until the remaining owners have found their copies equal.
+    /// The change is also refused while a shard cannot safely lose the node.
+    ///
+    /// Nodes propose this instead of `LeaveNode` once every member supports it. A client that sends
+    /// this change itself gives up the points that only this member has.
     Leave {
         /// The member.
         node: NodeId,
@@ -340,8 +351,9 @@ pub enum Change {
         /// Its name.
         name: String,
     },
-    /// A member reports that it has lost the files of shards. It then counts as missing all their
-    /// data, and their epochs grow. A shard without another owner is unchanged.
+    /// A member reports that it has lost the files of some shards. The map then lists the member as
+    /// missing all data of those shards, and their epochs grow. A shard without another owner is
+    /// unchanged.
     Lose {
         /// The member.
         node: NodeId,
@@ -357,9 +369,9 @@ pub enum Change {
         /// The access to add for single databases, by name. No entry may have empty access.
         databases: Vec<(String, Access)>,
     },
-    /// Begins shard moves, which the leader proposes. A move is skipped if its shard's epoch has
-    /// changed, if the shard is already moving, or if the move would change the owners at once and
-    /// that is not safe yet.
+    /// Begins shard moves that the leader has planned. A move is skipped if its shard's epoch has
+    /// changed since the planning, or if the shard is already moving. A move whose first step
+    /// changes the owners is also skipped if that change is not safe yet.
     BeginMoves {
         /// The moves.
         moves: Vec<NewMove>,
@@ -385,22 +397,24 @@ pub enum Change {
         /// The step.
         step: RestoreStep,
     },
-    /// Promotes the targets of moves to owners, once they have copied their shards. A shard is
-    /// skipped if its epoch has changed, or if an owner is missing its data. When the shard is
-    /// whole again, [`Self::Whole`] takes the next step of the move.
+    /// Makes nodes owners of the shards that they have copied in a move. A shard is skipped if its
+    /// epoch has changed, or if one of its owners is missing its data. Once the owners have found
+    /// their copies equal, [`Self::Whole`] takes the next step of the move.
     CountMoves {
-        /// Each shard, the epoch in which enough of its owners have answered a fence, and its new owner.
+        /// Each shard, with its expected epoch and its new owner. In that epoch, enough owners must
+        /// have answered a `Fence`, which confirms that their writes under older maps have ended.
         shards: Vec<(ShardId, Epoch, NodeId)>,
     },
-    /// Cancels moves. A target that has already become an owner is removed again, if the shard can
-    /// safely lose it. A move that is already releasing its former owner continues.
+    /// Cancels shard moves. If the receiving node has already become an owner, it is removed again,
+    /// provided that the shard can safely lose it. A move that has already removed the old owner is
+    /// not cancelled.
     CancelMoves {
         /// The shards.
         shards: Vec<ShardId>,
     },
-    /// Records an operator's wish, such as a drain, which the leader fulfils by moving shards. The
-    /// node that answers [`MakeWish`](crate::message::MakeWish) proposes this, once it has found a
-    /// plan.
+    /// Records an operator's wish, such as to drain a node, which the leader fulfils by moving
+    /// shards. The node that answers [`MakeWish`](crate::message::MakeWish) proposes this, once it
+    /// has found moves that would fulfil the wish.
     Wish {
         /// The wish.
         wish: Wish,
@@ -413,13 +427,16 @@ pub enum Change {
         /// Whether the member's disk has enough free space.
         has_room: bool,
     },
-    /// Gives each policy of a database its own list of fields, if it has none. Nodes propose this before a database gets its
-    /// second policy, and for databases that had several before minor 4.
+    /// Gives each policy of a database its own list of fields, instead of the list that the whole
+    /// database shares. Nodes propose this before a database gets its second policy. They also
+    /// propose it for databases that already had several policies before protocol 1.4. A policy
+    /// that has its own list keeps it.
     SeparateSchemas {
         /// The database.
         database: DatabaseId,
     },
-    /// Registers the types of new fields in a policy that has its own list. Fields that it has already keep their types.
+    /// Registers the types of new fields in a policy that has its own list of fields. Fields that
+    /// are registered already keep their types.
     RegisterPolicyFields {
         /// The database.
         database: DatabaseId,
@@ -428,18 +445,21 @@ pub enum Change {
         /// The fields.
         fields: Vec<NewField>,
     },
-    /// A member reports a step of an [inventory](crate::map::FieldInventory). The last report ends it.
+    /// A member reports its progress in an [inventory](crate::map::FieldInventory), which is the
+    /// search of all members for the fields that a policy's shards hold. The inventory ends when
+    /// every member has reported its search.
     ReportInventory {
         /// The member.
         node: NodeId,
         /// The policy.
         policy: PolicyId,
-        /// The hash of the shard epochs at which the member searched its fields. It is `None` if
-        /// the member has so far only finished its earlier writes and delivered its hints.
+        /// A hash of the epochs that the policy's shards had when the member searched them for
+        /// fields. It is `None` if the member has not searched yet, and has only finished its
+        /// earlier writes and delivered its hints.
         searched: Option<u64>,
     },
-    /// Gives a policy of a database that is being restored its own list of fields, and adds fields
-    /// with the ids that they have in the backup.
+    /// A step of a restore that gives one policy of the new database its own list of fields. It
+    /// adds fields to that list with the ids that they have in the backup.
     RestoreSchema {
         /// The new database.
         database: DatabaseId,
@@ -448,17 +468,19 @@ pub enum Change {
         /// Each field with the unescaped name of its measurement.
         fields: Vec<(Bytes, Field)>,
     },
-    /// Lets databases and policies have [all names](crate::name). Nodes propose this before
-    /// creating the first database or policy that needs it.
+    /// Lets the names of databases and policies use [nearly any printable text](crate::name),
+    /// instead of only `A-Z a-z 0-9 . _ -`. Nodes propose this before creating the first database
+    /// or policy with such a name.
     AllowAllNames,
     /// Changes a user, a continuous query or a subscription.
     Define {
         /// The change.
         edit: Edit,
     },
-    /// Adds the definitions of a backup to the databases that are being restored. Users are created
-    /// only in a cluster that [is new](crate::restore::is_new). A user that already exists with the
-    /// same password gets its rights back.
+    /// Restores the users, continuous queries and subscriptions of a backup, for the databases that
+    /// are being restored. Users are created only in a cluster that
+    /// [has never had another database](crate::restore::is_new). A user that already exists with
+    /// the same password gets its rights back.
     RestoreDefinitions {
         /// The definitions, with the ids of the new databases and policies.
         definitions: Vec<Definition>,
@@ -471,78 +493,90 @@ pub enum Change {
         runner: u128,
         /// The gateway's display name.
         name: String,
-        /// How long the turn lasts from the time of the command, in ns. With 0, the gateway gives it up.
+        /// How long the gateway's lease lasts from the time of the command, in ns. With 0, the
+        /// gateway gives the lease up.
         for_ns: u64,
         /// The progress records that have changed.
         progress: Vec<Progress>,
     },
-    /// Like [`Self::Run`], for a gateway that renews its turn with [`KeepTurn`](crate::message::KeepTurn). It also stores the
-    /// state of continuous queries.
+    /// Like [`Self::Run`], but also stores the state of the continuous queries. A gateway sends
+    /// this instead if it renews its turn (its lease on running the queries) with
+    /// [`KeepTurn`](crate::message::KeepTurn).
     Checkpoint {
-        /// A random number that the gateway chooses for each turn.
+        /// A random number that the gateway chooses each time it acquires the lease on running the
+        /// queries.
         runner: u128,
         /// The gateway's display name.
         name: String,
-        /// How long the turn lasts without a renewal, in ns. With 0, the gateway gives it up.
+        /// How long the gateway's lease lasts without a renewal, in ns. With 0, the gateway gives
+        /// the lease up.
         for_ns: u64,
         /// The progress records that have changed.
         progress: Vec<Progress>,
         /// The states of continuous queries that have changed.
         queries: Vec<QueryState>,
-        /// The new position in each node's log of arrivals, or `None` to keep the stored positions.
+        /// How far the gateway has read each node's log of the data that has entered its shards.
+        /// With `None`, the stored positions stay.
         cursors: Option<Vec<Cursor>>,
     },
-    /// Gives the continuous queries of databases that are being restored their states from the backup.
+    /// Restores the states of continuous queries from a backup, for the databases that are being
+    /// restored.
     RestoreQueryStates {
         /// The new database, the name and the state of each query.
         states: Vec<(DatabaseId, String, QueryState)>,
     },
-    /// Revokes the access that the lost predecessor of this cluster had revoked, unless that access
-    /// was set again after the recovery. A node of the lost cluster proposes this when it returns.
+    /// Repeats revocations that were lost when this cluster was recovered from the loss of its Raft
+    /// majority. A node of the old cluster proposes this when it returns, with the access that its
+    /// own log allows. Any other access is revoked, unless it was granted again after the recovery.
     Withdraw {
-        /// The access that the lost cluster still allowed.
+        /// The access that the old cluster still allowed, according to the returning node.
         lost: LostAccess,
     },
-    /// Raises the [limit of fields](crate::schema::MAX_FIELDS). A node proposes this when a command
-    /// reaches the lower limit.
+    /// Raises the [limit of fields](crate::schema::MAX_FIELDS) per measurement. A node proposes
+    /// this when a command would exceed the initial limit.
     AllowManyFields,
     /// Raises the [limit of measurements](crate::schema::MAX_MEASUREMENTS), and bounds the
     /// [bytes of all names](crate::schema::MAX_NAME_BYTES). A node proposes this when the cluster first needs either.
     AllowManyMeasurements,
-    /// Like [`Self::Define`] for an [`Edit::CreateQuery`], but with a version. The leader proposes
-    /// this variant instead.
+    /// Creates a continuous query, like [`Self::Define`] with an [`Edit::CreateQuery`], and also
+    /// records the write version at which that happens. The leader proposes this variant in place
+    /// of `Define`.
     DefineAt {
         /// The edit that creates the continuous query.
         edit: Edit,
-        /// Values with a lower version are not results of this query.
+        /// The write version at the query's creation. Stored values with a lower version cannot be
+        /// results of this query.
         version: Version,
     },
-    /// Like [`Self::RestoreQueryStates`], but with a version. The leader proposes this variant
-    /// instead.
+    /// Like [`Self::RestoreQueryStates`], but also records the write version at which the restore
+    /// happens. The leader proposes this variant in place of that one.
     RestoreQueryStatesAt {
         /// The new database, the name and the state of each query.
         states: Vec<(DatabaseId, String, QueryState)>,
         /// The version at which the restore happens. It may be ahead of the clock.
         version: Version,
     },
-    /// Like [`Self::Delete`], but uses the more compact records and the size accounting of minor
-    /// version 6. The leader proposes this variant instead.
+    /// Like [`Self::Delete`], but by the rules of protocol 1.6, under which deletion records are
+    /// smaller and count less towards their size limit. The leader proposes this variant in place
+    /// of `Delete`.
     DeleteShared {
         /// The request.
         request: DeletionRequest,
         /// The highest version that it covers.
         version: Version,
     },
-    /// Like [`RestoreStep::Deletions`], but uses the size accounting of minor version 6. The leader
-    /// proposes this variant instead.
+    /// Like [`RestoreStep::Deletions`], but by the rules of protocol 1.6, under which deletion
+    /// records count less towards their size limit. The leader proposes this variant in place of
+    /// that step.
     RestoreSharedDeletions {
         /// The new database.
         database: DatabaseId,
         /// The records.
         deletions: Vec<Deletion>,
     },
-    /// Lets a cluster that has never had a database still count as [new](crate::restore::is_new)
-    /// after its restores are abandoned. A cluster that is not new refuses this.
+    /// Lets a cluster that has never had a database keep counting as [new](crate::restore::is_new),
+    /// even if it begins a restore and abandons it. That matters because only a new cluster gets
+    /// the tokens and users of a backup. A cluster that is not new refuses this.
     StayNew,
     /// Takes one step in the garbage collection of fields that no longer have values.
     #[doc(hidden)]
@@ -557,17 +591,17 @@ pub enum Change {
         /// The policy.
         policy: PolicyId,
     },
-    /// Creates groups that cover several weeks, if the policy lets its groups grow. Otherwise it
-    /// does nothing.
+    /// Creates shard groups that cover several weeks. It does nothing if the policy does not allow
+    /// such long groups.
     #[doc(hidden)]
     CreateGrownGroups {
         /// The policy.
         policy: PolicyId,
-        /// The groups, at most [`MAX_NEW_GROUPS`] new ones.
+        /// The groups to create. At most [`MAX_NEW_GROUPS`] of them may be new.
         groups: Vec<GrownGroup>,
     },
-    /// Like [`Self::CreateDatabase`], but the new policy lets its groups grow to several weeks. The
-    /// leader proposes this variant instead.
+    /// Like [`Self::CreateDatabase`], but the new policy allows shard groups of several weeks while
+    /// they hold little data. The leader proposes this variant in place of `CreateDatabase`.
     #[doc(hidden)]
     CreateGrowingDatabase {
         /// Its name.
@@ -575,8 +609,8 @@ pub enum Change {
         /// Its first policy.
         policy: PolicySpec,
     },
-    /// Like [`Self::CreatePolicy`], but the new policy lets its groups grow to several weeks. The
-    /// leader proposes this variant instead.
+    /// Like [`Self::CreatePolicy`], but the new policy allows shard groups of several weeks while
+    /// they hold little data. The leader proposes this variant in place of `CreatePolicy`.
     #[doc(hidden)]
     CreateGrowingPolicy {
         /// The database's name.
@@ -589,8 +623,9 @@ pub enum Change {
 }
 
 impl Change {
-    /// The change that registers fields for a policy. They go into the policy's own list if `map`
-    /// has a complete one, and otherwise into the database's list.
+    /// The change that registers new fields for a policy. The fields go into the policy's own list
+    /// of fields if `map` has a complete one, and otherwise into the list that the whole database
+    /// shares.
     #[must_use]
     pub fn register_fields(
         map: &ClusterMap,

@@ -108,7 +108,8 @@ codes! {
     Io = 16, RetryElsewhere, "input/output error";
     /// A defect or an unexpected state of the node.
     Internal = 17, RetryElsewhere, "internal error";
-    /// The batch was resolved against metadata the node has not seen and could not fetch in time.
+    /// The batch was encoded with a newer cluster map than the node has, and the node could not
+    /// fetch that map in time.
     StaleMeta = 20, RefreshMeta, "metadata out of date";
     /// The node does not own the shard.
     NotOwner = 21, RefreshMeta, "node does not own the shard";
@@ -122,7 +123,8 @@ codes! {
     NotReady = 25, Retry, "node is not ready";
     /// Too few of a shard's owners are up for the level that was asked for.
     Unavailable = 26, RetryElsewhere, "not enough owners are up";
-    /// The shard's group is being truncated, and the batch's times may end up outside it.
+    /// The shard's group is being truncated (ended earlier), and the batch's times may end up after
+    /// its new end.
     GroupClosing = 27, Retry, "shard group is being truncated";
     /// A checksum or an invariant of the batch does not hold.
     Corrupt = 30, Never, "corrupt batch";

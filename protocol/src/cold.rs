@@ -1,8 +1,9 @@
-//! Sorts with little machine code, for lists that are not on the hot path of points and rows.
+//! Sorting functions that generate little machine code, for lists that are not on the hot path of
+//! points and rows.
 //!
 //! The standard sort is compiled again for each type and each comparison, at several kilobytes
-//! each. These sorts share one copy, and pay with an allocation and an indirect call for each
-//! comparison. All of them are stable.
+//! each. The functions here share one compiled sort. The price is one allocation per sort, and an
+//! indirect call per comparison. All of them are stable.
 
 use std::cmp::Ordering;
 
@@ -44,8 +45,8 @@ fn swaps(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<u
     let mut from: Vec<usize> = (0..len).collect();
     from.sort_by(|one, other| compare(*one, *other));
     for place in 0..len {
-        // An item that started at an earlier position has since been swapped away, perhaps several
-        // times, so follow it.
+        // The item that belongs here may have started at an earlier position. Earlier swaps have
+        // then moved it, perhaps several times, so follow them to its present position.
         while from[place] < place {
             from[place] = from[from[place]];
         }

@@ -37,7 +37,7 @@ impl Level {
         }
     }
 
-    /// The name in configuration, on the command line and in reports.
+    /// The level's name in configuration, on the command line and in output.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -179,8 +179,8 @@ impl Tracker {
         self.hints_durable == 0 && self.count(|copy| copy == Copy::Refused) == self.copies.len()
     }
 
-    /// Whether the failure can still become [definite](Self::definite), which it does if all
-    /// outstanding copies are refused.
+    /// Whether the write may still turn out to have [definitely had no effect](Self::definite).
+    /// That happens if all outstanding copies are refused.
     #[must_use]
     pub fn may_be_definite(&self) -> bool {
         let refused = |copy| matches!(copy, Copy::Refused | Copy::Outstanding);

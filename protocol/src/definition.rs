@@ -1,13 +1,14 @@
 //! Definitions: the users, continuous queries and subscriptions that the cluster stores for its
 //! gateways.
 //!
-//! Nodes keep these beside their cluster map, and do not interpret them. Gateways check the users,
-//! and one gateway at a time [runs](Runs) the queries and the subscriptions. The records of
-//! [certificates](Certificate) and of [recoveries](Recovered) are kept in the same list, and nodes
-//! do act on those.
+//! Nodes store these definitions beside their cluster map, and do not interpret them. Gateways
+//! authenticate the users, and one gateway at a time [runs](Runs) the queries and the
+//! subscriptions. The same list also has records that nodes do act on: those of
+//! [certificates](Certificate), and those of [recoveries](Recovered) from a lost Raft majority.
 //!
-//! Invariants: the cluster never stores a password, and a hash leaves the nodes only in a backup. The id of a query or a
-//! subscription is never given again, and ids ascend in the order of creation.
+//! Invariants: the cluster never stores a password, and a password hash leaves the nodes only in a
+//! backup. The id of a query or a subscription is never reused, and ids ascend in the order of
+//! creation.
 
 mod checkpoint;
 mod edit;
@@ -30,7 +31,8 @@ use crate::{
     token::Token,
 };
 
-/// One stored definition. Variants are only ever appended.
+/// A record that the cluster stores beside its map, such as a user or a continuous query. Variants
+/// are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Definition {
@@ -40,8 +42,8 @@ pub enum Definition {
     Query(ContinuousQuery),
     /// A subscription.
     Subscription(Subscription),
-    /// A note that a statement has explicitly set this policy's replication factor, to a value that
-    /// happens to equal the default.
+    /// A note that an InfluxQL statement has explicitly set this policy's replication factor, to a
+    /// value that happens to equal the default.
     StatedCopies {
         /// The database.
         database: DatabaseId,
@@ -52,13 +54,15 @@ pub enum Definition {
     Certificate(Certificate),
     /// The record of a recovery from the loss of a Raft majority.
     Recovered(Recovered),
-    /// The passwords and rights that a client, token or user was given after a recovery.
+    /// A record of which passwords and rights a client, token or user was given after the cluster
+    /// was recovered from a lost Raft majority.
     Marks(AccessMarks),
-    /// A note that the cluster still counts as new: it has had only unfinished restores, and has
-    /// revoked nothing since the first of them.
+    /// A note that the cluster still counts as new, so that a restore may create the tokens and
+    /// users of a backup. The cluster has had no databases but those of unfinished restores, and
+    /// has revoked no access since the first of those restores.
     StillNew,
-    /// A note that a policy lets its groups grow to several weeks while they are small, or once
-    /// did. Clients before minor 7 do not get this.
+    /// A note that a policy allows shard groups of several weeks while they hold little data, or
+    /// that it once did. Clients before protocol 1.7 do not get this.
     #[doc(hidden)]
     Growth {
         /// The database.
@@ -82,9 +86,11 @@ pub enum DefinitionKey {
     StatedCopies(PolicyId),
     /// The certificate with this serial number.
     Certificate(Vec<u8>),
-    /// The record of the recovery from this lost cluster.
+    /// The record that this cluster was recovered from the cluster with this id, which had lost its
+    /// Raft majority.
     Recovered(ClusterId),
-    /// The record of the access that this client, token or user was given after a recovery.
+    /// The record of the access that this client, token or user was given after the cluster was
+    /// recovered from a lost Raft majority.
     Marks(Holder),
     /// The note that the cluster still counts as new, because it has had only unfinished restores.
     StillNew,
@@ -107,11 +113,12 @@ pub struct Certificate {
 /// A user who logs in to a gateway with a name and a password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The user's name and rights, stored in the form of a token. The token's hash field holds the
-    /// [stamp](PasswordHash::stamp) of the password, or zeros while the user is locked.
+    /// The user's name and rights, stored as a `Token`. Its `hash` field holds the
+    /// [stamp](PasswordHash::stamp), a random value that changes with the password. That field is
+    /// all zeros while the user has no password.
     pub rights: Token,
-    /// The password hash. It is `None` for a locked user, and in every list that is sent to a
-    /// client.
+    /// The password hash. It is `None` if the user has no password yet, and in every list that is
+    /// sent to a client.
     pub password: Option<PasswordHash>,
 }
 
@@ -167,7 +174,8 @@ pub struct ContinuousQuery {
     pub at_ns: u64,
     /// When its first run is due.
     pub due: i64,
-    /// The start of its first window. Only a backfill writes earlier ones.
+    /// The start of the first time window that the query computes. Earlier windows are computed
+    /// only by a backfill.
     pub from: i64,
     /// The latest backfill that was asked for.
     pub backfill: Option<Backfill>,
@@ -277,7 +285,8 @@ impl Definition {
 }
 
 impl ClusterMap {
-    /// The definition with this key. Only the map of a node has any.
+    /// The definition with this key. Only a node's map has definitions, so a client's map returns
+    /// `None`.
     #[must_use]
     pub fn definition(&self, key: &DefinitionKey) -> Option<&Definition> {
         let at = self.definitions.binary_search_by(|known| known.key().cmp(key)).ok()?;

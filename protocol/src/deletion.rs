@@ -4,10 +4,10 @@
 //! match its [`Predicate`] and have its version or a lower one. [`Deletions`] indexes the records
 //! of one database, and gives the [`Cover`] of a series.
 //!
-//! Invariants: whether a value is covered depends only on the value and the records, so replicas
-//! that know the same records agree. A record that covers a value also covers every older value
-//! that this value overwrote, so filtering before and after a merge gives the same rows. A covered
-//! value stays covered for as long as a shard can hold it.
+//! Invariants: whether a value is covered depends only on the value and the deletion records, so
+//! replicas that know the same records agree. If a record covers a value, it also covers the older
+//! values that this one overwrote. So filtering before a merge gives the same rows as filtering
+//! after it. A covered value stays covered for as long as a shard can hold it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,9 +40,9 @@ pub use self::{
     weight::weight_of,
 };
 
-/// A pseudo-tag for the condition of a deletion, whose value is the name of the measurement. It
-/// lets one record apply to many measurements. No series has such a tag, and reads do not support
-/// it. Since minor 4.
+/// The key of a pseudo-tag whose value is the name of the series' measurement. A deletion's
+/// condition can test this tag, so that one deletion applies to many measurements. No stored series
+/// has the tag, and reads cannot test it. It exists since protocol 1.4.
 pub const MEASUREMENT_KEY: &[u8] = b"\nmeasurement";
 
 /// Selects the values that a deletion applies to, regardless of their versions. All names are
@@ -87,9 +87,12 @@ impl Predicate {
         self.inclusion_test()(other)
     }
 
-    /// Prepares [`Self::includes`] for testing many other predicates. Each conjunct of this
-    /// condition must also be a conjunct of the other, or be a list with all measurements that the
-    /// other predicate can match.
+    /// Returns a closure that computes [`Self::includes`], prepared once for testing many other
+    /// predicates.
+    ///
+    /// Each conjunct (operand of the top-level AND) of this condition must also be a conjunct of
+    /// the other condition. A conjunct that lists measurements need only list every measurement
+    /// that the other predicate can match.
     fn inclusion_test(&self) -> impl Fn(&Self) -> bool {
         fn wider<T: PartialEq>(one: Option<&T>, other: Option<&T>) -> bool {
             one.is_none() || one == other
@@ -152,8 +155,9 @@ impl Predicate {
         tests(&self.tags)
     }
 
-    /// The measurements that the predicate covers entirely, in all policies, series and times. It
-    /// may still be limited to one field. Returns `None` for any other predicate.
+    /// The measurements that the predicate matches in all policies, series and times, although
+    /// perhaps in only one field. Returns `None` unless the predicate names its measurements and is
+    /// limited by nothing but the field.
     #[must_use]
     pub fn whole_measurements(&self) -> Option<&[Bytes]> {
         self.measurements_in_policy().filter(|_| self.policy.is_none())
@@ -228,9 +232,10 @@ pub struct DeletionRequest {
     pub database: DatabaseId,
     /// The values to delete.
     pub predicate: Predicate,
-    /// Whether this is a drop, which also unregisters the field, or all fields of the measurement,
-    /// so that their types can change. The predicate must then name one measurement, or list
-    /// several under [`MEASUREMENT_KEY`]. It may also name a field and a policy, but nothing else.
+    /// Whether this is a drop. A drop also removes the field from the map, or all fields of the
+    /// measurement, so that they can be written again with other types. Its predicate must name one
+    /// measurement, or list several under [`MEASUREMENT_KEY`]. The predicate may also name a field
+    /// and a policy, but nothing else.
     pub drops: bool,
 }
 
@@ -275,9 +280,12 @@ pub struct Deletion {
     pub request: DeletionRequest,
     /// The highest version that it covers.
     pub version: Version,
-    /// The ids of dropped fields, ascending. Their values are covered whatever their versions, but only in the
-    /// predicate's policy if it has one, because policies share ids. The list `[0, last]` stands for all ids up to
-    /// `last` that the dropped names have had.
+    /// The ids of the fields that this deletion drops, ascending. Their values count as deleted
+    /// whatever their versions. If the predicate names a policy, that holds only there, because
+    /// other policies may use the same ids.
+    ///
+    /// The special list `[0, last]` stands for every id up to `last` that the dropped fields have
+    /// had.
     pub retired: Vec<FieldId>,
     /// The index of the command that recorded it.
     pub index: MetaIndex,

@@ -1,7 +1,7 @@
-//! Searches for the first of two bytes, eight bytes at a time (SWAR).
+//! Finds the first occurrence of either of two bytes in a text. It tests eight bytes at a time in a
+//! `u64` (SWAR), because this search is a large part of parsing line protocol.
 //!
-//! Invariant: the result is the same as that of a search byte by byte. This is a large part of the line parser's
-//! work.
+//! Invariant: the result is the same as that of a search byte by byte.
 
 const ONES: u64 = 0x0101_0101_0101_0101;
 const HIGHS: u64 = 0x8080_8080_8080_8080;

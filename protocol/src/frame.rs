@@ -1,9 +1,9 @@
-//! Length-framed messages: `u32 length | u16 header length | postcard header | raw payload`.
+//! The framing of all messages between clients and nodes. Each frame is
+//! `u32 length | u16 header length | postcard header | raw payload`.
 //!
 //! Invariants: a frame's declared length is checked against the limit before anything is allocated.
 //! Header bytes after the fields that this version knows are skipped. A stream that ends inside a
-//! frame is an error, never a clean end. Every lane and stream of clients and nodes uses this
-//! framing.
+//! frame is an error, never a clean end. Every QUIC stream of clients and nodes uses this framing.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

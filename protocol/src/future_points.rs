@@ -1,8 +1,10 @@
-//! Describes the points in the future that keep a shard group from ending, and the command that deletes them.
+//! Helps an operator remove points with times far in the future, which keep their shard group from
+//! ending early. It finds these points, describes them for a message, and builds the command line
+//! that deletes them.
 //!
-//! Invariant: the command covers one series, and only its last run of consecutive days with points.
-//! So legitimate future data, such as a forecast, is spared if it lies before a stray point, even
-//! in the same series.
+//! Invariant: the command deletes from only one series, and only from its last sequence of
+//! consecutive days with points. So legitimate future data, such as a forecast, is spared if it
+//! lies days before a mistaken point, even in the same series.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -13,7 +15,8 @@ const DAY: i64 = 86_400 * SECOND;
 /// The longest series key that a message shows, in characters.
 const KEY_CHARS: usize = 500;
 
-/// The points of one series in its last run of consecutive days with points.
+/// The latest points of one series: those of its last day with points, and of the days with points
+/// that precede it without a gap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FuturePoints {
     /// The canonical key of the series.

@@ -1,21 +1,21 @@
 //! Grants, which limit the databases in which a client may use the roles of its certificate.
 //!
-//! This module is pure. Invariants: a grant never allows more than the certificate does. A client's
-//! entry stays when it becomes empty, and then allows nothing, so revoking the last grant never
-//! widens access. Nodes keep grants in their cluster map, and check them for every request that
-//! touches a database.
+//! This module is pure. Invariants: a grant never allows more than the certificate does. When a
+//! client's last grant is revoked, the client keeps an empty entry that allows nothing. Removing
+//! the entry could lift its limits, and so widen its access. Nodes keep grants in their cluster
+//! map, and check them for every request that touches a database.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::DatabaseId;
 
-/// The name of the default entry, which applies to every client without its own. No client can have
-/// this name.
+/// The client name under which the default grants are stored. They apply to every client without
+/// grants of its own. No real client can have this name.
 pub const OTHERS: &str = "*";
 /// The maximum number of clients with grants in a cluster.
 pub const MAX_CLIENTS: usize = 10_000;
-/// The maximum number of databases that all entries together may name, so that their list fits into
-/// a frame.
+/// The maximum number of per-database grants of all clients together, so that the list of grants
+/// fits into one frame.
 pub const MAX_GRANTS: usize = 100_000;
 
 /// What may be done in a database.

@@ -1,9 +1,9 @@
-//! Shard groups that cover several weeks. Each shard has a fixed cost, which would dominate if a
-//! week held little data.
+//! Lets a shard group cover several weeks instead of one, if a week holds little data. Each shard
+//! has a fixed cost in disk space and query time, which would otherwise dominate.
 //!
-//! A policy *grows* its groups if its group duration was never set explicitly, and is the default
-//! of a week. This is stored as a [`Definition::Growth`], because older versions could not decode a
-//! policy with an additional field.
+//! A policy *grows* its groups in this way if its group duration was never set explicitly, and is
+//! the default of a week. That property is stored separately as a [`Definition::Growth`], because
+//! older versions could not decode a policy with an additional field.
 //!
 //! Invariant: a grown group covers whole weeks before it is clipped to its neighbours. It is no
 //! longer than 13 weeks, and no longer than a tenth of the retention.
@@ -26,14 +26,15 @@ pub const MINOR: u16 = 7;
 pub const WEEK: u64 = 604_800_000_000_000;
 /// The maximum length of a grown group, in weeks.
 pub const MOST_WEEKS: u64 = 13;
-/// The minimum distance from the present to a group's new end, in ns, so that writers of current
-/// data do not have to wait for the truncation.
+/// When a group is shortened, its new end is at least this far in the future, in ns. Writes after
+/// the new end must wait until all nodes have agreed on it, and this margin spares current data
+/// that wait.
 pub const MARGIN: i64 = 60_000_000_000;
-/// The number of values that a [`History`] aims to put into one group. They take some tens of MiB
-/// at most.
+/// The number of values that [`History`] aims to put into one group when it plans the groups of an
+/// import. That many values take some tens of MiB at most.
 pub const GROUP_VALUES: u64 = 8_000_000;
-/// The most series for which an import is planned with a [`History`]. With more, a longer group
-/// could reach a series limit that a week would not.
+/// The maximum number of series in an import for which [`History`] plans groups of several weeks.
+/// With more series, a longer group could reach a series limit that a group of one week would not.
 pub const MOST_SERIES: usize = 10_000;
 
 /// A request for a group that covers the week of a time, and some weeks before and after it.
@@ -48,7 +49,7 @@ pub struct GrownGroup {
 }
 
 impl GrownGroup {
-    /// Its bounds `[start, end)`, shortened to what the policy allows.
+    /// The group's time range `[start, end)`, shortened to the length that the policy allows.
     #[must_use]
     pub fn bounds(&self, policy: &Policy) -> (i64, i64) {
         let spare = most_weeks(policy) - 1;
@@ -74,9 +75,9 @@ pub const fn is_left_to_grow(spec: &PolicySpec) -> bool {
     spec.group_duration == 0 && default_group_duration(spec.duration) == WEEK
 }
 
-/// The end that a group should have at the time `now`, in a policy whose groups grow or once did.
-/// It is earlier than the group's current end if the policy has changed and no longer allows so
-/// long a group.
+/// The end that a group should have at the time `now`, in a policy that allows groups of several
+/// weeks (`grows`) or once did. The result is earlier than the group's current end if the policy
+/// has changed and the group is now too long.
 #[must_use]
 pub fn allowed_end(policy: &Policy, grows: bool, group: &Group, now: i64) -> i64 {
     let longest = if grows { most_weeks(policy) * WEEK } else { policy.group_duration.max(WEEK) };
@@ -84,8 +85,9 @@ pub fn allowed_end(policy: &Policy, grows: bool, group: &Group, now: i64) -> i64
 }
 
 impl Definition {
-    /// Whether the policy's groups grow, or `None` if this is not its growth record. Only a policy
-    /// that has such a record may have groups of several weeks.
+    /// Whether the policy `of` lets its groups grow to several weeks. Returns `None` unless this
+    /// definition is the `Growth` record of that policy. Only a policy with such a record may have
+    /// groups of several weeks.
     #[doc(hidden)]
     #[must_use]
     pub fn growth_of(&self, of: &Policy) -> Option<bool> {
@@ -117,8 +119,9 @@ impl ClusterMap {
     }
 }
 
-/// The number of values per week in a whole import. With it, a program can choose the length of the
-/// groups in advance, instead of finding it by doubling.
+/// Counts the values per week of an import, so that the importer can choose the lengths of the
+/// shard groups in advance. Otherwise the cluster finds a good length step by step, by doubling it
+/// from one group to the next.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// The statistics of each week, keyed by the week's start.

@@ -1,11 +1,13 @@
 //! The series hash, which assigns a series to a shard, and slices, which are ranges of these
 //! hashes.
 //!
-//! The hash is 64-bit FNV-1a over the bytes of the series key. The system that Quorate descends
-//! from uses the same hash, so a key gets the same shard index in both. Compute it once per series.
+//! The hash is 64-bit FNV-1a over the bytes of the series key. The database from which Quorate
+//! descends uses the same hash, so a series gets the same shard index in both. Callers should
+//! compute the hash only once per series.
 //!
-//! Invariant: a slice is divided into parts that are as equal as possible, and each of its hashes
-//! lies in exactly one part. So owners that compare a shard part by part leave nothing out.
+//! Invariant: a slice can be divided into smaller ranges of nearly equal size, and each of its
+//! hashes lies in exactly one of them. So owners that compare a shard range by range leave no
+//! series out.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +20,8 @@ pub fn series_hash(key: &[u8]) -> u64 {
     key.iter().fold(OFFSET, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// The series whose hashes lie between two values, both included. It is empty if the first is above the last.
+/// An inclusive range of series hashes, which selects the series that have those hashes. It is
+/// empty if `first` is above `last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     /// The lowest hash.
@@ -48,8 +51,8 @@ impl Slice {
         if self.is_empty() { 0 } else { (self.last - self.first) as u128 + 1 }
     }
 
-    /// The index of the part that has a hash, if the slice is divided into `parts` equal parts. Returns `None` if the
-    /// hash is outside of the slice.
+    /// Divides the slice into `parts` equal ranges, and returns the index of the range that
+    /// contains `hash`. Returns `None` if the hash is outside of the slice.
     #[must_use]
     pub fn part_of(&self, hash: u64, parts: u32) -> Option<u32> {
         if !self.contains(hash) {
@@ -59,7 +62,8 @@ impl Slice {
         u32::try_from(part).ok().filter(|part| *part < parts)
     }
 
-    /// One of `parts` equal parts, as [`Self::part_of`] counts them. Returns `None` if that part is empty.
+    /// Divides the slice into `parts` equal ranges, as [`Self::part_of`] does, and returns the
+    /// range with the index `part`. Returns `None` if that range is empty.
     #[must_use]
     pub fn part(&self, part: u32, parts: u32) -> Option<Self> {
         if part >= parts || self.is_empty() {

@@ -1,7 +1,8 @@
 //! The first exchange on a connection: who the peers are, and which version they speak.
 //!
-//! Invariant: nothing else is sent before `Welcome` has arrived, because until then a connection looks open to a
-//! client even if its certificate is refused.
+//! The side that dialled sends `Hello`, and the other side answers with `Welcome`. Invariant:
+//! nothing else is sent before `Welcome` has arrived. Until then, a client cannot tell whether its
+//! certificate was accepted, because the connection looks open either way.
 
 use serde::{Deserialize, Serialize};
 
@@ -45,17 +46,17 @@ pub struct Welcome {
     pub node: NodeId,
     /// Its metadata index.
     pub meta_index: MetaIndex,
-    /// The highest version of a batch it has accepted.
+    /// The highest version of any batch that the answering node has accepted.
     pub highest_version: Version,
-    /// Largest frame it reads, in bytes.
+    /// The largest frame that the answering node accepts, in bytes.
     pub max_frame: u32,
     /// The flow-control window: how many payload bytes the dialler may have unanswered on this
     /// connection.
     pub credit: u64,
 }
 
-/// A side's description of itself, which follows [`Hello`] or [`Welcome`] from minor version 1 on. No certificate
-/// proves it, so the receiver must check what it uses.
+/// What a peer says about itself after [`Hello`] or [`Welcome`], since protocol 1.1. No certificate
+/// proves these claims, so the receiver must check any that it relies on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// The address at which the node is reached, as `HOST:PORT`. It is empty for clients.
@@ -63,8 +64,8 @@ pub struct Introduction {
     /// A random number that is drawn at each start, to distinguish two processes of one node.
     pub start: u128,
     /// When the process began to serve as this node, in milliseconds since the Unix epoch by its
-    /// own clock. It is `u64::MAX` while the process waits for another one to end. Of two processes
-    /// of one node, the older continues.
+    /// own clock. If two processes claim to be the same node, the older one continues. The value is
+    /// `u64::MAX` while this process waits for the other one to end.
     pub since_ms: u64,
 }
 

@@ -1,7 +1,10 @@
 //! The hybrid logical clock that orders writes.
 //!
-//! Invariant: a clock never gives a version twice, and never a smaller one, whatever the wall clock does.
-//! Clients give versions to batches with it. Nodes refuse live writes that are too far ahead of their own time.
+//! Clients use this clock to give each batch its version. Nodes refuse a client's write if its
+//! version is too far ahead of their own time.
+//!
+//! Invariant: a clock never issues a version twice, and never a smaller one than before, whatever
+//! the wall clock does.
 
 use crate::id::Version;
 
@@ -17,9 +20,10 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// Creates a clock that adopts observed versions up to `max_clock_skew_ns` ahead of the wall
-    /// clock. Nodes accept versions up to the same limit, so a correct clock can always overtake an
-    /// accepted version.
+    /// Creates a clock that adopts the versions of other writers if they are at most
+    /// `max_clock_skew_ns` ahead of the wall clock. Nodes accept versions only up to the same
+    /// limit. So a client with a correct wall clock can always issue a higher version than any
+    /// accepted one.
     #[must_use]
     pub const fn new(max_clock_skew_ns: u64) -> Self {
         Self { last: 0, max_ahead: max_clock_skew_ns }

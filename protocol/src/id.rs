@@ -1,7 +1,7 @@
 //! A type for each kind of id.
 //!
-//! Invariant: metadata gives an id once and never reuses it. Disks and messages name databases, policies, shards
-//! and fields by id, never by position or name.
+//! Invariant: the cluster assigns each id once, and never reuses it. Disks and messages name
+//! databases, policies, shards and fields by id, never by position or name.
 
 use std::fmt;
 

@@ -4,9 +4,10 @@
 //! share their unchanged parts (copy-on-write). Keeping an older map, or finding the difference
 //! between two, is therefore cheap however large they are.
 //!
-//! Invariants: lists are sorted by id, and groups by their start. Ids are never reused. The live
-//! groups of a policy never overlap. A group's start and its number of shards never change. Its end
-//! only moves earlier, and never before a stored point.
+//! Invariants: lists are sorted by id, and shard groups by their start. Ids are never reused. The
+//! live (not deleted) groups of a policy never overlap. A group's start and its number of shards
+//! never change. Its end can only become earlier, and never so early that a stored point falls
+//! outside the group.
 
 mod compare;
 mod deletions;
@@ -81,19 +82,21 @@ pub struct ClusterMap {
     #[serde(skip)]
     pub wishes: Arc<Wishes>,
     /// The field lists of the policies that have their own, ascending by policy. They are sent
-    /// separately from the map, and only to clients of protocol minor version 4 or later.
+    /// separately from the map, and only to clients of protocol 1.4 or later.
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,
     /// Users, continuous queries and subscriptions, ascending by key. Only nodes hold this list.
     /// Clients request it separately.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
-    /// Which gateway runs the continuous queries and subscriptions, and its progress. Only nodes
-    /// hold this. It and the checkpoint change without advancing `index`, so that they wake no
-    /// client.
+    /// Which gateway runs the continuous queries and subscriptions, and how far it has got. Only
+    /// nodes hold this. This field and `checkpoint` change without advancing `index`, so that
+    /// clients who watch the map are not notified of every step.
     #[serde(skip)]
     pub runs: Arc<Runs>,
-    /// Whether databases and policies may have [all names](crate::name). Only nodes hold this flag.
+    /// Whether the names of databases and policies may use
+    /// [nearly any printable text](crate::name), instead of only `A-Z a-z 0-9 . _ -`. Only nodes
+    /// hold this flag.
     #[serde(skip)]
     pub allows_all_names: bool,
     /// The stored state of the continuous queries. Only nodes hold it.
@@ -183,8 +186,9 @@ pub struct Database {
     pub default_policy: PolicyId,
     /// Its policies.
     pub policies: Vec<Arc<Policy>>,
-    /// The id and type that each field name was first given, sorted by measurement name. See
-    /// [`ClusterMap::schema`].
+    /// The database's measurements and their fields, sorted by measurement name. If a field has
+    /// different ids or types in different policies, this list has the first that it was given.
+    /// [`ClusterMap::schema`] returns the fields of one policy.
     pub measurements: Vec<Arc<Measurement>>,
 }
 
@@ -203,8 +207,8 @@ pub struct Policy {
     pub replication: u32,
     /// Live groups, sorted by start.
     pub groups: Vec<Arc<Group>>,
-    /// Recently deleted groups, oldest first. They are only informational: a shard counts as
-    /// deleted whenever its id has been assigned and it is no longer live.
+    /// Recently deleted groups, oldest first. This list is only for operators to read. The code
+    /// treats a shard as deleted whenever its id has been assigned and no live group has it.
     pub deleted: Vec<Tombstone>,
 }
 
@@ -247,23 +251,24 @@ pub struct Group {
     pub end: i64,
     /// The group's shards. A series belongs to `shards[hash % len]`.
     pub shards: Vec<Shard>,
-    /// The attempt in progress to move the group's end earlier, or the last attempt if that changed
-    /// nothing.
+    /// The attempt in progress to make the group end earlier. An attempt that left the end
+    /// unchanged stays recorded here.
     pub truncation: Option<Truncation>,
 }
 
-/// An attempt to move a group's end earlier. It completes once every member has reported the latest
-/// time that it has accepted for the group.
+/// An attempt to make a shard group end earlier. It completes once every member has reported the
+/// time of the latest point that it has accepted for the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Truncation {
-    /// The index of the command that began this truncation. Consents to an earlier truncation are
-    /// ignored.
+    /// The index of the command that began this truncation. Members quote it in their replies, so
+    /// that late replies to an earlier truncation can be ignored.
     pub index: MetaIndex,
     /// The earliest end that the group may get, in ns. It is not before the group's start.
     pub at: i64,
     /// When the truncation began, in ns since the Unix epoch by the leader's clock.
     pub since_ns: u64,
-    /// The latest time at or after `at` that a member has accepted, among the members that have answered.
+    /// The time of the latest point that the members have reported so far. Only points at or after
+    /// `at` count.
     pub highest: Option<i64>,
     /// Members that have answered, ascending.
     pub consents: Vec<NodeId>,
@@ -288,9 +293,9 @@ pub enum TruncationState {
 pub struct Shard {
     /// Its id.
     pub id: ShardId,
-    /// A counter that grows with every change of the shard's owners. Before protocol minor version
-    /// 1, it did not grow when an owner merely left. A live write is accepted only at the epoch
-    /// that it was made for.
+    /// A counter that grows with every change of the shard's owners. A client's write carries the
+    /// epoch that the client knows, and is accepted only if that is the current one. Before
+    /// protocol 1.1, the epoch did not grow when an owner merely left.
     pub epoch: Epoch,
     /// The nodes that store the shard, without duplicates.
     pub owners: Vec<NodeId>,
@@ -348,8 +353,9 @@ impl ClusterMap {
         self.active_nodes().find(|node| node.name == name)
     }
 
-    /// How to refer to a node in a message, after the word "node": by its name, or as "with id 3"
-    /// if this map does not have it. A bare id would mislead, because node 3 may well be named n2.
+    /// The text that follows the word "node" in a message for people. It is the node's name, or
+    /// "with id 3" if this map does not have the node. A bare id would mislead, because the node
+    /// with id 3 may well be named n2.
     #[must_use]
     pub fn name_of(&self, id: NodeId) -> String {
         self.node(id).map_or_else(|| format!("with id {id}"), |node| node.name.clone())
@@ -453,8 +459,8 @@ impl Database {
         })
     }
 
-    /// Like [`Self::policy_named`], but returns the `Arc`. All maps in which the policy and its
-    /// groups are unchanged share it.
+    /// Like [`Self::policy_named`], but returns the `Arc`. Successive maps share this `Arc` for as
+    /// long as the policy and its groups are unchanged.
     #[must_use]
     pub fn shared_policy(&self, name: Option<&str>) -> Option<&Arc<Policy>> {
         let id = self.policy_named(name)?.id;
@@ -516,8 +522,9 @@ impl Policy {
         self.clip_to_gap(time, group_bounds(time, self.group_duration))
     }
 
-    /// Clips `[start, end)` to the gap between the live groups that contains `time`. No live group
-    /// may contain `time`.
+    /// Shortens the time range `[start, end)` of a new group so that it overlaps no live group. The
+    /// result lies in the gap between groups that contains `time`, so `time` must not be in a live
+    /// group.
     #[doc(hidden)]
     #[must_use]
     pub fn clip_to_gap(&self, time: i64, (start, end): (i64, i64)) -> (i64, i64) {
@@ -566,13 +573,14 @@ impl Tombstone {
 }
 
 impl Group {
-    /// The truncation in progress.
+    /// The attempt in progress to make this group end earlier, if there is one.
     #[must_use]
     pub fn closing(&self) -> Option<&Truncation> {
         self.truncation.as_ref().filter(|truncation| truncation.state == TruncationState::Closing)
     }
 
-    /// The members that have not answered the group's current or cancelled truncation.
+    /// The members that have not answered the current or cancelled attempt to make this group end
+    /// earlier.
     pub fn unanswered(&self, map: &ClusterMap) -> Vec<NodeId> {
         let Some(truncation) = &self.truncation else { return Vec::new() };
         let members = map.active_nodes().map(|node| node.id);

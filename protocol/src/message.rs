@@ -1,9 +1,9 @@
 //! The table of ops, which are the protocol's remote procedure calls: each request with its reply.
 //!
 //! Invariants: the number of an op is never reused. A reply has the number of its request with the
-//! high bit set. A body is a structure that only ever gains fields at its end, so older peers can
-//! still read it. It has no maps, floats or `usize` integers. Bulk data travels as the payload of
-//! the frame, and never in a body.
+//! high bit set. The body of a message is a struct that only ever gains fields at its end, so older
+//! peers can still read it. A body contains no maps, floats or `usize` integers. Bulk data travels
+//! as the raw payload after the body.
 
 use serde::{Deserialize, Serialize};
 
@@ -255,7 +255,8 @@ ops! {
     0x0090 SearchFields => FieldsSearched: Repair, Counted, Queried, Nodes, None;
 }
 
-/// Cancels an earlier request on the same lane. This message gets no answer. Op `0x0003`.
+/// Cancels an earlier request that was sent on the same QUIC stream. This message gets no answer.
+/// Op `0x0003`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cancel {
     /// The request's id.
@@ -292,7 +293,7 @@ pub struct Ping {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pong {}
 
-/// Asks a node for the time on its wall clock. Op `0x0004`, since minor 1.
+/// Asks a node for the time on its wall clock. Op `0x0004`, since protocol 1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadClock {}
 

@@ -1,7 +1,8 @@
-//! The names of databases, policies, users, continuous queries and subscriptions.
+//! The rules for the names of databases, policies, users, continuous queries and subscriptions.
 //!
-//! Invariant: the rules never change, because the state machine applies them. They use no Unicode
-//! tables, which could change with the compiler.
+//! Invariant: the rules never change, because the Raft state machine applies them, and must reach
+//! the same result when it replays an old log. They use no Unicode tables, which could change with
+//! the compiler.
 
 use std::borrow::Cow;
 
@@ -36,7 +37,7 @@ pub fn is_label(name: &str) -> bool {
     (1..=MAX_BYTES).contains(&name.len()) && name.chars().all(is_printable)
 }
 
-/// Whether a database or a policy may have this name, once every member speaks minor 4.
+/// Whether a database or a policy may have this name, once every member speaks protocol 1.4.
 #[must_use]
 pub fn is_valid(name: &str) -> bool {
     is_label(name) && !name.contains(['/', '\\']) && !name.contains(RESTORING)

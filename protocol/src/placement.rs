@@ -1,4 +1,5 @@
-//! Where points go: the bounds of shard groups, the number of shards, and their owners.
+//! Decides where points are stored: the time ranges of shard groups, the number of shards in a
+//! group, and the owners of each shard.
 //!
 //! These are pure functions of the map at one log index, so that every node computes the same
 //! result. The starts of groups follow Go's `time.Truncate`, counted from 0001-01-01 00:00 UTC.
@@ -45,8 +46,8 @@ pub fn replicas(replication: u32, nodes: usize) -> usize {
     (replication.max(1) as usize).min(nodes)
 }
 
-/// The smallest number of shards at which every node owns the same number of copies, and at least
-/// one.
+/// The number of shards in a new group. It is the smallest number that gives every node the same
+/// number of copies, and at least one copy.
 #[must_use]
 pub fn shard_count(replicas: usize, nodes: usize) -> usize {
     if replicas == 0 {
@@ -91,9 +92,10 @@ pub fn owners(nodes: &[(NodeId, Option<&str>)], replication: u32, offset: u64) -
         .collect()
 }
 
-/// Like [`owners`], but prefers the members with free disk space. If those are too few, each shard
-/// gets all of them, and full members take turns holding its other copies. The full members come
-/// from other zones if there are enough of those.
+/// Like [`owners`], but prefers the members with free disk space (`roomy`) to the nearly full ones
+/// (`full`). If the roomy members are too few, they own every shard, and the full members share the
+/// remaining copies round-robin. Full members in zones without a roomy member are preferred, if
+/// there are enough of them.
 #[must_use]
 pub fn owners_with_room(
     roomy: &[(NodeId, Option<&str>)],

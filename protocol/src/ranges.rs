@@ -1,4 +1,5 @@
-//! A set of times, as ranges.
+//! A set of timestamps, stored as a bounded number of ranges. Continuous queries use it, for
+//! example, for the times that they must compute again.
 //!
 //! Invariants: the ranges ascend, and neither overlap nor touch. Their number is bounded: at the
 //! limit, the closest ranges are merged, which adds the times between them to the set.

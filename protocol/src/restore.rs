@@ -4,8 +4,8 @@
 //! So no client finds a half-restored database, and the map alone says which restores are unfinished.
 //!
 //! Invariants: every step can be repeated. Only [`RestoreStep::Finish`] changes anything outside of
-//! the new database. Until then the database has unlimited retention, and each shard has one owner
-//! until it is loaded.
+//! the new database. Until that step, the database has unlimited retention. Each shard has a single
+//! owner until all its rows are loaded.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ use crate::{
     token::Token,
 };
 
-/// Separates the name from the origin in a working name. The names that users choose do not contain it.
+/// The separator in the temporary name that a database has during its restore,
+/// `NAME@restoring-ORIGIN`. The names that users choose cannot contain it.
 pub const RESTORING: &str = "@restoring-";
 
 /// A cluster's databases and access rights at one index, in the form in which backups store them.
@@ -46,22 +47,24 @@ pub struct Metadata {
     pub grants: Vec<Arc<ClientGrants>>,
     /// The tokens, ascending by name.
     pub tokens: Vec<Arc<Token>>,
-    /// The field lists of the policies that have a complete one of their own, ascending by policy.
-    /// They were added in minor 4, and are encoded separately from this type.
+    /// The lists of fields of individual policies, ascending by policy. A policy appears only if it
+    /// has its own list and that list is complete. They were added in protocol 1.4, and are encoded
+    /// separately from this type.
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,
     /// The users, continuous queries and subscriptions, ascending by key. Like `schemas`, they are
     /// encoded separately.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
-    /// The states of the continuous queries, ascending by id. They were added in minor 5, and are
-    /// encoded after the definitions.
+    /// The states of the continuous queries, ascending by id. They were added in protocol 1.5, and
+    /// are encoded after the definitions.
     #[serde(skip)]
     pub query_states: Vec<QueryState>,
 }
 
 impl Metadata {
-    /// The metadata in the map of a node. The map of a client has no deletions, grants or tokens.
+    /// Extracts the metadata for a backup from a cluster map. This needs a node's map, because a
+    /// client's map has no deletions, grants or tokens.
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let databases = map.databases.iter().filter(|database| Unfinished::of(database).is_none());
@@ -95,8 +98,9 @@ impl Metadata {
     }
 
     /// Adds the states of the continuous queries, for a backup that begins at the version `now_ns`.
-    /// Restoring the backup loses the points that arrive after that, so each state records this
-    /// version as the start of an open range.
+    /// The backup may miss points that arrive after that, while holding results that were computed
+    /// from them. So each state records this version as the start of a range of doubtful results,
+    /// which the restore ends.
     #[must_use]
     pub fn with_query_states(self, map: &ClusterMap, now_ns: u64) -> Self {
         let states =
@@ -157,9 +161,10 @@ pub fn is_loaded(shard: &Shard) -> bool {
     shard.epoch > Epoch(1)
 }
 
-/// Whether a cluster has never had a database, apart from those that are being restored. Only such a cluster gets the
-/// tokens of a backup, because any other one may have had and revoked them. The map of a node also knows whether the
-/// cluster has [stayed new](crate::change::Change::StayNew) through restores that were given up.
+/// Whether a cluster has never had a database, apart from those that are being restored. Only such
+/// a cluster gets the tokens of a backup, because any other cluster may have had those tokens and
+/// revoked them. With a node's map, this is also true for a cluster that has
+/// [stayed new](crate::change::Change::StayNew) because its only databases were abandoned restores.
 #[must_use]
 pub fn is_new(map: &ClusterMap) -> bool {
     let restoring =
@@ -185,7 +190,8 @@ pub struct RestoredGroup {
 /// command is sent in several. Variants and fields are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStep {
-    /// Creates the database under its working name, or finds it again. It is refused if the name is taken.
+    /// Creates the database under the temporary name that it has during the restore, or finds it
+    /// again if this step is repeated. It is refused if `name` is taken.
     Begin {
         /// The name that the database gets at the end.
         name: String,
@@ -198,7 +204,7 @@ pub enum RestoreStep {
         /// See [`Metadata::next_field`]. The cluster gives no lower field id from now on.
         next_field: FieldId,
     },
-    /// Registers fields with the ids that they have in the stored rows.
+    /// Registers fields with the ids that they have in the backup's rows.
     Fields {
         /// The new database.
         database: DatabaseId,
@@ -225,17 +231,19 @@ pub enum RestoreStep {
         /// The shards.
         shards: Vec<ShardId>,
     },
-    /// Gives databases their names and their retention, all at once. It is refused while a shard is not loaded.
+    /// Gives the restored databases their final names and their retention, all at once. It is
+    /// refused while any of their shards is still waiting for its rows.
     Finish {
         /// The new databases.
         databases: Vec<DatabaseId>,
         /// How long each of their policies keeps points, in ns.
         durations: Vec<(PolicyId, u64)>,
-        /// The rights of clients in the new databases. They go only to clients that already have
-        /// grants, unless the cluster [is new](is_new) and has no grants at all.
+        /// The grants of clients in the new databases. Normally they are applied only to clients
+        /// that already have grants. They are applied to all listed clients if the cluster
+        /// [has never had another database](is_new) and has no grants at all.
         grants: Vec<ClientGrants>,
         /// The rights of tokens in the new databases. Tokens that do not exist are created only if
-        /// the cluster is new.
+        /// the cluster has never had another database.
         tokens: Vec<Token>,
     },
 }

@@ -25,13 +25,14 @@ pub const MAX_MEASUREMENTS_AT_FIRST: usize = 10_000;
 /// applies after `Change::AllowManyMeasurements`.
 pub const MAX_NAME_BYTES: usize = 128 << 20;
 
-/// The bytes that a measurement counts towards `MAX_NAME_BYTES` in each list that has it, in
-/// addition to its name. This approximates its memory use.
+/// The bytes that a measurement counts towards `MAX_NAME_BYTES`, in addition to the length of its
+/// name. This approximates its memory use. It counts once for its database, and once for each
+/// policy that lists it separately.
 #[doc(hidden)]
 pub const MEASUREMENT_BYTES: usize = 128;
 
-/// The bytes that a field counts towards `MAX_NAME_BYTES` in each list that has it, in addition to
-/// its name.
+/// The bytes that a field counts towards `MAX_NAME_BYTES`, in addition to the length of its name.
+/// It counts once for its database, and once for each policy that lists it separately.
 #[doc(hidden)]
 pub const FIELD_BYTES: usize = 64;
 

@@ -1,4 +1,5 @@
-//! Builds the command lines that messages suggest, and finds them again in a message that is to be wrapped.
+//! Builds the shell commands that error messages and warnings suggest to an operator. It also finds
+//! those commands in a message, so that wrapping the message does not break them across lines.
 //!
 //! Invariant: when a suggested command is pasted into a shell, each name arrives unchanged as one
 //! argument, and is never taken for an option.
@@ -7,7 +8,8 @@ use crate::name::shell_word;
 
 /// All arguments of a command: its positional `names`, and `options` that are already quoted.
 ///
-/// Nothing may follow the result, because names that begin with a dash come last, after `--`.
+/// The caller must not append further options, because the result may end with `--` and the names.
+/// That form is used if a name begins with a dash.
 #[must_use]
 pub fn arguments(names: &[&str], options: &str) -> String {
     let words: Vec<_> = names.iter().map(|name| shell_word(name)).collect();
@@ -44,8 +46,9 @@ pub fn pasteable(name: &[u8]) -> Option<&str> {
 
 /// Splits a message at the spaces where a line may end.
 ///
-/// Text in single quotes or backticks stays whole, because messages write commands that way. A command after a colon
-/// needs no quotes, and then takes the rest of the message.
+/// Text in single quotes or backticks stays in one piece, because messages quote commands that way.
+/// An unquoted `quorate` command after a colon also stays in one piece, which reaches to the end of
+/// the message.
 pub fn unbreakable_pieces(message: &str) -> impl Iterator<Item = &str> {
     let mut rest = message.trim();
     let mut follows_colon = false;
@@ -60,8 +63,8 @@ pub fn unbreakable_pieces(message: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The length of the quotation with which a text begins, or zero. Shell quotes inside the quotation
-/// do not end it.
+/// The length of the quoted passage at the start of `text`, or 0 if there is none. If the passage
+/// is a command that has quoted arguments, those inner quotes do not end it.
 fn quotation_length(text: &str) -> usize {
     let mut characters = text.char_indices().skip_while(|(_, c)| *c == '(');
     let Some((_, outer @ ('\'' | '`'))) = characters.next() else { return 0 };

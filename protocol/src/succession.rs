@@ -1,10 +1,12 @@
-//! Cluster succession: a cluster's id shows which earlier cluster it was recovered from.
+//! Tells from two cluster ids whether one cluster was recovered from the other.
 //!
-//! A cluster that has permanently lost the majority of its voters is recovered as a new cluster,
-//! with a new id. Nodes with the new id accept nothing from nodes that have only the old one. A
-//! node with the old id switches to the new one, once. Invariant: the relation between two clusters
-//! depends only on their ids, so every node and client reaches the same answer without
-//! communicating.
+//! A cluster that has permanently lost the majority of its Raft voters is recovered as a new
+//! cluster, its *successor*, with a new id. Nodes with the new id accept nothing from nodes that
+//! have only the old one. A node with the old id switches to the new one, once.
+//!
+//! Invariant: the relation between two clusters depends only on their ids, so every node and client
+//! reaches the same answer without communicating. An id has this layout, where "drawn" means chosen
+//! at random:
 //!
 //! ```text
 //! bits 127..64   root        drawn at bootstrap, the same in all that come from it
@@ -32,7 +34,8 @@ pub enum Kin {
 }
 
 impl ClusterId {
-    /// A new id for this cluster, recovered at `since` (seconds since the Unix epoch).
+    /// The id of the cluster that results from recovering this one at the time `since`, in seconds
+    /// since the Unix epoch. `tail` becomes the last 16 bits of the id.
     #[must_use]
     pub fn successor(self, since: u32, tail: u16) -> Self {
         let root = self.0 >> 64 << 64;
@@ -40,16 +43,17 @@ impl ClusterId {
         Self(root | generation << 48 | u128::from(since) << 16 | u128::from(tail))
     }
 
-    /// How `other` is related to this cluster. If two clusters were recovered separately from the
-    /// same one, the later is the successor.
+    /// Whether `other` was recovered from this cluster, the reverse, or neither. If two clusters
+    /// were recovered separately from the same one, the later counts as the successor of the
+    /// earlier.
     #[must_use]
     pub fn kin(self, other: Self) -> Kin {
         let root = |id: Self| id.0 >> 64;
         if self == other {
             return Kin::Same;
         }
-        // A root of 0 means that the id was not chosen at random, so it says nothing about a common
-        // origin.
+        // `root` is the upper half of an id, which a cluster keeps through recoveries. If it is 0,
+        // the id was not chosen at random, so equal roots say nothing about a common origin.
         if root(self) != root(other) || root(self) == 0 {
             return Kin::Stranger;
         }
@@ -61,8 +65,9 @@ impl ClusterId {
         if later { Kin::Successor } else { Kin::Predecessor }
     }
 
-    /// The last 16 bits that this id must have if the node `founder` recovered the cluster. The
-    /// result does not depend on the id's current last 16 bits.
+    /// A 16-bit checksum of the node `founder` and of this id without its last 16 bits. A node that
+    /// recovers a cluster ends the new id with this checksum, so that other nodes can tell who did
+    /// the recovery.
     #[must_use]
     pub fn founder_tail(self, founder: NodeId) -> u16 {
         let bytes = [&(self.0 >> 16).to_le_bytes()[..], &founder.0.to_le_bytes()].concat();
@@ -75,8 +80,9 @@ impl ClusterId {
 }
 
 impl ClusterMap {
-    /// The node that has founded `successor`, if this map has replaced or removed that node. Such a successor was
-    /// recovered from an old data directory, so neither nodes nor clients follow it.
+    /// Checks whether the cluster `successor` was recovered from this one by a node that is no
+    /// longer a member, and returns that node if so. Such a node can only have used an outdated
+    /// data directory, so neither nodes nor clients switch to that cluster.
     #[must_use]
     pub fn former_founder(&self, successor: ClusterId) -> Option<&Node> {
         if self.cluster.kin(successor) != Kin::Successor {
@@ -84,8 +90,8 @@ impl ClusterMap {
         }
         let named =
             self.nodes.iter().filter(|node| successor.founder_tail(node.id) == successor.0 as u16);
-        // If several node ids match the tail, prefer a current member, which makes the successor
-        // legitimate.
+        // The last 16 bits of the id are only a checksum of the recovering node, so several nodes
+        // may match. If a current member is among them, the recovery counts as legitimate.
         named.max_by_key(|node| node.is_member()).filter(|founder| !founder.is_member())
     }
 }

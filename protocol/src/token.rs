@@ -1,10 +1,15 @@
 //! Tokens: API keys for programs without a certificate, which present a secret to a gateway.
 //!
-//! Nodes keep tokens beside their cluster map, and show a client only the rights that
-//! [`Token::within`] leaves. Gateways check them. Invariants: only the holder of a token has its
-//! secret, which has 256 random bits. The cluster stores and sends only its SHA-256. A token whose
-//! last database was dropped stays and allows nothing, and the [lock](LOCK) replaces a revoked
-//! token. Gateways therefore keep requiring tokens until an operator revokes the lock.
+//! Nodes store the tokens beside their cluster map, and gateways check requests against them. A
+//! node shows a client only those rights of a token that the client has itself ([`Token::within`]).
+//!
+//! Invariants: only the holder of a token has its secret, which has 256 random bits. The cluster
+//! stores and sends only the secret's SHA-256.
+//!
+//! Gateways require authentication while the cluster has any token, so the last token must not
+//! vanish by accident. A token therefore stays when its last database is dropped, and then allows
+//! nothing. Revoking a token leaves a placeholder token behind, the [lock](LOCK), which stays until
+//! an operator revokes it too.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,17 +26,20 @@ pub type TokenHash = [u8; 32];
 /// [`MAX_GRANTS`](crate::grant::MAX_GRANTS) databases, so that their list fits in a frame.
 pub const MAX_TOKENS: usize = 10_000;
 
-/// The name of the lock: a token without a secret, which makes gateways keep requiring
-/// authentication after all other tokens are gone.
+/// The name of the *lock*, a placeholder token that has no secret. Gateways require authentication
+/// while any token exists, so the lock keeps them from dropping that requirement when all real
+/// tokens are revoked.
 ///
-/// The lock is an ordinary token, so that nodes, gateways and backups of every release respect it. Lists leave it out.
+/// The lock is stored as an ordinary token, so that nodes, gateways and backups of every release
+/// respect it. Listings of tokens leave it out.
 pub const LOCK: &str = "_closed_until_quorate_token_open";
 
-/// The hash of the lock. It is a readable text that was never computed from a secret, so finding
-/// one would mean inverting SHA-256.
+/// The hash of the placeholder token `LOCK`. It is a readable text that was never computed from a
+/// secret, so finding a matching secret would mean inverting SHA-256.
 const LOCK_HASH: TokenHash = *b"no secret has this hash: closed.";
 
-/// The change that creates the [lock](LOCK). Repeating it is no error.
+/// The change that creates the [lock](LOCK), a placeholder token that keeps gateways requiring
+/// authentication. Repeating the change is no error.
 #[must_use]
 pub fn create_lock() -> Change {
     let Token { name, hash, admin, all, .. } = Token::lock();
@@ -56,7 +64,8 @@ pub struct Token {
 }
 
 impl Token {
-    /// The [lock](LOCK). It has read access only because nodes refuse to create a token without any
+    /// The [lock](LOCK), a placeholder token without a secret that keeps gateways requiring
+    /// authentication. It has read access only because nodes refuse to create a token without any
     /// right.
     #[must_use]
     pub fn lock() -> Self {
@@ -65,7 +74,8 @@ impl Token {
         Self { name, hash: LOCK_HASH, at_ns: 0, admin: false, all, databases: Vec::new() }
     }
 
-    /// Whether this is the [lock](LOCK).
+    /// Whether this is the [lock](LOCK), the placeholder token without a secret that keeps gateways
+    /// requiring authentication after all real tokens are revoked.
     #[must_use]
     pub fn is_lock(&self) -> bool {
         self.hash == LOCK_HASH
@@ -82,8 +92,8 @@ impl Token {
         set_granted(&mut self.databases, database, access);
     }
 
-    /// The part of this token that a client with these roles and grants may use itself. Returns `None` if no part is
-    /// left.
+    /// This token with its rights reduced to those that a client has itself, through its
+    /// certificate's `roles` and its grants in `limits`. Returns `None` if no right is left.
     #[must_use]
     pub fn within(&self, roles: Access, limits: Option<&ClientGrants>) -> Option<Self> {
         let all = self.all.and(roles).and(limits.map_or(Access::ALL, |limits| limits.all));

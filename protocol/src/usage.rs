@@ -1,8 +1,9 @@
 //! Disk usage of a set of shards: series, values and bytes by measurement, and the distinct values
 //! of each tag.
 //!
-//! Invariants: footprints can be added in any order, and a series or a tag value that several of them have counts once.
-//! A sum stays within a bounded memory however many shards it covers; it loses precision instead.
+//! Such a summary is called a *footprint*. Invariants: footprints can be added in any order, and a
+//! series or a tag value that several of them have counts once. A sum takes bounded memory however
+//! many shards it covers, and loses precision instead.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,10 +13,11 @@ mod distinct;
 pub use self::distinct::{Distinct, scale};
 use crate::cold::ColdSort;
 
-/// The memory limit of a footprint, in bytes. Above it, the footprint keeps smaller samples and
-/// fewer tags.
+/// The memory limit of one `Footprint`, in bytes. Above it, the footprint lists fewer tags, and
+/// keeps smaller samples of the hashes from which it estimates distinct counts.
 const MAX_BYTES: usize = 16 << 20;
-/// The minimum number of hashes per sample, and of tags per measurement, that trimming keeps.
+/// When a `Footprint` is shrunk to save memory, it keeps at least this many tags per measurement,
+/// and this many sampled hashes per distinct count.
 const MIN_KEPT: usize = 4;
 
 /// The size and cardinality of one copy of some shards.
@@ -74,7 +76,9 @@ impl Footprint {
         self.trim(MAX_BYTES);
     }
 
-    /// Halves the samples and the lists of tags until the footprint fits into `max_bytes`.
+    /// Shrinks the footprint until it takes at most `max_bytes` of memory. Each step halves the
+    /// number of tags per measurement, and of the sampled hashes from which distinct counts are
+    /// estimated.
     fn trim(&mut self, max_bytes: usize) {
         let mut kept = Distinct::SAMPLE;
         while kept > MIN_KEPT && self.memory() > max_bytes {
@@ -99,7 +103,8 @@ impl MeasurementFootprint {
         join(&mut self.tags, other.tags, |tag| &tag.key, |tag, other| tag.values.add(other.values));
     }
 
-    /// Keeps this many hashes of each sample, and this many of the tags with the most values.
+    /// Keeps only the `most` tags that have the most distinct values. Each distinct count also
+    /// keeps at most `most` of its sampled hashes.
     fn keep(&mut self, most: usize) {
         if self.tags.len() > most {
             self.tags.cold_sort_by_key(|tag| std::cmp::Reverse(tag.values.count()));

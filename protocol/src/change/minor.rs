@@ -72,8 +72,9 @@ impl Change {
         }
     }
 
-    /// Like [`Self::minor`], but also considers the content of the change. For example, later
-    /// versions give some conditions of deletions a meaning that older members would miss.
+    /// Like [`Self::minor`], but also considers the content of the change. For example, a deletion
+    /// whose condition tests the measurement's name needs protocol 1.4, because older members would
+    /// misread that condition.
     #[must_use]
     pub fn required_minor(&self) -> u16 {
         match self {

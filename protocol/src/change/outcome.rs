@@ -15,9 +15,9 @@ use crate::{
 pub enum Outcome {
     /// The change was applied.
     Done,
-    /// The node's id.
+    /// The change was applied, and this is the id of the node that it added.
     Node(NodeId),
-    /// The database's id.
+    /// The change was applied, and this is the id of the database that it created.
     Database(DatabaseId),
     /// The change was refused, and nothing has changed.
     Refused {
@@ -26,8 +26,9 @@ pub enum Outcome {
         /// A one-line, human-readable explanation.
         detail: String,
     },
-    /// Some items of the change were refused, and the rest were applied. The refused items are the
-    /// ones that the map lacks at this index.
+    /// Some items of the change, such as some of its new fields, were refused, and the rest were
+    /// applied. To find the refused items, check which ones are missing from the map after the
+    /// change.
     Partly {
         /// Why those items were refused.
         code: Code,

@@ -1,9 +1,11 @@
-//! The checkpoint of the continuous queries, from which the next gateway resumes when it takes
-//! over. It complements the [progress](super::Progress). Since minor 5.
+//! The stored state of the continuous queries, from which another gateway resumes them when it
+//! takes over. This checkpoint holds what the smaller [progress](super::Progress) records lack,
+//! such as the time windows that may have received late points. It exists since protocol 1.5.
 //!
 //! Invariants: nodes only store these records, and change them only when a query is created or
-//! restored. A checkpoint may be minutes old, but it is consistent: every point that arrived before
-//! its cursors is either in the results, or in a window that a query still has to compute.
+//! restored. A checkpoint may be minutes old, but it is consistent. Its cursors say how far each
+//! node's log of incoming data had been read. Every point before those positions is either
+//! reflected in the results, or lies in a window that a query still has to compute.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,12 +17,13 @@ use crate::{
 /// The stored state of all continuous queries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// The gateway that stored the checkpoint, or 0 once that gateway has given up its turn
-    /// (lease).
+    /// The id of the gateway that stored the checkpoint, or 0 once that gateway has given up its
+    /// lease on running the queries.
     pub runner: u128,
     /// When it was stored, in ns since the Unix epoch.
     pub at_ns: u64,
-    /// How far each node's log of arrivals has been read, ascending by node.
+    /// How far the gateway has read each node's log of the data that has entered its shards,
+    /// ascending by node.
     pub cursors: Vec<Cursor>,
     /// The state of each continuous query, ascending by id.
     pub queries: Vec<QueryState>,
@@ -39,7 +42,8 @@ impl Checkpoint {
     }
 }
 
-/// A position in the log of arrivals of one node.
+/// How far the gateway has read one node's log of arrivals, which lists the data that has entered
+/// that node's shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The node.
@@ -59,7 +63,7 @@ pub struct QueryState {
     /// The corrected start of the query's first window, if the start in its definition came from a
     /// wrong clock.
     pub corrected_from: Option<i64>,
-    /// The data that the query's source and target have lost.
+    /// The known losses of data in the query's input, and among the results that it has written.
     pub history: History,
     /// The finished windows that may have received late points, and so may need to be computed
     /// again.
@@ -71,13 +75,13 @@ pub struct QueryState {
     pub backfill: (u64, Tally),
 }
 
-/// The data that the source and the target of a continuous query have lost. Deletions are not
-/// included, because they have their own records.
+/// The known losses of data in a continuous query's source (which it reads) and target (where it
+/// writes its results). Deletions are not included, because they have their own records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The id and the retention of the target's policy, and then of each source's policy, as last
-    /// seen. A missing policy has the id 0. The list is empty before the query first reads the map,
-    /// and after a restore.
+    /// The id and the retention of each policy that the query uses, as the query last saw them. The
+    /// policy that it writes to comes first, and then those that it reads. A missing policy has the
+    /// id 0. The list is empty before the query first reads the map, and after a restore.
     pub policies: Vec<(PolicyId, u64)>,
     /// The highest node id in the map when the query last read it.
     pub newest_node: NodeId,
@@ -85,14 +89,16 @@ pub struct History {
     pub incomplete: Ranges,
     /// The time ranges in which results were dropped together with their policy or shard group.
     pub erased: Ranges,
-    /// The version ranges of results that may have been computed from points that were since lost
-    /// without a record here. A range that starts at `i64::MIN` ends at the creation of the query.
-    /// Every other range spans from a backup to its restore.
+    /// Ranges of write versions. A stored result with such a version may have been computed from
+    /// points that were lost later, without a record of that loss here.
+    ///
+    /// A range that starts at `i64::MIN` ends at the creation of the query. Every other range spans
+    /// from a backup to its restore.
     pub rolled_back: Ranges,
 }
 
 impl History {
-    /// The version of the query's creation, or 0 if that was not recorded.
+    /// The write version at which the query was created, or 0 if that was not recorded.
     #[doc(hidden)]
     #[must_use]
     pub fn created(&self) -> Version {
@@ -100,13 +106,14 @@ impl History {
         Version(first.map_or(0, |range| range.end.max(0).unsigned_abs()))
     }
 
-    /// Records the version of the query's creation.
+    /// Records the write version at which the query was created.
     #[doc(hidden)]
     pub fn set_created(&mut self, version: Version) {
         self.rolled_back.add(i64::MIN..encoded(version));
     }
 
-    /// The version range from each backup to its restore.
+    /// For each restore of the query, the range of write versions from the start of the backup to
+    /// the restore.
     #[doc(hidden)]
     pub fn restores(&self) -> impl Iterator<Item = &std::ops::Range<i64>> {
         self.rolled_back.as_slice().iter().filter(|range| range.start > i64::MIN)
@@ -125,13 +132,15 @@ impl History {
         self.rolled_back.add(encoded(backup)..encoded(restore));
     }
 
-    /// Adds the backups and restores of another history of the same query.
+    /// Copies the ranges from a backup to its restore out of `other`, which is another `History` of
+    /// the same query.
     #[doc(hidden)]
     pub fn add_restores_of(&mut self, other: &Self) {
         self.rolled_back.extend(other.restores().cloned());
     }
 
-    /// The version of the creation or of the last restore, whichever is later, or 0 without either.
+    /// The write version at which the query was created or last restored, whichever is later. It is
+    /// 0 if neither was recorded.
     #[doc(hidden)]
     #[must_use]
     pub fn latest_version(&self) -> Version {
@@ -140,18 +149,19 @@ impl History {
         )
     }
 
-    /// Lowers any later creation or restore version to `version`. This also closes the open range
-    /// of a backup.
+    /// Cuts the ranges in `rolled_back` off at `version`, so that no creation or restore is
+    /// recorded after it. This also ends the range that `back_up` has left open.
     #[doc(hidden)]
     pub fn cap_versions(&mut self, version: Version) {
         self.rolled_back.remove(&(encoded(version)..i64::MAX));
     }
 
-    /// Records a backup that begins at this version, as an open range. Restoring the backup closes
-    /// the range.
+    /// Records a backup that begins at this version, as a range in `rolled_back` that has no end
+    /// yet. Restoring the backup gives the range its end.
     #[doc(hidden)]
     pub fn back_up(&mut self, version: Version) {
-        // Leave a gap after the creation's range, because `Ranges` merges ranges that touch.
+        // Leave a gap after the range that ends at the query's creation, because `Ranges` would
+        // merge two ranges that touch.
         let start = version.0.max(self.created().0 + 1);
         self.rolled_back.add(encoded(Version(start))..i64::MAX);
     }
@@ -170,14 +180,14 @@ pub struct Tally {
     pub added: u64,
     /// The results that have replaced another value.
     pub replaced: u64,
-    /// The results that were left out because their source has lost points.
+    /// The results that were not written because the query's input has lost points.
     pub incomplete: u64,
     /// The results that were left out because they had been deleted.
     pub deleted: u64,
     /// The results that were left out because the target has a value that another writer wrote.
     pub foreign: u64,
-    /// The results that were left out because their window already has results, and the query
-    /// cannot safely be computed twice.
+    /// The results that were not written because their time window already has results, and the
+    /// query may choose different rows on a second run, as `top()` does.
     pub unrepeatable: u64,
 }
 

@@ -11,8 +11,8 @@ use crate::grant::Access;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Edit {
-    /// Creates a user without rights in any database. Once a user has a password, the gateways
-    /// require authentication, as they do after the first token.
+    /// Creates a user without rights in any database. Once any user has a password, the gateways
+    /// require authentication, as they also do once the cluster has a token.
     CreateUser {
         /// Its name.
         name: String,
@@ -107,7 +107,7 @@ pub enum Edit {
         /// Its name.
         name: String,
     },
-    /// Records that a statement has explicitly set the replication factor of a policy.
+    /// Records that an InfluxQL statement has explicitly set the replication factor of a policy.
     StateCopies {
         /// The database.
         database: String,

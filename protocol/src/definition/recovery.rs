@@ -1,9 +1,12 @@
-//! Records that let a recovered cluster apply the revocations that only its lost nodes knew about.
+//! Records that keep revoked access from coming back when a cluster is recovered from the loss of
+//! its Raft majority. The recovered cluster continues from the log of one surviving node, and that
+//! log may lack the latest revocations. A lost node that returns later can supply them.
 //!
 //! A [`Recovered`] says where the surviving node's log ended, so that a returning node can tell
-//! whether its own log went further. [`AccessMarks`] say which passwords and rights were set since
-//! the recovery. The returning node sends [`LostAccess`]. The cluster then revokes any access that
-//! is missing from it, unless that access was set since the recovery.
+//! whether its own log went further. The returning node sends a [`LostAccess`], which lists the
+//! access that its own log allows. The cluster then revokes all other access, except for the
+//! passwords and rights that were set since the recovery. [`AccessMarks`] record which ones those
+//! are.
 //!
 //! Invariant: only nodes see these records. Neither clients nor backups get them.
 
@@ -19,8 +22,8 @@ use crate::{
     token::Token,
 };
 
-/// The last entry of a metadata log. If two logs belong to one cluster, the log with the higher
-/// last entry has all committed entries of the other.
+/// Identifies the last entry of a node's Raft log. Of two logs of one cluster, the one whose last
+/// entry compares higher has all committed entries of the other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LastEntry {
     /// Its term.
@@ -34,14 +37,14 @@ pub struct LastEntry {
 /// The record of a recovery from the loss of a Raft majority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovered {
-    /// The cluster that was lost.
+    /// The id that the cluster had before the recovery.
     pub lost: ClusterId,
     /// The last entry in the log of the node that survived.
     pub end: LastEntry,
-    /// The index of the successor cluster's first map. All of that cluster's commands have higher
-    /// indexes.
+    /// The index of the first map after the recovery. All commands of the recovered cluster have
+    /// higher indexes.
     pub index: u64,
-    /// The first database id that the successor cluster assigns.
+    /// The first database id that the cluster assigns after the recovery.
     pub next_database: DatabaseId,
 }
 
@@ -55,7 +58,8 @@ pub enum Holder {
     Token(String),
     /// The user with this name.
     User(String),
-    /// The programs that gateways serve while the cluster has no token.
+    /// The programs on a gateway's own machine, which it serves without authentication while the
+    /// cluster has no token.
     Local,
 }
 
@@ -75,7 +79,8 @@ impl fmt::Display for Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Part {
-    /// All access at once: the holder was created, or its limits were lifted.
+    /// All access at once, which is set when the client, token or user is created, or when its
+    /// limits are lifted.
     Whole,
     /// The password.
     Password,
@@ -85,18 +90,20 @@ pub enum Part {
     Write(Option<DatabaseId>),
 }
 
-/// When a password or a right was set. Later moments compare higher, also across recoveries.
+/// The position in the Raft log at which a password or a right was set. Later settings compare
+/// higher, even if the cluster was recovered from a lost majority in between.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SetAt {
-    /// The index of the command that set it. For a command that only lost nodes had, this is the
-    /// [`Recovered::index`].
+    /// The log index of the command that set the password or right. If a recovery lost that command
+    /// and a returning node supplied it, this is the [`Recovered::index`] instead.
     pub index: u64,
-    /// For a command that only lost nodes had, the last entry of the log that had it. Otherwise all
-    /// zeros.
+    /// If a recovery lost the command and a returning node supplied it, the last entry of that
+    /// node's log. Otherwise all zeros.
     pub lost: LastEntry,
 }
 
-/// The passwords and rights that a client, token or user was given after a recovery.
+/// Which passwords and rights a client, token or user was given after the cluster was recovered
+/// from a lost Raft majority.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessMarks {
     /// The client, token or user.
@@ -105,13 +112,13 @@ pub struct AccessMarks {
     pub parts: Vec<(Part, SetAt)>,
 }
 
-/// The access that one client, token or user had in the lost cluster.
+/// The access that one client, token or user had before the cluster lost its Raft majority.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowed {
     /// The client, token or user.
     pub holder: Holder,
-    /// The holder's rights, in the form of a token. For a client, only `all` and `databases` are
-    /// used.
+    /// The rights of the client, token or user, stored as a `Token`. For a client, only `all` and
+    /// `databases` are used.
     pub rights: Token,
     /// The password of a user.
     pub password: Option<PasswordHash>,
@@ -132,11 +139,12 @@ impl Allowed {
     }
 }
 
-/// The access that a lost cluster allowed, according to the log of one of its nodes. One value
-/// covers a sorted range of clients, tokens and users.
+/// The access that a cluster allowed before it lost its Raft majority, according to the log of one
+/// of its nodes. The sorted list of all clients, tokens and users may be sent in pieces, and one
+/// `LostAccess` covers the piece between `from` and `to`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostAccess {
-    /// The lost cluster.
+    /// The id of the cluster that lost its majority.
     pub cluster: ClusterId,
     /// The last entry in the log of the node that reports this.
     pub end: LastEntry,
@@ -146,21 +154,24 @@ pub struct LostAccess {
     pub is_closed: bool,
     /// The lost cluster's default grants, for clients without their own.
     pub others: Option<ClientGrants>,
-    /// The first client, token or user of the range, or `None` for no lower bound.
+    /// The first client, token or user that this value covers, or `None` for no lower bound.
     pub from: Option<Holder>,
-    /// The end of the range (exclusive), or `None` for no upper bound.
+    /// The client, token or user before which this value's coverage ends, or `None` for no upper
+    /// bound.
     pub to: Option<Holder>,
-    /// All of the lost cluster's holders in the range, ascending.
+    /// The access of each client, token and user between `from` and `to`, ascending.
     pub holders: Vec<Allowed>,
 }
 
 impl LostAccess {
-    /// The first minor version of the protocol that has these records and their command.
+    /// The first minor version of the protocol that has this type, and `Change::Withdraw`, which
+    /// carries it.
     pub const MINOR: u16 = 5;
 }
 
 impl ClusterMap {
-    /// The record of the recovery from this lost cluster.
+    /// The record that this cluster was recovered from the cluster `lost`, which had lost its Raft
+    /// majority.
     #[must_use]
     pub fn recovery(&self, lost: ClusterId) -> Option<&Recovered> {
         match self.definition(&DefinitionKey::Recovered(lost))? {
@@ -169,7 +180,7 @@ impl ClusterMap {
         }
     }
 
-    /// Whether the map has the record of any recovery.
+    /// Whether the map records any recovery from a lost Raft majority.
     #[must_use]
     pub fn has_recoveries(&self) -> bool {
         let first = DefinitionKey::Recovered(ClusterId(0));
@@ -179,7 +190,8 @@ impl ClusterMap {
             .is_some_and(|definition| matches!(**definition, Definition::Recovered(_)))
     }
 
-    /// The passwords and rights that a client, token or user was given after a recovery.
+    /// The passwords and rights that a client, token or user was given after the cluster was
+    /// recovered from a lost Raft majority.
     #[must_use]
     pub fn marks(&self, holder: &Holder) -> &[(Part, SetAt)] {
         match self.definition(&DefinitionKey::Marks(holder.clone())) {

@@ -1,7 +1,8 @@
-//! Which gateway runs the continuous queries and subscriptions, and how far each of them has
-//! progressed.
+//! Records which gateway runs the continuous queries and subscriptions, and how far each query and
+//! subscription has progressed.
 //!
-//! Invariant: only the gateway that has the turn records progress.
+//! Invariant: only one gateway at a time has the lease to run them, which is called the turn. Only
+//! that gateway records progress.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use super::{ContinuousQuery, Definition};
 /// The state of all continuous queries and subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs {
-    /// The latest turn (lease) that a gateway has taken. It may have expired.
+    /// The latest lease on running the queries and subscriptions that a gateway has taken. It may
+    /// have expired.
     pub turn: Option<Turn>,
     /// The progress of each query and subscription, ascending by id.
     pub progress: Vec<Progress>,
@@ -30,11 +32,12 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// The longest turn that one command gives, in ns, so that no gateway can keep the others out for long.
+    /// The longest lease that one command gives, in ns, so that a gateway cannot block the other
+    /// gateways for long.
     pub const MAX_NS: u64 = 60_000_000_000;
 
-    /// Whether the turn's end is plausible at `now_ns`. An end more than the longest turn ahead
-    /// must have come from a wrong clock.
+    /// Whether the end of this lease is plausible at `now_ns`. An end that is more than `MAX_NS`
+    /// ahead must have come from a wrong clock.
     #[must_use]
     pub const fn is_credible(&self, now_ns: u64) -> bool {
         self.until_ns <= now_ns.saturating_add(Self::MAX_NS)
@@ -46,9 +49,9 @@ impl Turn {
 pub struct Progress {
     /// The query or the subscription.
     pub id: u64,
-    /// When the query's first unfinished run is due, in ns since the Unix epoch. It advances past a
-    /// failed run only once the query's [state](super::QueryState::failed) records that run's
-    /// windows.
+    /// When the query's first unfinished run is due, in ns since the Unix epoch. This time advances
+    /// past a failed run only once the query's [state](super::QueryState::failed) lists that run's
+    /// time windows as failed.
     pub due: i64,
     /// The id of a backfill, and the time up to which it is done.
     pub backfilled: Option<(u64, i64)>,
@@ -57,8 +60,8 @@ pub struct Progress {
     /// For a subscription, the number of dropped batches. For a query, the number of results that
     /// differed from the stored value but were not written.
     pub dropped: u64,
-    /// For a subscription, when it last dropped a batch, in ns since the Unix epoch. For a query,
-    /// the number of the reason why it last skipped a result.
+    /// For a subscription, when it last dropped a batch, in ns since the Unix epoch. A query reuses
+    /// this field for the number of the `SkipReason` for which it last left a result unwritten.
     pub dropped_ns: u64,
 }
 
@@ -73,7 +76,8 @@ impl Progress {
         DroppedBatches { count: self.dropped, last_ns: self.dropped_ns }
     }
 
-    /// Counts batches that a subscription has dropped at this time.
+    /// Adds `count` to the batches that a subscription has dropped, and records `now_ns` as the
+    /// time of the last drop.
     #[doc(hidden)]
     pub const fn add_dropped_batches(&mut self, count: u64, now_ns: u64) {
         self.dropped += count;
@@ -123,13 +127,14 @@ pub struct LeftAlone {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SkipReason {
-    /// The source has lost points.
+    /// The data that the query reads has lost points.
     Incomplete,
     /// The result was deleted.
     Deleted,
-    /// The target has a value that the query has not written.
+    /// Another writer has already stored a value where the result would go.
     Foreign,
-    /// The window already has results, and the query cannot safely be computed twice.
+    /// The time window already has results, and the query may choose different rows on a second
+    /// run, as `top()` does.
     Unrepeatable,
 }
 
@@ -144,7 +149,7 @@ impl SkipReason {
 }
 
 impl Runs {
-    /// The record of a query or a subscription, if it has one yet.
+    /// The progress of a query or a subscription, if any was recorded yet.
     #[must_use]
     pub fn of(&self, id: u64) -> Option<&Progress> {
         self.progress.get(self.progress.binary_search_by_key(&id, |progress| progress.id).ok()?)
@@ -161,7 +166,7 @@ impl Runs {
         self.turn.as_ref().filter(|turn| now_ns < turn.until_ns)
     }
 
-    /// When the query's first run that has not yet succeeded is due.
+    /// The scheduled time of the query's earliest run that has not succeeded yet.
     #[must_use]
     pub fn due(&self, query: &ContinuousQuery) -> i64 {
         self.of(query.id).map_or(query.due, |progress| progress.due.max(query.due))
@@ -175,8 +180,8 @@ impl Runs {
         Some(done.filter(|(id, _)| *id == backfill.id).map_or(backfill.from, |(_, time)| time))
     }
 
-    /// A definition in the form in which a backup stores it. A continuous query is changed so that
-    /// it resumes from its current progress.
+    /// Converts a definition to the form that a backup stores. A continuous query gets its current
+    /// progress as its start, so that it resumes there after a restore.
     #[must_use]
     pub fn resumable(&self, definition: &Arc<Definition>) -> Arc<Definition> {
         let Some(query) = definition.as_query() else { return Arc::clone(definition) };

@@ -1,4 +1,5 @@
-//! Applies the deletions of one series to its values.
+//! Filters deleted values out of the rows of one series, given the deletion records that apply to
+//! that series.
 //!
 //! Invariant: every method here agrees with [`Deletion::covers`], which is the only definition of a
 //! covered value.
@@ -40,16 +41,16 @@ impl<'a> Cover<'a> {
         self.0.iter().any(|deletion| deletion.covers(field, name, time, version))
     }
 
-    /// The deletions that may cover a value within these times whose version is at least `lowest`. If there are none,
-    /// such values need no filter.
+    /// Narrows these deletions to the ones that may cover a value with a time in `times` and a
+    /// version of at least `lowest`. If the result is empty, such values need no filtering.
     #[must_use]
     pub fn within(&self, times: RangeInclusive<i64>, lowest: Version) -> Self {
         let reach = Reach::of(&times, lowest);
         Self(self.0.iter().copied().filter(|deletion| reach.meets(Extent::of(deletion))).collect())
     }
 
-    /// Whether one deletion covers every value within these times whose version is at most `highest`. Such values need
-    /// not be read.
+    /// Whether a single deletion covers every value with a time in `times` and a version of at most
+    /// `highest`. If so, a read can skip those values.
     #[must_use]
     pub fn covers_all(&self, times: RangeInclusive<i64>, highest: Version) -> bool {
         self.0.iter().any(|deletion| {

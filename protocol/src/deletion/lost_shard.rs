@@ -1,8 +1,9 @@
-//! Stores an operator's acceptance of a lost shard as a deletion record, because continuous queries
-//! already take those into account, and backups keep them.
+//! Records that an operator has accepted the loss of a shard's data. Continuous queries must know
+//! that their input may be incomplete there. The loss is stored in the form of a deletion record,
+//! because continuous queries already take deletions into account, and backups keep them.
 //!
-//! Invariant: such a record covers no value. It has version 0, and its condition requires an
-//! artificial tag that only serves to name the shard.
+//! Invariant: the record of a loss deletes no value. It has version 0, and its condition requires
+//! an artificial tag whose value is the shard's id.
 
 use super::{Deletion, DeletionRequest, Predicate};
 use crate::{
@@ -15,7 +16,8 @@ use crate::{
 const SHARD_TAG: &str = "_lost_shard";
 
 impl Deletion {
-    /// The command that records the accepted loss of a shard.
+    /// The metadata command which records that an operator has accepted the loss of this shard's
+    /// data.
     #[doc(hidden)]
     #[must_use]
     pub fn record_loss(place: &ShardPlace<'_>, nonce: u128) -> Change {
@@ -32,8 +34,9 @@ impl Deletion {
         Change::Delete { request, version: Version(0) }
     }
 
-    /// Whether this record stands for a lost shard. It then deletes nothing, and means that any
-    /// series in its policy and time range may have lost points.
+    /// Whether this record only notes that an operator has accepted the loss of a shard. Such a
+    /// record deletes nothing. It means that any series in its policy and time range may have lost
+    /// points.
     #[doc(hidden)]
     #[must_use]
     pub const fn is_accepted_loss(&self) -> bool {

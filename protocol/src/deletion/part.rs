@@ -1,6 +1,7 @@
-//! Removes the values that deletions cover from an encoded part, and reports which rows had them.
+//! Removes deleted values from an encoded part (the rows of a batch for one shard), and reports
+//! which rows had such values.
 //!
-//! Invariant: the remaining part keeps the header fields that its writer supplied, and has exactly
+//! Invariant: the filtered part keeps the header fields that its writer supplied, and has exactly
 //! the values that no deletion covers. So it is stored like any other part, and every replica
 //! computes the same result.
 
@@ -17,8 +18,9 @@ use crate::{
     point::Point,
 };
 
-/// The rows of a part that have a covered value: one bit for each row in the order of the encoding, lowest bit first.
-/// This is the payload of [`Written`](crate::message::Written).
+/// A bitmap of the rows of a part that have a value which a deletion covers. It has one bit for
+/// each row, in the order of the encoding, lowest bit first. A node returns it as the payload of
+/// [`Written`](crate::message::Written).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoveredRows(Vec<u8>);
 
@@ -35,7 +37,8 @@ impl CoveredRows {
         self.0.get(row / 8).is_some_and(|byte| byte & (1 << (row % 8)) != 0)
     }
 
-    /// Adds the covered rows from the payload of an owner's answer.
+    /// Adds the rows that an owner reports as deleted. `payload` is the bitmap from that owner's
+    /// answer to the write.
     pub fn add(&mut self, payload: &[u8]) {
         self.0.resize(self.0.len().max(payload.len()), 0);
         iter::zip(&mut self.0, payload).for_each(|(own, other)| *own |= other);
@@ -93,8 +96,9 @@ pub enum StripError {
 }
 
 impl Deletions {
-    /// Takes the covered values out of a part. A part without any is returned as it is, and is not decoded unless a
-    /// deletion concerns one of its measurements.
+    /// Removes the values that these deletions cover from a part. If no value is covered, the part
+    /// is returned unchanged. The part is decoded only if a deletion may apply to one of its
+    /// measurements.
     ///
     /// # Errors
     /// See [`StripError`].

@@ -1,7 +1,9 @@
-//! Bounds on times, versions and ids, which let a search skip many deletion records at once.
+//! Bounds on times, versions and ids, which let a search for the deletions of some values skip many
+//! deletion records at once.
 //!
-//! Invariant: if a [`Reach`] does not meet the [`Extent`] of some records, none of them covers a
-//! value within that reach.
+//! A [`Reach`] bounds the values that a search is about, and an [`Extent`] bounds what some
+//! deletion records cover. Invariant: if the two do not overlap, none of those records covers any
+//! of those values.
 
 use std::ops::RangeInclusive;
 
@@ -16,7 +18,7 @@ pub struct Reach {
     pub times: (i64, i64),
     /// The lowest version of the values.
     pub lowest: Version,
-    /// The lowest id of the wanted records.
+    /// The lowest id that a deletion record must have to be found.
     pub first_id: DeletionId,
 }
 
@@ -24,7 +26,8 @@ impl Reach {
     /// The bounds that include every record.
     pub const ALL: Self = Self::of(&(i64::MIN..=i64::MAX), Version(0));
 
-    /// The records that may cover a value within these times whose version is at least `lowest`.
+    /// Creates the bounds of a search for deletion records. The search finds the records that may
+    /// cover a value with a time in `times` and a version of at least `lowest`.
     #[must_use]
     pub const fn of(times: &RangeInclusive<i64>, lowest: Version) -> Self {
         Self { times: (*times.start(), *times.end()), lowest, first_id: DeletionId(0) }

@@ -1,12 +1,13 @@
-//! Retired field ids: the ids of dropped fields, whose values count as deleted whatever their
-//! version. This file also indexes them by name.
+//! Finds out whether a field id is retired, which means that its field was dropped. The values of a
+//! retired id count as deleted whatever their version. This file also indexes the deletion records
+//! of drops by measurement and field name.
 //!
-//! After a drop, the dropped names have no id, and any new id is higher than all earlier ones. So a
-//! single upper bound can replace the list of every id that the names have had. Since no field has
-//! the id 0, the list `[0, last]` encodes the bound `last`.
+//! A record need not list every id that it retires. A drop removes all ids of the dropped fields,
+//! and a field that is registered later gets a higher id. So the highest retired id is enough, as
+//! an upper bound. No field has the id 0, so the list `[0, last]` encodes the bound `last`.
 //!
-//! Invariant: a bound applies only to the policy, the measurements and the field of its record,
-//! because other fields keep their lower ids.
+//! Invariant: a bound applies only to the policy, the measurements and the field that its record
+//! names, because other fields still use lower ids.
 
 use std::sync::Arc;
 
@@ -20,20 +21,22 @@ use crate::{
 };
 
 impl Deletion {
-    /// The first minor version in which a record may store its retired ids as an upper bound, and
-    /// in which records that share a condition count its size only once.
+    /// The first minor version of the protocol with smaller deletion records. From this version on,
+    /// a record may store only an upper bound of the field ids that it drops. Records with the same
+    /// condition also count its size only once towards their limit.
     #[doc(hidden)]
     pub const SHARED_MINOR: u16 = 6;
 
-    /// The value of [`Self::retired`] for all ids up to this one.
+    /// Encodes "every field id up to `last`" as a value for [`Self::retired`], the list of dropped
+    /// ids.
     #[doc(hidden)]
     #[must_use]
     pub fn all_up_to(last: FieldId) -> Vec<FieldId> {
         vec![FieldId(0), last]
     }
 
-    /// The upper bound of the field ids that the record retires, or `None` if it lists the ids
-    /// individually.
+    /// The highest field id that this record drops, if the record stores only that upper bound.
+    /// Returns `None` if it lists the dropped ids individually.
     #[doc(hidden)]
     #[must_use]
     pub fn retired_bound(&self) -> Option<FieldId> {
@@ -50,7 +53,8 @@ impl Deletion {
         self.retired_bound().map_or_else(|| self.request.minor(), |_| Self::SHARED_MINOR)
     }
 
-    /// Whether the record retires this field id, assuming that it applies to the series.
+    /// Whether this record drops the field with this id and name. The caller must have checked that
+    /// the record applies to the series.
     pub(super) fn retires(&self, field: FieldId, name: &[u8]) -> bool {
         match self.retired_bound() {
             Some(last) => {
@@ -61,13 +65,13 @@ impl Deletion {
     }
 }
 
-/// An index of the deletion records that retire field ids.
+/// An index of the deletion records that drop fields. The ids of dropped fields are called retired.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Retired {
     /// The records, keyed by the hashes of their unescaped measurement and field names. The empty
     /// name stands for all.
     by_name: Entries<(u64, u64, DeletionId)>,
-    /// The highest field id that any record has ever retired.
+    /// The highest field id that any record has ever dropped.
     pub(super) highest: Option<FieldId>,
 }
 

@@ -1,7 +1,9 @@
-//! A scope holds the deletion records of one measurement, or those that apply to all measurements.
-//! It indexes them by a tag value that they require.
+//! An index that finds the deletion records which may apply to a series, without testing every
+//! record. It indexes each record by a tag value that its condition requires, such as `host=a`. One
+//! `Scope` holds the records of one measurement, or the records that apply to all measurements.
 //!
-//! Invariant: the candidates of a series include every record of the scope whose condition holds for it.
+//! Invariant: a lookup for a series returns every record whose condition the series meets, and
+//! perhaps others too.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +17,8 @@ use crate::{
     select::Matcher,
 };
 
-/// The cap on how many records are counted per tag when choosing the rarest tag to index by.
+/// A record is indexed under the tag value that has the fewest records so far. When tag values are
+/// compared for that, the count of each stops at this number.
 const MAX_COUNTED_RECORDS: usize = 64;
 
 /// A record with its compiled condition.
@@ -56,7 +59,8 @@ impl Scope {
         }
     }
 
-    /// Removes a record from the lists of all tags that [`Self::add`] could have picked.
+    /// Removes a record from the index. [`Self::add`] may have indexed it under any tag value of
+    /// its condition, so this looks under all of them.
     pub(super) fn remove(&mut self, id: DeletionId, matcher: &Matcher) {
         self.general.remove(&id);
         match matcher {
@@ -77,8 +81,9 @@ impl Scope {
         }
     }
 
-    /// Finds tags of which every matching series has at least one. If there is a choice, it picks
-    /// the tags under which the fewest records are indexed, which keeps the lists short.
+    /// Chooses the tag values under which to index a record. Every series that meets the condition
+    /// has at least one of them. If there is a choice, this takes the values that have the fewest
+    /// records so far, which keeps the index's lists short.
     fn required_tags(&self, matcher: &Matcher) -> Option<Vec<Tag>> {
         match matcher {
             Matcher::TagIn(key, values) if !values.iter().any(Bytes::is_empty) => {

@@ -1,10 +1,14 @@
 //! The deletions of one database, indexed by measurement and by tag value.
 //!
-//! Invariants: the index finds every record that applies to a series, and the record's own matcher
-//! decides. A series costs nothing for records of other measurements, and one search for each tag
-//! key that records require. Copies of a set share most of their memory, so adding or removing a
-//! record takes about the same time however many others there are. Records that differ only in
-//! their times have one *subject*, and a series is tested once for all of them.
+//! Invariant: the index finds every record that may apply to a series, and each record's own
+//! condition then decides.
+//!
+//! A lookup for a series spends no time on records of other measurements. It makes one search for
+//! each tag key that some record requires. Records that differ only in their time range are said to
+//! have the same *subject*, and a series is tested once for all of them.
+//!
+//! Copies of a set share most of their memory, so adding or removing a record takes about the same
+//! time however many others there are.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -38,7 +42,8 @@ pub struct Deletions {
     /// only the oldest is here. The empty name stands for all measurements.
     scopes: SharedMap<Bytes, Arc<Scope>>,
     by_nonce: SharedMap<(u128, DeletionId), ()>,
-    /// Each record, keyed by each of its [`restrictions`] and then by the start of its time range.
+    /// An index for finding the records that a new deletion includes. Each record appears once for
+    /// each of its [`restrictions`], under that hash and the start of its time range.
     by_restriction: SharedMap<(u64, i64, DeletionId), ()>,
     version: Version,
     weight: usize,
@@ -59,9 +64,9 @@ fn scope_of(deletion: &Deletion) -> Bytes {
     escaped.into()
 }
 
-/// Hashes of the restrictions of a predicate: its measurement, its field, and its conditions on
-/// tags. Any predicate that it includes has them too. The first hash is always 0, which every
-/// predicate shares.
+/// One hash for each restriction of a predicate: its measurement, its field, and each of its
+/// conditions on tags. A narrower predicate, which this one includes, has all these hashes too. The
+/// first hash is always 0, which every predicate shares.
 fn restrictions(predicate: &Predicate) -> impl Iterator<Item = u64> {
     let names = predicate.measurement.iter().chain(&predicate.field).map(|name| series_hash(name));
     let parts = conjuncts(&predicate.tags)
@@ -147,7 +152,8 @@ impl Deletions {
         self.get(*id).filter(|_| *found == nonce)
     }
 
-    /// The records whose predicates this one [includes](Predicate::includes), whatever their versions.
+    /// The records whose own predicates are [included](Predicate::includes) in `predicate`, which
+    /// means that it matches every value that they match. Versions are ignored.
     #[must_use]
     pub fn included_in(&self, predicate: &Predicate) -> Vec<&Deletion> {
         let known = self.may_be_included_in(predicate).into_iter().filter_map(|id| self.get(id));
@@ -155,8 +161,9 @@ impl Deletions {
         known.filter(|deletion| includes(deletion.predicate())).collect()
     }
 
-    /// The candidates for `included_in`: the records that start within the predicate's time range,
-    /// and share the rarest of its restrictions.
+    /// The candidates that `included_in` has to test. They start within the predicate's time range,
+    /// and share one of its restrictions (its measurement, its field or a condition on tags). The
+    /// restriction with the fewest records is used.
     pub(super) fn may_be_included_in(&self, predicate: &Predicate) -> Vec<DeletionId> {
         let Predicate { from, to, .. } = *predicate;
         let listed = |hash: u64| {
@@ -185,14 +192,15 @@ impl Deletions {
         self.entries.missing_in(&other.entries).map(|entry| &entry.deletion)
     }
 
-    /// The sum of the [weights](Deletion::weight) of the records.
+    /// The sum of the records' [weights](Deletion::weight), which are their estimated sizes in
+    /// bytes.
     #[must_use]
     pub const fn weight(&self) -> usize {
         self.weight
     }
 
-    /// The total weight (accounted size) by the rules of minor 6, under which records that differ
-    /// only in their times count their condition once.
+    /// The estimated size of all records in bytes, by the rules of protocol 1.6. Under those rules,
+    /// records that differ only in their time range count their condition once.
     #[doc(hidden)]
     #[must_use]
     pub const fn shared_weight(&self) -> usize {
@@ -205,7 +213,8 @@ impl Deletions {
         self.iter().next_back().map_or(DeletionId(0), |deletion| deletion.id)
     }
 
-    /// The highest version of the records. A value with a higher one is covered only if its field id is retired.
+    /// The highest version of any record. A value with a higher version is deleted only if its
+    /// field was dropped.
     #[must_use]
     pub const fn version(&self) -> Version {
         self.version
@@ -218,7 +227,8 @@ impl Deletions {
             || self.retired.highest.is_some_and(|highest| fields.any(|field| field <= highest))
     }
 
-    /// Whether a drop in this policy alone may have retired a field id. Other policies may still use the id.
+    /// Whether this field id may have been dropped by a deletion that is limited to `policy`. Other
+    /// policies may still use the id.
     #[must_use]
     pub fn is_retired_in(&self, policy: PolicyId, field: FieldId) -> bool {
         let mut drops =
@@ -228,7 +238,8 @@ impl Deletions {
         })
     }
 
-    /// Whether the id of a field is retired in a policy. Both names are unescaped.
+    /// Whether the field with this id and name was dropped in a policy. The names of the
+    /// measurement and the field are unescaped.
     #[doc(hidden)]
     #[must_use]
     pub fn retires(&self, policy: PolicyId, measurement: &[u8], field: (FieldId, &[u8])) -> bool {
@@ -236,8 +247,8 @@ impl Deletions {
         self.retired.has(policy, measurement, id, name)
     }
 
-    /// Whether values of this version and of these fields of an escaped measurement may be covered. It is false for
-    /// ordinary new writes.
+    /// A quick test whether a deletion may cover values with this version in these fields. It is
+    /// false for ordinary new writes. The measurement's name is escaped.
     #[doc(hidden)]
     #[must_use]
     pub fn may_cover_in<'f>(
@@ -284,8 +295,8 @@ impl Deletions {
         alike.find(|entry| entry.deletion.predicate().subject() == predicate.subject()).cloned()
     }
 
-    /// Adds a record to `by_subject` or removes it. It also updates the scope, which holds only the
-    /// oldest record of each subject.
+    /// Adds a record to `by_subject` or removes it. A subject is a predicate without its time
+    /// range. This also updates `scopes`, which holds only the oldest record of each subject.
     fn change_subject(&mut self, entry: &Arc<Entry>, adds: bool) {
         let deletion = &entry.deletion;
         let key = (entry.subject, entry.deletion.id);
@@ -358,9 +369,9 @@ impl Deletions {
         }
     }
 
-    /// The set of those records after `id` that pass a test, such as the records that one shard
-    /// still has to apply. It reuses the compiled conditions, and takes time only for the records
-    /// after `id`.
+    /// Returns a new set with the records that have a higher id than `id` and pass a test, such as
+    /// the records that one shard still has to apply. This reuses their compiled conditions, and
+    /// spends no time on records up to `id`.
     #[must_use]
     pub fn subset(&self, id: DeletionId, passes: impl Fn(&Deletion) -> bool) -> Self {
         let mut subset = Self::new(self.database);
@@ -390,8 +401,8 @@ impl Deletions {
         self.cover_within(policy, series, Reach::ALL)
     }
 
-    /// Like [`Self::cover`], but returns only the records within the bounds of `reach`. Skipping
-    /// the others is cheap, even if there are years of them.
+    /// Like [`Self::cover`], but returns only the records within the time, version and id bounds of
+    /// `reach`. Skipping the other records is cheap, even if years of deletions have accumulated.
     #[doc(hidden)]
     #[must_use]
     pub fn cover_within(&self, policy: PolicyId, series: &[u8], reach: Reach) -> Cover<'_> {
@@ -399,7 +410,7 @@ impl Deletions {
         Cover::new(self.applying(policy, &series, reach).collect())
     }
 
-    /// Whether [`Self::cover_within`] has any record.
+    /// Whether [`Self::cover_within`] would return any record.
     #[doc(hidden)]
     #[must_use]
     pub fn reaches(&self, policy: PolicyId, series: &[u8], reach: Reach) -> bool {
@@ -432,7 +443,8 @@ impl Deletions {
             let last = (oldest.subject, LAST);
             let found =
                 self.by_subject.search(first, last, reach, |entry| Extent::of(&entry.deletion));
-            // Compare the matchers, because a different subject may have the same hash.
+            // The index is keyed by a hash of the predicate, which may collide. Records that really
+            // have the same predicate share one compiled matcher, so compare those.
             found
                 .filter(move |entry| Arc::ptr_eq(&entry.matcher, &oldest.matcher))
                 .map(|entry| &entry.deletion)

@@ -1,7 +1,9 @@
-//! An ordered map whose copies share most of their memory.
+//! An ordered map whose clones share most of their memory (copy-on-write). It holds the deletion
+//! records and their indexes.
 //!
-//! Every metadata command copies the cluster map, so a plain map of deletions would make each deletion cost as much as all
-//! earlier ones. This map is a list of shared chunks, and a change copies only its own chunk.
+//! Every metadata command clones the cluster map. With a plain `BTreeMap`, each new deletion would
+//! therefore copy all earlier ones. This map is a list of reference-counted chunks, and a change
+//! copies only the chunk that it touches.
 //!
 //! Invariants: no chunk is empty or longer than [`CHUNK`], and the keys ascend through all chunks.
 
@@ -62,7 +64,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         self.chunks.is_empty()
     }
 
-    /// The chunk and the position in it at which a key is, or belongs. `is_before` holds for all lower keys.
+    /// Finds where a key is, or would be inserted, as the index of a chunk and a position in that
+    /// chunk. The key is given by `is_before`, which must be true for exactly the lower keys.
     fn position(&self, is_before: impl Fn(&K) -> bool) -> (usize, usize) {
         let is_passed =
             |chunk: &Arc<Chunk<K, V>>| chunk.last().is_some_and(|(key, _)| is_before(key));
@@ -75,7 +78,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 
-    /// The items from the first key on for which `is_before` is false.
+    /// The items in ascending order, skipping the leading ones whose keys satisfy `is_before`.
     pub(super) fn from<F: Fn(&K) -> bool>(
         &self,
         is_before: F,
@@ -84,9 +87,9 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         self.chunks[chunk..].iter().flat_map(move |items| &items[std::mem::take(&mut at)..])
     }
 
-    /// The values with keys from `first` to `last` that are within the bounds of `reach`. It can
-    /// often skip whole chunks, because consecutive deletions of one job have similar times and
-    /// versions.
+    /// The values whose keys lie from `first` to `last`, and whose times and versions are within
+    /// the bounds of `reach`. Whole chunks can often be skipped, because a recurring cleanup job
+    /// creates consecutive deletions with similar times and versions.
     pub(super) fn search(
         &self,
         first: K,

@@ -15,15 +15,17 @@ const RECORD_BYTES: usize = 112;
 const NAME_BYTES: usize = 8;
 /// The weight of a compiled regular expression.
 const PATTERN_BYTES: usize = 4 << 10;
-/// The weight that is saved if another record has the same predicate apart from its times.
+/// The weight that a record does not have to count if another record has the same predicate apart
+/// from its time range.
 const SHARED_RECORD_BYTES: usize = 32;
-/// The additional weight that such a record saves for each of its regular expressions.
+/// The weight per regular expression that a record does not have to count if another record has the
+/// same predicate apart from its time range.
 const SHARED_PATTERN_BYTES: usize = PATTERN_BYTES - 2 * NAME_BYTES;
 
 impl Deletion {
     /// The maximum total weight of a database's deletion records, which allows about 100,000
     /// records that name one series each. It is limited because every node keeps them in memory,
-    /// and snapshots contain them. Before minor 6, this limit applies to the whole cluster.
+    /// and snapshots contain them. Before protocol 1.6, this limit applies to the whole cluster.
     pub const MAX_TOTAL_WEIGHT: usize = 16 << 20;
 
     /// The maximum total weight of a cluster's deletion records. It exceeds the limit of one
@@ -31,9 +33,10 @@ impl Deletion {
     #[doc(hidden)]
     pub const MAX_CLUSTER_WEIGHT: usize = 24 << 20;
 
-    /// The weight by the rules of minor 6, in two parts: the record's own, and the part that counts
-    /// once for all records that differ only in their times. Retired ids do not count, because a
-    /// new record has at most two.
+    /// Splits the record's weight (estimated size) by the rules of protocol 1.6, as
+    /// `(own, shared)`. Every record counts `own`. Records that differ only in their time range
+    /// count `shared` once between them. The ids of dropped fields do not count, because a new
+    /// record stores at most two.
     pub(super) fn split_weight(&self) -> (usize, usize) {
         let shared = SHARED_RECORD_BYTES + SHARED_PATTERN_BYTES * patterns(&self.predicate().tags);
         (self.weight() - 4 * self.retired.len() - shared, shared)

@@ -1,7 +1,7 @@
 //! Finds the [`MapDelta`] between two maps.
 //!
-//! Invariant: parts that both maps share are skipped, so the work is proportional to the
-//! difference.
+//! Invariant: data that both maps share through the same `Arc` is skipped, so the work is
+//! proportional to the difference.
 
 use std::sync::Arc;
 
@@ -85,8 +85,9 @@ impl MapDelta {
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 
-    /// The delta that adds the policy schemas to a decoded map, because the map's own encoding
-    /// omits them. Returns `None` if the map has no such schemas.
+    /// The delta that adds the policies' own lists of fields to a decoded map. The encoding of a
+    /// map omits those lists, so this delta is sent after it. Returns `None` if no policy has its
+    /// own list.
     #[must_use]
     pub fn of_schemas(map: &ClusterMap) -> Option<Self> {
         let mut changes = Vec::new();

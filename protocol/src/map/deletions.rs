@@ -1,4 +1,4 @@
-//! The deletions in a map.
+//! Looks up, adds and removes the deletion records that a cluster map holds for each database.
 //!
 //! Invariant: a database has a set of deletions only while that set is not empty. Only nodes hold
 //! the deletion records.

@@ -1,9 +1,11 @@
 //! Deltas between two cluster maps, which are the form in which map changes are sent and stored.
 //!
-//! This module is pure. Invariants: a delta turns the map at its `from` into exactly the map at its
-//! `index`. Its size depends only on the difference, because parts that both maps share are
-//! skipped. A node computes deltas from the commands that it applies, sends them to watchers and
-//! writes them to disk. Both clients and nodes apply deltas.
+//! A node computes a delta when it applies metadata commands. It writes the delta to disk, and
+//! sends it to the peers that watch the map. Both clients and nodes apply deltas. This module is
+//! pure.
+//!
+//! Invariants: a delta turns the map with the index `from` into exactly the map with the index
+//! `index`. Its size depends only on the difference, because data that both maps share is skipped.
 
 use std::sync::Arc;
 
@@ -117,8 +119,8 @@ pub enum MapChange {
     Token(Token),
     /// The token of this name is gone. Never sent to clients.
     TokenGone(String),
-    /// Fields were dropped, and their measurement too if it has no others. Clients before protocol
-    /// minor version 4 get the whole map instead, because some of them cannot decode this change.
+    /// Fields were dropped, and their measurement too if it has no others. Clients before
+    /// protocol 1.4 get the whole map instead, because some of them cannot decode this change.
     FieldsGone {
         /// Their database.
         database: DatabaseId,
@@ -142,9 +144,9 @@ pub enum MapChange {
     MoveGone(ShardId),
     /// The operators' wishes, such as drains, have changed. Never sent to clients.
     Wishes(Wishes),
-    /// A policy now has its own list of fields, or the state of that list has changed. The fields
-    /// in the list are unaffected. This and the next three changes go only to clients of protocol
-    /// minor version 4 or later.
+    /// A policy now has its own list of fields, or the properties of that list have changed, such
+    /// as whether it is complete. The fields in the list are unaffected. Clients before
+    /// protocol 1.4 get neither this variant nor the next three.
     Schema(PolicySchema),
     /// A policy's own list of fields was removed.
     SchemaGone {
@@ -183,8 +185,8 @@ pub enum MapChange {
     /// The record of which gateway runs the continuous queries, or of its progress, has changed.
     /// Never sent to clients.
     Runs(Arc<Runs>),
-    /// From now on, databases and policies may use the extended set of names. Never sent to
-    /// clients.
+    /// From now on, the names of databases and policies may use nearly any printable text. Never
+    /// sent to clients.
     AllNames,
     /// The state of the continuous queries is different. Never sent to clients.
     Checkpoint(Arc<Checkpoint>),
@@ -248,7 +250,8 @@ pub fn apply_updates(
                 newest = Some(Arc::new(whole));
                 took_whole = true;
             }
-            // A whole map is followed by its policy schemas, as a delta with the same index.
+            // The encoding of a whole map omits the policies' own lists of fields. They follow as a
+            // delta with the same index as the map, which must not be skipped as old.
             MapUpdate::Delta(delta)
                 if delta.index > current.index || follows_whole && delta.from == current.index =>
             {
@@ -348,8 +351,8 @@ impl MapChange {
         )
     }
 
-    /// Whether this changes a policy's own list of fields. Clients before protocol minor version 4
-    /// cannot decode such a change.
+    /// Whether this changes a policy's own list of fields. Clients before protocol 1.4 cannot
+    /// decode such a change.
     #[must_use]
     pub const fn is_of_schema(&self) -> bool {
         matches!(

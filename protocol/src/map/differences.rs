@@ -1,6 +1,7 @@
-//! Finds the parts in which two maps differ.
+//! Finds the shard groups and other items in which two cluster maps differ.
 //!
-//! Invariant: parts that both maps share are skipped without comparing their content.
+//! Invariant: items that both maps share through the same `Arc` are skipped without comparing their
+//! content.
 
 use std::{cmp::Ordering, sync::Arc};
 

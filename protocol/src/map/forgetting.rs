@@ -1,9 +1,10 @@
-//! The map's state for the garbage collection of field names: the fields that are marked as unused
-//! in the current round of mark and sweep.
+//! The state of the garbage collection that removes ("forgets") fields from the cluster map once
+//! they have no values left. It works by mark and sweep: a round marks fields as unused, every
+//! member searches its shards for them, and the fields that no member finds are removed.
 //!
 //! Invariant: a node accepts a value of a marked field only after [`ForgetStep::Keep`] has removed
-//! the mark, which acts as the collector's write barrier. So if no member held a value of a field
-//! after it had seen the mark, and the field is still marked, it has no value anywhere.
+//! the mark. That is the collector's write barrier. So if a field is still marked, and no member
+//! found a value after seeing the mark, the field has no value anywhere.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +19,8 @@ pub struct Forgetting {
     pub policy: PolicyId,
     /// The fields that are marked as unused, ascending. The list is empty between rounds.
     pub marked: Vec<FieldId>,
-    /// The index of the last command that forgot a field, or 0. Only a part that was encoded before
-    /// that command can contain the id of a forgotten field.
+    /// The index of the last command that removed an unused field from the map, or 0. Only a write
+    /// that was encoded before that command can contain the id of such a field.
     pub forgot_at: MetaIndex,
 }
 
@@ -38,7 +39,8 @@ pub enum ForgetStep {
         /// The fields to unmark.
         fields: Vec<FieldId>,
     },
-    /// Ends a round, and forgets each of the given fields that is still marked.
+    /// Ends a round, and removes each of the given fields from the map if it is still marked as
+    /// unused.
     Finish {
         /// The index of the command that began the round.
         round: MetaIndex,

@@ -1,9 +1,9 @@
 //! Moves: planned changes to the owners of a shard.
 //!
-//! A move adds one owner, removes one, or does the first and then the second. Invariants: a shard
-//! has at most one move, and its owners change by one node at a time, so the quorums of consecutive
-//! epochs overlap. A former owner keeps its copy until the owners have pulled from it. Only nodes
-//! know the moves.
+//! A move adds an owner, removes an owner, or adds one and then removes another. Invariants: a
+//! shard has at most one move, and its owners change by one node at a time, so the quorums of
+//! consecutive epochs overlap. A former owner keeps its copy until the present owners have pulled
+//! its rows. Only nodes know the moves.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub enum MoveStep {
 }
 
 impl MoveStep {
-    /// The name of the step in reports.
+    /// The name of the step in output for operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -52,12 +52,13 @@ pub enum MoveReason {
     Surplus,
     /// A rebalance evens out zones or bytes.
     Balance,
-    /// A move was cancelled after its target had become an owner, so that owner is removed again.
+    /// A move was cancelled after the receiving node had become an owner, so that node is removed
+    /// again.
     Cancelled,
 }
 
 impl MoveReason {
-    /// The name of the reason in reports.
+    /// The name of the reason in output for operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -85,7 +86,8 @@ pub struct NewMove {
     /// Why the shard moves.
     pub reason: MoveReason,
     /// Whether the new node becomes an owner at once, without copying the shard first. This
-    /// requires that more than [`ClusterMap::may_lack`] owners have answered a fence in `epoch`.
+    /// requires that more than [`ClusterMap::may_lack`] owners have answered a `Fence` in `epoch`,
+    /// which confirms that their writes under older maps have ended.
     pub counts_at_once: bool,
 }
 
@@ -104,9 +106,10 @@ pub struct Move {
     pub step: MoveStep,
     /// When this step began, in ns since the Unix epoch by the cluster's clock.
     pub since_ns: u64,
-    /// Whether the node that was just added or removed still counts in quorums. It does if this
-    /// move is the only change since the shard was whole, and the node still has every write that
-    /// it acknowledged. See [`ClusterMap::answers_quorums`] and [`ClusterMap::is_enough`].
+    /// Whether the node that this move has just added or removed counts in quorums. That needs two
+    /// things. This move must be the only change since the shard was last fully replicated. And the
+    /// node must still have every write that it acknowledged. See [`ClusterMap::answers_quorums`]
+    /// and [`ClusterMap::is_enough`].
     pub vouches: bool,
 }
 
@@ -145,25 +148,31 @@ impl ClusterMap {
         self.move_at(shard, MoveStep::Releasing)?.from
     }
 
-    /// Whether a node must keep its copy of a shard, because it is an owner, is copying the shard
-    /// to become one, or is a former owner that the owners still have to pull from.
+    /// Whether a node must keep its copy of a shard. That is true for an owner, and for a node that
+    /// is copying the shard to become an owner. It is also true for a former owner, until the
+    /// present owners have pulled its rows.
     #[must_use]
     pub fn holds(&self, shard: &Shard, node: NodeId) -> bool {
         shard.owners.contains(&node)
             || [self.filling(shard.id), self.releasing(shard.id)].contains(&Some(node))
     }
 
-    /// Whether an owner's answer counts towards a quorum read. An owner that was added to a whole
-    /// shard counts even while it is empty, because the other owners in such a quorum still overlap
-    /// every earlier quorum.
+    /// Whether an owner's answer counts towards a quorum read. An owner that may be missing data
+    /// normally does not count. The exception is a new owner that a move has added to a fully
+    /// replicated shard. It counts even while it is empty, because the other owners in any quorum
+    /// with it still overlap every earlier quorum.
     #[must_use]
     pub fn answers_quorums(&self, shard: ShardId, node: NodeId) -> bool {
         !self.is_lacking(shard, node) || self.move_of(shard).and_then(Move::voucher) == Some(node)
     }
 
-    /// Whether these nodes together hold every write to a shard that was acknowledged at quorum,
-    /// once they have answered a fence. The node that a move has just added or removed can stand in
-    /// for one trusted owner if it `vouches`, but only for the epoch in which it is an owner.
+    /// Whether `nodes` together hold every write to a shard that was acknowledged at quorum. This
+    /// assumes that they have answered a `Fence`, which confirms that their writes under older maps
+    /// have ended.
+    ///
+    /// Enough of the nodes must be owners that are not missing data. The node that a move has just
+    /// added or removed can replace one of those if `Move::vouches` is set, but only for the writes
+    /// of the epoch in which it is an owner.
     #[must_use]
     pub fn is_enough(&self, shard: &Shard, nodes: &[NodeId]) -> bool {
         let trusted = self.trusted(shard).filter(|owner| nodes.contains(owner)).count();

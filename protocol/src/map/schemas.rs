@@ -1,12 +1,14 @@
-//! The fields of each retention policy.
+//! The lists of measurements and fields, with their ids and types, that the cluster map keeps for
+//! each database and retention policy.
 //!
-//! A database lists the first id and type of every field name, which is all that clients before
-//! minor 4 know. While it has one policy, that list also serves the policy. Once there is a second
-//! policy, each policy gets a [`PolicySchema`].
+//! Each database has one list, with the first id and type of every field name. Clients before
+//! protocol 1.4 know only that list. While the database has one policy, the list also serves that
+//! policy. Once there is a second policy, each policy gets its own list, a [`PolicySchema`].
 //!
 //! Invariants: an id stands for one name and type, and the database lists every field name of its
-//! policies. Policies share the id of a name and type, unless one of them has dropped it. While an
-//! [inventory](FieldInventory) of a policy's stored fields is running, the policy uses the
+//! policies. Policies use the same id for the same name and type, unless one of them has dropped
+//! that field. When a policy with data gets its own list, the members fill it by searching their
+//! shards, which is called an [inventory](FieldInventory). Until that ends, the policy uses the
 //! database's list.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -72,17 +74,19 @@ pub struct PolicySchema {
 /// The progress of the search in which each member reports the fields that it stores for a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldInventory {
-    /// The index of the command that began the inventory. From then on, nodes register every field
-    /// that they accept.
+    /// The index of the command that began this search. From then on, nodes add every field that
+    /// they accept a value of to the policy's list.
     pub index: MetaIndex,
     /// When the inventory began, in ns since the Unix epoch.
     pub at_ns: u64,
-    /// The id of the first group that was created after the inventory began. Only earlier groups
-    /// are searched.
+    /// The id of the first shard group that was created after the search for the policy's fields
+    /// began. Only earlier groups are searched.
     pub next_group: GroupId,
     /// The members that have finished their earlier writes and delivered their hints.
     pub settled: Vec<NodeId>,
-    /// The members that have registered their fields, each with the [`ClusterMap::searched_epochs`] of its search.
+    /// The members that have searched their shards and registered the fields that they found. Each
+    /// comes with the [`ClusterMap::searched_epochs`] at the time of its search, which shows
+    /// whether a shard has changed owners since.
     pub searched: Vec<(NodeId, u64)>,
 }
 
@@ -135,7 +139,8 @@ impl ClusterMap {
         super::find_mut(&mut self.schemas, |schema| schema.policy, policy)
     }
 
-    /// The policy's own list of fields, if it has one and its inventory has finished.
+    /// The policy's own list of fields, if it has one and the members have finished searching their
+    /// shards to fill it.
     #[must_use]
     pub fn complete_schema(&self, policy: PolicyId) -> Option<&PolicySchema> {
         self.policy_schema(policy).filter(|schema| schema.inventory.is_none())
@@ -172,8 +177,9 @@ impl ClusterMap {
         self.databases == other.databases && self.schemas == other.schemas
     }
 
-    /// A hash that changes whenever a shard that the inventory searches changes owners. Rows may
-    /// then have moved from a member that has not searched yet to a member that already has.
+    /// A hash of the epochs of the shards that members search for a policy's fields. It changes
+    /// whenever one of those shards changes owners. The search must then be repeated, because rows
+    /// may have moved from a member that has not searched yet to one that already has.
     #[must_use]
     pub fn searched_epochs(&self, policy: PolicyId, inventory: &FieldInventory) -> u64 {
         let groups = self
@@ -196,7 +202,7 @@ pub fn add_fields(list: &mut Vec<Arc<Measurement>>, measurement: &Bytes, fields:
         let fields = Vec::with_capacity(fields.len());
         list.insert(at, Arc::new(Measurement { name: measurement.clone(), fields }));
     }
-    // The entry existed, or was just created.
+    // This lookup cannot fail, because the measurement existed or was just inserted.
     let Some(known) = list.get_mut(at) else { return };
     let known = &mut Arc::make_mut(known).fields;
     for field in fields {

@@ -1,10 +1,11 @@
-//! Shards that are not whole (fully replicated), because an owner has lost its disk or has left.
-//! They are whole again once their present owners agree, even if those are fewer than the
-//! replication factor.
+//! Tracks the shards that are not *whole* (fully replicated), because an owner has lost its disk or
+//! has left. Such a shard is whole again once its present owners have found their copies equal,
+//! even if they are fewer than the replication factor.
 //!
-//! Invariants: a shard has an entry exactly while it is not whole. An owner counts as a copy only
-//! if it is known to have all data, never merely because it is up. Only nodes hold these entries.
-//! Readers do not need them, because an owner that may be missing data says so itself.
+//! Invariants: the map has a `NotWhole` entry for a shard exactly while that shard is not whole. An
+//! owner counts as a copy only if it is known to have all data, never merely because it is up. Only
+//! nodes hold these entries. Clients do not need them, because an owner that may be missing data
+//! says so when it is read.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,13 +23,14 @@ pub struct NotWhole {
     /// The owners that may be missing any of the data, ascending. They have replaced a lost owner,
     /// or have lost their files.
     pub lacking: Vec<NodeId>,
-    /// The number of owners that have left since the shard was last whole.
+    /// The number of owners that have left since the shard was last fully replicated.
     pub gone: u32,
 }
 
-/// How many complete owners may be missing a write that was acknowledged at quorum, which is the
-/// number that a majority leaves out. The shard has `owners` owners, and `gone` more have left
-/// since it was last whole.
+/// The maximum number of owners that can be without a write although a majority has acknowledged
+/// it. For example, that is 1 of 3 owners, or 2 of 5. The shard has `owners` owners now. The `gone`
+/// owners that have left since it was last fully replicated count too, because they may have been
+/// part of the majority.
 #[must_use]
 pub const fn may_lack(owners: usize, gone: u32) -> usize {
     (owners + gone as usize).saturating_sub(1) / 2
@@ -56,18 +58,21 @@ impl ClusterMap {
         shard.owners.iter().copied().filter(move |node| !lacks(node))
     }
 
-    /// How many trusted owners of a shard may be missing a write that was acknowledged at quorum. A
-    /// lacking owner counts as complete only after it agrees with more trusted owners than this.
+    /// How many of a shard's intact owners may still be without a write that was acknowledged at
+    /// quorum, because they were outside the majority. An owner that has lost its data counts as
+    /// complete again only after its copy equals those of more intact owners than this.
     #[must_use]
     pub fn may_lack(&self, shard: &Shard) -> usize {
         may_lack(shard.owners.len(), self.not_whole_of(shard.id).map_or(0, |known| known.gone))
     }
 
     /// Whether this owner can be removed safely. Every write that was acknowledged at quorum must
-    /// remain on a trusted owner, and in every quorum of the remaining owners.
+    /// remain on an owner that has not lost its data. Every quorum of the remaining owners must
+    /// also include that write.
     #[must_use]
     pub fn can_spare(&self, shard: &Shard, node: NodeId) -> bool {
-        // After a second change of owners before the shard is whole again, the oldest and the
+        // A move has just added an owner, and the shard is not fully replicated again yet. Removing
+        // another node now would be a second change of owners, after which the oldest and the
         // newest quorums might not overlap.
         let added = self.not_whole_of(shard.id).and(self.move_at(shard.id, MoveStep::Counting));
         if added.is_some_and(|added| added.to != Some(node)) {

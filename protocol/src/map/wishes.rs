@@ -1,8 +1,9 @@
 //! Wishes: the desired state that operators have requested and that the cluster reaches by moving
 //! shards. This includes the number of copies that each group should have.
 //!
-//! Invariants: only nodes hold the wishes. They are empty until the first [`Wish`]. So an upgrade
-//! alone leaves the state identical to that of members on an older release, and copies no data.
+//! Invariants: only nodes hold the wishes. They stay empty until the first [`Wish`] is applied. So
+//! merely upgrading a node starts no moves, and leaves its metadata identical to that of members on
+//! an older release.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,9 +13,10 @@ use crate::id::{GroupId, NodeId, PolicyId};
 /// An operator's request that the leader fulfils by moving shards. Repeating it changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
-    /// From now on, restores every group to its intended number of copies. Every other wish implies
-    /// this one. Nodes propose it before a change of members or of a policy would lose track of
-    /// that number.
+    /// Records how many copies each existing shard group should have, and makes the cluster replace
+    /// lost copies from now on. Every other wish implies this one. Nodes propose it before a change
+    /// of the members or of a policy, after which the intended numbers could no longer be derived
+    /// from the map.
     KeepCopies,
     /// Moves all shards off a node, and gives it no new ones.
     Drain {
@@ -50,8 +52,9 @@ pub struct Wishes {
     pub draining: Vec<Draining>,
     /// Whether a rebalance is under way.
     pub rebalance: bool,
-    /// The groups whose number of copies may differ from their policy's, ascending by policy and
-    /// group. It is `None` before the first wish.
+    /// The intended numbers of copies of the shard groups that may differ from their policy's
+    /// replication factor, ascending by policy and group. It is `None` until the first `Wish` is
+    /// applied.
     pub copies: Option<Vec<GroupCopies>>,
     /// The members that should get no new groups because their disks are nearly full, ascending.
     pub nearly_full: Vec<NodeId>,
@@ -66,8 +69,9 @@ pub struct Draining {
     pub leave: bool,
 }
 
-/// The intended number of copies for a range of a policy's groups. The range begins after the
-/// policy's previous entry, and ends with `last`.
+/// The intended number of copies for a range of a policy's shard groups. The range ends with the
+/// group `last`. It begins after the `last` of the same policy's previous entry in
+/// `Wishes::copies`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCopies {
     /// The policy.
@@ -98,7 +102,8 @@ impl ClusterMap {
     }
 
     /// The number of copies that a group of this policy should have, which may exceed the number of
-    /// nodes. Returns `None` before the first wish.
+    /// nodes. Returns `None` until the first `Wish` is applied, because the cluster does not adjust
+    /// the number of copies before that.
     #[must_use]
     pub fn copies_wanted(&self, policy: &Policy, group: GroupId) -> Option<u32> {
         let entries = self.wishes.copies.as_ref()?;

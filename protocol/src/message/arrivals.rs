@@ -1,16 +1,22 @@
-//! Messages by which the owners of a shard tell each other what data they have received. With them,
-//! each owner can prove that it has all the data of the others.
+//! The messages of anti-entropy by which the owners of a shard tell each other what data they have
+//! recently received. From these, an owner can check that it has everything that the other owners
+//! have. They exist since protocol 1.3.
 //!
-//! Invariants: a node numbers everything that enters its shards, and these positions only grow. The requester keeps a cursor for
-//! each shard and co-owner, and the answering node keeps nothing about the requester. Since minor 3.
+//! Invariants: each node logs everything that enters its shards. An entry of that log is called an
+//! arrival, and has a position that only grows. For each shard and other owner, the requester keeps
+//! a cursor, which is the position up to which it has everything. The answering node keeps no state
+//! about the requester.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId, ShardId, Version};
 
-/// Asks a node what its shards have received after the requester's cursors. Op `0x003d`, on its own
-/// stream, since minor 3. The payload is a postcard-encoded list of `(shard, cursor)`. A shard that
-/// is not listed has cursor 0.
+/// Asks a node what data has recently entered its shards. Op `0x003d`, on its own stream, since
+/// protocol 1.3.
+///
+/// The payload is a postcard-encoded list of `(shard, cursor)`. A cursor is the position in the
+/// node's log of incoming data up to which the requester already has everything. A shard that is
+/// not listed has cursor 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrivals {
     /// The metadata index of the requester's map.
@@ -26,7 +32,7 @@ impl Arrivals {
 /// `(shard, list of Arrival)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrivalList {
-    /// The latest position in the node's log of arrivals.
+    /// The latest position in the node's log of the data that has entered its shards.
     pub position: u64,
     /// The number of hints that the node keeps for the requester.
     pub hints: u64,
@@ -35,9 +41,9 @@ pub struct ArrivalList {
 /// A summary of some batches or repaired rows that a node has added to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrival {
-    /// The position of the first of these arrivals in the node's log.
+    /// The log position of the first batch or repair that this summary covers.
     pub first: u64,
-    /// The position of the last of these arrivals in the node's log.
+    /// The log position of the last batch or repair that this summary covers.
     pub last: u64,
     /// The earliest time of the rows that arrived, in ns.
     pub from: i64,
@@ -45,14 +51,16 @@ pub struct Arrival {
     pub to: i64,
     /// The highest version of the rows that arrived.
     pub highest: Version,
-    /// The sum of the hashes of the batches' headers. It is 0 if the hashes cannot prove that a
-    /// replica has these rows, so that values must be compared.
+    /// The sum of the hashes of the batches' headers. Another owner that finds the same sum in its
+    /// own log has the same batches. It is 0 if the hashes cannot prove that, so that the owners
+    /// must compare the values themselves.
     pub sum: u64,
     /// How long ago the last of these rows arrived, in ms. It saturates at `u32::MAX`.
     pub age_ms: u32,
 }
 
-/// How far a member has compared its replicas with their co-owners. It is a part of the answer to [`super::Survey`].
+/// How far a member has got in comparing its shards with their other owners (anti-entropy). The
+/// answer to [`super::Survey`] includes this.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparisons {
     /// The members that have not answered [`Arrivals`] on a connection that is still open.

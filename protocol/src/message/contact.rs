@@ -1,16 +1,18 @@
-//! Messages by which members exchange how up to date their data directories are, and at which
-//! addresses they reach other nodes.
+//! Messages by which members detect that a node runs on an old copy of its data directory. Each
+//! tells the others how up to date its directory is, and asks what they remember about it. They
+//! also exchange the addresses at which they reach other nodes.
 //!
-//! Invariant: none of this information is trusted without proof. An address is only a candidate,
-//! and the certificate presented there decides which node it is. One member's record of a data
-//! directory is weighed together with the records of the others.
+//! Invariant: a node does not simply trust these messages. It treats an address only as a
+//! candidate, and the certificate presented there decides which node it is. It also weighs what one
+//! member remembers about a directory against what the other members remember.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId, Sequence, ShardId};
 
 /// How up to date a node's data directory is. Both numbers only grow, and are durable before the
-/// node reports them. So a directory that is behind an extent that it once reported is an old copy.
+/// node reports them. So if a node finds lower numbers than it once reported, its directory is an
+/// old copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The position of the last record in the journal.
@@ -38,7 +40,7 @@ impl Extent {
 }
 
 /// Tells a member how up to date the sender's data directory is, and asks what the member remembers
-/// about it. Op `0x0060`, since minor 1.
+/// about it. Op `0x0060`, since protocol 1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     /// How up to date the sender's data directory is.
@@ -48,7 +50,7 @@ pub struct Contact {
 /// The answer to `Contact`: what the member remembers about the sender and the other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contacted {
-    /// The largest extent of the sender's directory that the member remembers, if any.
+    /// The most up-to-date state of the sender's data directory that the member remembers, if any.
     pub known: Option<Extent>,
     /// The next unused shard id in the member's map.
     pub next_shard: ShardId,

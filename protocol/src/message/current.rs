@@ -1,13 +1,14 @@
-//! Establishes that a map is current: that it has every change which was committed before the request began.
+//! Messages by which a client makes sure that its cluster map is current, which means that the map
+//! has every change that was committed before the request began.
 //!
-//! A client asks any node ([`MetaSync`]). That node asks the voters how far their logs reach ([`MetaLog`]), so the
-//! answer needs a majority, but no leader.
+//! A client asks any node ([`MetaSync`]). That node asks the Raft voters how far their logs reach
+//! ([`MetaLog`]), so the answer needs a majority, but no leader.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for the current map. Op `0x0026`, since minor 3, on its own stream.
+/// Asks for the current map. Op `0x0026`, since protocol 1.3, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaSync {
     /// The index of the requester's map; 0 for none.
@@ -29,7 +30,7 @@ pub struct MetaSynced {
     pub index: MetaIndex,
 }
 
-/// Asks a member how far its metadata log reaches. Op `0x0027`, since minor 3.
+/// Asks a member how far its metadata log reaches. Op `0x0027`, since protocol 1.3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaLog {}
 

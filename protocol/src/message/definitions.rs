@@ -8,12 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for the definitions that concern the asking client. Op `0x002d`, since minor 4, on its own stream.
+/// Asks for the users, continuous queries and subscriptions that concern the asking client.
+/// Op `0x002d`, since protocol 1.4, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListDefinitions {
     /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
-    /// The edition of the list that the requester already has, or 0 if it has none.
+    /// The `edition` from the last answer, which identifies the list that the requester already
+    /// has, like an ETag. It is 0 if the requester has none.
     pub edition: u64,
 }
 
@@ -22,8 +24,9 @@ impl ListDefinitions {
     pub const MINOR: u16 = 4;
 }
 
-/// The payload is the postcard encoding of [`Runs`](crate::definition::Runs), and then of a list of
-/// [`Definition`](crate::definition::Definition) unless the requester has this edition.
+/// The answer to `ListDefinitions`. The payload begins with a postcard-encoded
+/// [`Runs`](crate::definition::Runs). A list of [`Definition`](crate::definition::Definition)
+/// follows, unless the request's `edition` shows that the requester has that list already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionList {
     /// The index of the map that the answer is based on.
@@ -32,11 +35,13 @@ pub struct DefinitionList {
     pub edition: u64,
     /// The cluster's time, in ns since the Unix epoch.
     pub now_ns: u64,
-    /// Whether the requester has the role admin. It then gets all definitions, and may run them.
+    /// Whether the requester has the role admin. It then gets all definitions, and may run the
+    /// continuous queries and subscriptions.
     pub is_admin: bool,
 }
 
-/// Asks whether the payload is the password of a user. Op `0x002e`, since minor 4, on its own stream.
+/// Asks whether the payload is the password of a user. Op `0x002e`, since protocol 1.4, on its own
+/// stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckPassword {
     /// The node answers only once its map has reached this index.
@@ -48,7 +53,7 @@ pub struct CheckPassword {
 /// The answer to [`CheckPassword`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordChecked {
-    /// The stamp that identifies the user's current password, or `None` if the payload is not that
-    /// password.
+    /// A random value that identifies the user's current password, and changes with it. It is
+    /// `None` if the password in the request was wrong.
     pub stamp: Option<[u8; 32]>,
 }

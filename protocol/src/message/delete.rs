@@ -1,8 +1,9 @@
-//! Deletes values, and lists the deletions that the cluster keeps. The ops were added in minor
-//! version 3, unless they say otherwise.
+//! The requests that delete values, and that list the deletions which the cluster has recorded.
+//! These ops were added in protocol 1.3, unless they say otherwise.
 //!
-//! Invariant: a deletion is answered only when a quorum of the owners of each of its shards knows it. After a failure,
-//! the deletion may or may not be recorded, and the same request may be sent again.
+//! Invariant: a request to delete succeeds only once a quorum of the owners of each affected shard
+//! knows the deletion. After a failure, the deletion may or may not be recorded, and the same
+//! request may be sent again.
 
 use serde::{Deserialize, Serialize};
 
@@ -44,8 +45,8 @@ pub struct ListDeletions {
     pub meta_index: MetaIndex,
 }
 
-/// The payload is a postcard-encoded list of [`Deletion`](crate::deletion::Deletion), ascending by
-/// id.
+/// The answer to `ListDeletions`. The payload is a postcard-encoded list of
+/// [`Deletion`](crate::deletion::Deletion), ascending by id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletionList {
     /// The index of the map that the answer is based on.
@@ -53,7 +54,7 @@ pub struct DeletionList {
 }
 
 /// Asks for the deletions of a database that the requester does not have yet. Op `0x002f`, on its
-/// own stream, since minor 6.
+/// own stream, since protocol 1.6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListNewDeletions {
     /// The database.
@@ -87,20 +88,26 @@ pub struct VersionRead {
     pub highest: Version,
 }
 
-/// Asks which fields and measurements were dropped at or after a version. A writer asks before it registers the fields of
-/// an old batch, which would otherwise get their old types back. Op `0x002b`, on its own stream.
+/// Asks which fields and measurements were dropped at or after a version. Op `0x002b`, on its own
+/// stream.
+///
+/// A writer asks this before it registers the fields of a batch that has waited, such as one from
+/// its disk queue. If such a field was dropped meanwhile, registering it would bring the field back
+/// with its old type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListDrops {
     /// The database.
     pub database: DatabaseId,
-    /// The version of the batch.
+    /// The version of the batch that the requester is about to write. Only drops with this version
+    /// or a higher one are listed, because only those delete that batch's values.
     pub version: Version,
     /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
 }
 
-/// The payload is a postcard-encoded list of `(Option<Bytes>, Option<Bytes>)`: the unescaped
-/// measurement and field, where `None` stands for all. Every value of these names with the batch's
-/// version is covered.
+/// The answer to `ListDrops`. The payload is a postcard-encoded list of
+/// `(Option<Bytes>, Option<Bytes>)`. Each pair has the unescaped names of a measurement and a
+/// field, where `None` stands for all. Values with these names and the requested version count as
+/// deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropList {}

@@ -1,9 +1,10 @@
-//! Reads of one shard that the node evaluates: selections, and lists of names.
+//! The read requests that a node evaluates on one shard. `Select` applies a query's conditions,
+//! windows and limits, and `List` returns names such as measurements or tag values.
 //!
-//! Invariants: both requests are read-only and use their own stream. As in a scan, the shard's
-//! epoch follows the body. The concatenated payloads of an answer's frames are a sequence of
-//! `u32 length | entry`, so an entry may be larger than a frame. A frame without a payload shows
-//! that the node is still working.
+//! Invariants: both requests are read-only and use their own stream. As in a `Scan`, the shard's
+//! epoch is encoded after the request's fields. The concatenated payloads of an answer's frames are
+//! a sequence of `u32 length | entry`, so an entry may be larger than a frame. A frame without a
+//! payload shows that the node is still working.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,8 @@ use crate::{
     select::{Condition, Listed, Selection},
 };
 
-/// Evaluates a selection over one shard. Op `0x003e`, since minor 3.
+/// Asks a node to evaluate a selection (a query's conditions, windows and limits) over one shard.
+/// Op `0x003e`, since protocol 1.3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Select {
     /// The shard.
@@ -34,12 +36,13 @@ pub struct Select {
 impl Select {
     /// The first minor version of the protocol that has this op.
     pub const MINOR: u16 = 3;
-    /// The first minor version in which a reader may set the size in bytes at which the answer for
-    /// one series is cut. That size is encoded after the epoch, or after the fields of a
+    /// The first minor version in which a reader may limit the bytes of the answer for one series.
+    /// The node stops there, and the reader asks for the remaining times separately. The limit is
+    /// encoded after the shard's epoch in a `Select`, or after the fields of a
     /// [`Gather`](super::Gather).
     pub const CUT_MINOR: u16 = 4;
-    /// The placeholder epoch that a reader sends when it sets a cut size but requires no particular
-    /// epoch.
+    /// A placeholder that means "any epoch". The optional size limit of an answer is encoded after
+    /// the epoch, so a reader that sends a limit must send some epoch too.
     pub const ANY_EPOCH: Epoch = Epoch(u32::MAX);
 }
 
@@ -50,7 +53,8 @@ pub struct Selected {
     pub complete: bool,
 }
 
-/// Lists names from the series keys of one shard, without reading values. Op `0x003f`, since minor 3.
+/// Lists names from the series keys of one shard, without reading values. Op `0x003f`, since
+/// protocol 1.3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
     /// The shard.

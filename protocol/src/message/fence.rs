@@ -1,14 +1,16 @@
 //! The fence: a barrier that waits until a node no longer accepts any write that only an older map
 //! allowed.
 //!
-//! The owners of a shard request a fence before they compare their copies to make the shard whole.
+//! After an owner was lost or replaced, a shard's owners compare their copies before it counts as
+//! fully replicated again. They request fences first, so that no older write can arrive after the
+//! comparison.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks a node to answer once it has stored the map with this index durably, and has finished every
-/// live write that it admitted under an older map. Op `0x003a`, since minor 1.
+/// Asks a node to answer once it has durably stored the map with this index, and has finished every
+/// client write that it began under an older map. Op `0x003a`, since protocol 1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// The index of the map that the node must have reached.

@@ -10,7 +10,8 @@ use crate::id::{MetaIndex, PolicyId};
 /// writes have finished. The payload is a list of field ids. Op `0x0090`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SearchFields {
-    /// The metadata index at which the fence was taken.
+    /// The metadata index that the member's map must reach. Before it searches, the member waits
+    /// for all writes that it began under older maps.
     pub meta_index: MetaIndex,
     /// The policy.
     pub policy: PolicyId,

@@ -1,8 +1,9 @@
-//! Change streams: a follower receives the batches that an owner stores as they become durable,
-//! either with their content or only with their identity.
+//! Messages by which a client subscribes to the writes of shards (change data capture). Such a
+//! client is called a follower. An owner reports each batch to it once the batch is durable, either
+//! with its content or only with its id and checksum.
 //!
-//! Invariant: a follower is only told about batches that the owner has synced, in journal order.
-//! Any batch that it misses is either counted or reported as a gap.
+//! Invariant: a follower is only told about batches that the owner has synced, in journal order. If
+//! it misses batches, the owner tells it how many, or at least that there may be a gap.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +15,8 @@ use crate::{
 /// The maximum number of shards in one [`Follow`].
 pub const MAX_FOLLOWED: usize = 2_048;
 
-/// Follows shards of the node that is asked, for as long as the stream is open. Op `0x0036`, on a
-/// stream that carries only such requests.
+/// Subscribes to the batches that a node stores in some of its shards, for as long as the stream is
+/// open. Op `0x0036`, on a stream that carries only such requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Follow {
     /// The metadata index of the follower's map.
@@ -25,8 +26,9 @@ pub struct Follow {
 }
 
 impl Follow {
-    /// The first minor version in which a follow does not count as an open request on its node, and
-    /// endless answers use a separate kind of stream.
+    /// The first minor version in which a node does not count an ongoing `Follow` towards its limit
+    /// of open requests. From this version on, answers that never end also have their own streams,
+    /// apart from those for ordinary requests.
     pub const APART: u16 = 5;
 }
 
@@ -42,7 +44,8 @@ pub struct FollowShard {
     pub bodies: Bodies,
 }
 
-/// Which batches are sent with their content. The follower gets only the identity of the others.
+/// Which batches a `Follow` sends with their content. For the other batches, the subscriber gets
+/// only identifying data, such as the id and checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bodies {
     /// No batch is sent with its content.
@@ -60,8 +63,8 @@ pub enum Bodies {
 pub struct Followed {
     /// The shard.
     pub shard: ShardId,
-    /// The batch's sequence in the owner's journal. In the first frame of a shard, it is the record after which all
-    /// batches follow.
+    /// The batch's position in the owner's journal. The first frame of a shard reports no batch,
+    /// and gives the position after which the reporting begins.
     pub sequence: Sequence,
     /// The batch's id, or 0 if the frame reports no batch.
     pub batch: BatchId,
@@ -74,9 +77,9 @@ pub struct Followed {
     /// How many batches of this shard were skipped since the previous frame, because the follower
     /// was too slow.
     pub missed: u64,
-    /// Set in a shard's first frame if there may have been batches after `after` that the owner can
-    /// no longer report.
+    /// Set in a shard's first frame if the owner can no longer report all batches since the
+    /// position that the request named in `after`, so that some may be missing.
     pub gap: bool,
-    /// The reason why no more batches of this shard follow.
+    /// Set if the node stops reporting this shard, with the reason.
     pub ended: Option<Code>,
 }

@@ -1,5 +1,6 @@
-//! Requests about the format of shard files: checking which format a cluster supports, and
-//! converting finished shards. These ops were added in minor version 6.
+//! Requests about the format of shard files. One checks whether a cluster supports a format. The
+//! other converts a finished shard, which has had its final compaction, to the newest format. These
+//! ops were added in protocol 1.6.
 //!
 //! Invariant: a node begins to use a format only while every member speaks a minor version that knows it.
 
@@ -7,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, ShardId};
 
-/// Asks an owner to rewrite its copy of a finished shard in the newest format. Op `0x0077`, on its own stream.
+/// Asks an owner to rewrite its copy of a shard in the newest file format. The shard must have had
+/// its dense pass (final compaction). Op `0x0077`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConvertShard {
     /// The shard.

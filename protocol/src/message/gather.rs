@@ -1,7 +1,8 @@
 //! Asks one node the same question about many shards, so that a read of many shards needs few requests.
 //!
-//! Invariant: the answer is only a shortcut. A shard that the node cannot answer for at once is skipped, and the reader
-//! learns the reason by asking for that shard alone.
+//! Invariant: this request is only an optimisation. The node skips any shard that it cannot answer
+//! for at once. The reader then sends an ordinary request for that shard alone, and learns the
+//! reason from its answer.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,8 @@ use crate::{
     select::{Condition, Listed, Selection},
 };
 
-/// Begins to read several shards. Op `0x0070`, since minor 3.
+/// Asks one node for the first page of the same read in each of several shards. Op `0x0070`, since
+/// protocol 1.3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gather {
     /// The metadata index of the reader's map.
@@ -30,7 +32,8 @@ impl Gather {
     pub const MINOR: u16 = 3;
     /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 256;
-    /// The largest page of a shard, in bytes. Longer answers are worth a request of their own.
+    /// The maximum size of one shard's page, in bytes. For a longer answer, a separate request for
+    /// that shard is worth its cost.
     pub const MAX_LIMIT: u32 = 64 << 10;
 }
 
@@ -54,9 +57,10 @@ pub enum Question {
         /// Which names to list.
         listed: Listed,
     },
-    /// A summary that the node can give without reading values. A shard without matching rows has
-    /// no entries. For any other shard, the first entry is a lower bound on the keys of the
-    /// matching series. The digest of all the shard's values may follow.
+    /// A summary of the shard that the node can give without reading values. The answer has no
+    /// entries if the shard has no matching rows. Otherwise its first entry is a lower bound on the
+    /// keys of the matching series. The digest of all the shard's values may follow as a second
+    /// entry.
     Outline {
         /// The unescaped name of one measurement, or `None` for all.
         measurement: Option<Bytes>,

@@ -15,8 +15,8 @@ pub struct Grants {
     pub meta_index: MetaIndex,
 }
 
-/// The payload is a postcard-encoded list of [`ClientGrants`](crate::grant::ClientGrants),
-/// ascending by client.
+/// The answer to `Grants`. The payload is a postcard-encoded list of
+/// [`ClientGrants`](crate::grant::ClientGrants), ascending by client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantList {
     /// The index of the map that the answer is based on.

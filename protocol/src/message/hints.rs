@@ -14,7 +14,8 @@ use crate::id::{DatabaseId, NodeId, PolicyId, Sequence, ShardId, Version};
 pub struct Hints {
     /// The node that the hints are meant for.
     pub target: NodeId,
-    /// Whether to list the quarantined hints instead of the pending ones.
+    /// Whether to list the hints in quarantine, which are damaged or were refused for good, instead
+    /// of the pending ones.
     pub quarantined: bool,
     /// Whether to include each hint's batch.
     pub content: bool,
@@ -114,7 +115,8 @@ pub struct HintsDone {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marks {}
 
-/// The payload is a postcard-encoded list of [`MarkInfo`], ascending by shard, owner and reason.
+/// The answer to `Marks`. The payload is a postcard-encoded list of [`MarkInfo`], ascending by
+/// shard, owner and reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MarkList {}
 
@@ -138,7 +140,8 @@ pub struct MarkInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsVerify {}
 
-/// The payload is a postcard-encoded list of [`QueueVerified`], ascending by target.
+/// The answer to `HintsVerify`. The payload is a postcard-encoded list of [`QueueVerified`],
+/// ascending by the node that the hints are meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsVerified {}
 

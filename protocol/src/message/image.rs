@@ -1,22 +1,23 @@
-//! Copies of whole shards and of the metadata, for backups and restores. These ops were added in
-//! minor version 3.
+//! The requests by which backups and restores copy whole shards and the metadata. These ops were
+//! added in protocol 1.3.
 //!
-//! An *image* is the file of a finished shard. Invariants: the receiver of an image compares it
-//! with the checksum that its sender has computed. A node that sends an image keeps no state and
-//! blocks no other work: if the file changes, the transfer fails. A node installs an image only in
-//! a shard that has no stored rows.
+//! An *image* is the file of a shard that has had its dense pass (final compaction). Invariants:
+//! the receiver of an image checks it against the checksum that its sender has computed. A node
+//! that sends an image keeps no state and blocks no other work, so the transfer simply fails if the
+//! file changes. A node installs an image only in a shard that has no stored rows.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, ShardId, Version};
 
-/// The maximum number of image bytes in one request or answer.
+/// The maximum number of bytes of a shard's file that one request or answer carries.
 pub const IMAGE_PIECE: u32 = 1 << 20;
 
 /// Identifies one state of a shard's file on one node.
 pub type ImageStamp = [u8; 8];
 
-/// The file of a finished shard, at a moment when it held all rows of the node's copy.
+/// Describes an *image*, which is the file of a shard after its final compaction. When this
+/// description was made, the file held all rows of the node's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     /// The state of the file that the other fields describe.
@@ -29,7 +30,7 @@ pub struct Image {
     pub values: u64,
     /// The digest of these values.
     pub digest: u128,
-    /// An upper bound on the versions of the image's rows.
+    /// An upper bound on the versions of the rows in the file.
     pub highest_version: Version,
 }
 
@@ -43,7 +44,8 @@ pub struct DescribeImage {
 }
 
 impl DescribeImage {
-    /// The first minor version of the protocol that has this op and the others for images.
+    /// The first minor version of the protocol that has this op, and the other ops that copy shard
+    /// files.
     pub const MINOR: u16 = 3;
 }
 
@@ -51,17 +53,18 @@ impl DescribeImage {
 /// A peer is offered only the formats that its minor version knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageDescribed {
-    /// The description, or `None` if the shard is not finished or is being changed. The shard can
-    /// then still be read as rows.
+    /// The description of the file. It is `None` if the shard has not had its final compaction, or
+    /// is being changed. The shard can then still be read as rows.
     pub image: Option<Image>,
 }
 
-/// Reads a piece of an image. Op `0x0072`, on its own stream.
+/// Reads a range of bytes from a shard's file. Op `0x0072`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadImage {
     /// The shard.
     pub shard: ShardId,
-    /// The stamp of the [`Image`]. The request fails with `NotReady` if the file has changed since.
+    /// The `stamp` from the [`Image`], which identifies the state of the file when it was
+    /// described. The request fails with `NotReady` if the file has changed since.
     pub stamp: ImageStamp,
     /// The position of the piece in the file.
     pub offset: u64,
@@ -73,8 +76,8 @@ pub struct ReadImage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRead {}
 
-/// Asks an owner to reserve disk space for an image. This ends any earlier upload to the shard. Op
-/// `0x0073`, on its own stream.
+/// Begins the upload of a shard's file to an owner, which reserves disk space for it. This ends any
+/// earlier upload to the shard. Op `0x0073`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BeginUpload {
     /// The shard.
@@ -88,12 +91,13 @@ pub struct BeginUpload {
 /// The answer to [`BeginUpload`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadBegun {
-    /// The number of the upload. It is `None` if the shard has stored rows, which an image never replaces.
+    /// The number that identifies the upload. It is `None` if the shard already has rows, because
+    /// an uploaded file never replaces those.
     pub upload: Option<u64>,
 }
 
-/// Uploads one piece of an image, which is the payload. Pieces may come in any order. Op `0x0074`,
-/// on its own stream.
+/// Uploads one piece of a shard's file, which is the payload. Pieces may come in any order.
+/// Op `0x0074`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteImage {
     /// The shard.
@@ -120,12 +124,13 @@ pub struct InstallImage {
     pub checksum: u128,
 }
 
-/// The answer to `InstallImage`: the rows of the image are durable and visible on this owner.
+/// The answer to `InstallImage`: the rows of the uploaded file are durable and visible on this
+/// owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageInstalled {}
 
-/// Adds rows to one owner's copy of a shard, with the versions that they have. The payload is that of
-/// [`Rows`](super::Rows). Op `0x0076`, on its own stream.
+/// Adds rows to one owner's copy of a shard, and keeps their original versions. The payload has the
+/// same format as that of [`Rows`](super::Rows). Op `0x0076`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ingest {
     /// The shard.
@@ -152,7 +157,8 @@ impl MetaExport {
     pub const MINOR: u16 = 3;
 }
 
-/// The payload is a postcard-encoded [`Metadata`](crate::restore::Metadata), followed by the list
-/// of shards that are [not whole](crate::map::NotWhole). It may take several frames.
+/// The answer to `MetaExport`. The payload is a postcard-encoded
+/// [`Metadata`](crate::restore::Metadata), followed by the list of shards that are
+/// [not fully replicated](crate::map::NotWhole). It may take several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaExported {}

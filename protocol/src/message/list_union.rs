@@ -1,4 +1,5 @@
-//! Lists the names of many shards as one list, because shards mostly have the same names.
+//! A request that lists the names in many shards, such as their measurements or tag values, as one
+//! merged list. Shards mostly have the same names, so this is much shorter than one list per shard.
 //!
 //! Invariant: an answer covers every shard of the request, or fails. The reader learns why a shard cannot be read by asking
 //! for that shard alone.
@@ -11,7 +12,8 @@ use crate::{
     select::{Condition, Listed},
 };
 
-/// Lists the union of the names that [`List`](super::List) gives for each of some shards. Op `0x0079`, since minor 8.
+/// Lists the union of the names that [`List`](super::List) gives for each of some shards.
+/// Op `0x0079`, since protocol 1.8.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListUnion {
     /// The metadata index of the reader's map.

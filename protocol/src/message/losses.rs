@@ -1,5 +1,5 @@
-//! Tells a node that a gateway has lost data and cannot report this to the programs that sent it,
-//! so that the node raises a notice.
+//! The message by which a gateway tells a node that it has lost data, when it cannot tell the
+//! programs that sent that data. The node then shows operators a warning, which is called a notice.
 //!
 //! Invariant: a node keeps a report only in memory, and for a bounded time. The gateway repeats the
 //! report for as long as it applies.
@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 /// Reports that a gateway has lost data. Op `0x0009`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportLoss {
-    /// A random number. The report replaces an earlier one with this number from the same certificate.
+    /// A random number that identifies the reporter. A report replaces an earlier one that has the
+    /// same number and came with the same certificate.
     pub source: u64,
-    /// How long the notice stays raised, in milliseconds.
+    /// How long the node shows operators the warning about this loss, in milliseconds.
     pub for_ms: u32,
     /// A human-readable line with the cause and the remedy.
     pub detail: String,

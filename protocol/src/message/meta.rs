@@ -1,6 +1,7 @@
-//! Reads, follows and changes the cluster map.
+//! The requests that read the cluster map, watch it for changes, and change it.
 //!
-//! Invariant: the map travels as updates in the payload, which begin at the index that the requester names.
+//! Invariant: an answer carries the map in its payload, as a sequence of updates. They start from
+//! the index of the map that the requester says it has.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,8 +34,8 @@ pub struct MetaWatch {
 }
 
 /// One frame of the answer to [`MetaWatch`]. The payload holds [`crate::map::MapUpdate`]s as in
-/// [`MetaState`], and continues in the next frame while `left` is not 0. Since minor 3, the body is
-/// followed by the highest version of any deletion, if there is a deletion.
+/// [`MetaState`], and continues in the next frame while `left` is not 0. Since protocol 1.3, the
+/// highest version of any deletion is encoded after these fields, if the cluster has a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaChanged {
     /// The index that the updates lead to.
@@ -55,8 +56,9 @@ pub struct Propose {
     pub after: MetaIndex,
 }
 
-/// The answer to `Propose`: the change is committed and applied. As in [`MetaState`], the payload
-/// brings the requester's map to that index or beyond, so that the requester need not wait for it.
+/// The answer to `Propose`: the change is committed and applied. The payload holds map updates, as
+/// in [`MetaState`]. They bring the requester's map to `index` or beyond, so that the requester
+/// sees its own change at once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Proposed {
     /// The index at which the change was applied.

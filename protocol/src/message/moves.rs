@@ -1,7 +1,7 @@
-//! Requests that start shard moves and report their progress. These ops were added in minor
-//! version 3.
+//! Requests that start shard moves and report their progress. These ops were added in protocol 1.3.
 //!
-//! Invariant: any node answers. It asks the members for their loads, and runs the same planner as the leader does.
+//! Invariant: any node can answer these requests. That node asks the members for their disk usage
+//! and progress, and runs the same planner as the leader does.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,8 @@ impl MakeWish {
     pub const MINOR: u16 = 3;
 }
 
-/// The payload is the postcard-encoded [`MovePlan`] with this wish in force.
+/// The answer to `MakeWish`. The payload is a postcard-encoded [`MovePlan`], with the moves that
+/// result once the operator's wish is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WishMade {
     /// The index of a map that has the wish, unless this was a dry run.
@@ -45,7 +46,7 @@ pub struct ListMoves {
     pub deadline_ms: u32,
 }
 
-/// The payload is a postcard-encoded [`MovePlan`].
+/// The answer to `ListMoves`. The payload is a postcard-encoded [`MovePlan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveList {
     /// The index of the map that the answer is based on.
@@ -57,7 +58,7 @@ pub struct MoveList {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadLoad {}
 
-/// The payload is a postcard-encoded [`Load`].
+/// The answer to `ReadLoad`. The payload is a postcard-encoded [`Load`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadRead {}
 
@@ -114,8 +115,8 @@ impl MovePlan {
     /// The maximum number of moves that a plan lists.
     pub const MAX_LISTED: usize = 1_000;
 
-    /// Whether all wishes are fulfilled, and every shard has as many copies as it should and the
-    /// number of nodes allows.
+    /// Whether nothing is left to do. All operators' wishes are then fulfilled, and every shard has
+    /// its intended number of copies, as far as the number of nodes allows.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let is_leaving = self.draining.iter().any(|node| node.leave);

@@ -1,10 +1,11 @@
-//! The properties of an op, which are the columns of the op table: its lane and priority, how its
-//! payload is handled, how it is answered, and who may use it.
+//! The properties of each op (kind of request): its traffic class, how its payload is handled, how
+//! it is answered, and who may use it. Clients use them to send a request, and nodes to admit it.
 //!
-//! Invariant: every request has all columns in the table of [`super`]; there are no defaults. An op that this
-//! version does not know has the lowest priority. Used by the lanes of clients and the sessions of nodes.
+//! Invariant: the op table in [`super`] states every property of every request, with no defaults.
+//! An op that this version does not know has the lowest priority.
 
-/// The traffic class of a request, which decides its lane and its priority on the wire.
+/// The traffic class of a request. It decides which of a connection's shared QUIC streams carries
+/// the request, and at which priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     /// Raft, metadata and pings. This class has the highest priority.
@@ -47,7 +48,8 @@ impl Class {
 pub enum Payload {
     /// The request has no payload. One that arrives all the same is dropped at once.
     Unused,
-    /// The payload is kept and counts against no limit, because Raft must not wait for hints.
+    /// The node keeps the payload, and counts it against no limit. Raft's messages use this, so
+    /// that they never wait behind other payloads such as hints.
     Kept,
     /// Like `Kept`, and a node may send the payload in several frames.
     Long,
@@ -64,8 +66,8 @@ pub enum Payload {
 pub enum Answered {
     /// With a single answer, as soon as possible.
     Once,
-    /// With an answer that takes so much reading that a node limits how many such requests run at
-    /// once.
+    /// With an answer that needs much reading of stored data. A node limits how many such requests
+    /// run at once.
     Queried,
     /// With an endless stream of answers. A long silence is therefore no sign of a failure.
     Endless,
@@ -84,7 +86,7 @@ pub enum Who {
     Users,
     /// Clients with the role admin.
     Admins,
-    /// No client.
+    /// Only nodes, and no client.
     Nodes,
     /// The required role depends on the proposed metadata change.
     ByChange,
@@ -95,16 +97,17 @@ pub enum Who {
 pub enum Granted {
     /// No grant: the request reveals no content of a database, or needs a role that grants do not limit.
     None,
-    /// The client needs the role on the database of each shard in the request.
+    /// For each shard in the request, the client needs a grant on that shard's database: read
+    /// access for a read, and write access for a write.
     Shard,
-    /// The client needs the role on all databases.
+    /// The client needs a grant that covers all databases.
     All,
 }
 
 /// The properties of an op: one row of the op table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nature {
-    /// Its lane and priority.
+    /// The op's traffic class, which decides its stream and priority.
     pub class: Class,
     /// How a node handles the op's payload.
     pub payload: Payload,
@@ -116,7 +119,8 @@ pub struct Nature {
     pub grant: Granted,
 }
 
-/// Whether an op's payload counts against the credit of the connection.
+/// Whether an op's payload counts against the connection's flow-control window, which is called its
+/// credit.
 #[must_use]
 pub const fn is_credited(op: u16) -> bool {
     matches!(Nature::of(op), Some(Nature { payload: Payload::Credited, .. }))

@@ -1,6 +1,7 @@
 //! The messages by which nodes agree on the metadata.
 //!
-//! Invariant: the types of the Raft library travel only in payloads, so no body depends on that library.
+//! Invariant: the types of the Raft library travel only as raw payloads, so the message structs
+//! here do not depend on that library.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,7 @@ pub struct RaftSnapshot {}
 pub struct RaftInstalled {}
 
 /// A leader that is about to stop asks a voter to stand for election at once. Op `0x0043`, since
-/// minor 1.
+/// protocol 1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftStand {
     /// The term in which the requester leads.
@@ -42,7 +43,7 @@ pub struct RaftStand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftStanding {}
 
-/// Asks which nodes are the voters of the metadata's Raft group. Op `0x0044`, since minor 1.
+/// Asks which nodes are the voters of the metadata's Raft group. Op `0x0044`, since protocol 1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVoters {}
 

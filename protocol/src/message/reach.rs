@@ -1,7 +1,7 @@
 //! Requests that test which nodes can reach each other, and that relay Raft messages around a
 //! broken link.
 //!
-//! Invariant: a request is passed on at most once. These ops were added in minor version 5.
+//! Invariant: a request is passed on at most once. These ops were added in protocol 1.5.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,8 @@ impl Relay {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relayed {}
 
-/// Asks whether a node, and the gateway in its process, reach some members now. Op `0x0084`, on its own stream.
+/// Asks whether a node can reach some members now, and whether the gateway in that node's process
+/// can. Op `0x0084`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     /// The node that should make the attempts. Any other node forwards the request to it.
@@ -59,8 +60,10 @@ pub struct Unreached {
     pub reason: Option<String>,
 }
 
-/// A host that is about to join asks a member to dial it as a client does, from a new port. The host must answer there with
-/// a certificate of the name under which it asks. Op `0x0085`, on its own stream.
+/// Lets a host that is about to join check that clients can reach it. The member that gets this
+/// request dials the host's address from a new port, as a client would. The host must answer there
+/// with a certificate for the same name that it used for this request. Op `0x0085`, on its own
+/// stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DialBack {
     /// The address that the host will advertise, `HOST:PORT`.

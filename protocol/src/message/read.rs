@@ -1,4 +1,5 @@
-//! Reads of one shard: rows, aggregates, digests, verification.
+//! The requests that read one shard: for its rows, for aggregates, for digests, or to verify its
+//! checksums.
 //!
 //! Invariant: each request is read-only and uses its own stream. An answer that ends without a
 //! failure is complete.
@@ -43,8 +44,8 @@ pub struct Scan {
     /// The last key of the previous page. Only series whose key sorts after it are returned.
     pub after: Option<Bytes>,
     /// The page size in payload bytes, or 0 for no limit. A page ends with the series that reaches
-    /// this size. Paging lets a reader of many shards read each stream to its end, even while it
-    /// waits for another shard.
+    /// this size. With pages, a reader that merges many shards can take each answer in full,
+    /// instead of leaving its stream blocked while it waits for another shard.
     pub limit: u32,
     /// The maximum number of rows that the reader wants, or 0 for no limit. The answer may then end
     /// in the middle of a series. Rows with the same series and time count once.
@@ -91,8 +92,9 @@ pub struct Aggregate {
 }
 
 /// A frame of the answer to [`Aggregate`]. Each entry of the payload is
-/// `u32 length | field windows`. Entries are ordered by (series key, field, type). A series with
-/// very many windows comes in several rounds, in order of time. The last frame has no MORE flag.
+/// `u32 length | field windows`. Entries are ordered by (series key, field, type). If a series has
+/// very many windows, its entries are repeated for successive time ranges. The last frame has no
+/// MORE flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Aggregated {
     /// The number of entries in the payload.
@@ -175,7 +177,8 @@ pub struct Verified {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shards {}
 
-/// The payload is a postcard-encoded list of [`ShardState`], ascending by shard.
+/// The answer to `Shards`. The payload is a postcard-encoded list of [`ShardState`], ascending by
+/// shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardList {}
 
@@ -189,7 +192,7 @@ pub struct ShardState {
     pub series: u64,
     /// The number of live sorted runs.
     pub runs: u64,
-    /// Bytes of its files on disk. Nodes before minor 3 count only the blocks of its runs.
+    /// Bytes of its files on disk. Nodes before protocol 1.3 count only the blocks of its runs.
     pub bytes: u64,
     /// The bytes of the batches that have not been folded (flushed) into the shard's file yet.
     pub fresh_bytes: u64,

@@ -1,5 +1,5 @@
-//! Recovery after the loss of a Raft majority: finding out how up to date each member's metadata
-//! is, and which node continues the cluster.
+//! The requests that recover a cluster after it has lost its Raft majority. They find out how up to
+//! date each member's metadata is, and choose the node whose metadata the cluster continues from.
 //!
 //! Invariant: a node that is asked to recover the cluster queries the other members itself, and
 //! decides by their current answers. Earlier answers do not count.
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{ClusterId, NodeId};
 
 /// Asks for the state of the members' metadata, or to continue without a majority. Op `0x0056`, on
-/// its own stream, since minor 1.
+/// its own stream, since protocol 1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recover {
     /// Time that members have to answer, in milliseconds.
@@ -38,7 +38,7 @@ pub struct Recovery {
     pub newest: NodeId,
     /// Why recovery is refused, as one human-readable line. It is `None` if `newest` may recover.
     pub refused: Option<String>,
-    /// The id of the successor cluster, or 0 if no recovery has begun.
+    /// The new id that the cluster gets in the recovery, or 0 if no recovery has begun.
     pub cluster: ClusterId,
 }
 

@@ -1,5 +1,5 @@
-//! The last section of the payload of [`Written`]. It lists the rows because of which the node
-//! refuses a part.
+//! Tells a writer which rows caused a node to refuse a part: those that lie too far in the future,
+//! or that exceed the series limit. The list is the last section of the payload of [`Written`].
 //!
 //! Invariant: whether a row is refused depends only on its series and its time, so rows that
 //! overwrite each other are treated alike.
@@ -15,7 +15,8 @@ use crate::code::Code;
 pub struct RefusedRows {
     /// The latest acceptable time. Rows with a later time are refused.
     pub latest_time: i64,
-    /// One bit for each series in the order of the encoding, lowest bit first.
+    /// A bitmap of the refused series, with one bit for each series of the part in the order of the
+    /// encoding, lowest bit first.
     series: Vec<u8>,
 }
 
@@ -23,15 +24,14 @@ impl RefusedRows {
     /// The first minor version in which a node lists the refused rows.
     pub const MINOR: u16 = 6;
 
-    /// Whether this error code refers to individual rows, so that the refused part may also have
-    /// acceptable rows.
+    /// Whether this error code is caused by individual rows. A part that is refused with such a
+    /// code may also have acceptable rows.
     #[must_use]
     pub const fn explain(code: Code) -> bool {
         matches!(code, Code::SeriesLimit | Code::FutureTime)
     }
 
-    /// Whether `written` refuses the copy or a hint with an error code that refers to individual
-    /// rows.
+    /// Whether `written` refuses the owner's copy or a hint because of individual rows.
     #[must_use]
     pub fn belong_to(written: &Written) -> bool {
         let mut answers = written.copy.iter().chain(written.hints.iter().map(|hint| &hint.answer));

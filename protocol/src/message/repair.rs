@@ -1,9 +1,10 @@
 //! Anti-entropy requests between the owners of a shard: finding where their copies differ, and
 //! fetching the rows there.
 //!
-//! Invariants: `Compare` and `Pull` only read, and the requester does all the work. Both apply to a
-//! slice of the series, so that the cost depends on the size of the difference and not of the
-//! shard. They were added in minor version 1, and are not sent to older nodes.
+//! Invariants: `Compare` and `Pull` only read, and the requester does all the repairing. Both can
+//! be limited to a range of series hashes, which is called a slice. So the cost of a repair depends
+//! on the size of the difference, and not on the size of the shard. They were added in
+//! protocol 1.1, and are not sent to older nodes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,8 +14,9 @@ use crate::{
     id::{MetaIndex, NodeId, ShardId, Version},
 };
 
-/// Asks for the digests of a shard's content, with one digest for each time bucket and each part of
-/// a slice of its series. Op `0x0037`, on its own stream, since minor 1.
+/// Asks for digests of a shard's content, by time and by series. The times are divided into
+/// buckets, and a range of series hashes into equal subranges. There is one digest for each
+/// combination. Op `0x0037`, on its own stream, since protocol 1.1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The shard.
@@ -32,7 +34,8 @@ pub struct Compare {
     pub up_to: Version,
     /// The range of series hashes to compare.
     pub slice: Slice,
-    /// Into how many equal parts the slice is cut, at least 1; see [`Slice::part`].
+    /// The number of equal subranges into which `slice` is divided, at least 1. See
+    /// [`Slice::part`].
     pub parts: u32,
 }
 
@@ -41,15 +44,16 @@ impl Compare {
     pub const MINOR: u16 = 1;
 }
 
-/// The answer to `Compare`. The payload lists the non-empty cells, ascending by (part, start), each
-/// as `u32 part | i64 start | u64 values | u128 digest`. It may span several frames.
+/// The answer to `Compare`. A *cell* is one time bucket of one subrange of series hashes, whose
+/// index is `part`. The payload lists the non-empty cells, ascending by (part, start), each as
+/// `u32 part | i64 start | u64 values | u128 digest`. It may span several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
-    /// The number of cells.
+    /// The number of digests in the payload.
     pub cells: u32,
 }
 
-/// Asks an owner for the time range of its rows in a shard. Op `0x003c`, since minor 2.
+/// Asks an owner for the time range of its rows in a shard. Op `0x003c`, since protocol 1.2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     /// The shard.
@@ -88,8 +92,8 @@ impl Spanned {
     }
 }
 
-/// Reads all rows of a slice of a shard's series, merged, in order of (series key, time). Op
-/// `0x0038`, on its own stream, since minor 1.
+/// Reads all rows of those series of a shard whose hashes lie in one range. The rows are merged,
+/// and ordered by (series key, time). Op `0x0038`, on its own stream, since protocol 1.1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull {
     /// The shard.
@@ -123,8 +127,8 @@ pub struct Pulled {
     pub complete: bool,
 }
 
-/// Asks an owner of a shard to pull its missing rows from the other owners. Op `0x0039`, on its own stream, from minor
-/// version 1 on. The work continues if the requester disconnects.
+/// Asks an owner of a shard to pull its missing rows from the other owners. Op `0x0039`, on its own
+/// stream, from protocol 1.1 on. The work continues if the requester disconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
     /// The shard.
@@ -144,10 +148,13 @@ pub struct Repair {
     pub mode: RepairMode,
 }
 
-/// Tells an owner that it may be missing rows in this time range, because a read has found them on
-/// other owners. Op `0x003b`, since minor 1. Clients of protocol 1.1 and 1.2 send it. Nodes of
-/// minor 3 acknowledge it and do nothing, because they compare their copies anyway. Since minor 6,
-/// it means that a read depends on this owner, so its repair is exempt from rate limits.
+/// A reader's request that an owner repair its copy of a shard in a time range. Op `0x003b`, since
+/// protocol 1.1. Its meaning depends on the version.
+///
+/// Clients of protocol 1.1 and 1.2 send it when a read has found rows on other owners that this
+/// owner lacks. Nodes of protocol 1.3 acknowledge that and do nothing, because they compare their
+/// copies anyway. Since protocol 1.6, it means that a read is waiting for this owner, whose repair
+/// is then exempt from rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recheck {
     /// The shard.
@@ -179,8 +186,8 @@ pub enum RepairMode {
     /// The owner records a durable repair mark, answers at once, and repairs its copy in the
     /// background.
     Later,
-    /// The operator accepts the loss of some copies: the owner gathers the rows of the running
-    /// owners, and the shard then counts as whole.
+    /// The operator accepts that data which only lost copies had is gone. The owner fetches the
+    /// rows of the running owners, and the shard then counts as fully replicated.
     Accept,
 }
 
@@ -189,9 +196,9 @@ impl Repair {
     pub const MINOR: u16 = 1;
 }
 
-/// A progress report of a [`Repair`] in frames with the MORE flag, and its result in the last
-/// frame. The payload of the last frame is a postcard list of `(node, reason)` for the owners whose
-/// copies could not be compared.
+/// A frame of the answer to a [`Repair`]. Frames with the MORE flag report progress, and the last
+/// frame has the result. The last frame's payload is a postcard list of `(node, reason)` for the
+/// owners whose copies could not be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repaired {
     /// The number of values of other owners that were compared.
@@ -202,7 +209,7 @@ pub struct Repaired {
     pub rows: u64,
     /// The bytes received from other owners, including digests.
     pub bytes: u64,
-    /// The number of other owners' rows that are ahead of this owner's clock. They can be fetched
-    /// only once its clock has caught up.
+    /// The number of other owners' rows whose versions are too far ahead of this owner's clock.
+    /// This owner can fetch them only once its clock has caught up.
     pub early: u64,
 }

@@ -1,4 +1,5 @@
-//! A node's report about itself.
+//! The request for a node's status, and its answer: the node's role in Raft, its journal and its
+//! hint queues.
 //!
 //! Invariant: the node answers from what it knows, without asking another node.
 
@@ -24,7 +25,7 @@ pub enum RaftRole {
 }
 
 impl RaftRole {
-    /// Its name in reports.
+    /// The role's name in output for operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -48,7 +49,8 @@ pub struct QueueStatus {
     pub delivered: u64,
     /// Hints still to be delivered.
     pub pending: u64,
-    /// Hints that were ever put into quarantine, including those that have been retried or dropped since.
+    /// Hints that were ever put into quarantine, because they were damaged or refused for good.
+    /// This includes those that have been retried or dropped since.
     pub quarantined: u64,
     /// Hints that grew too old.
     pub expired: u64,
@@ -94,8 +96,8 @@ pub struct NodeStatus {
     pub queues: Vec<QueueStatus>,
     /// The software version.
     pub version: String,
-    /// How long before its sync a write may be acknowledged, in milliseconds. With 0, every write
-    /// is synced first.
+    /// The longest time for which an acknowledged write may remain unsynced, in milliseconds. With
+    /// 0, every write is synced before it is acknowledged.
     pub sync_interval_ms: u32,
     /// The index of the last entry in the node's metadata log.
     pub log_index: u64,

@@ -1,9 +1,10 @@
-//! The state of all members, from one request to any of them.
+//! The survey, a request that returns the status of all members. Any node answers it, by collecting
+//! a report from each member.
 //!
-//! Invariants: the answer lists every member in the answering node's map once, with its report or
-//! with the reason why there is none. So a member that is down affects only its own entry. A
-//! member's report is passed on as the bytes that it sent. Each section has a length prefix, so
-//! that later versions can extend it.
+//! Invariants: the answer has one entry for each member in the answering node's map, with that
+//! member's report or with the reason why there is none. So a member that is down affects only its
+//! own entry. A member's report is passed on as the bytes that it sent. Each section of a report
+//! has a length prefix, so that later versions can extend it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -21,7 +22,7 @@ pub struct Survey {
     pub forwarded: bool,
 }
 
-/// The payload is a postcard-encoded list of [`Member`], ascending by node.
+/// The answer to `Survey`. The payload is a postcard-encoded list of [`Member`], ascending by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Surveyed {
     /// The node that was asked.
@@ -30,7 +31,8 @@ pub struct Surveyed {
     pub meta_index: MetaIndex,
 }
 
-/// A condition of a node that an operator should see. Most need an action, and the others are information.
+/// A warning about a node that an operator should see. Most notices call for an action, and the
+/// others are only informational.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     /// The kind of condition, as a short and stable identifier for programs and metric labels.
@@ -77,15 +79,16 @@ pub struct Member {
     pub node: NodeId,
     /// A human-readable reason if the member did not answer. The remaining fields are then empty.
     pub failure: Option<String>,
-    /// A postcard-encoded [`NodeStatus`]. Since minor version 1, it is followed by a list of
-    /// [`Notice`] and a list of the names of joining nodes. Since minor version 4, a [`MemoryUse`]
-    /// may follow.
+    /// A postcard-encoded [`NodeStatus`]. Since protocol 1.1, it is followed by a list of
+    /// [`Notice`] and a list of the names of joining nodes. Since protocol 1.4, a [`MemoryUse`] may
+    /// follow.
     pub status: Bytes,
-    /// A postcard-encoded list of [`ShardState`], ascending by shard. Since minor version 3,
+    /// A postcard-encoded list of [`ShardState`], ascending by shard. Since protocol 1.3,
     /// [`Comparisons`] may follow it.
     pub shards: Bytes,
     /// A postcard-encoded list of [`Lacking`], ascending by shard and owner. Two more lists may
-    /// follow: the bytes of pending hints per target, and then the quarantined hints per target.
+    /// follow, with one entry for each node that the member keeps hints for. The first has the
+    /// bytes of pending hints, and the second the number of quarantined hints.
     pub lacking: Bytes,
 }
 
@@ -112,21 +115,25 @@ pub struct MemberReport {
     pub shards: Vec<ShardState>,
     /// The hints and repair marks that the member holds for other owners.
     pub lacking: Vec<Lacking>,
-    /// The node's notices. It is `None` for a member of minor version 0, which cannot report them.
+    /// The node's warnings for operators. It is `None` for a member of protocol 1.0, which cannot
+    /// report them.
     pub notices: Option<Vec<Notice>>,
     /// The names of the nodes that, as far as the member knows, have begun to join the cluster and
     /// have not finished.
     pub joining: Vec<String>,
-    /// How far the node's replicas are compared. It is `None` if the node does not compare them.
+    /// How far the node has got in comparing its shards with their other owners (anti-entropy). It
+    /// is `None` if the node does not compare them.
     pub comparisons: Option<Comparisons>,
-    /// The memory of the node's process. It is `None` if the process has no limit, and before minor version 4.
+    /// The memory of the node's process. It is `None` if the process has no limit, and before
+    /// protocol 1.4.
     pub memory: Option<MemoryUse>,
-    /// For each hint queue, its target and its size in bytes from the oldest pending hint on. Nodes
-    /// up to 0.1.5 report none.
+    /// For each node that the member keeps hints for, the size of that queue in bytes, counted from
+    /// the oldest pending hint. Nodes up to release 0.1.5 report none.
     #[doc(hidden)]
     pub pending_bytes: Vec<(NodeId, u64)>,
-    /// For each hint queue whose quarantine has been counted, its target and the number of hints
-    /// now in quarantine. Nodes up to 0.1.7 report none.
+    /// For each node that the member keeps hints for, the number of those hints that are now in
+    /// quarantine (damaged, or refused for good). A queue is left out until that number has been
+    /// counted. Nodes up to release 0.1.7 report none.
     #[doc(hidden)]
     pub in_quarantine: Vec<(NodeId, u64)>,
 }

@@ -1,5 +1,6 @@
-//! Requests that read the times on which a node bases expiry and version checks, and that confirm
-//! the time after a clock jump.
+//! Requests about a node's view of the time. They read the times by which the node expires data and
+//! checks the versions of writes. They also let an operator confirm the time after the clocks have
+//! jumped.
 //!
 //! Invariant: a node answers [`ReadTimes`] from memory. All times are in ns since the Unix epoch.
 
@@ -17,26 +18,30 @@ impl ReadTimes {
     pub const MINOR: u16 = 6;
 }
 
-/// The times on which a node bases expiry and version checks.
+/// The times by which a node expires data, and decides whether the version of a write is too far
+/// ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimesRead {
     /// The node's own clock, and the median of the members' clocks.
     pub clock: ClockRead,
-    /// The trusted time, which decides when data expires. It is 0 while a new node has none yet.
+    /// The time by which the node expires data. It lags after the clocks have jumped ahead, so that
+    /// a wrong clock deletes nothing. It is 0 while a new node has no such time yet.
     pub trusted_ns: u64,
-    /// The version floor, or 0 if the node has none. It takes the place of the clock while the
-    /// clocks are behind versions that were already accepted, and advances at half the speed of a
-    /// clock.
+    /// The version floor, or 0 if the node has none. If the clocks are set back behind versions
+    /// that were already accepted, new versions follow this floor instead of the clock. It advances
+    /// at half the speed of a clock, so that the clocks catch up with it.
     pub floor_ns: u64,
-    /// The highest version that the node has accepted, minus the amount by which it was ahead of
-    /// the clocks.
+    /// The highest version that the node has accepted, where each version counts at most as the
+    /// time that the clocks showed then.
     pub reached: Version,
 }
 
-/// Asks a node to read the members' clocks again, and to trust their median. Op `0x0007`.
+/// Confirms that a jump of the clocks was correct. The node reads the members' clocks again, and
+/// from then on expires data by their median. Op `0x0007`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmTime {
-    /// The latest median that the node may trust. With 0, the request only reads the times.
+    /// The latest median of the clocks that the operator confirms. With 0, the request only reads
+    /// the times.
     pub up_to_ns: u64,
 }
 
@@ -45,7 +50,8 @@ impl ConfirmTime {
     pub const MINOR: u16 = 6;
 }
 
-/// A node's times after [`ConfirmTime`]. They are equal unless a clock jump is still unconfirmed.
+/// The answer to [`ConfirmTime`]. Its two times are equal unless a jump of the clocks is still
+/// unconfirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeConfirmed {
     /// A lower bound on the median of the members' clocks.
@@ -54,7 +60,9 @@ pub struct TimeConfirmed {
     pub trusted_ns: u64,
 }
 
-/// Asks a node to raise its version floor to the highest version that it stores. Op `0x0008`.
+/// Asks a node to treat the highest version that it stores as valid, even if that is far ahead of
+/// the clocks. The node raises its version floor to it, which is the time that new versions follow
+/// while the clocks are behind. Op `0x0008`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptVersions {}
 
@@ -63,10 +71,11 @@ impl AcceptVersions {
     pub const MINOR: u16 = 6;
 }
 
-/// The answer to [`AcceptVersions`], which is sent once the new version floor is saved.
+/// The answer to [`AcceptVersions`]. It is sent once the node has saved its new version floor, the
+/// time that new versions follow while the clocks are behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionsAccepted {
-    /// The highest stored version that was too far ahead of the clocks and the floor to be trusted,
-    /// if there was one.
+    /// The highest stored version that the node had distrusted until this request, because it was
+    /// too far in the future. It is `None` if there was no such version.
     pub version: Option<Version>,
 }

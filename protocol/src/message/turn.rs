@@ -1,5 +1,6 @@
-//! The requests that the gateway which runs continuous queries and subscriptions sends to every
-//! node. Its lease on that role is called the turn. Since minor 5.
+//! Requests for running continuous queries and subscriptions. One gateway at a time runs them,
+//! under a lease that is called the *turn*. That gateway sends these requests to every node, to
+//! renew the lease and to learn what data has arrived. They exist since protocol 1.5.
 //!
 //! Invariant: none of these ops writes to a disk.
 
@@ -7,10 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BatchId, MetaIndex, PolicyId, Sequence, ShardId};
 
-/// Renews the gateway's turn (its lease on running continuous queries) in the memory of one node,
-/// or asks whether the turn has ended. Op `0x0080`, on its own stream. The payload is a
-/// postcard-encoded list of [`Progress`](crate::definition::Progress), with the records that differ
-/// from the stored ones. Since minor 6, a [`Handover`] may follow.
+/// Renews a gateway's turn (its lease on running continuous queries) in the memory of one node.
+/// Another gateway sends it to ask whether the turn has ended. Op `0x0080`, on its own stream.
+///
+/// The payload is a postcard-encoded list of the [`Progress`](crate::definition::Progress) records
+/// that differ from those in the metadata. Since protocol 1.6, a [`Handover`] may follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepTurn {
     /// The random number that identifies the gateway.
@@ -21,23 +23,23 @@ impl KeepTurn {
     /// The first minor version of the protocol that has this op, [`ReadCheckpoint`] and
     /// [`ListArrivedTimes`].
     pub const MINOR: u16 = 5;
-    /// How long a node considers a turn valid after a renewal, in ns.
+    /// How long a node considers a gateway's lease valid after a renewal, in ns.
     pub const LEASE_NS: u64 = 15_000_000_000;
 }
 
 /// The answer to [`KeepTurn`]. Times are in ns since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TurnKept {
-    /// Whether all members support this op. Until they do, turns are renewed with
-    /// [`Change::Run`](crate::change::Change::Run).
+    /// Whether all members support `KeepTurn`. Until they do, a gateway renews its lease on running
+    /// continuous queries through Raft, with [`Change::Run`](crate::change::Change::Run).
     pub is_in_use: bool,
     /// Whether the requester holds the turn (lease), which is now renewed on this node.
     pub is_renewed: bool,
-    /// Whether the latest turn has ended, as far as this node knows.
+    /// Whether the latest lease of any gateway has ended, as far as this node knows.
     pub has_ended: bool,
-    /// The end of the latest turn, or 0 if there was none.
+    /// When the latest lease of any gateway ends or ended, or 0 if there was none.
     pub until_ns: u64,
-    /// The latest time at which the gateway that holds the turn is known to have been running.
+    /// The latest time at which the gateway that holds the lease is known to have been running.
     pub heard_ns: u64,
 }
 
@@ -48,8 +50,9 @@ pub struct ReadCheckpoint {
     pub meta_index: MetaIndex,
 }
 
-/// The payload is the postcard encoding of the stored [`Runs`](crate::definition::Runs), and then
-/// of the [`Checkpoint`](crate::definition::Checkpoint).
+/// The answer to `ReadCheckpoint`. The payload is the postcard encoding of the stored
+/// [`Runs`](crate::definition::Runs), and then of the
+/// [`Checkpoint`](crate::definition::Checkpoint).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointRead {}
 
@@ -66,13 +69,13 @@ pub struct ListArrivedTimes {
 /// ascending by policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrivedTimesList {
-    /// The latest position in the node's log of arrivals.
+    /// The latest position in the node's log of the data that has entered its shards.
     pub position: u64,
     /// Whether the list covers all arrivals after the requested position.
     pub is_complete: bool,
 }
 
-/// A range of times in which rows may have arrived.
+/// A range of timestamps in which a policy may have received new rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ArrivedTimes {
     /// The policy.
@@ -85,8 +88,8 @@ pub struct ArrivedTimes {
     pub age_ms: u32,
 }
 
-/// Asks a node how far its writes have been forwarded to subscriptions. Op `0x0086`, on its own
-/// stream.
+/// Asks a node how far its writes have been forwarded to subscriptions. A gateway that takes over
+/// the forwarding resumes from there. Op `0x0086`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadHandover {}
 
@@ -95,22 +98,23 @@ impl ReadHandover {
     pub const MINOR: u16 = 6;
 }
 
-/// The answer to [`ReadHandover`]. The payload is the [`Handover`] of the latest renewal, if that had one.
+/// The answer to [`ReadHandover`]. The payload is the [`Handover`] that the forwarding gateway sent
+/// with its latest `KeepTurn`, if it sent one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandoverRead {
-    /// The node's last synced journal record at the latest renewal, or 0 if there was no renewal
-    /// since the node started.
+    /// The position of the node's last synced journal record when the latest `KeepTurn` renewed the
+    /// gateway's lease. It is 0 if there was no renewal since the node started.
     pub sequence: Sequence,
 }
 
-/// The forwarding progress that the gateway with the turn stores on one node, so that its successor
-/// can resume from there.
+/// How far one node's writes have been forwarded to subscriptions. The gateway that forwards them
+/// leaves this on the node, so that another gateway can take over and resume from there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
     /// The policies that have subscriptions.
     pub policies: Vec<ForwardedPolicy>,
-    /// Batches that have already been forwarded, but that may come after the saved position in some
-    /// owner's journal.
+    /// Batches that have already been forwarded, although some owner's journal may have them after
+    /// the positions in `policies`. The next gateway need not forward them again.
     pub batches: Vec<BatchName>,
 }
 
@@ -119,29 +123,30 @@ pub struct Handover {
 pub struct ForwardedPolicy {
     /// The policy.
     pub policy: PolicyId,
-    /// The subscription queues that have been filled up to the positions in `shards`.
+    /// The subscriptions' outgoing queues that have handled all batches up to the positions in
+    /// `shards`.
     pub queues: Vec<ForwardingQueue>,
     /// The position of each shard in this node's journal.
     pub shards: Vec<ShardPosition>,
 }
 
-/// One queue of a subscription.
+/// Identifies one of a subscription's queues of batches to forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ForwardingQueue {
     /// The subscription.
     pub subscription: u64,
-    /// The number of the queue's first destination, from 0.
+    /// The zero-based index of the queue's first destination among those of the subscription.
     pub destination: u32,
 }
 
-/// A follower's position in the journal of one owner of a shard.
+/// How far a subscriber has read the batches of one shard in one owner's journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardPosition {
     /// The shard.
     pub shard: ShardId,
-    /// The record of the owner's journal after which the follower goes on.
+    /// The position in the owner's journal after which the subscriber continues.
     pub sequence: Sequence,
-    /// Whether the follower is certain that it has received all earlier batches of this owner.
+    /// Whether the subscriber is certain that it has received all earlier batches from this owner.
     pub is_proven: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Asks a node which measurements and series take up the space in some of its shards.
 //!
-//! Invariant: the node answers from series keys and the headers of blocks, and decodes no stored value. Each shard of the
-//! request is either in the footprint completely, or in the list of failures.
+//! Invariant: the node answers from series keys and the headers of blocks, and decodes no stored
+//! value. Each shard of the request is either counted completely, or listed as failed.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +10,8 @@ use crate::{
     usage::Footprint,
 };
 
-/// Asks for the disk usage and series counts of some shards. Op `0x0057`, since minor 3, on its own
-/// stream.
+/// Asks for the disk usage and series counts of some shards. Op `0x0057`, since protocol 1.3, on
+/// its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measure {
     /// The metadata index of the requester's map.

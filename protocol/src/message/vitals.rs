@@ -28,7 +28,7 @@ pub struct Vitals {
     /// How long a small sync currently takes on this node, in ms. A sync that is still running
     /// counts with its duration so far.
     pub sync_ms: u32,
-    /// The longest time, in ms, that any read has been blocked on the disk or the map. Time spent
-    /// computing, queueing or waiting for the client does not count.
+    /// The longest time, in ms, that any read has been blocked while waiting for the disk or for a
+    /// newer cluster map. Time spent computing, queueing or waiting for the client does not count.
     pub blocked_read_ms: u32,
 }

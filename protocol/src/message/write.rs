@@ -1,4 +1,5 @@
-//! Writes, and the hints and repair marks that stand in for a copy which an owner did not take.
+//! The requests that write a batch to a node. If an owner does not take its copy, they also keep a
+//! hint or a repair mark for that owner, and deliver the hint later.
 //!
 //! Invariant: every copy, hint and mark has an answer of its own, so that one can fail while the others succeed.
 
@@ -50,9 +51,11 @@ pub struct HintAnswer {
     pub answer: Answer,
 }
 
-/// The answer to [`Write`]: copy and hints separately. Since minor 3, the payload names the rows that a deletion covers
-/// ([`CoveredRows`](crate::deletion::CoveredRows)), and the answers are about the other values. Since minor 6, it also
-/// names the rows for which the node refuses the part.
+/// The answer to [`Write`], with separate results for the owner's copy and for each hint.
+///
+/// Since protocol 1.3, the payload names the rows that a deletion covers
+/// ([`CoveredRows`](crate::deletion::CoveredRows)). The results then refer only to the remaining
+/// values. Since protocol 1.6, the payload also names any rows that made the node refuse the write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The owner's copy, if one was asked for.
@@ -68,7 +71,7 @@ pub struct Written {
     pub buffered: bool,
 }
 
-/// A [`Write`] with the field that minor 4 appends to it. It has the same op.
+/// A [`Write`] with the field that protocol 1.4 appends to it. It has the same op.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedWrite {
     /// The fields that earlier minor versions also have.
@@ -83,8 +86,9 @@ pub struct OrderedWrite {
 pub struct OrderedWritten {
     /// The fields that earlier minor versions also have.
     pub written: Written,
-    /// The highest version that the node has seen flagged as ahead of its sender's clock, not
-    /// counting the writes of this connection.
+    /// The highest version among the writes that reached this node with `is_ahead` set, not
+    /// counting the writes of this connection. The sender's writes need a higher version to win
+    /// over those.
     pub ahead: Version,
 }
 
@@ -114,7 +118,8 @@ pub struct HintItem {
     pub length: u32,
 }
 
-/// Delivers hints from a holder's queue to their target. Op `0x0011`.
+/// Delivers hints from the node that has kept them to the owner that they are meant for.
+/// Op `0x0011`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deliver {
     /// The holder's metadata index.
@@ -170,13 +175,15 @@ pub enum Fate {
     Pending,
     /// The target has acknowledged it.
     Delivered,
-    /// The hint is in quarantine, and an operator must look at it.
+    /// The hint is in quarantine, because it is damaged or was refused for good. An operator must
+    /// look at it.
     Quarantined,
     /// The hint has expired, and was replaced by a repair mark.
     Expired,
     /// The hint is no longer needed: its shard is gone, or an operator has dropped it.
     Discarded,
-    /// The hint went to the shard's present owners, or to another holder.
+    /// The hint was passed on to the shard's present owners, or to another node that keeps it
+    /// instead.
     Retargeted,
     /// The holder no longer remembers what happened to the hint, or never accepted it.
     Unknown,

@@ -1,15 +1,17 @@
-//! Counts the distinct members of a union of sets, from the size and the smallest hashes of each set.
+//! Estimates the number of distinct members in a union of sets, such as the series of several
+//! shards. It needs only the size and the smallest hashes of each set.
 //!
-//! The smallest hashes are a random sample that all sets draw alike ("k minimum values"), so they show how much two sets
-//! overlap. Unlike a HyperLogLog, this keeps the sizes that are known: the sum is right if one set includes the other, or if
-//! large sets are disjoint. Shards mostly relate in one of these two ways.
+//! The smallest hashes of a set are a random sample ("k minimum values"). All sets use the same
+//! hash, so their samples show how much two sets overlap. Unlike a HyperLogLog, this method also
+//! uses the known size of each set. The result is therefore right if one set includes the other, or
+//! if large sets are disjoint. Most pairs of shards are in one of these two cases.
 //!
-//! Invariant: the sample ascends, and has every hash of the set up to its last one.
+//! Invariant: the sample is sorted, and has every hash of the set up to the sample's highest one.
 
 use serde::{Deserialize, Serialize};
 
-/// The minimum number of hashes that a set must be expected to have in the common sample for them
-/// to count as representative.
+/// When two sets are joined, the smaller set's share of new members is estimated from its sampled
+/// hashes only if at least this many of them are expected.
 const REPRESENTATIVE: u64 = 16;
 
 /// The size of a set, with a sample of its members' hashes.
@@ -25,8 +27,9 @@ impl Distinct {
     /// standard error of a larger one is about 3 % at most.
     pub const SAMPLE: usize = 1024;
 
-    /// Creates a set from a sample of its distinct hashes: all of those that begin with `zeros`
-    /// zero bits. With `zeros` = 0, the count is exact.
+    /// Creates the count of a set from a sample of its distinct hashes. The sample must have
+    /// exactly those hashes that begin with `zeros` zero bits. With `zeros` = 0, that is all
+    /// hashes, and the count is exact.
     #[must_use]
     pub fn of(mut hashes: Vec<u64>, zeros: u32) -> Self {
         let count = (hashes.len() as u64).saturating_mul(2_u64.saturating_pow(zeros));
@@ -69,9 +72,9 @@ impl Distinct {
         let added = if scale(ours, other.count, self.count) >= REPRESENTATIVE {
             scale(other.count, new, theirs)
         } else {
-            // A small set has too few hashes in the sample, so weight each by the inverse of its
-            // probability of being sampled. Round to the nearest number, so that thousands of small
-            // errors do not add up.
+            // The smaller set has too few sampled hashes to estimate its share of new members. So
+            // each new hash counts as the inverse of its probability of being sampled. Round to the
+            // nearest number, so that the errors of thousands of additions do not accumulate.
             scale(2 * new, u64::MAX, ceiling).div_ceil(2)
         };
         self.count = self.count.saturating_add(added);
