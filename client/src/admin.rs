@@ -125,7 +125,7 @@ impl<'a> Admin<'a> {
         self.core.topology.reloads()
     }
 
-    /// Sends a request with a small answer to one node, on a shared lane.
+    /// Sends a request with a small answer to one node, on a long-lived QUIC stream that many requests share.
     async fn request<R: Request>(
         self,
         node: NodeId,

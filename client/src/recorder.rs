@@ -1,5 +1,6 @@
-//! A recorder for the [`metrics`] crate that stores an application's metrics in a database. Needs the feature
-//! `recorder`.
+//! Stores the metrics that an application records through the [`metrics`] crate in a Quorate database. The `Recorder`
+//! collects them in memory, and periodically writes a *report*: the current values of all metrics, as points. This
+//! module needs the feature `recorder`.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -42,8 +43,8 @@
 //! lookup of a series and a histogram's sample each take a short lock. Memory is bounded by
 //! [`RecorderBuilder::max_series`] and by the writer's budget.
 //!
-//! The client's own metrics (`quorate_client_*`) are recorded too. Writing a report changes their values but causes no
-//! further report, so the recorder cannot feed itself.
+//! The client's own metrics (`quorate_client_*`) are recorded too. Writing a report changes their values, but does not
+//! trigger another report, so there is no feedback loop.
 //!
 //! The recorder logs a warning when it loses data, and counts the loss:
 //!
@@ -93,7 +94,8 @@ impl RecorderBuilder {
         self
     }
 
-    /// Creates the recorder without installing it, for use as a local recorder or behind a layer.
+    /// Creates the recorder without making it the global one. Use this with `metrics::with_local_recorder`, or to wrap
+    /// it in another recorder.
     #[must_use]
     pub fn build(self) -> Recorder {
         Recorder(Arc::new(Registry::new(self.tags, self.max_series)))
@@ -116,8 +118,9 @@ impl Recorder {
         RecorderBuilder { tags: BTreeMap::new(), max_series: 10_000 }
     }
 
-    /// Writes a report at each `interval` (at least 1 ms) until the writer or its client is closed. Closing either of
-    /// them writes a last report. Until then, the reports keep the writer and its client alive.
+    /// Writes the current values of all metrics (a report) at each `interval`, which is at least 1 ms. This goes on
+    /// until the writer or its client is closed, which writes a last report. Until then, the reports keep the writer
+    /// and its client alive.
     ///
     /// The reports run on the writer's runtime, so this also works with the writer of a blocking client. Use one
     /// writer at a time: each sample of a histogram goes into only one report.
@@ -137,8 +140,8 @@ impl Recorder {
         writer.feed(reports, move |writer| last.report_in_background(writer));
     }
 
-    /// Writes one report now, and waits until its points have a result. This suits a process that may be frozen
-    /// between requests.
+    /// Writes the current values of all metrics now, and waits until each point is stored or has failed. This suits a
+    /// process that may be frozen between requests.
     ///
     /// # Errors
     /// The error of one lost point, if any point of the report was lost. The other points are still written.
@@ -150,18 +153,20 @@ impl Recorder {
         self.push_report(writer).await
     }
 
-    /// Pushes a report without waiting for the results, so that reports keep their interval while the writer retries.
+    /// Hands the current values of all metrics to the writer, without waiting until they are stored. The periodic
+    /// writes therefore keep their interval while the writer retries.
     fn report_in_background(&self, writer: &Writer) {
         let results = self.push_report(writer);
         // The future logs and counts its own failures.
         writer.spawn(async { drop(results.await) });
     }
 
-    /// Pushes the points of a report before it returns. The future waits for their results.
+    /// Hands the current values of all metrics to the writer as points, before this function returns. The returned
+    /// future only waits until the points are stored or have failed.
     fn push_report(&self, writer: &Writer) -> impl Future<Output = Result<(), PushError>> + use<> {
         let registry = Arc::clone(&self.0);
-        // Take the points first and push them afterwards, without the registry's lock, because a push records the
-        // client's own metrics.
+        // Collect all points first, and push them to the writer after the registry is unlocked. A push records the
+        // client's own metrics, which needs the registry's lock too.
         let points = registry.take_points(writer.now());
         let pushes: Vec<_> = points.into_iter().map(|point| writer.try_push(&point?)).collect();
         async move {

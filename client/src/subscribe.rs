@@ -28,8 +28,9 @@
 //! owner late, as hints. Batches that were in flight at the start may arrive too.
 //!
 //! For each shard, one owner, the source, sends the batches in the order in which it stored them. That is not the order
-//! of their versions. The other owners send only the names (identifiers) of their batches. If the source lacks a batch
-//! for longer than [`SubscribeOptions::patience`] while another owner has it, that owner becomes the source.
+//! of their versions. The other owners send only the name of each batch that they store, which is its id, checksum and
+//! length. If the source lacks a batch for longer than [`SubscribeOptions::patience`] while another owner has it, that
+//! owner becomes the source.
 //!
 //! # Duplicates
 //!
@@ -44,16 +45,18 @@
 //! without a gap, unless:
 //!
 //! - the new owner was down, or unknown, when the subscription began to follow the shard;
-//! - the new owner no longer keeps all batches that this client may lack: it has folded them before a restart, or has
-//!   stored more than its limit (`[feed]` in its settings) while this client did not reach it;
+//! - the new owner no longer keeps all batches that this client may lack. This happens if it wrote them to its shard
+//!   file and then restarted, or if it stored more than its limit (`[feed]` in its settings) while this client did not
+//!   reach it;
 //! - the new owner has announced more than [`SubscribeOptions::pending`] batches that no source has sent;
-//! - the shard is new, and its first batches were folded before the subscription followed it;
+//! - the shard is new, and its first batches were written from the journal to the shard file before the subscription
+//!   followed it;
 //! - the journal of the new owner was damaged.
 //!
-//! A subscription also reports a gap if the cluster was restored from copies of its directories. It assumes a restore
-//! if, after a restart of the cluster, its database has changed, or the map or an owner's journal has gone back to an
-//! earlier position. It misses a restore if the database is unchanged and the journals have grown past their old ends
-//! before the client reconnects.
+//! A subscription also reports a gap if the cluster was restored from copies of its directories. It checks for that
+//! after each restart of the cluster. It assumes a restore if its database has changed, or if the map or an owner's
+//! journal has gone back to an earlier position. So a restore goes unnoticed if the database is unchanged and the
+//! journals have grown past their old ends before the client reconnects.
 //!
 //! To read the missed rows, query the times that [`Subscription::take_missing_times`] returns.
 //!
@@ -71,7 +74,8 @@
 //!
 //! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one call per node, and `assign` reacts to
 //! changes of the map and the connections. `catch_up` waits until all batches that the owners have stored have arrived.
-//! None of them waits for the consumer, except in the subscriptions of a gateway, which `forwarding` describes.
+//! These modules never wait for the consumer. The only exception is a subscription through which a gateway forwards
+//! writes, which the module `forwarding` describes.
 
 mod assign;
 mod batch;
@@ -140,12 +144,13 @@ pub struct SubscribeOptions {
     /// Number of delivered batches, over all shards, that the subscription remembers in order to skip duplicates.
     /// Default 65,536. Owners that lag for longer need a higher number.
     pub remembered: usize,
-    /// Maximum number of batches, per shard and owner, that this owner has announced and the source has not sent yet.
-    /// Default 4,096. With a higher limit, the source may lag for longer without causing a gap.
+    /// One owner of each shard, the source, sends the batches, and the other owners only announce theirs. This is the
+    /// maximum number of batches, per shard and owner, that are announced but not yet sent by the source. Default
+    /// 4,096. With a higher limit, the source may lag for longer without causing a gap.
     pub pending: usize,
-    /// How long the source may lack a batch that another owner has, before that owner becomes the source. Default 2 s.
-    /// With a shorter time, batches that reach the source only as hints arrive sooner. With a longer time, the source
-    /// changes less often.
+    /// How long the source (the owner that sends a shard's batches) may lack a batch that another owner has. After this
+    /// time, the other owner becomes the source. Default 2 s. With a shorter time, batches that reach the source only
+    /// as hints arrive sooner. With a longer time, the source changes less often.
     pub patience: Duration,
     /// How long [`Client::subscribe`](crate::Client::subscribe) waits for an owner of every shard. Default 10 s.
     pub start_timeout: Duration,
@@ -186,9 +191,9 @@ impl SubscribeOptions {
     }
 }
 
-/// Starts subscriptions that have the same options and share one set of [`SubscribeOptions::remembered`] batches. The
-/// memory of that set therefore does not grow with the number of subscriptions, and the busy ones use most of it. A
-/// group keeps its client alive.
+/// Starts subscriptions that have the same options. They share one set of [`SubscribeOptions::remembered`] batches,
+/// with which they skip duplicates. The memory of that set therefore does not grow with the number of subscriptions,
+/// and the busiest subscriptions use most of it. A `Group` keeps its client alive.
 #[derive(Debug)]
 pub struct Group {
     client: Client,
@@ -257,8 +262,8 @@ impl Subscription {
     /// Returns the times that may be missing because of the gaps that this subscription has returned since the last call.
     /// The ranges are in ns since the Unix epoch, ascend, and do not overlap.
     ///
-    /// If the subscription's buffer has dropped batches, their range reaches from their first row to their last. If
-    /// batches never arrived, their times are unknown, and the range is that of their shard group.
+    /// For batches that were dropped because the buffer was full, the range reaches from their first row to their last.
+    /// For batches that never arrived, the times are unknown, so the range is that of their whole shard group.
     ///
     /// ```no_run
     /// # use quorate_client::{Client, Error, Query, subscribe::{Event, Subscription}};
@@ -275,8 +280,8 @@ impl Subscription {
         self.shared.events.locked().take_missing()
     }
 
-    /// Returns a future that waits until every batch that the live owners have now was turned into an event. Keep reading
-    /// events meanwhile, and then take the rest with [`Self::try_next`].
+    /// Returns a future that waits until the subscription has queued an event for every batch that the live owners have
+    /// stored by now. Keep reading events meanwhile, and then take the rest with [`Self::try_next`].
     ///
     /// # Errors
     /// [`Code::DeadlineExceeded`] after `timeout`, [`Code::Unavailable`] if no owner of a shard answers, and otherwise as
@@ -327,11 +332,11 @@ struct Shared {
     is_forwarding: bool,
     shards: Mutex<Shards>,
     events: Mutex<Events>,
-    /// Notified when the choice of sources must be made again.
+    /// Notified when the subscription must choose again which owner sends the batches of each shard.
     changed: Notify,
     /// Notified when an owner starts to answer for a shard, or a node fails.
     progress: Notify,
-    /// Notified when an owner has announced a batch by name, without sending it.
+    /// Notified when an owner has announced that it has stored a batch, without sending the batch's content.
     named: Notify,
     /// Notified when a batch is held back to be delivered in order.
     held: Notify,
@@ -430,7 +435,7 @@ async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         () = assign::run(&shared, &stop) => {}
         () = forwarding::run(&shared), if shared.is_forwarding => {}
     }
-    // `end` keeps an error that was recorded earlier.
+    // If the subscription has already ended with an error, this call does not overwrite that error.
     shared.end(None);
     stop.cancel();
 }
@@ -448,8 +453,9 @@ async fn begun(shared: &Shared, deadline: Instant) -> Result<(), Error> {
         if waits.all_refuse || timeout_at(deadline, progress).await.is_err() {
             return match waits.refused() {
                 Some(error) => Err(error),
-                // Every shard has a source, so the subscription can start. Owners that have not begun to send names are
-                // treated as late joiners.
+                // For every shard, one owner is sending batches, so the subscription can start. Other owners that have
+                // not answered yet are treated like owners that come up later: switching to one of them may cause a
+                // gap.
                 None => Ok(()),
             };
         }

@@ -1,6 +1,7 @@
-//! Manages users, continuous queries and subscriptions. The crate `quorate-influxql` has the statements for them.
+//! Manages the *definitions* in the cluster's metadata: users, continuous queries, and subscriptions that forward
+//! writes. The crate `quorate-influxql` implements the InfluxQL statements for them.
 //!
-//! Invariant: a new password is hashed here, so the cluster's log never has one.
+//! Invariant: a new password is hashed here, so the Raft log never contains a password in plain text.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -37,9 +38,11 @@ pub struct Definitions {
     pub list: Vec<Definition>,
     /// Which gateway runs the queries and subscriptions, and their progress.
     pub runs: Runs,
-    /// A number that identifies `list`, or 0 before the first answer.
+    /// A number that identifies the content of `list`, so that a node need not send an unchanged list again. It is 0
+    /// before the first answer.
     pub edition: u64,
-    /// [`Admin::map_reloads`] at the last update.
+    /// The value of [`Admin::map_reloads`] when these definitions were last updated. If it has changed since, the
+    /// cluster may have been restored.
     pub map_reloads: u64,
 }
 
@@ -84,7 +87,8 @@ impl Admin<'_> {
         self.change_metadata(Change::Define { edit }).await.map(drop).map_err(explain_old_node)
     }
 
-    /// Lists the definitions, with every change that was complete before the call.
+    /// Lists the users, continuous queries, subscriptions and certificates. The list has every change that was complete
+    /// before the call.
     ///
     /// # Errors
     /// As [`Self::update_definitions`].
@@ -100,8 +104,8 @@ impl Admin<'_> {
         Ok(known)
     }
 
-    /// Brings definitions up to date, for polling. The list is transferred only if it has changed. It returns to an
-    /// older state only if the cluster was restored. Nodes of earlier versions have no definitions.
+    /// Brings definitions up to date, for polling. The list is transferred only if it has changed. `known` never goes
+    /// back to an older state, except if the cluster was restored. Nodes of earlier versions have no definitions.
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, or [`Code::Unavailable`] if none is up in time.

@@ -1,7 +1,7 @@
 //! Deletes points, drops fields and measurements, and lists the deletions that the cluster keeps.
 //!
-//! Invariants: all attempts of one call are one request, which the cluster records once. When a call has returned, this
-//! client's new writes have higher versions than the deletion.
+//! Invariants: all retries within one call carry the same request id, so the cluster records the deletion only once.
+//! When a call has returned, this client's new writes have higher versions than the deletion.
 
 use std::{ops::RangeBounds, sync::Arc};
 
@@ -19,7 +19,8 @@ use tokio::time::Instant;
 use super::Admin;
 use crate::{error::Error, lookup};
 
-/// A cached set of deletions is fetched anew once the cluster has forgotten more than 1/`FORGOTTEN_SHARE` of them.
+/// A cached set of deletions is normally updated by fetching only the new ones, so it keeps deletions that the cluster
+/// has forgotten. It is fetched whole again once those exceed the cluster's number of deletions divided by this value.
 const FORGOTTEN_SHARE: u64 = 64;
 
 /// Selects the values to delete. Names and values are unescaped.
@@ -102,8 +103,8 @@ impl Admin<'_> {
     /// acknowledged before the call, and points can be written to the same series and times again. The nodes free the
     /// space in the background. [`Client::preview_delete`](crate::Client::preview_delete) is the dry run.
     ///
-    /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. The dry run does not know that
-    /// key, and no member may run a version before protocol 1.4.
+    /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. All members must speak
+    /// protocol 1.4 or later for that, and the dry run does not support this key.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -216,8 +217,8 @@ impl Admin<'_> {
     }
 
     /// Returns the deletions of a database as an indexed set. Given an earlier result from the same cluster, it fetches
-    /// only the newer deletions. A large set may then keep a few that the cluster has since replaced, or forgotten
-    /// because their times have expired.
+    /// only the newer deletions. A large set may then still contain a few deletions that the cluster has since
+    /// replaced, or forgotten because their times have expired.
     ///
     /// # Errors
     /// As [`Self::deletions`].
@@ -273,7 +274,8 @@ impl Admin<'_> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         self.core.versions.move_past(deleted.version, &connection, timeout).await;
         if self.core.topology.map().index < deleted.index {
-            // Fetch the map directly, because the node that streams it may be slow.
+            // Request the new map now instead of waiting for it, because the node that streams map changes to this
+            // client may be slow.
             crate::core::cluster::refresh(self.core, deadline).await;
         }
         // The deletion has taken effect even if the new map does not arrive in time.

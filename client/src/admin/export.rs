@@ -10,7 +10,8 @@ use super::Admin;
 use crate::{core::cluster::current::current_map, error::Error};
 
 impl Admin<'_> {
-    /// Returns the databases with their policies, groups and fields, and the deletions, grants, token hashes and definitions.
+    /// Returns the metadata for a backup: the databases with their policies, groups and fields, and the deletions,
+    /// grants, token hashes, users, continuous queries and subscriptions.
     ///
     /// # Errors
     /// [`Code::Unavailable`] if no majority confirms the map within `timeout`, and [`Code::Unsupported`] if all nodes run

@@ -1,7 +1,8 @@
 //! Checks which file formats of shards a cluster accepts, and has nodes convert their finished shards to the newest
 //! one.
 //!
-//! Invariant: the nodes decide. They refuse a format for as long as a member cannot read it.
+//! Invariant: the client does not decide which formats are allowed. The nodes refuse a format for as long as some
+//! member cannot read it.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ impl Admin<'_> {
     /// [image](super::ImageDownload::format). It asks `node`, or else any member.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] if a member must be upgraded first, and [`Code::NotReady`] if the version of one is not known.
+    /// [`Code::Unsupported`] if a member must be upgraded first, and [`Code::NotReady`] if the version of some member
+    /// is not known.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.

@@ -1,4 +1,4 @@
-//! Lists the grants of clients. Any node can answer.
+//! Lists the grants, which say which databases each client may read and write. Any node can answer.
 //!
 //! Invariant: the list includes every change of grants that this client has made.
 

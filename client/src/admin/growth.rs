@@ -1,7 +1,9 @@
-//! Reports which policies let their small shard groups grow, and creates the groups in advance for a bulk load whose
-//! time range is known.
+//! Administers growing shard groups. A retention policy with little data can give its new groups longer time ranges, so
+//! that it needs fewer shards. This module turns that on, and reports which policies do it. It also creates such groups
+//! in advance for a bulk load whose time range is known.
 //!
-//! Invariant: a load never depends on these groups. Without them, its writes create ordinary groups.
+//! Invariant: a load also works if no groups were created in advance. Its writes then create groups of the ordinary
+//! length.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +19,7 @@ use quorate_protocol::{
 use super::{Admin, definitions::Definitions};
 use crate::error::Error;
 
-/// The timeout for asking the nodes which policies grow.
+/// The timeout for asking the nodes which policies let their shard groups grow to longer time ranges.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Admin<'_> {
@@ -39,8 +41,8 @@ impl Admin<'_> {
         }
     }
 
-    /// For each policy that has ever let its groups grow, whether it still does. The result is empty if no node answers
-    /// in time, or if the node is of an earlier version.
+    /// Returns the policies that have ever let their shard groups grow to longer time ranges, each with whether it
+    /// still does. The result is empty if no node answers in time, or if the node is of an earlier version.
     #[doc(hidden)]
     #[boxed]
     pub async fn growth(self) -> BTreeMap<PolicyId, bool> {

@@ -27,7 +27,8 @@ use tokio_util::sync::ReusableBoxFuture;
 use super::{Admin, node_error};
 use crate::{config::deadline_in, error::Error};
 
-/// The largest piece of a list, in bytes. The files of a hint queue hold no larger record.
+/// The maximum size, in bytes, of a hint's description or batch in a node's list of hints. The files of a hint queue
+/// hold no larger record.
 const MAX_ENTRY: usize = 1 << 30;
 /// Extra time for a node that transfers hints, beyond the deadline that it was given.
 const GRACE: Duration = Duration::from_secs(5);
@@ -91,8 +92,8 @@ impl Admin<'_> {
         self.decode(node, &payload)
     }
 
-    /// Asks a holder whether a hint was delivered. [`CopyState::Hinted`](crate::write::CopyState::Hinted) in a receipt
-    /// names the holder and the sequence.
+    /// Asks `holder`, the node that keeps a hint, whether it has delivered that hint to `target`.
+    /// [`CopyState::Hinted`](crate::write::CopyState::Hinted) in a receipt names the holder and the sequence.
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the holder is down.

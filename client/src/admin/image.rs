@@ -22,7 +22,8 @@ use tokio::time::Instant;
 use super::{Admin, node_error};
 use crate::error::Error;
 
-/// How long a node may take for one frame of rows, including the wait for its merges.
+/// How long a node may take to store one frame of uploaded rows. This includes the time that it waits for its
+/// compaction to catch up.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A download of a shard's file from a node; see [`Admin::download_image`].
@@ -95,8 +96,8 @@ impl ImageUpload {
 }
 
 impl Admin<'_> {
-    /// Begins to download one node's file of a shard. The node first reads and verifies the whole file. Returns `None` if
-    /// the shard is not finished on that node, so that it has to be read as rows.
+    /// Begins to download one node's file of a shard. The node first reads and verifies the whole file. Returns `None`
+    /// if the node has not yet rewritten the shard into its final, compact file. The shard must then be read as rows.
     ///
     /// # Errors
     /// As [`Self::shard_digest`].

@@ -27,7 +27,7 @@ pub struct PeerUsage {
 pub struct Usage {
     /// Bytes of `budget_bytes` that writes in progress take.
     pub budget_bytes: usize,
-    /// Background tasks: copies, writers' batches, and the task that follows the map.
+    /// The number of background tasks. They send writes to owners, send the batches of writers, and follow the map.
     pub tasks: usize,
     /// The number of connections of the client's endpoint, including those that are being opened or closed.
     pub connections: usize,
@@ -55,8 +55,8 @@ impl<'a> Admin<'a> {
         }
     }
 
-    /// Returns an error once this client finds that a node's disk or link delays its answers. Run this concurrently
-    /// with a call to that node, if other nodes can replace it.
+    /// Returns an error once this client finds that a node's disk or link delays its answers. If other nodes can answer
+    /// in its place, race this future against a call to that node, to give the call up early.
     #[doc(hidden)]
     #[boxed]
     pub async fn stalled(self, node: NodeId) -> Error {
@@ -85,16 +85,17 @@ impl<'a> Admin<'a> {
         self.core.pool.up().iter().map(|connection| connection.traffic()).collect()
     }
 
-    /// The seeds that belong to another cluster of the same name. The client does not use them. There should be only
-    /// one cluster of a name; `quorate status` on each of them says more.
+    /// The seed addresses at which another cluster answers that has the same name as this client's cluster. The client
+    /// does not use them. Two clusters should never share a name; run `quorate status` against each address to learn
+    /// more.
     #[must_use]
     pub fn foreign_seeds(self) -> &'a [String] {
         self.core.foreign_seeds.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Reads the directory given to [`certificates`](crate::ClientBuilder::certificates) or the file of its
-    /// invitation now, without waiting for the
-    /// next [`poll`](crate::config::CertificatesConfig::poll).
+    /// Reloads the client's certificates now, without waiting for the next
+    /// [`poll`](crate::config::CertificatesConfig::poll). They are read from the directory given to
+    /// [`certificates`](crate::ClientBuilder::certificates), or from the client's invitation file.
     pub fn reload_certificates(self) {
         self.core.certificates.notify_one();
     }

@@ -1,4 +1,4 @@
-//! Drains nodes, rebalances the cluster, changes the copies of existing data, and lists the moves of shards.
+//! Drains nodes, rebalances the cluster, changes the number of copies of existing data, and lists the moves of shards.
 //!
 //! Invariant: a call only records a *wish*, which is the desired state. The nodes carry it out, whether or not this
 //! client keeps running.

@@ -1,8 +1,8 @@
 //! Diagnoses connectivity: finds which nodes cannot be reached from this client, from other nodes, and from their
 //! gateways.
 //!
-//! Invariant: a direction counts as failing only if it was tried just now. A node of an earlier version cannot try, so
-//! the directions from it never fail.
+//! Invariant: a connection from one side to a node is reported as failing only if it was tried just now. A node of an
+//! earlier version cannot make such attempts, so no failure is ever reported for connections from it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use quorate_transport::{
 use super::{Admin, MAX_ANSWER};
 use crate::{config::deadline_in, error::Error};
 
-/// Extra time for the node that is asked, beyond the time that it gives the others.
+/// The client asks one node to probe the others within a timeout. It waits this much longer for that node's answer.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The side that opens a connection.
@@ -50,7 +50,7 @@ pub struct Direction {
 
 impl Admin<'_> {
     /// Has this client, each of these nodes and each of their gateways try to reach all of these nodes, and returns the
-    /// directions that fail. Each attempt gets `timeout`.
+    /// attempts that fail. Each attempt gets `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -63,7 +63,8 @@ impl Admin<'_> {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Returns a reason if the node on this host answers only at its local address, which no other host can use.
+    /// Checks a node that the client is connected to, but perhaps only through a local address that no other host can
+    /// use. Returns an explanation if the node does not answer at its advertised address.
     async fn only_locally(self, node: NodeId) -> Option<String> {
         let peer = self.peer(node)?;
         let dialer = self.core.pool.dialer();
@@ -115,8 +116,9 @@ impl Admin<'_> {
         failing
     }
 
-    /// Asks a member to dial `addr` as a client does, and returns the failure if that fails. This client must have the
-    /// certificate of a node, and a certificate of the same name must answer at the address.
+    /// Asks a member to dial `addr` as a client does, and returns the failure if that fails. A node uses this to test
+    /// its own address. So this client must have a node's certificate, and the process at `addr` must present a
+    /// certificate with the same name.
     ///
     /// # Errors
     /// [`Error::Unreachable`] if this client does not reach the member. [`Code::Unsupported`] if the member runs an earlier
@@ -136,7 +138,8 @@ impl Admin<'_> {
         Ok(answer.unreached)
     }
 
-    /// This client's peer handle for a node. A node that runs a gateway in its process uses it.
+    /// The handle of this client's connection to a node. A node that runs a gateway in its own process calls this on
+    /// the gateway's client.
     #[doc(hidden)]
     #[must_use]
     pub fn peer(self, node: NodeId) -> Option<PeerHandle> {

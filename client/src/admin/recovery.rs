@@ -1,7 +1,7 @@
 //! Recovers a cluster that has permanently lost the majority of its voting nodes.
 //!
-//! Invariant: the node that founds the new cluster asks the other members itself before it does so. The status that is
-//! returned beforehand only informs the operator.
+//! Invariant: the node that starts the recovered cluster first checks the state of the other members itself. It does
+//! not rely on the result of `Admin::recovery_status`, which only informs the operator.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{config::deadline_in, error::Error};
 
 /// The first minor version of the protocol that supports recovery.
 const SINCE: u16 = 1;
-/// Extra time for the node that is asked, beyond the timeout that it gives the members.
+/// The client asks one node to query all members within a timeout. It waits this much longer for that node's answer.
 const GRACE: Duration = Duration::from_secs(2);
 /// The largest answer, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
@@ -50,8 +50,8 @@ impl Admin<'_> {
     }
 
     /// Tells the node that [`Self::recovery_status`] names to continue without a majority, as the first node of a new
-    /// cluster. If lost nodes come back, they can join it with their data. Changes of metadata that only the lost nodes
-    /// had are lost. If no recovery is needed, the answer says so in `refused`, and nothing changes.
+    /// cluster. If lost nodes come back, they can join it with their data. Changes of metadata that only the missing
+    /// nodes had are discarded. If no recovery is needed, the answer says so in `refused`, and nothing changes.
     ///
     /// # Errors
     /// As [`Self::recovery_status`].

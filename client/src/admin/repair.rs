@@ -1,4 +1,5 @@
-//! Asks a node to fetch the rows that its copy of a shard lacks from the other owners.
+//! Starts the repair of one node's copy of a shard. The node compares its copy with those of the other owners, and
+//! fetches the rows that it lacks.
 //!
 //! Invariant: the node does the work, and continues if the caller goes away. The client only receives the progress.
 

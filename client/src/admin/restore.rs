@@ -1,7 +1,8 @@
-//! The metadata commands of a restore; [`quorate_protocol::restore`] describes them.
+//! Restores the metadata of a backup: creates each database with its policies, fields, shard groups and deletions. The
+//! caller then uploads the rows. [`quorate_protocol::restore`] describes the commands that this module sends.
 //!
-//! Invariant: the cluster map holds all progress of a restore. Beginning it again repeats steps that change nothing, and
-//! finds the shards that are still to be loaded.
+//! Invariant: the cluster map holds all progress of a restore. So an interrupted restore can simply be begun again. The
+//! steps that were already done then change nothing, and the map shows which shards are still to be loaded.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,12 +33,13 @@ use tokio::time::Instant;
 use super::Admin;
 use crate::{concurrent::concurrently, core::cluster, error::Error};
 
-/// The size in bytes at which a list is split into a further command. By default, nodes accept commands four times as
-/// large.
+/// A long list, such as of fields or shard groups, is sent in several metadata commands of about this many bytes each.
+/// By default, nodes accept commands four times as large.
 const COMMAND_BYTES: usize = 256 << 10;
-/// The number of databases whose commands are under way together.
+/// The number of databases whose metadata is restored concurrently.
 const DATABASES_AT_ONCE: usize = 16;
-/// The maximum number of retired field ids in one restored deletion. An id takes at most five bytes.
+/// A deletion lists the ids of the fields that it has dropped. This is the maximum number of such ids in one restored
+/// deletion, so that it fits into a command. An id takes at most five bytes.
 const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 
 /// A database that is being restored; see [`Admin::begin_restore`].
@@ -66,8 +68,8 @@ pub struct RestoredShard {
 
 impl Admin<'_> {
     /// Begins or continues to restore `source`, a database of `metadata`, under the name `name`. `origin` identifies
-    /// the data, such as a snapshot: only a call with the same origin continues an unfinished restore. Shards that are
-    /// not loaded then move away from nodes that are down, full or being drained.
+    /// the data, such as a snapshot: only a call with the same origin continues an unfinished restore. When a restore
+    /// continues, each shard that is not loaded yet gets another owner if its node is down, full or being drained.
     ///
     /// Send the rows of each shard to its owner with [`Self::upload_image`] or [`Self::ingest_rows`], and call
     /// [`Self::mark_loaded`]. The database appears under its name with [`Self::finish_restores`]. Until then it has a
@@ -91,7 +93,8 @@ impl Admin<'_> {
     }
 
     /// Like [`Self::begin_restore`] for several databases, each with its name and its origin. It asks only once which
-    /// nodes have free space, because the answer is an expensive plan for all shards.
+    /// nodes have free space, because those figures come with the plan of all shard moves, which is expensive to
+    /// compute.
     ///
     /// # Errors
     /// As [`Self::begin_restore`].
@@ -111,8 +114,8 @@ impl Admin<'_> {
             created.push((source, database));
         }
         let owners = self.first_owners().await?;
-        // Fill the databases concurrently. Each new map makes the nodes visit all their shards, and concurrent commands
-        // share one new map.
+        // Restore the metadata of the databases concurrently. Each new version of the map makes the nodes visit all
+        // their shards, and commands that arrive together cause only one new version.
         let owners = &owners[..];
         let mut filling = Vec::new();
         for (at, (source, database)) in created.into_iter().enumerate() {
@@ -128,7 +131,8 @@ impl Admin<'_> {
         Ok(restores.into_values().collect())
     }
 
-    /// Creates a database under its working name, or finds it.
+    /// Creates the database to restore into, under the temporary name that it has until the restore is finished. If an
+    /// earlier attempt has already created it, returns that database.
     async fn create_restored(
         self,
         metadata: &Metadata,
@@ -173,9 +177,9 @@ impl Admin<'_> {
     ) -> Result<Restore, Error> {
         let map = self.core.topology.map();
         let new = map.database(database).ok_or_else(changed)?;
-        // Across all policies, a measurement may have more fields than this step accepts. The policies' own field
-        // lists, which are sent next, add the rest. The higher limit needs every node to be upgraded, so it is used
-        // only if a policy needs it.
+        // First send each measurement's fields for the whole database, up to the limit that the nodes accept. Any
+        // fields beyond that limit arrive with the field lists of the policies, which are sent next. The higher limit,
+        // `MAX_FIELDS`, works only if every node is upgraded, so the lower one is used if it suffices for each policy.
         let own = metadata.schemas.iter().filter(|schema| schema.database == source.id);
         let widest = own
             .flat_map(|schema| &schema.measurements)
@@ -204,8 +208,9 @@ impl Admin<'_> {
                 .iter()
                 .any(|definition| definition.growth_of(old) == Some(true));
             let Some(policy) = same_policy(source, new, old.id).filter(|_| grows) else { continue };
-            // A cluster with older nodes declines this. It still accepts the restored groups, but creates ordinary ones
-            // from then on.
+            // The source policy let its shard groups grow to longer time ranges, so turn that on again. A cluster with
+            // older nodes declines. It still accepts the restored groups, but creates new groups with the ordinary
+            // length.
             self.let_groups_grow(policy).await?;
         }
         let groups = place(source, new, owners);
@@ -229,12 +234,13 @@ impl Admin<'_> {
         self.take_steps(shards.to_vec(), |shards| RestoreStep::Loaded { shards }).await
     }
 
-    /// Counts the shards of these restores that cannot be read at quorum yet, or will get another copy on a node that
-    /// is up. A copy that the cluster does not plan, for example for lack of disk space, is not waited for.
+    /// Counts the restored shards whose replication is not finished. A shard counts if it cannot be read at quorum yet,
+    /// or if it will get another copy on a node that is up. A copy that the cluster does not plan, for example for lack
+    /// of disk space, is not waited for.
     ///
     /// # Errors
-    /// [`Code::Unavailable`] with the reason if all of these shards wait, for example for owners that are down.
-    /// [`Code::ShardGone`] if a shard has lost its only copy, so that it has to be loaded again.
+    /// [`Code::Unavailable`] with the reason if all the counted shards are blocked, for example because they wait for
+    /// owners that are down. [`Code::ShardGone`] if a shard has lost its only copy, so that it has to be loaded again.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -244,9 +250,9 @@ impl Admin<'_> {
         restores: &[Restore],
         timeout: Duration,
     ) -> Result<usize, Error> {
-        // The order matters. The map is read after the plan, so that it has the owners from moves that the plan no
-        // longer lists. The export comes last, because a new owner counts as lacking from the moment at which a map
-        // names it.
+        // The order of these three reads matters. A finished move disappears from the plan of moves, so the map is read
+        // after the plan, and then shows that move's new owner. The list of owners that lack data is exported last, so
+        // that it covers every owner that the map shows.
         let plan = self.moves(timeout).await?;
         let map = cluster::current::current_map(self.core, timeout).await?;
         let (_, not_whole) = self.export(timeout).await?;
@@ -259,7 +265,7 @@ impl Admin<'_> {
         let restored: BTreeSet<DatabaseId> =
             restores.iter().map(|restore| restore.database).collect();
         let is_restored = |place: &ShardPlace<'_>| restored.contains(&place.database.id);
-        // The first move of a shard is the one that runs, or is next.
+        // Map each shard to its first move in the plan, which is the move that runs now or starts next.
         let next: BTreeMap<_, _> =
             plan.moves.iter().rev().map(|planned| (planned.shard, planned)).collect();
         let to_live =
@@ -301,8 +307,9 @@ impl Admin<'_> {
         }
     }
 
-    /// Gives restored databases the continuous queries and subscriptions of their sources. A database under another name gets
-    /// none, because they would write into the original and forward its copy. They start with [`Self::finish_restores`].
+    /// Gives restored databases the continuous queries and subscriptions of their sources. They start to run when
+    /// [`Self::finish_restores`] is called. A database that is restored under another name gets none of them. Its
+    /// queries would write into the original database, and its subscriptions would forward the writes of the copy.
     ///
     /// With `with_users`, users are restored by the rules that [`Self::finish_restores`] has for tokens.
     ///
@@ -364,7 +371,8 @@ impl Admin<'_> {
         });
         for states in split(states.collect()) {
             match self.change_metadata(Change::RestoreQueryStates { states }).await {
-                // A cluster with nodes of an earlier version stores no states, and its queries begin without one.
+                // A cluster with nodes of an earlier version cannot store the saved state of continuous queries. The
+                // restored queries then start without it.
                 Err(error) if error.code() == Code::Unsupported => break,
                 restored => drop(restored?),
             }
@@ -374,9 +382,10 @@ impl Admin<'_> {
 
     /// Gives restored databases their names and their retention, all at once.
     ///
-    /// With `access`, a cluster that [is new](quorate_protocol::restore::is_new) gets the tokens and grants of that
-    /// metadata. In any other cluster, only the tokens and clients that still exist get their rights in these databases
-    /// back, so no revoked token returns.
+    /// To restore access rights too, pass the metadata of the backup as `access`. If the cluster has never had a
+    /// database, it [is new](quorate_protocol::restore::is_new), and gets all tokens and grants of the backup. In any
+    /// other cluster, only the tokens and clients that still exist get their rights in these databases back, so no
+    /// revoked token returns.
     ///
     /// # Errors
     /// [`Code::Invalid`] while a shard is not loaded. Otherwise as [`Self::change_metadata`].
@@ -441,15 +450,17 @@ impl Admin<'_> {
         if up.is_empty() {
             return Err(Error::refused(Code::Unavailable, "no node is up"));
         }
-        // Without the plan's figures on free space, all nodes are used. A full node then refuses its uploads, and the
-        // next run asks again.
+        // The plan of moves says how much free space each node has. If it cannot be fetched, use all nodes. A full node
+        // then refuses its uploads, and the next attempt of the restore fetches the plan again.
         let plan = self.moves(self.core.config.connect_timeout).await.unwrap_or_default();
         Ok(with_free_space(up, &plan))
     }
 
-    /// Makes a cluster still count as new after a restore is abandoned. Returns whether the cluster has accepted
-    /// [`Change::StayNew`]. The command is not sent if a member runs an earlier version; restores work there without
-    /// it.
+    /// Makes a cluster that has never had a database still count as new after a restore is abandoned. Only a new
+    /// cluster gets the tokens of a backup, so this lets a later restore bring them back.
+    ///
+    /// Returns whether the cluster has accepted [`Change::StayNew`]. The command is not sent if a member runs an
+    /// earlier version, because restores work there without it.
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
@@ -502,14 +513,15 @@ fn stall_reason(
     if let Some(node) = shard.owners.iter().find(|owner| !up.contains(owner)) {
         return Some(format!(" for node {}; start that node", map.name_of(*node)));
     }
-    // It is normal for a move that has not begun to wait for a lacking owner, so that is not reported.
+    // A move does not begin while an owner is still fetching the shard's data. That wait is normal, so it is not
+    // reported.
     let why =
         next.filter(|planned| planned.step.is_some() || lacking.is_empty())?.waits_for.as_ref()?;
     Some(format!(": {why}; do what 'quorate node-ctl moves' says"))
 }
 
-/// The nodes that are not being drained, and have at least a quarter of the free space that the emptiest of them has. It
-/// returns all nodes if all are being drained.
+/// Chooses the nodes that may receive restored shards. It leaves out the nodes that are being drained, unless all are.
+/// Of the others, it keeps those with at least a quarter of the free space of the emptiest one.
 fn with_free_space(mut nodes: Vec<NodeId>, plan: &MovePlan) -> Vec<NodeId> {
     let stays = |node: &NodeId| plan.draining.iter().all(|draining| draining.node != *node);
     if nodes.iter().any(stays) {
@@ -582,8 +594,8 @@ fn recorded_in<'m>(
     metadata.deletions.iter().filter(|deletion| deletion.request.database == source.id)
 }
 
-/// Splits a deletion with many retired field ids into several otherwise equal deletions, so that each fits into a
-/// command.
+/// Splits a deletion that lists the ids of many dropped fields (`retired`) into several otherwise equal deletions, so
+/// that each fits into a command.
 fn split_retired(mut deletion: Deletion) -> Vec<Deletion> {
     let retired = std::mem::take(&mut deletion.retired);
     if retired.is_empty() {

@@ -17,7 +17,7 @@ use quorate_transport::connection::Reply;
 use super::{Admin, MAX_ANSWER, node_error};
 use crate::{config::deadline_in, error::Error};
 
-/// The encoded size of one bucket, in bytes.
+/// The encoded size of one `BucketDigest` in a node's answer, in bytes.
 const BUCKET_BYTES: usize = 32;
 
 /// Selects the values that a digest covers.
@@ -27,7 +27,8 @@ pub struct DigestRange {
     pub from: i64,
     /// The end of the time range, in ns, exclusive.
     pub to: i64,
-    /// Length of the buckets, in ns, aligned as shard groups are; 0 for a single bucket.
+    /// The time range is divided into buckets of this length, in ns, and each gets its own digest. Buckets are aligned
+    /// as shard groups are. 0 means a single bucket.
     pub bucket: u64,
     /// Values with a later version are left out, because they may still be on their way to some replica.
     pub up_to: Version,

@@ -1,9 +1,14 @@
 //! Reads the status of one node, or of all members through any node that the client reaches.
 //!
-//! Invariants: one node answers for all members, and its map decides who they are. If it does not answer, another node
-//! is asked. A connected node that is reported as silent is asked too, because the first node may be the one that is
-//! cut off. If a member is still silent then, one more node is asked, because this client may be cut off from it too.
-//! A member counts as silent only if it has answered none of the asked nodes.
+//! Invariant: a member is reported as silent only if it has answered none of the nodes that were asked.
+//!
+//! The client asks one node, which queries all members in its own map. It asks further nodes in these cases:
+//!
+//! - The first node does not answer.
+//! - A member is reported as silent although the client is connected to it. The client asks that member too, because
+//!   the first node may be the one that is cut off.
+//! - A member is silent, and only one node was asked so far. The client asks one more, because the network may separate
+//!   that member from both the client and the first node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,10 +26,10 @@ use crate::{config::deadline_in, error::Error};
 
 /// The largest answer, in bytes. It suffices for many nodes with many shards.
 const MAX_ANSWER: usize = 256 << 20;
-/// Extra time for the node that is asked, beyond the timeout that it gives the members.
+/// The client asks one node to query all members within a timeout. It waits this much longer for that node's answer.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The answer of every member, or the reason why there is none.
+/// The status of a cluster. For every member it has the member's own report, or the reason why the member gave none.
 #[derive(Clone, Debug)]
 pub struct ClusterReport {
     /// The node that asked the others.
@@ -125,7 +130,8 @@ async fn ask(
     let asked = connection.node();
     let (surveyed, payload) = answer.map_err(|error| node_error(&core.name_of(asked), error))?;
     let report = report(surveyed, admin.decode(asked, &payload)?);
-    // Note the reported index, because the client may be following the stale map of a node that is cut off.
+    // Tell the client that a map with this index exists. The client may be getting its map from a node that is cut off,
+    // and would then not learn of the newer map.
     core.topology.want(report.meta_index);
     // A member that has answered another node is alive, so redial it now if it is disconnected.
     for (node, _) in report.members.iter().filter(|(_, status)| status.is_ok()) {
@@ -139,7 +145,8 @@ impl ClusterReport {
         self.members.iter().find(|(member, _)| *member == node)?.1.as_ref().ok()
     }
 
-    /// Keeps the report with the newer map, or else with more answers, and fills its gaps from the other report.
+    /// Merges the status reports of two nodes. It keeps the report with the newer map or, if the maps are equal, the
+    /// one in which more members answered. Members that did not answer there get their status from the other report.
     fn merge(self, other: Self) -> Self {
         let worth = |report: &Self| {
             (report.meta_index, report.members.iter().filter(|(_, status)| status.is_ok()).count())

@@ -1,7 +1,9 @@
-//! Reads the cluster's time, and confirms it after a jump of the clocks.
+//! Reads the cluster's time, and lets an operator confirm it. After the clocks have jumped ahead, the nodes distrust
+//! the new time for a day, so that a wrong clock does not expire data. A confirmation ends that wait.
 //!
 //! Invariants: a confirmation states the time that it confirms, so it does not cover a jump that happens after the
-//! operator has checked. Both calls need more than half of the members, and wait only briefly for the others.
+//! operator has checked. Reading and confirming both need answers from more than half of the members, and wait only
+//! briefly for the others.
 
 use std::time::Duration;
 
@@ -17,8 +19,8 @@ use tokio::time::{Instant, timeout_at};
 use super::Admin;
 use crate::{config::deadline_in, error::Error};
 
-/// How much later than the confirmed time the cluster's time may be, in ns. Nodes accept a jump of this size without
-/// confirmation anyway.
+/// When an operator confirms the time, the cluster's clocks may be this much later than the stated time, in ns. Nodes
+/// accept a clock jump of this size without confirmation anyway.
 const LEEWAY_NS: u64 = 3_600_000_000_000;
 /// How long the other members may take once a majority has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,7 +37,9 @@ pub struct ClusterTime {
 }
 
 impl Admin<'_> {
-    /// Has the members compare their clocks, and returns the time of the one whose trusted time lags most.
+    /// Has the members compare their clocks, and returns the cluster's time. After a jump of the clocks, a member may
+    /// expire data by an earlier time that it still trusts. The result comes from the member for which that time lags
+    /// most.
     ///
     /// # Errors
     /// The error of a member, if no more than half of the members answer. The call needs the role `admin`.
@@ -129,7 +133,7 @@ impl Admin<'_> {
         if connection.welcome().minor >= ConfirmTime::MINOR {
             return self.request(node, &ConfirmTime { up_to_ns }, timeout).await;
         }
-        // An older node has no separate trusted time, and uses the median of the clocks.
+        // An older node does not distrust jumps of the clocks. It expires data by the median of the members' clocks.
         let median_ns = self.request(node, &ReadClock {}, timeout).await?.median_ns;
         Ok(TimeConfirmed { median_ns, trusted_ns: median_ns })
     }

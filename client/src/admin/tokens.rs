@@ -1,4 +1,5 @@
-//! Manages tokens. A sender without a certificate shows the secret of a token to a gateway.
+//! Manages tokens, the API keys of the gateways. A token is a named set of rights with a secret. A program without a
+//! certificate, such as Telegraf, presents the secret to a gateway over HTTP.
 //!
 //! Invariants: the client generates the secret and returns it to the caller once. The cluster receives only its hash.
 //! No type that holds a secret can be printed by accident.
@@ -160,8 +161,8 @@ impl Admin<'_> {
     /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn revoke_token(self, name: &str) -> Result<(), Error> {
-        // Before revoking the last token, create the lock that keeps the gateways closed. Only nodes of earlier
-        // releases do not create it themselves.
+        // Gateways must keep requiring a token after the last one is revoked. So first create the "lock", a placeholder
+        // token without a secret. Current nodes create it themselves, but nodes of earlier releases do not.
         let tokens = self.tokens(self.core.config.meta_timeout).await?;
         if matches!(&tokens[..], [last] if last.name == name) {
             self.change_metadata(create_lock()).await?;
@@ -190,15 +191,15 @@ impl Admin<'_> {
             return Err(Error::refused(Code::Invalid, detail));
         }
         match self.change_metadata(Change::RevokeToken { name: LOCK.to_owned() }).await {
-            // There is no lock to remove, so the gateways are already open.
+            // The placeholder token that keeps the gateways closed does not exist, so they are already open.
             Err(error) if error.code() == Code::Invalid => Ok(()),
             done => done.map(drop).map_err(explain_old_node),
         }
     }
 
     /// Lists the tokens, sorted by name. An admin sees all tokens. Another client sees only the tokens that share a
-    /// right with it, reduced to the shared rights. Unless that client may read and write all databases, each token is
-    /// named `created@` and its [`Token::at_ns`].
+    /// right with it, reduced to the shared rights. Unless that client may read and write all databases, it does not
+    /// see the real names. Each token is then named `created@`, followed by its [`Token::at_ns`].
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none is up within
@@ -228,7 +229,8 @@ impl Admin<'_> {
     ) -> Result<TokenNews, Error> {
         let request = |meta_index| Tokens { meta_index, edition };
         let (reply, list) = self.core.ask_any(Tokens::MINOR, request, timeout).await?;
-        // Filter out the lock, a placeholder token that nodes of earlier releases include in the list.
+        // Filter out the placeholder token that keeps the gateways closed when no real token is left. Nodes of earlier
+        // releases include it in the list.
         let read = || {
             let tokens = postcard::from_bytes::<Vec<Token>>(&list);
             tokens.map(|tokens| tokens.into_iter().filter(|token| !token.is_lock()).collect())

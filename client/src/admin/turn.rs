@@ -1,4 +1,6 @@
-//! The calls of the gateway that runs continuous queries and subscriptions.
+//! The calls with which gateways coordinate continuous queries and the forwarding of writes to subscriptions. Only one
+//! gateway runs that work at a time. It holds a lease, called the *turn*, and stores its progress on the nodes so that
+//! the next gateway can continue.
 //!
 //! Invariant: a call to all nodes ends within its timeout, and leaves out the nodes that are silent or of an earlier version.
 
@@ -19,8 +21,9 @@ use super::{Admin, MAX_ANSWER};
 use crate::config::deadline_in;
 
 impl Admin<'_> {
-    /// Renews the turn (the lease) of the gateway `runner` on every node, or learns whether another gateway's turn has
-    /// ended. The stream yields the answers as they arrive.
+    /// Renews, on every node, the lease that lets the gateway `runner` run continuous queries and subscriptions. A
+    /// gateway without the lease learns from the answers whether the current holder's lease has ended. The stream
+    /// yields the answers as they arrive.
     #[doc(hidden)]
     pub fn keep_turn(
         self,
@@ -31,7 +34,8 @@ impl Admin<'_> {
         self.keep_turn_with(runner, (progress, &BTreeMap::new()), timeout)
     }
 
-    /// Like [`Self::keep_turn`], but also stores a handover for the next gateway on each of the nodes in `handovers`.
+    /// Like [`Self::keep_turn`], but also stores each node's entry of `handovers` on that node. A `Handover` says how
+    /// far writes were forwarded, so that the next gateway can resume from there.
     #[doc(hidden)]
     pub fn keep_turn_with(
         self,
@@ -49,8 +53,9 @@ impl Admin<'_> {
         self.ask_all(request, KeepTurn::MINOR, timeout).map(|(node, kept, _)| (node, kept))
     }
 
-    /// Reads the handover stored on each node, which may be empty, with the position of the node's last record when the
-    /// handover arrived.
+    /// Reads from each node how far the previous gateway had forwarded writes. The `Handover` that says so may be
+    /// empty. The `Sequence` is the position of the node's last journal record at the moment when the node received the
+    /// `Handover`.
     #[doc(hidden)]
     pub fn handovers(
         self,

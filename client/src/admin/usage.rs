@@ -52,9 +52,11 @@ pub struct DatabaseUsage {
     pub measurements: Vec<MeasurementUsage>,
     /// The part of the measurements' bytes that is only in journals so far.
     pub fresh_bytes: u64,
-    /// The part of the measurements' bytes that deletions will free, roughly. It is known some seconds after a deletion.
+    /// An estimate of how many of the measurements' bytes belong to deleted values and will be freed. It includes a
+    /// deletion only after some seconds.
     pub deleted_bytes: u64,
-    /// The shards whose measured copy is not purged of deleted data yet. That data still counts in all figures.
+    /// The number of shards whose measured copy still contains deleted data. That data counts in all figures until it
+    /// is purged.
     pub unpurged_shards: u64,
     /// The number of shards.
     pub shards: usize,
@@ -62,8 +64,8 @@ pub struct DatabaseUsage {
     pub unmeasured: Vec<(ShardId, String)>,
     /// The bytes of the files of all copies, without journals.
     pub disk_bytes: u64,
-    /// The names of the owners whose files `disk_bytes` lacks in whole or in part, because they are down or of an earlier
-    /// release.
+    /// The names of the owners that are down or run an earlier release. Some or all of their files are missing from
+    /// `disk_bytes`.
     pub uncounted_nodes: Vec<String>,
 }
 
@@ -181,7 +183,8 @@ impl Admin<'_> {
                 shard.owners.iter().partition(|node| report.status_of(**node).is_some());
             let offset = shard.id.0.checked_rem(owners.len() as u64).unwrap_or(0);
             owners.rotate_left(offset as usize);
-            // Shard 0 stands for hints whose shards are not known.
+            // An entry with shard id 0 means that hints wait for the node, and that it is not known which shards they
+            // belong to.
             let lacks = |node| [shard.id, ShardId(0)].map(|shard| behind.contains(&(shard, node)));
             owners.cold_sort_by_key(|node| Reverse(lacks(*node)));
             let down: Vec<String> = down.into_iter().map(|node| self.core.name_of(node)).collect();
@@ -249,7 +252,8 @@ fn next_requests(
     requests
 }
 
-/// Removes the shards that an answer covers from the wanted ones, and returns their footprint.
+/// Removes the shards that a node has measured from `wanted`, and returns their disk usage. A shard that the node could
+/// not measure stays in `wanted`, with the reason.
 fn settle(
     wanted: &mut BTreeMap<ShardId, Wanted>,
     asked: &[ShardId],

@@ -1,7 +1,8 @@
-//! Joins the windows that the shards of a query have computed.
+//! Streams the result of an aggregate query: the count, sum, minimum and so on for each series and time window. Each
+//! shard aggregates its own rows, and this module combines the results for windows that span several shards.
 //!
-//! Invariants: each window is delivered once, even if it spans shard groups. An aggregate needs the memory of a query,
-//! plus one piece of one series.
+//! Invariants: each window is delivered once, even if it spans shard groups. A long series arrives in pieces of bounded
+//! size, and an aggregate needs memory for only one such piece more than other queries do.
 
 use std::{
     future::poll_fn,
@@ -84,8 +85,8 @@ impl SeriesWindows {
     }
 }
 
-/// The windows of the current series that were not delivered yet, because the next piece may continue the last one.
-/// The fields ascend by id and type.
+/// The windows of the current series that were not delivered yet, because the next piece of the series may add values
+/// to the last window. The fields ascend by id and type.
 #[derive(Debug, Default)]
 struct OpenWindows(Vec<FieldWindows>);
 
@@ -127,7 +128,8 @@ impl Join for OpenWindows {
     fn add(&mut self, key: &Bytes, piece: Content) -> Option<Self::Item> {
         let Content::Windows(mut fields) = piece else { return None };
         let first = fields.iter().filter_map(|field| Some(field.windows.first()?.0)).min()?;
-        // Share one key, because each decoded key would keep its whole frame in memory.
+        // Replace the series key of each field with a clone of `key`. The decoded keys are slices of a network frame,
+        // and would keep that whole frame in memory.
         fields.iter_mut().for_each(|field| field.key = key.clone());
         if self.0.is_empty() {
             self.0 = fields;

@@ -31,8 +31,8 @@ impl DeleteQuery {
     }
 
     /// Whether the query begins [near the epoch](Self::is_near_epoch) and selects a value after 1970. If so, and the
-    /// user gave the start as a bare number other than zero, the unit is probably wrong and the deletion should be
-    /// refused. A query that only cleans up 1970 is not affected.
+    /// user gave the start as a bare number other than zero, that number is probably in the wrong unit, such as
+    /// seconds. The caller should then refuse the deletion. The result is false for a query that only cleans up 1970.
     ///
     /// # Errors
     /// As [`Client::preview_delete`].
@@ -64,8 +64,8 @@ impl DeleteQuery {
         Ok(false)
     }
 
-    /// Checks that the keys in the condition are tags. A series has the empty value for a tag that it lacks, so a field or
-    /// a mistyped key would select all series or none.
+    /// Checks that the keys in the condition are tags. A tag that a series lacks counts as the empty string. So a
+    /// condition on a field's name, or on a mistyped key, would select all series or none.
     ///
     /// # Errors
     /// [`Code::Invalid`] if a key is a field, or if no series has the key and the query selects series only for that
@@ -95,8 +95,9 @@ impl DeleteQuery {
             let measurements =
                 measurements.filter(|measurement| own.is_none_or(|own| *own == measurement.name));
             for measurement in measurements.filter(|measurement| measurement.field(key).is_some()) {
-                // The user may mean a tag of another measurement. That is plausible only if the condition does not
-                // select this measurement's series for lacking the tag.
+                // The key is a field of this measurement, but the user may mean a tag of that name in another
+                // measurement. Allow that, unless the condition would also select this measurement's series merely
+                // because they lack the tag.
                 if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
                     let measurement = String::from_utf8_lossy(&measurement.name);
                     return refuse(format!(
@@ -130,7 +131,8 @@ impl DeleteQuery {
     }
 }
 
-/// Collects the keys that a condition tests, each with whether a series can be selected because it lacks that tag.
+/// Adds the tag keys that a condition tests to `keys`. A key maps to true if its test can select a series that lacks
+/// the tag, as `host != 'a'` does.
 fn tested_keys<'c>(
     condition: &'c Condition,
     is_negated: bool,

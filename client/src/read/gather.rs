@@ -1,8 +1,8 @@
-//! Batches requests: asks each node about all its shards of a query in one request, instead of one request for each
-//! shard.
+//! Reduces the number of requests of a query that reads many shards. It sends each node one batched request for all the
+//! shards that the node should answer for, instead of one request for each shard.
 //!
-//! Invariant: batching is only an optimisation. If a batched request fails, its shards are read one by one, and that
-//! path handles failures.
+//! Invariant: batching is only an optimisation. If a batched request fails, each of its shards is requested separately,
+//! with the usual retries and changes of owner.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,8 +26,8 @@ use super::{
 };
 use crate::core::{Core, Rank};
 
-/// The minimum number of shards for which requests are batched. For fewer shards separate requests are faster, because
-/// long answers then arrive without delay.
+/// The minimum number of shards for which requests are batched. With fewer shards, separate requests are faster,
+/// because a long answer then arrives without delay.
 pub(super) const MIN_GATHERED_SHARDS: usize = 4;
 
 /// One shard's portion of a node's answer to a batched request.
@@ -52,7 +52,8 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
-    /// Starts an empty batch for the query that `shard` belongs to.
+    /// Creates an empty set of batched requests. `shard` may be any shard of the query, and supplies the map index and
+    /// the memory limits.
     pub(super) fn new(shard: &Shard, question: Question) -> Self {
         Self {
             core: Arc::clone(&shard.core),
@@ -112,7 +113,8 @@ impl Gathering {
     }
 }
 
-/// Sends one request, and hands out its sections as they arrive.
+/// Sends one batched request. As each shard's section of the answer arrives, passes it to that shard's channel in
+/// `senders`.
 async fn fetch(
     core: &Core,
     node: NodeId,

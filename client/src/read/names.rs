@@ -1,10 +1,11 @@
 //! Lists series keys, measurements, tag keys or tag values.
 //!
-//! If there are many shards, each node computes the union of the names in its shards. If a node fails, the list
-//! continues after the last delivered name with the other owners. If those are too few or too old, it continues shard
-//! by shard, which handles every failure.
+//! If there are many shards, each node computes the union of the names in its shards. If a node fails, the other owners
+//! of its shards continue after the last delivered name. If those owners are too few, or run too old a version, the
+//! client requests the remaining names shard by shard. That path handles every kind of failure.
 //!
-//! Invariant: a name is listed once if any asked owner of any shard has it. A union needs no comparison of owners.
+//! Invariant: a name is listed once if any asked owner of any shard has it. The owners' answers therefore need not be
+//! compared with each other.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -92,7 +93,7 @@ pub(super) fn start(
         condition: evaluator.selection().condition.clone(),
         listed: listed.clone(),
     });
-    // The shard and the map index are placeholders, which each page fills in.
+    // The shard and the map index are placeholders. They are filled in when each page of the answer is requested.
     let request = Arc::new(List {
         shard: ShardId(0),
         meta_index: MetaIndex(0),
@@ -114,7 +115,8 @@ pub(super) fn start(
     Ok(NameStream { items: merged(core, query, reading, Distinct::default(), outset) })
 }
 
-/// Reads unions from the nodes for as long as that works, and the rest shard by shard.
+/// Lists names by asking each node for the union of the names in all its shards. If that fails, it requests the
+/// remaining names shard by shard.
 struct UnionsFirst<F> {
     list: Arc<List>,
     by_shard: Reading<F>,
@@ -131,8 +133,8 @@ impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsF
         limit: Option<usize>,
     ) -> Result<(), Error> {
         let shards = &mut self.by_shard.shards;
-        // Series keys are not listed as unions. Such lists are long and seldom repeated, so they would only evict other
-        // lists from the nodes' caches.
+        // For series keys, do not ask the nodes for the union over their shards. Nodes cache such unions, and a list of
+        // series keys is long and seldom requested again, so it would only evict more useful lists.
         let uses_unions = shards.len() >= MIN_GATHERED_SHARDS && self.list.listed != Listed::Series;
         if uses_unions && read_unions(shards, &self.list, outlet).await {
             metrics::counter!("quorate_client_reads_total", "way" => "unions").increment(1);
@@ -142,8 +144,8 @@ impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsF
     }
 }
 
-/// Reads the list as one union from each node, and returns whether it is complete. If not, the shards are set to
-/// continue after the last delivered name.
+/// Asks each node for the union of the names in its shards, and merges the answers into `outlet`. Returns whether the
+/// whole list was delivered. If not, each of the `shards` is set to continue after the last delivered name.
 async fn read_unions(shards: &mut [Shard], list: &List, outlet: &mut Outlet<Distinct>) -> bool {
     let mut excluded = Vec::new();
     loop {
@@ -166,7 +168,8 @@ struct Listing {
     evaluator: Evaluator,
     request: Arc<List>,
     index: Owners<List>,
-    /// The scan that replaces the index if the owners are too old, and its names that were not delivered yet.
+    /// The fallback for owners that are too old to list names from their index. It holds a scan of the shard's rows,
+    /// and the names that the scan has found and that were not delivered yet.
     scan: Option<(Owners<Scan>, BTreeSet<Bytes>)>,
 }
 
@@ -178,7 +181,8 @@ impl Listing {
         let start =
             || (scan::for_evaluator(index.shard().clone(), evaluator, None), BTreeSet::new());
         let (owners, names) = scanned.get_or_insert_with(start);
-        // Only series keys arrive in order. The first name of another list may come from the last series.
+        // The scan returns series in key order, so a series key can be delivered at once. For other names, such as tag
+        // values, scan the whole shard first, because the smallest name may come from the last series.
         while (names.is_empty() || *listed != Listed::Series)
             && let Some((key, ())) = owners.next(presence).await?
         {

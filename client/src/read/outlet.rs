@@ -1,9 +1,10 @@
 //! Delivers the merged series of a query to the application. The merge runs in its own task, or in a future that the
 //! application's stream polls.
 //!
-//! Invariants: the limits of a query hold over all its shards together. Series travel in batches, but a partial batch
-//! is sent whenever the merge has to wait. At most `read_ahead_bytes` wait for the application, in addition to the
-//! batch that is being filled and the one that is being read. A stream that ends without an error is complete.
+//! Invariants: the limits of a query hold over all its shards together. Series are passed to the application in
+//! batches, and a batch that is not full is sent whenever the merge has to wait. At most `read_ahead_bytes` of results
+//! are queued for the application, in addition to the batch that is being filled and the one that is being read. A
+//! stream that ends without an error is complete.
 
 use std::{
     future::poll_fn,
@@ -27,14 +28,18 @@ use tokio::{
 use super::{query::Query, run::Run};
 use crate::error::Error;
 
-/// A batch is sent once its series take this many bytes of memory.
+/// Merged series are passed to the application in batches. A batch is sent once its series take this many bytes of
+/// memory.
 pub(super) const BATCH_BYTES: usize = 64 << 10;
-/// The maximum number of batches that may wait for the application, within `read_ahead_bytes`.
+/// The maximum number of batches of series that are queued for the application. Their total size is also limited, by
+/// the setting `read_ahead_bytes`.
 const READ_AHEAD: usize = 16;
-/// How long the application may read without yielding, so that the runtime can poll its sockets and timers.
+/// How long the application's task may take results from a stream before the stream makes it yield. Yielding lets the
+/// runtime poll its sockets and timers.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
-/// Joins the pieces of a series from several shards into the items of a stream. No item is empty.
+/// Combines the data that several shards return for one series into the items of a result stream. Each shard returns
+/// its data in one or more pieces. No item is empty.
 pub(super) trait Join: Send + 'static {
     type Piece: Send + 'static;
     type Item: Send + 'static;
@@ -52,10 +57,12 @@ pub(super) trait Join: Send + 'static {
     fn bytes(item: &Self::Item) -> usize;
 }
 
-/// A batch with its share of `read_ahead_bytes`. `None` marks the regular end of the stream.
+/// A message to the application's stream: a batch of series, and the permit that counts its bytes against
+/// `read_ahead_bytes`. `Ok(None)` marks the regular end of the stream.
 type Message<T> = Result<Option<(Vec<(Bytes, T)>, Option<OwnedSemaphorePermit>)>, Error>;
 
-/// A merge that the stream polls itself, without a task. The mutex is never locked; it only keeps the stream `Sync`.
+/// The future that merges the shards, if the application's stream polls it directly instead of a task. The mutex is
+/// never locked. It only keeps the stream `Sync`.
 struct Driven(Mutex<BoxFuture<'static, ()>>);
 
 impl std::fmt::Debug for Driven {
@@ -90,12 +97,13 @@ impl<T> Items<T> {
         }
     }
 
-    /// Sets the read whose span records how this stream ends.
+    /// Makes this stream record its outcome in the tracing span of `run` when it ends.
     pub(super) fn report_to(&mut self, run: Run) {
         self.run = run;
     }
 
-    /// Makes this stream poll the merge whenever it has no series left. The first requests are sent at once.
+    /// Makes this stream poll `merge`, the future that produces its series, whenever no series is buffered. `merge` is
+    /// also polled once now, so that it sends its first requests to the nodes.
     pub(super) fn drive(&mut self, merge: impl Future<Output = ()> + Send + 'static) {
         self.merge = Some(Driven(Mutex::new(Box::pin(merge))));
         self.poll_merge(&mut Context::from_waker(Waker::noop()));
@@ -109,9 +117,9 @@ impl<T> Items<T> {
 
     /// Yields to the runtime if the application has been reading for a whole [`TIME_SLICE`].
     pub(crate) fn poll_yield(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        // While pages are in memory, the application and the merge wake each other, so the runtime is never idle. It
-        // then polls its sockets only once in thousands of series, and a busy application would make all connections
-        // time out.
+        // While the nodes' answers are already in memory, the application and the merge of the shards keep waking each
+        // other, so the runtime is never idle. A busy runtime polls its sockets only once in thousands of series.
+        // Without this yield, a slow application would therefore make all connections time out.
         if self.running_since.get_or_insert_with(Instant::now).elapsed() >= TIME_SLICE {
             self.running_since = None;
             // Unlike a plain wake, the first poll of this future defers the task until the sockets have been polled.
@@ -157,7 +165,7 @@ pub(super) struct Outlet<J: Join> {
     most_bytes: usize,
     batch: Vec<(Bytes, J::Item)>,
     batch_bytes: usize,
-    /// Whether the query has a limit. Without one, rows are not counted.
+    /// Whether the query limits its number of results, in total or per series. Results are counted only if it does.
     counts: bool,
     /// How many more rows, windows or names the limit of the whole query allows.
     left: usize,
@@ -241,7 +249,8 @@ impl<J: Join> Outlet<J> {
         let _ = self.sender.send(result.map(|()| None)).await;
     }
 
-    /// Adds as much of an item to the batch as the limits allow. Returns whether the batch is full.
+    /// Adds an item to the batch of series that is sent next, shortened to what the query's limits still allow. Returns
+    /// whether that batch is full.
     fn push(&mut self, key: &Bytes, mut item: J::Item) -> bool {
         if self.counts {
             let count = self.join.keep(&mut item, self.left.min(self.per_series - self.sent));
@@ -256,7 +265,8 @@ impl<J: Join> Outlet<J> {
         self.batch_bytes >= BATCH_BYTES.min(self.most_bytes)
     }
 
-    /// Waits for free buffer capacity and sends the batch. A batch larger than the buffer takes all of it.
+    /// Sends the collected series to the application, once its buffer has enough free capacity for them. If they are
+    /// larger than the whole buffer, waits until the buffer is empty.
     async fn flush(&mut self) {
         if self.batch.is_empty() {
             return;

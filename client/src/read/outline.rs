@@ -1,9 +1,12 @@
-//! Asks the owners for *outlines* of their shards: summaries that need no values to be read. This is done only if it
-//! can save most of a read.
+//! Lets a read skip shards or replicas, by first asking the owners for an *outline* of each shard. An outline has a
+//! lower bound for the query's series keys in the shard, and may have a stored digest of the shard. An owner reads no
+//! values to make it.
 //!
-//! A read with a limit needs only the shards that have its first series, and finds them by their first keys. A read of
-//! whole measurements needs only one owner of a finished shard, if all owners have stored the same digest of that
-//! shard.
+//! Outlines cost a round trip, so they are fetched only in two cases:
+//!
+//! - A read with a limit returns only the series with the smallest keys. The lower bounds show which shards have them.
+//! - A read of whole measurements may cover shards whose time range is over. If the asked owners have stored the same
+//!   digest of such a shard, reading one of them is enough.
 //!
 //! Invariant: an outline is used only if as many owners as the level requires have sent one, after the read began. It
 //! therefore covers every write that the read must return.
@@ -69,8 +72,9 @@ impl Outline {
     }
 }
 
-/// Applies the owners' outlines to the shard. Returns `None` if they have no rows for the query, and then gives the
-/// shard's memory to the other shards.
+/// Records in the shard what the owners' outlines show: a lower bound for its series keys, and whether the copies are
+/// equal. If no owner has rows for the query, gives the shard's share of the memory to the other shards and returns
+/// `None`.
 fn outlined(shard: Shard, owners: Vec<NodeId>, outlines: &[Outline]) -> Option<Shard> {
     let Some(floor) = outlines.iter().filter_map(|outline| outline.floor.clone()).min() else {
         shard.budget.release(shard.required());

@@ -1,8 +1,9 @@
 //! A quorum read of one shard: sends the same request to as many owners as the level requires, and
 //! pairs their sorted answers by series, as a merge join does.
 //!
-//! `pages` reads one owner's answer, `fetch` gets each of its pages, `budget` limits their memory,
-//! and `failure` handles an owner that fails. `union` reads the names of many shards from one node.
+//! An owner's answer comes in *pages* of bounded size, each with its own request. The module `pages` reads one owner's
+//! answer, `fetch` gets a single page, and `budget` limits the memory of all pages. `failure` handles an owner that
+//! fails. `union` reads the names of many shards from one node.
 //!
 //! Invariants: the required number of owners has answered for every series, or the read fails. If
 //! an owner fails or stalls, another owner continues after the last delivered series. At the levels
@@ -36,7 +37,7 @@ use super::{gather::Gathering, plan::Shard, series::Paging};
 use crate::{core::Rank, error::Error};
 
 /// Combines the owners' entries for one series into one result. The entry is `None` for an owner that lacks the series.
-/// An error gives the position of an entry that cannot be decoded.
+/// If an entry cannot be decoded, the error has that entry's index in the slice.
 pub(super) type Combine<E, T> = fn(&[Option<&E>]) -> Result<T, (usize, BlockError)>;
 
 /// Reads the answers of a shard's owners to one request, series by series.
@@ -61,7 +62,7 @@ pub(super) const fn needs_scan(error: &Error) -> bool {
 }
 
 impl<R: Paged> Owners<R> {
-    /// Starts a read of the series after `after`. If that is `None`, starts at the shard's own resume position.
+    /// Starts a read of the series after `after`. If `after` is `None`, `shard.after` is used instead.
     pub(super) fn new(mut shard: Shard, request: Arc<R>, after: Option<Bytes>) -> Self {
         let after = after.or(shard.after.take());
         Self {
@@ -93,7 +94,8 @@ impl<R: Paged> Owners<R> {
     ) -> Result<Option<(Bytes, T)>, Error> {
         let mut last = OwnerFailure::no_owner();
         loop {
-            // The rare steps are boxed, because this future is created for every series and must stay small.
+            // The futures of the rare steps are boxed, because this function's future is created for every series and
+            // must stay small.
             if !self.choose() && !self.follow_move() && !Box::pin(self.choose_or_wait()).await {
                 return Err(Error::ReadLevel {
                     shard: self.shard.id,
@@ -162,8 +164,8 @@ impl<R: Paged> Owners<R> {
         self.sources.len() >= required
     }
 
-    /// Like [`Self::choose`], but also waits for failed owners that may return. It does not wait if a scan of an old
-    /// owner can take their place.
+    /// Like [`Self::choose`], but also waits for failed owners that may return. It does not wait if an owner was too
+    /// old for the request, because the caller can then fall back to a plain scan, which every owner supports.
     async fn choose_or_wait(&mut self) -> bool {
         while !self.choose() {
             if self.has_old_owner {
@@ -181,7 +183,7 @@ impl<R: Paged> Owners<R> {
     /// Waits until every owner that is being read has its next entry, or has finished. An error has the index of the
     /// owner that failed.
     async fn fill(&mut self) -> Result<(), (usize, OwnerFailure)> {
-        // Every source gets its request before the first answer is awaited.
+        // Send the request to every owner before awaiting the first answer, so that the owners work concurrently.
         self.sources.iter_mut().for_each(Pages::ask);
         for (source, pages) in self.sources.iter_mut().enumerate() {
             pages.fill().await.map_err(|why| (source, why))?;
@@ -217,8 +219,8 @@ impl<R: Paged> Owners<R> {
             why.count();
             core.note_detour();
             self.grace = core.patience().max(self.grace * 2);
-            // Give the owners that failed earlier another chance. Clear `retries` too, or one of them could be added
-            // twice.
+            // Give the owners that failed earlier another chance, by putting them back into `unused`. Clear `retries`
+            // too, because it could otherwise add one of them to `unused` a second time.
             self.retries = OwnerRetries::default();
             self.unused.clone_from(&self.shard.owners);
             self.unused.retain(|owner| self.sources.iter().all(|pages| pages.node() != *owner));
@@ -248,8 +250,9 @@ impl<R: Paged> Owners<R> {
         });
     }
 
-    /// Restarts the read after the last delivered series, with a newer map. Answers from different epochs do not form a
-    /// quorum, and neither do answers from before and after a deletion. Returns false if there is no newer map.
+    /// Restarts the read after the last delivered series, with a newer map. The restart discards the answers in
+    /// progress, because they cannot form a quorum with answers from a later epoch, or from after a new deletion.
+    /// Returns false if there is no newer map.
     async fn restart_with_newer_map(&mut self, index: MetaIndex) -> bool {
         let core = &self.shard.core;
         let deadline = Instant::now() + core.config.connect_timeout;
@@ -258,8 +261,8 @@ impl<R: Paged> Owners<R> {
         map.is_some_and(|map| self.restart(&map))
     }
 
-    /// Restarts the read if the shard has moved to an owner that the read does not know. All owners that it knows may
-    /// be gone.
+    /// Restarts the read if the client's current map gives the shard a new owner, and returns whether it did. After a
+    /// move, all the owners with which the read began may be gone.
     fn follow_move(&mut self) -> bool {
         let map = self.shard.core.topology.map();
         let mut owners = map.shard(self.shard.id).into_iter().flat_map(|now| &now.shard.owners);

@@ -1,6 +1,6 @@
 //! Finds the shards that a query must read, and the owners that can answer for them.
 //!
-//! Invariant: all shards of a query come from one map, and share one budget.
+//! Invariant: all shards of a query come from one map, and share one memory budget.
 
 use std::sync::Arc;
 
@@ -42,7 +42,8 @@ pub(super) struct Shard {
     pub(super) floor: Bytes,
     /// The key after which the shard is read; `None` reads it from its beginning.
     pub(super) after: Option<Bytes>,
-    /// Whether enough `owners` for the level have proved that they hold the same values, so that reading one is enough.
+    /// Whether as many owners as the level requires have reported the same digest of the shard. `owners` then lists
+    /// only those, and reading one of them is enough.
     pub(super) has_equal_copies: bool,
 }
 
@@ -67,7 +68,8 @@ pub(super) struct OtherOwners {
 }
 
 impl OtherOwners {
-    /// The worst rank among the owners that would be asked, or `Down` if there are too few.
+    /// The health of the least healthy owner that a read would need, if it asked the healthiest of these owners. It is
+    /// `Down` if there are too few owners.
     pub(super) fn rank(&self, core: &Core) -> Rank {
         let ranks = self.nodes.iter().map(|node| core.rank(*node));
         let suffices =
@@ -76,7 +78,8 @@ impl OtherOwners {
     }
 }
 
-/// The shards of a query, in order of time. `budget` makes their budget from the number of owners that are read at once.
+/// The shards of a query, in order of time. `budget` creates the memory budget that they share, given the number of
+/// owners that are read at once.
 pub(super) fn plan(
     core: &Arc<Core>,
     query: &Query,

@@ -1,11 +1,14 @@
-//! Query pushdown for one shard: the owners evaluate the selection if they can, and otherwise the client does.
+//! Has the owners of a shard evaluate a query themselves (query pushdown), so that only the result travels. If the
+//! owners are too old for that, the client scans their rows and evaluates the query. The part of a query that is
+//! evaluated for each shard is called a *selection*.
 //!
-//! `compare` asks the owners and checks that they agree, and `versions` fetches the rows of the series where they do
-//! not. `groups` asks for many series in one table, and uses this module for the cells that differ. `second_pieces`
-//! continues many long series with one request.
+//! The module `compare` asks the owners and checks that they agree. `versions` fetches the rows of the series on which
+//! they disagree. `groups` asks for the aggregates of many series in one table, and uses this module where the owners'
+//! tables differ. Nodes cut a long series into pieces, and `second_pieces` fetches the second pieces of many series
+//! with one request.
 //!
-//! Invariant: however each piece was computed, the pieces of a series together equal the result of the selection over
-//! the merged copies of the required number of owners.
+//! Invariant: the result for a series is the same, whether the owners or the client computed it. It equals the result
+//! of merging the rows of as many owners as the level requires, and evaluating the selection on them.
 
 mod compare;
 pub(super) mod groups;
@@ -49,7 +52,8 @@ use crate::{
     error::{Error, QueryError},
 };
 
-/// Plans to read the shards of a query, in the order in which the evaluator reads a series.
+/// Plans to read the shards of a query. They are ordered by time, with the newest first if the evaluator reads series
+/// newest first.
 pub(super) fn reading(
     core: &Arc<Core>,
     query: &Query,
@@ -73,7 +77,8 @@ pub(super) fn reading(
     Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
 }
 
-/// Reads a shard's answers to a selection, and fetches the rest of each answer that a node has cut short.
+/// Reads the results that a shard's owners have computed for a query, series by series. If a node has returned only the
+/// first piece of a long series, this also fetches the remaining pieces.
 pub(super) struct Selecting {
     all: Answers,
     /// How to read the remaining times of the last series, if its answer was cut.
@@ -83,7 +88,7 @@ pub(super) struct Selecting {
 
 enum Rest {
     Alone(Box<Answers>),
-    /// The next piece comes from the request that several series share for their second pieces.
+    /// The rest of this series, with this key and time range, is fetched by a request that covers several long series.
     Shared(Bytes, Range<i64>),
 }
 
@@ -216,12 +221,14 @@ impl Answers {
         }
     }
 
-    /// Starts to read the remaining times of an answer that was cut. Returns `None` if the answer is complete.
+    /// Starts to read the rest of a long series, if `answer` covers only a part of the query's time range. Returns
+    /// `None` if `answer` is complete.
     fn continuation(&self, answer: &SeriesAnswer) -> Result<Option<Box<Self>>, QueryError> {
         let Some(Range { start: from, end: to }) = answer.rest else { return Ok(None) };
         let series = vec![answer.key.clone()];
         let whole = self.comparison.evaluator.selection();
-        // The request names the series, so its tag conditions can be evaluated here. That also frees space for the key.
+        // The new request is for one series, whose tags are known. So evaluate the tests on tags here, and leave them
+        // out of the request. That also makes space for the series key, as a request has a size limit.
         let condition = match self.comparison.evaluator.matcher().decide(&answer.key) {
             Some(true) => Condition::All(Vec::new()),
             _ => without_tags(&whole.condition, &answer.key)?,
@@ -238,7 +245,8 @@ impl Answers {
         let has_room = shard.budget.is_at_front();
         let budget = shard.budget.at_front();
         let mut rest = Box::new(Self::new(Shard { budget, ..shard }, comparison, None));
-        // Without enough budget, the request is delayed until the merge reaches this shard's part of the series.
+        // Send the request now only if the memory budget allows it. Otherwise it is sent when the merge of the shards
+        // needs this shard's next piece of the series.
         if has_room {
             rest.paging().ask();
         }
@@ -263,7 +271,8 @@ fn without_tags(condition: &Condition, key: &[u8]) -> Result<Condition, QueryErr
     })
 }
 
-/// Builds the request for a selection. The shard and the map index are placeholders, which each page fills in.
+/// Builds the request for a selection. The shard and the map index are placeholders, which are filled in when each page
+/// of the answer is requested.
 fn request(selection: Selection, digest: Option<u64>) -> Arc<Select> {
     let shard = ShardId(0);
     let meta_index = MetaIndex(0);
@@ -307,7 +316,8 @@ impl Paged for Select {
         entries: &mut VecDeque<EncodedAnswer>,
     ) -> Result<(), String> {
         let Selection { from, to, ref output, ref grouping, .. } = self.selection;
-        // The remaining time range must shrink with each answer. Otherwise the read would never end.
+        // An answer that covers only a part of a series names the time range that remains. That range must be smaller
+        // than the requested one, or the read would never end.
         let shrinks =
             |rest: &Range<i64>| from <= rest.start && rest.end <= to && *rest != (from..to);
         while let Some(entry) = piece(payload) {

@@ -55,7 +55,8 @@ pub struct Query {
     pub newest_first: bool,
     /// The maximum number of rows of each series, or of windows if the query is aggregated.
     pub limit_per_series: Option<usize>,
-    /// Keeps only the rows that a selector picks. Limits count the picked rows.
+    /// Keeps only the rows that hold the smallest, largest, first or last value of a field in a window. Limits count
+    /// only these rows.
     pub pick: Option<Pick>,
 }
 
@@ -198,7 +199,8 @@ impl Query {
     }
 }
 
-/// Compiles a selection. Fails if it does not fit into a request together with `more` further bytes.
+/// Compiles a selection, the part of a query that each shard evaluates. Fails if the selection does not fit into a
+/// request together with `more` further bytes.
 pub(super) fn compile(selection: Selection, more: usize) -> Result<Evaluator, QueryError> {
     let evaluator = Evaluator::new(selection)?;
     let bytes = encoded_bytes(evaluator.selection()).saturating_add(more);

@@ -1,4 +1,5 @@
-//! Streams the partial aggregates, by group and window, that the shards of a query have computed.
+//! Streams the result of `Client::reduce`, which aggregates many series by groups of equal tag values and by time
+//! window. Each shard returns partial aggregates of its own rows, and the caller merges them.
 //!
 //! Invariant: every selected value counts in exactly one item of the stream. The order of the items does not depend on when
 //! the answers arrive.
@@ -49,7 +50,8 @@ pub enum Reduced {
     Groups(Table),
     /// Some windows of one series, which the owners could not reduce by group.
     Windows(SeriesWindows),
-    /// The key of one series and its picked rows in one shard. A query with a pick gets this instead of `Windows`.
+    /// The key of one series, and the rows that the query's selector (`Query::pick`) has kept in one shard. A query
+    /// with a selector gets this variant instead of `Windows`.
     Rows(Bytes, Rows),
 }
 
@@ -69,8 +71,9 @@ pub(crate) async fn reduce(
     let by_series = compile(query.selection(by_series), 0)?;
     let start = |outset| {
         let reading = groups::reading(core, &query, &grouping, &by_series, bytes)?;
-        // A sweep may stop and resume at any series, which would cut through a table. So a read in sweeps goes series
-        // by series.
+        // With too little memory for all shards, the read visits them a few at a time, and may stop and resume at any
+        // series. A table of aggregates covers many series and cannot be split there. So such a read aggregates each
+        // series separately.
         if reading.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
             let reading = super::pushdown::reading(core, &query, &by_series, bytes)?;
             let items = merged(core, &query, reading, Unjoined(groups::piece), outset);

@@ -23,7 +23,8 @@ struct SeriesRows {
     key: Bytes,
     tags: Tags,
     rows: Rows,
-    /// Whether a tag can be read as a field, and a string field as a tag.
+    /// Whether a lookup by name searches both the tags and the fields. This is set for InfluxQL results, in which a tag
+    /// may be a column.
     is_mixed: bool,
     /// False for an InfluxQL result without times, such as that of `SHOW DATABASES`.
     has_times: bool,
@@ -76,8 +77,8 @@ impl Row {
         Self::rows_of(key, rows, false, true)
     }
 
-    /// Like [`Self::split`], for an InfluxQL result. There a tag is a column unless the query groups by it, so these
-    /// rows look up a name among both tags and fields.
+    /// Like [`Self::split`], for an InfluxQL result. InfluxQL returns a tag as a column unless the query groups by that
+    /// tag. So these rows look up a name among both their tags and their fields.
     #[doc(hidden)]
     #[must_use]
     pub fn split_answer(key: Bytes, rows: Rows) -> RowIter {

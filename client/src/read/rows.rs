@@ -1,9 +1,13 @@
-//! Reads the rows of many shards as one stream, in order of series key and time.
+//! Returns the rows of a query as one stream, merged from all its shards in order of series key and time.
 //!
-//! Invariants: a stream that ends without an error is complete. A pick holds over all shards together. Memory is
-//! bounded, whether the application takes the rows or not: by `query_bytes` (`owners/budget.rs`), by the largest series
-//! of a shard times the number of owners read, and by `read_ahead_bytes`. A read with its own memory limit stays within
-//! that limit instead. A pick that is read newest first also holds the picked rows of one series.
+//! Invariants:
+//!
+//! - A stream that ends without an error is complete.
+//! - A selector (`Query::pick`), such as "the largest value of each window", applies to all shards together.
+//! - Memory is bounded, even if the application takes no rows. A read with its own memory limit stays within that
+//!   limit. Any other read takes `query_bytes` for the owners' answers (see `owners/budget.rs`), `read_ahead_bytes` for
+//!   finished results, and the size of a shard's largest series for each owner that is read.
+//! - A query with a selector that reads newest first also buffers the selected rows of one series.
 
 use std::{
     future::poll_fn,
@@ -102,14 +106,16 @@ pub(super) fn scanned<R: Reader<Piece = Content>>(
     Ok(RowStream { items: merged(core, query, reading, JoinRows::new(query)?, outset) })
 }
 
-/// Joins the rows of a series from several shards. If the query has a pick, picks again from the rows that each shard
-/// has picked, because a window may span several shards.
+/// Joins the rows of a series from several shards. If the query has a selector (`Query::pick`), such as the maximum of
+/// each window, each shard has applied it only to its own rows. A window may span several shards, so the selector is
+/// applied again here.
 pub(super) struct JoinRows {
     newest_first: bool,
     pick: Option<Evaluator>,
-    /// The first piece of the current series. If no second piece follows, its rows are already the final picks.
+    /// The first rows that have arrived for the current series, in a query with a selector. If no more follow, the
+    /// selector need not be applied again.
     first: Option<Rows>,
-    /// Picks again among the pieces of the current series, once there is a second piece.
+    /// Applies the selector again to all rows of the current series, once they have arrived in more than one piece.
     picked: Option<SeriesEvaluator>,
 }
 
@@ -146,7 +152,8 @@ impl Join for JoinRows {
         }
         let picked = self.picked.as_mut()?;
         picked.push(rows);
-        // Windows are picked from oldest to newest, so a newest-first read must wait for the end of the series.
+        // The selector returns its windows from oldest to newest, so a newest-first read must wait for the end of the
+        // series.
         if self.newest_first { None } else { rows_of(picked.drain()) }
     }
 

@@ -1,7 +1,8 @@
 //! Holds the deadline and the tracing span of one read.
 //!
 //! Invariants: if a read has no deadline and its span is disabled, this module allocates nothing and reads no clock.
-//! All reads that share a deadline fail with the same text, which names the wait that has lasted longest.
+//! Several reads can share a deadline. They then all fail with the same timeout message, which says what the query had
+//! been waiting for longest, such as a node's answer.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +22,7 @@ use tracing::{Level, Span, field::Empty};
 use super::query::Query;
 use crate::{config::deadline_in, core::Core, error::Error};
 
-/// The texts with which a timeout error says that the read was still bringing the map up to date.
+/// Descriptions of what a read waits for while it brings the map up to date. A timeout error quotes them.
 pub(crate) const WAIT_FOR_CONNECTION: &str = "a connection to the cluster";
 pub(crate) const WAIT_FOR_MAJORITY: &str =
     "a majority of the voting nodes to confirm the cluster map";
@@ -58,8 +59,8 @@ impl TimeLimit {
         }
     }
 
-    /// Begins a read. A read with its own memory limit is one of many steps of a larger query, so its span is only at
-    /// debug level.
+    /// Begins a read. If the read has its own memory limit (`bytes`), it is one of many steps of a larger query, so its
+    /// tracing span has the level debug instead of info.
     pub(super) fn begin(&self, query: &Query, kind: &'static str, bytes: Option<usize>) -> Run {
         macro_rules! read_span {
             ($level:expr) => {
@@ -97,7 +98,8 @@ struct Timed {
     waits: Mutex<Waits>,
     /// The client that runs the query. It knows which nodes do not answer, for the error text.
     core: OnceLock<Weak<Core>>,
-    /// The error text. The first read that times out stores it, because that read's waits are removed when it ends.
+    /// The message of the timeout error. The first read that times out builds it from `waits`, and stores it for the
+    /// other reads. They could not build the same message, because a read's entries leave `waits` when it ends.
     reason: OnceLock<String>,
 }
 
@@ -108,7 +110,8 @@ struct Waits {
     open: BTreeMap<u64, (String, Instant)>,
 }
 
-/// A guard that keeps a wait registered with a deadline until it is dropped.
+/// A guard for one thing that a query is waiting for, such as a node's answer. Until the guard is dropped, the query's
+/// timeout error can name that thing.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Wait(Deadline, u64);
@@ -220,7 +223,8 @@ impl Run {
         self.0.as_ref().map_or_else(Span::none, |running| running.span.clone())
     }
 
-    /// The span of one request to a node. Its caller records `shard` or `shards`, and `outcome`.
+    /// Creates the tracing span of one request to a node. The caller fills in the span's fields `shard` or `shards`,
+    /// and `outcome`.
     pub(super) fn page_span(&self, node: NodeId) -> Span {
         match &self.0 {
             Some(running) if !running.span.is_disabled() => tracing::debug_span!(

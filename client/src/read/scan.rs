@@ -33,7 +33,8 @@ use super::{
 };
 use crate::error::Error;
 
-/// Scans a shard for a query that needs no evaluator.
+/// Scans a shard for a query that only filters by measurement, tags, fields and time, so that nothing has to be
+/// computed.
 pub(super) fn of_query(shard: Shard, query: &Query) -> Owners<Scan> {
     let request = Scan {
         shard: shard.id,
@@ -112,7 +113,7 @@ pub(super) fn merge(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockErr
     collapsed(copies).map(Rows::merge)
 }
 
-/// The pieces of a series, or the position of an owner whose rows cannot be used.
+/// The rows of a series in one or more pieces. An error has the index of the owner whose rows cannot be used.
 type Pieces = Result<Vec<Rows>, (usize, BlockError)>;
 
 /// Merges the owners' copies into one row for each time.
@@ -125,8 +126,8 @@ fn versioned(copies: &[Option<&Blocks>]) -> Pieces {
     decode(copies).and_then(|parts| in_steps(parts, true))
 }
 
-/// Like [`versioned`], but returns sparse rows as bundles, each of which has only some of the fields. It does the same
-/// if a merged point might not fit into a frame.
+/// Like [`versioned`], but if most rows lack most fields, returns *bundles*: pieces that each have some of the fields,
+/// and only the rows with those fields. It also returns bundles if a merged point might not fit into a frame.
 fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
     let parts = decode(copies)?;
     let overlap = |two: &[Rows]| two[0].times.last() >= two[1].times.first();
@@ -137,7 +138,7 @@ fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
     in_steps(parts, true)
 }
 
-/// Merges the parts of a series. The result has several pieces only if the rows have very different fields.
+/// Merges the decoded blocks of a series. The result has several pieces only if the rows have very different fields.
 fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
     if sparse::are_sparse(&parts) {
         let steps: Option<_> = sparse::join(sparse::bundles(parts), keeps_versions).collect();
@@ -177,8 +178,8 @@ pub(super) fn merge_copies(mut copies: Vec<Rows>) -> Rows {
     Rows::merge(copies)
 }
 
-/// If a field was dropped and written again between the answers of two owners, its name has two ids. This leaves the values
-/// of the older id out.
+/// Removes the columns of fields that have been replaced. If a field was dropped and written again between the answers
+/// of two owners, its name appears with two ids. Only the values with the newer id are kept.
 fn keep_newest_ids(parts: &mut [Rows]) {
     let mut newest = BTreeMap::new();
     for column in parts.iter().flat_map(|part| &part.columns) {
@@ -249,8 +250,8 @@ impl Scanned {
         Self { merge: versioned, ..Self::collapsed(owners) }
     }
 
-    /// Returns sparse rows as bundles. This suits a caller that copies the rows and does not need the pieces in time
-    /// order.
+    /// Lets a sparse series come in pieces that each have some of the fields, and that may overlap in time. This suits
+    /// a caller that copies the rows and does not need the pieces in time order.
     pub(super) fn in_bundles(self) -> Self {
         Self { merge: bundled, ..self }
     }

@@ -1,6 +1,7 @@
 //! `Serialize` for the results of reads and for errors, in the form that a web service can pass on.
 //!
-//! Invariants: every row can be serialised, whatever it holds. Maps state their length, and have no key twice.
+//! Invariants: every row can be serialised, whatever it holds. Every serialised map, such as that of the tags, tells
+//! the serialiser its length in advance and has no duplicate keys.
 
 use std::{borrow::Cow, fmt::Write};
 
@@ -56,8 +57,9 @@ impl<V: Serialize> Serialize for Map<'_, V> {
     }
 }
 
-/// Converts bytes to text so that different bytes never give the same text. The `\xff` escapes of our messages are
-/// unsuitable: `\xff` is also a valid name, and names with backslashes must stay unchanged.
+/// Converts bytes to text so that different bytes never give the same text. A byte that is not UTF-8 becomes U+FFFD and
+/// two hexadecimal digits, and a real U+FFFD is doubled. An escape such as `\xff` would be ambiguous, because those
+/// four characters are also a valid name, and valid names must stay unchanged.
 fn spelled(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = str::from_utf8(bytes)
         && !text.contains('\u{fffd}')
@@ -111,7 +113,8 @@ impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields: Vec<_> =
             self.cells().map(|(name, value)| (spelled(name), PlainValue(value))).collect();
-        // A name with several types has a value in only one of its columns, and that one must come first.
+        // A field with several types has one column for each type, and at most one of them has a value in this row.
+        // Sort the values before the nulls, because `Map::sorted` keeps only the first entry of each name.
         fields.sort_by_key(|(_, value)| value.0.is_none());
         let mut row = serializer.serialize_struct("Row", 3 + usize::from(self.has_time()))?;
         row.serialize_field("measurement", &measurement(self.tags()))?;
@@ -156,8 +159,8 @@ impl Serialize for Tags {
 /// ]}]}
 /// ```
 ///
-/// An aggregate is null if the field's type has none, or if it exceeds that type. The fields form a list, because a name
-/// occurs once for each type that it has.
+/// An aggregate is null if it is not defined for the field's type, like the sum of strings, or if it overflows that
+/// type. The fields form a list, because a name occurs once for each type that it has.
 impl Serialize for SeriesWindows {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let tags = Tags::parse(&self.key);

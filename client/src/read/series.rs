@@ -1,11 +1,13 @@
 //! Merges many shards into one stream, in order of series key and then of time, with a k-way merge over a binary heap.
 //!
-//! The next series may be in any shard, so all shards are read together, except those that are known to begin later.
-//! Their first pages are fetched concurrently. If the budget allows reading ahead, the shards whose pages will run out
-//! first are asked first. If there are too many shards to keep open, `sweep` is used instead.
+//! The next series may be in any shard, so all shards are read together. A shard is started later only if its first
+//! series key is known to sort later. Each shard's answer comes in pages, and the first pages are fetched concurrently.
+//! If the memory budget allows it, further pages are fetched in advance, first for the shards that will need them
+//! soonest. If there is too little memory to read all shards together, the module `sweep` is used instead.
 //!
-//! Invariants: a stream that ends without an error is complete; closing the client ends it with an error. A failure is
-//! reported at its position in the order. Reading stops when the stream is dropped.
+//! Invariants: a stream that ends without an error is complete. Closing the client ends the stream with an error. A
+//! shard's failure is reported only when the merge needs the data that is missing. Reading stops when the stream is
+//! dropped.
 
 use std::{cmp::Reverse, collections::BinaryHeap, pin::pin, sync::Arc};
 
@@ -25,7 +27,8 @@ use super::{
 };
 use crate::{core::Core, error::Error};
 
-/// Shards are started in waves. Each wave is larger than the one before by this factor.
+/// A merge starts to read its shards in waves, as their series become due. Each wave has this many times as many shards
+/// as the one before.
 const GROWTH: usize = 4;
 
 /// Controls when the pages of a shard are fetched.
@@ -39,7 +42,8 @@ pub(super) trait Paging {
     /// Starts to fetch the next pages early. Returns false if the budget does not allow it now.
     fn ask_ahead(&mut self) -> bool;
 
-    /// The series key after which the reader will need another page. Each page reports it once.
+    /// The series key after which the reader will need another page of the shard's answer. The key is returned only
+    /// once for each page.
     fn runs_out(&mut self) -> Option<Bytes>;
 
     /// Releases the memory of a finished shard to the other shards.
@@ -56,11 +60,12 @@ pub(super) trait Reader: Send + 'static {
     /// Returns the next series, or the next piece of the same series, or `None` at the end of the shard.
     fn read(&mut self) -> impl Future<Output = Result<Option<(Bytes, Self::Piece)>, Error>> + Send;
 
-    /// The memory that a piece takes while a sweep buffers it, in bytes.
+    /// The memory that a piece takes, in bytes. A read that visits its shards a few at a time uses this to limit the
+    /// pieces that it buffers.
     fn bytes(piece: &Self::Piece) -> usize;
 
-    /// Adds a piece to the pieces that a sweep buffers for its series. An implementation may instead merge it into the
-    /// last piece, or drop it if it is not needed.
+    /// Adds a piece to `kept`, which buffers one series while a read visits its shards a few at a time. An
+    /// implementation may instead merge the piece into the last piece, or drop it if it is not needed.
     fn keep(&self, _key: &Bytes, kept: &mut Vec<Self::Piece>, piece: Self::Piece) {
         kept.push(piece);
     }
@@ -70,7 +75,8 @@ pub(super) trait Reader: Send + 'static {
 pub(super) struct Reading<F> {
     /// The shards, in the order in which the pieces of a series are delivered.
     pub(super) shards: Vec<Shard>,
-    /// The request for the outlines of the shards, if they should be fetched first.
+    /// The request for a summary of each shard (see `outline`), if fetching those first may let the read skip shards or
+    /// owners.
     pub(super) outline: Option<Question>,
     /// The batched request for the first pages of many shards, if the readers' request can be batched.
     pub(super) first_pages: Option<Question>,
@@ -106,9 +112,9 @@ impl<R: Reader, J: Join<Piece = R::Piece>, F: FnMut(Shard) -> R + Send + 'static
     }
 }
 
-/// Merges shards into one stream, within the limits of a query. If the map is `unconfirmed`, the stream has no items
-/// and fails. It reports the error of an unreadable shard if there is one, because that is more specific, and otherwise
-/// the `unconfirmed` error.
+/// Merges shards into one stream, within the limits of a query. `unconfirmed` is set if the client's map may lack
+/// shards of the query. The stream then has no items, and fails with that error. If a shard cannot be read either, the
+/// stream fails with the shard's error, which is more specific.
 pub(super) fn merged<J: Join>(
     core: &Arc<Core>,
     query: &Query,
@@ -145,8 +151,8 @@ pub(super) fn merged<J: Join>(
         }
     };
     let work = work.instrument(span);
-    // A read with its own memory limit is one of many in a server. It gains more from staying in one CPU's cache than
-    // from a second thread, so it gets no task.
+    // A read with its own memory limit is one of many concurrent reads in a server. It gains more from staying in one
+    // CPU's cache than from a second thread. So the application's stream polls the merge, and no task is spawned.
     match own {
         Some(_) => items.drive(work),
         None => drop(core.tasks.spawn(work)),
@@ -154,7 +160,8 @@ pub(super) fn merged<J: Join>(
     items
 }
 
-/// Reads all shards into an outlet: in one merge, or in sweeps if there are too many.
+/// Reads all shards of a query, and sends their series to `outlet`. The shards are merged all at once if the memory
+/// suffices, and otherwise visited a few at a time.
 async fn read_all<R: Reader, J: Join<Piece = R::Piece>>(
     reading: Reading<impl FnMut(Shard) -> R + Send + 'static>,
     limit: Option<usize>,
@@ -263,8 +270,8 @@ impl<R: Reader> Merge<R> {
         self.unstarted.last().is_some_and(is_first)
     }
 
-    /// Starts shards until the next piece is known. It starts them in growing waves, so that a long read needs few
-    /// round trips.
+    /// Starts to read further shards, until no unstarted shard can have the next series. Each round starts more shards
+    /// than the one before, so that a long read needs few round trips.
     async fn start_due(&mut self) -> Result<(), Error> {
         while self.is_due() {
             let mut wave = self.unstarted.split_off(self.unstarted.len().saturating_sub(self.wave));
@@ -284,8 +291,9 @@ impl<R: Reader> Merge<R> {
         Ok(())
     }
 
-    /// Reads the next piece of a shard, skipping series before `floor`. Such a series was written after the shard's
-    /// outline was taken, so the read need not return it, and the merge is already past its key.
+    /// Reads the next piece of a shard, and skips series whose keys sort before `floor`. Such a series was written
+    /// after the owners had reported the shard's first key. The read therefore need not return it, and the merge is
+    /// already past its key.
     async fn advance(&mut self, index: usize, floor: &Bytes) -> Result<(), Error> {
         let reader = &mut self.readers[index];
         while let Some((key, piece)) = reader.read().await? {

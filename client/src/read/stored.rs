@@ -30,8 +30,8 @@ pub struct StoredRows {
     run: Run,
     /// The scan, while no read of a series is in progress.
     idle: Option<Scanned>,
-    /// The future that owns the scan while a series is being read. It outlives a cancelled call, because starting over
-    /// would use up the retries of the owners.
+    /// The future that owns the scan while a series is being read. It is kept here so that a cancelled call of `next`
+    /// does not drop it. Starting the read over would use up the limited retries for failed owners.
     step: ReusableBoxFuture<'static, Step>,
 }
 
@@ -87,8 +87,9 @@ impl StoredRows {
         Self { idle: self.idle.map(Scanned::in_bundles), ..self }
     }
 
-    /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. Only a series whose
-    /// rows have very different fields, and over a million cells, comes in several pieces that follow each other in time.
+    /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. A series comes in
+    /// several pieces only if its rows have very different fields, and rows times fields exceed a million. The pieces
+    /// then follow each other in time.
     ///
     /// # Errors
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.

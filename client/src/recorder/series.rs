@@ -1,4 +1,5 @@
-//! The values of one series between two reports.
+//! Holds the value of one counter, gauge or histogram that an application records through the `metrics` crate. Each
+//! time the metrics are written to the database, the value is turned into one point.
 //!
 //! Invariants: a series takes bounded memory, however many samples it gets. Each sample of a histogram goes into exactly
 //! one point. Each kind of metric has its own field names, so a name that is used for two kinds causes no type conflict.
@@ -66,7 +67,9 @@ fn float(name: &'static str, value: f64) -> Option<(&'static str, Value)> {
     value.is_finite().then(|| (name, value.into()))
 }
 
-/// The samples of a histogram since the last report. The default sketch has an error of 1 % and 2,048 bins per sign.
+/// The samples that a histogram has received since the metrics were last written, summarised in a `DDSketch`. With the
+/// default settings, its quantiles have an error of 1 %, and it has at most 2,048 bins each for positive and negative
+/// values.
 #[derive(Default)]
 struct Samples(Mutex<DDSketch>);
 

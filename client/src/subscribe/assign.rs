@@ -1,7 +1,9 @@
-//! Assigns shards to nodes whenever the map, a connection or a node's answers change.
+//! The task that decides which shards a subscription requests from which node. It decides again whenever the map or a
+//! connection changes, a node fails, or an owner lags behind the others.
 //!
-//! Invariant: each node has one call, whose request is sent again only when the node's assignment changes. The task
-//! runs for as long as the subscription does, and has no timer while no batch is awaited and no node has failed.
+//! Invariants: the subscription has one long-running request to each node, which is sent again only when the node's
+//! assignment changes. The task runs for as long as the subscription does. It sets a timer only while a node has
+//! failed, or while an owner has announced a batch that has not arrived.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,7 +22,8 @@ use tokio_util::sync::CancellationToken;
 use super::{Shared, shards::Wanted, stream};
 use crate::error::Error;
 
-/// The lower bound for the lag timeout when the check interval is computed. The interval is a quarter of that timeout.
+/// Overdue batches are looked for four times per `SubscribeOptions::patience`. If that option is shorter than this
+/// duration, this duration is used instead, so that the checks do not run too often.
 const MIN_LAG_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// Runs until the policy is dropped.
@@ -34,12 +37,15 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     loop {
         peers.mark_unchanged();
         let (map, history) = {
-            // Read both while the map is borrowed, because the number of reloads changes under the map's lock.
+            // Read the number of reloads while the map is borrowed. That number changes under the map's lock, so the
+            // two values then belong together.
             let map = maps.borrow_and_update();
             (Arc::clone(&map), *reloads.borrow_and_update())
         };
         let planned = database_of(shared, &map).cloned();
-        // The client fetches its whole map again after a restart of the cluster, which may be a restore from copies.
+        // `history` counts how often the client has fetched its whole map again, which it does after a restart of the
+        // cluster. If the map's index has then gone back or the database has changed, assume that the nodes were
+        // restored from copies of their directories.
         let before = last.replace((history, map.index, planned.clone()));
         let reloaded = before.filter(|(known, ..)| *known != history);
         if reloaded.as_ref().is_some_and(|(_, index, old)| map.index < *index || *old != planned) {
@@ -77,7 +83,8 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         let is_changed = |map: &Arc<ClusterMap>| {
             database_of(shared, map).map(Arc::as_ptr) != planned.as_ref().map(Arc::as_ptr)
         };
-        // No event signals that an announced batch is overdue, so check periodically while any is pending.
+        // Nothing wakes this task when a batch that an owner has announced becomes overdue. So check periodically for
+        // as long as any announced batch has not arrived.
         let lag_check = async {
             if !shared.shards.locked().has_pending() {
                 shared.named.notified().await;

@@ -1,7 +1,8 @@
 //! Waits until a subscription has received all batches that the owners have stored so far.
 //!
 //! Invariant: the owners are asked for their journal positions after the call has begun, so the positions cover every
-//! write that was acknowledged before. An owner's first answer to a new `Follow` request is such a position.
+//! write that was acknowledged before. To learn an owner's position, this module sends it a new `Follow` request,
+//! because the first answer to that request states the position.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +23,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{Shared, assign, refresh};
 use crate::error::Error;
 
-/// The time between two comparisons of the positions.
+/// How often a catch-up checks whether the subscription has received all batches that the owners had stored when the
+/// catch-up began.
 const POLL: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(shared: Arc<Shared>, deadline: Instant) -> Result<(), Error> {
@@ -65,7 +67,8 @@ async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
     }
 }
 
-/// Asks one node for the position of its last record in each shard. Shards for which it does not answer are left out.
+/// Asks one node how far its journal reaches for each shard, as the sequence number of the last record. Shards for
+/// which the node does not answer are left out.
 pub(super) async fn positions(
     shared: &Shared,
     node: NodeId,
@@ -86,7 +89,7 @@ pub(super) async fn positions(
         if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     let request = Follow { meta_index, shards: shards.to_vec() };
-    // Ignore a failure, because the other owners' positions are enough.
+    // Ignore a failure of this node. The caller can work with the journal positions that the other owners report.
     let _ = connection.listen(&request, deadline, listener).await;
     all.try_iter().collect()
 }

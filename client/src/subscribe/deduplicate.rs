@@ -1,8 +1,10 @@
-//! The names of the batches that a subscription has already received.
+//! Remembers which batches a subscription has already received, so that it skips a batch that a second owner sends
+//! again. A batch is identified by its *name*: its id, checksum and length. Several subscriptions may share one set of
+//! names.
 //!
-//! Invariant: the set holds exactly the last `limit` names of all subscriptions that share it. The protocol allows a
-//! writer to give one batch id to several parts, so a name also includes the checksum and the length. Both are the same
-//! on every owner.
+//! Invariant: the set holds exactly the last `limit` names of all subscriptions that share it. The id alone would not
+//! identify a batch, because the protocol allows a writer to give one id to several parts. The checksum and the length
+//! are the same on every owner.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -15,7 +17,8 @@ use quorate_protocol::{
     message::{BatchName, Followed},
 };
 
-/// A special member id. Names stored under it count as seen for all subscriptions.
+/// The subscription id that stands for all subscriptions. A batch that is remembered under this id counts as received
+/// by every subscription that shares the set.
 const ALL: u32 = u32::MAX;
 
 /// Identifies a batch across its owners.
@@ -24,7 +27,8 @@ pub(super) struct Name {
     batch: BatchId,
     checksum: u32,
     length: u32,
-    /// The subscription that has received the batch. Only names in the shared set use this.
+    /// The subscription that has received the batch. It is set only in the entries of `Set`, which several
+    /// subscriptions share, and is 0 elsewhere.
     member: u32,
 }
 
@@ -40,7 +44,8 @@ impl From<BatchName> for Name {
     }
 }
 
-/// One subscription's view of the shared set of batch names.
+/// The batches that one subscription has already received. It is a view into a set that several subscriptions may
+/// share.
 #[derive(Debug)]
 pub(super) struct Seen {
     set: Arc<Mutex<Set>>,
@@ -67,7 +72,7 @@ impl Seen {
         Self { set: Arc::clone(&self.set), member: set.members }
     }
 
-    /// A view whose names count as seen for all subscriptions.
+    /// Returns a view for marking batches as received by all subscriptions that share the set.
     pub(super) fn of_all(&self) -> Self {
         Self { set: Arc::clone(&self.set), member: ALL }
     }

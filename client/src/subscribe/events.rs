@@ -1,8 +1,9 @@
 //! The buffer of events for the consumer of a subscription.
 //!
 //! Invariants: the buffer is bounded in bytes, and no producer waits for space. A batch that does not fit is dropped
-//! whole and counted for its shard. The gap is reported before the next batch of that shard, or when the buffer is
-//! empty. The end of the subscription comes last. This module does no I/O.
+//! whole and counted for its shard. A `Gap` event reports the dropped batches before the next batch of that shard, or
+//! when the buffer is empty. The end of the subscription is reported after all buffered events. This module does no
+//! I/O.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,7 +17,8 @@ use quorate_protocol::{cold::ColdSort, id::ShardId};
 use super::StoredBatch;
 use crate::error::Error;
 
-/// Bytes that a batch takes in addition to its payload, including the gaps that may precede it.
+/// The bytes that a buffered batch counts for in addition to its payload. They also cover the `Gap` events that may be
+/// queued before the batch.
 const OVERHEAD: usize = 512;
 
 /// An event of a subscription.
@@ -47,8 +49,8 @@ pub struct Gap {
 pub enum GapReason {
     /// The consumer, or its network, did not keep up.
     Slow,
-    /// The subscription has switched to another owner, which cannot tell whether it has stored batches that the earlier
-    /// owners did not send.
+    /// The subscription has switched to another owner of the shard. That owner may have stored batches that the earlier
+    /// owners did not send, and it can no longer list them.
     Unknown,
 }
 

@@ -1,6 +1,8 @@
-//! Subscriptions for the gateway that forwards writes. They differ from others in three ways:
+//! A special kind of subscription, through which a gateway forwards the cluster's writes to other systems. Such
+//! subscriptions differ from ordinary ones in three ways:
 //!
-//! - They can resume from the position of an earlier subscription, even in another process.
+//! - They can resume where an earlier subscription stopped, even in another process. For that they export a *position*,
+//!   which says how far each owner's journal was received.
 //! - They deliver batches in the order of their versions, after a short delay.
 //! - When their buffer is full, they leave further batches with the nodes instead of dropping them.
 //!
@@ -19,11 +21,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{Group, Shared, StoredBatch, Subscription, catch_up, start, stream::times_of};
 use crate::error::Error;
 
-/// The minimum interval between two releases of batches, and between two checks of a full buffer.
+/// The minimum interval between two deliveries of the batches that were held back for ordering. It is also the interval
+/// at which a full buffer is checked for free space.
 const POLL: Duration = Duration::from_millis(10);
-/// The interval between two checks for unproven owners, which may have stored batches that the subscription has missed.
+/// How often a forwarding subscription looks for *unproven* owners. An owner is unproven if it may have stored batches
+/// that the subscription has missed.
 const PROOF_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of the catch-up that proves such owners.
+/// How long a forwarding subscription tries to catch up with all owners. If it succeeds in this time, it stops
+/// suspecting that it has missed batches of some of them.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A subscription's position in the journal of each owner of each shard.
@@ -38,7 +43,8 @@ pub(super) enum Kind<'a> {
 }
 
 impl Group {
-    /// Starts a subscription for forwarding: from a position, or else from now on.
+    /// Starts a subscription for a gateway that forwards writes. It resumes after the journal positions in `from`, or
+    /// starts with the batches that are stored from now on.
     #[doc(hidden)]
     #[boxed]
     pub async fn forward(
@@ -60,8 +66,8 @@ impl Group {
 }
 
 impl Subscription {
-    /// Returns a position and a number of events. The consumer reaches the position once it has taken that many more
-    /// events.
+    /// Returns how far the subscription has received each owner's journal, and the number of buffered events. Once the
+    /// consumer has taken that many more events, it can safely resume from the returned position.
     #[doc(hidden)]
     #[must_use]
     pub fn position(&self) -> (Position, usize) {
@@ -70,8 +76,9 @@ impl Subscription {
     }
 }
 
-/// Runs the background work of a forwarding subscription: releases held batches, reports gaps, and clears unproven
-/// owners. Never returns.
+/// Runs the background work of a forwarding subscription, and never returns. It delivers the batches that were held
+/// back for ordering. It also checks whether batches of some owner may have been missed, and then reports a gap or
+/// catches up.
 pub(super) async fn run(shared: &Arc<Shared>) {
     tokio::join!(release_in_time(shared), watch_owners(shared));
 }
@@ -87,8 +94,8 @@ async fn release_in_time(shared: &Shared) {
     }
 }
 
-/// Turns the held batches that are due into events. Releases more if needed, so that held batches take at most half of
-/// the buffer.
+/// Queues the batches that were held back for ordering as events, once their wait is over. It releases further batches
+/// early if the held ones would otherwise take more than half of the buffer.
 pub(super) fn release(shared: &Shared) {
     let mut shards = shared.shards.locked();
     let batches = shards.release(Instant::now(), shared.options.buffer_bytes / 2);
@@ -112,7 +119,8 @@ async fn watch_owners(shared: &Arc<Shared>) {
     loop {
         sleep(PROOF_INTERVAL).await;
         let has_unproven = {
-            // Hold the lock until the gap events are queued, so that no position can cover a gap that has no event yet.
+            // Keep `shards` locked until the gap events are queued. Otherwise `Subscription::position` could return a
+            // position after the missed batches, before any event tells the consumer of them.
             let mut shards = shared.shards.locked();
             for gap in shards.gaps() {
                 shared.events.locked().gap(gap, times_of(shared, gap.shard));

@@ -1,17 +1,19 @@
-//! Chooses the source of each shard, and tracks how far each owner's journal has been received. This module does no
-//! I/O.
+//! The state machine of a subscription. It chooses which owner sends the batches of each shard, and tracks how far each
+//! owner's journal has been received. This module does no I/O.
 //!
 //! Invariants:
 //!
-//! - For each shard, one owner (the source) sends batches, and the other live owners send only their names.
+//! - For each shard, one owner (the source) sends batches, and the other live owners only announce each batch by its
+//!   *name*: its id, checksum and length.
 //! - An owner's `floor` is a position in its journal. Up to there, the consumer has every batch or was told of a gap.
 //!   The next request to that owner starts after its floor.
-//! - An owner is `unproven` while the previous rule cannot be verified for it, so it may have batches that were missed.
-//!   A gap is reported when it becomes the source.
+//! - An owner is `unproven` if it may have batches up to its floor that the consumer has missed without being told. A
+//!   gap is reported when such an owner becomes the source.
 //! - An owner becomes the source if it has a batch that the current source does not send in time.
 //!
-//! A subscription [for forwarding](super::forwarding) has two more parts. `order` holds its batches back until they are
-//! in order. `resume` passes its floors to the next subscription, and reports a gap only if no owner is proven.
+//! A subscription [for forwarding](super::forwarding) also uses two submodules. `order` holds batches back to deliver
+//! them in the order of their versions. `resume` passes the floors on to the next subscription, and reports a gap only
+//! if all live owners of a shard are unproven.
 
 mod order;
 mod resume;
@@ -36,7 +38,8 @@ use crate::error::Error;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LAST_PAUSE: Duration = Duration::from_secs(5);
 
-/// The shards to request from a node, each with whether the node is its source.
+/// The shards to request from a node. The flag is true if the node is the shard's source, which sends whole batches
+/// instead of only announcing them.
 pub(super) type Wanted = Vec<(ShardId, bool)>;
 
 pub(super) struct Shards {
@@ -51,7 +54,8 @@ pub(super) struct Shards {
     planned: bool,
     /// The batches that are held back to be delivered in order. Only a forwarding subscription has these.
     held: Option<Held>,
-    /// When a source last had to wait for the consumer. The wait does not count as lag of the source.
+    /// When the subscription last stopped taking batches from an owner because the consumer was too slow. Only the time
+    /// since then counts when the subscription decides whether an owner lags.
     paused: Option<Instant>,
 }
 
@@ -69,18 +73,20 @@ struct Owner {
     /// The journal position up to which the consumer has every batch or was told of a gap. `None` until the owner's
     /// first answer.
     floor: Option<Sequence>,
-    /// Batches after the floor that this owner has announced and no source has sent, with the time of each
-    /// announcement.
+    /// The batches after `floor` that this owner has announced, and whose content has not been delivered yet. Each
+    /// entry has the batch's journal position, its identifier, the time of the announcement, and its version.
     pending: VecDeque<(Sequence, Name, Instant, Version)>,
     unproven: bool,
-    /// Whether a catch-up is running that began after the owner last became unproven. If it succeeds, the owner is
-    /// proven again.
+    /// Whether the subscription is catching up with all owners in order to clear `unproven`, which says that batches of
+    /// this owner may have been missed. A new reason for `unproven` resets this flag, because the running catch-up does
+    /// not cover it.
     on_trial: bool,
-    /// Whether the latest plan sends a request to this owner.
+    /// Whether the last call of `Shards::plan` assigned the shard to this owner, because it was up and had not just
+    /// failed.
     usable: bool,
     /// Whether the owner has started to answer the current request.
     begun: bool,
-    /// Whether the current request asks for whole batches instead of names.
+    /// Whether the current request asks for the content of the batches, and not only for their identifiers.
     whole: bool,
 }
 
@@ -101,7 +107,8 @@ pub(super) struct Actions {
     pub(super) deliver: bool,
     /// The owner has started to answer for a shard.
     pub(super) begun: bool,
-    /// The owner skipped some names, so the request must be sent again from the floor.
+    /// The owner has skipped some announcements of batches. The request must be sent again, from the last journal
+    /// position up to which nothing is missing.
     pub(super) again: bool,
 }
 
@@ -147,7 +154,8 @@ impl Owner {
         }
     }
 
-    /// Drops the oldest pending names beyond `limit`, which makes the owner unproven.
+    /// Forgets the oldest announced batches until at most `limit` are pending. A forgotten batch may never be
+    /// delivered, so the owner is then marked `unproven`.
     fn limit(&mut self, limit: usize) {
         while self.pending.len() > limit
             && let Some((sequence, ..)) = self.pending.pop_front()
@@ -206,7 +214,8 @@ impl Shards {
                 };
                 shard.source = candidates.min_by_key(|node| late(node)).copied();
             }
-            // An owner becomes the source if it has a batch that the current source has lacked for too long.
+            // If an owner has announced a batch that the source (the owner that sends the batches) has not sent in
+            // time, make that owner the source.
             let waiting = owners.iter().filter(|node| usable(node)).filter_map(|node| {
                 let owner = shard.owners.get(node)?;
                 let (_, _, named, _) = owner.pending.front()?;
@@ -232,15 +241,17 @@ impl Shards {
         for (id, whole) in wanted {
             let Some(shard) = self.shards.get_mut(id) else { continue };
             let Some(owner) = shard.owners.get_mut(&node) else { continue };
-            // Forget the pending names, because the node announces these batches again.
+            // Forget the batches that this node has announced so far, because it announces them again in its new
+            // answer.
             owner.pending.clear();
             owner.begun = false;
             owner.whole = *whole;
             let first = owner.floor.is_none();
             let (after, bodies) = match (first, *whole) {
                 (true, _) if shard.is_new => (Some(Sequence(0)), Bodies::All),
-                // For batches from before the start, ask only for their names. The same names from other owners then
-                // count as seen.
+                // The subscription is starting. For batches that the owner has stored earlier, ask only for their
+                // identifiers, and remember them as received. Otherwise they would look missing when another owner
+                // announces them.
                 (true, true) if self.starting => (Some(Sequence(0)), Bodies::New),
                 _ => (owner.floor, Bodies::All),
             };
@@ -274,8 +285,9 @@ impl Shards {
             if gap || (first && !from_start) {
                 owner.doubt();
             }
-            // A notice in the middle of an answer means that rows arrived without a batch, which is always a gap. A
-            // forwarding subscription leaves all other gaps to `gaps`.
+            // This frame has no batch. If it is not the owner's first frame, rows have entered the shard without a
+            // batch, as in a repair, which is always reported as a gap. For a first frame, a forwarding subscription
+            // reports no gap here, and lets `Shards::gaps` decide later.
             let is_due = self.held.is_none() || owner.begun;
             owner.floor = owner.floor.max(Some(notice.sequence));
             owner.begun = true;
@@ -301,7 +313,8 @@ impl Shards {
         }
         let name = Name::from(notice);
         if owner.whole && body && self.held.is_some() {
-            // The batch stays pending until it is released.
+            // A forwarding subscription holds the batch back for ordering. So do not mark it as seen yet:
+            // `Shards::release` does that when it delivers the batch.
             taken.deliver = !self.seen.contains(&name);
         } else if owner.whole {
             taken.deliver = self.seen.insert(name) && body;
@@ -358,14 +371,14 @@ impl Shards {
         any.then_some(waits)
     }
 
-    /// Whether an owner has named a batch that no source has sent.
+    /// Whether some owner has announced a batch whose content has not been delivered yet.
     pub(super) fn has_pending(&self) -> bool {
         let mut owners = self.shards.values().flat_map(|shard| shard.owners.values());
         owners.any(|owner| !owner.pending.is_empty())
     }
 
-    /// Whether the consumer has every batch up to these positions of a shard's owners. Owners that are down or have
-    /// failed are ignored, but at least one owner's position must be reached.
+    /// Whether the subscription has received every batch of a shard up to `ends`, which are positions in the owners'
+    /// journals. Owners that are down or have failed are ignored, but at least one owner's position must be reached.
     pub(super) fn has_reached(
         &self,
         shard: ShardId,
@@ -388,8 +401,9 @@ impl Shards {
         }
     }
 
-    /// Like [`Self::restart`] for one owner, if its last record of the shard (`end`) lies before a position that it has
-    /// reported earlier.
+    /// Checks whether an owner's journal has gone back, as after a restore. `end` is the position of the owner's last
+    /// record of the shard. If the owner has reported a later position before, this does what [`Self::restart`] does,
+    /// for that owner only.
     pub(super) fn check_end(&mut self, shard: ShardId, node: NodeId, end: Sequence) {
         let owner = self.shards.get_mut(&shard).and_then(|shard| shard.owners.get_mut(&node));
         if let Some(owner) = owner.filter(|owner| owner.floor > Some(end)) {
@@ -397,7 +411,7 @@ impl Shards {
         }
     }
 
-    /// Records that the start is complete.
+    /// Records that the subscription has finished starting.
     pub(super) fn begun(&mut self) {
         self.starting = false;
     }

@@ -1,7 +1,8 @@
 //! Runs a subscription's request to one node. The requests of all subscriptions share one stream to that node.
 //!
 //! Invariants: the request always matches the shards that [`super::assign`] currently wants from the node. Every answer
-//! is verified before it is accepted. Only a subscription for forwarding waits for the consumer, by ending its request.
+//! is verified before it is accepted. Only a gateway's forwarding subscription waits for a slow consumer. It does so by
+//! ending its request, and sending it again when its buffer has space.
 
 use std::{
     ops::{ControlFlow, Range},
@@ -47,7 +48,8 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             let until = shared.shards.locked().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
             shared.progress.notify_one();
-            // Back off. If the next plan comes before the pause ends, it moves this node's shards to other owners.
+            // Back off before asking this node again. Meanwhile the `assign` task, which was just notified, may give
+            // this node's shards to other owners.
             sleep_until(until).await;
         };
         tokio::select! {
@@ -132,7 +134,7 @@ async fn follow_node(
     let calls: Vec<_> = calls.collect();
     drop(shards);
     if calls.is_empty() {
-        // These shards have left the node, so wait for the next plan.
+        // The node no longer owns any of the wanted shards, so wait until the `assign` task changes `wanted`.
         return std::future::pending().await;
     }
     select_all(calls).await.0
@@ -178,7 +180,8 @@ fn take(
         false => Some(parse(shared, node, notice, Bytes::copy_from_slice(body))?),
     };
     let mut shards = shared.shards.locked();
-    // Queue the events under the lock of `shards`, so that batches from two nodes keep the order of their acceptance.
+    // Queue the events while `shards` is still locked. Batches from two nodes then reach the consumer in the order in
+    // which `shards` has accepted them.
     let mut events = shared.events.locked();
     let is_full = events.bytes() + shards.held_bytes() > shared.options.buffer_bytes;
     if shared.is_forwarding && batch.is_some() && is_full {

@@ -1,12 +1,14 @@
-//! Limits the memory of a query's pages, and the number of pages that are fetched at a time.
+//! Limits the memory that a query uses for the owners' answers. An answer comes in *pages* of bounded size. This module
+//! chooses the size of the pages, and limits how many are fetched at a time.
 //!
 //! Invariants:
 //!
-//! - Every owner that is read has one page, and a page that is read ahead needs a permit.
-//! - A selection or a list divides its memory limit among all its buffers, and has the nodes cut long series to fit. If
-//!   the limit is too small for all its owners, they are read a few at a time.
-//! - The op `Scan` cannot cut a series, so only its pages are limited: to `query_bytes`, or to one page per owner plus
-//!   a sixteenth if that is more.
+//! - The query holds one page for every owner that it reads. Fetching a second page in advance needs a permit.
+//! - A query that the nodes evaluate, or that lists names, divides its memory limit among all its buffers. The nodes
+//!   cut long series into pieces that fit. If the limit is too small to read all owners at once, they are read a few at
+//!   a time.
+//! - The op `Scan` returns each series whole, so only the memory of its pages is limited. That limit is `query_bytes`,
+//!   but always allows one page for each owner, and one more for every sixteen owners.
 //! - Pages are fetched in the order in which they were requested.
 //! - All [`Pages`](super::pages::Pages) of a query share one budget.
 
@@ -40,14 +42,16 @@ const MIN_BYTES_PER_REPLICA: usize = 48 << 10;
 const AMPLE_FIXED_BYTES: usize = 24 << 20;
 const AMPLE_BYTES_PER_REPLICA: usize = 2 << 20;
 
-/// Up to this many replicas, a read always gets enough memory to keep all of them open. More replicas may be read in
-/// sweeps.
+/// Up to this many replicas, a read always gets enough memory to keep all of them open. A read of more replicas may
+/// have to visit them a few at a time, as the module `sweep` does.
 const MAX_OPEN_REPLICAS: usize = 128;
-/// The minimum memory of a read in sweeps, in bytes: a fixed amount, and an amount to keep track of each replica.
+/// The minimum memory, in bytes, of a read that visits its shards a few at a time. It is a fixed amount, plus an amount
+/// to keep track of each replica.
 const SWEEP_FIXED_BYTES: usize = 4 << 20;
 const SWEEP_BYTES_PER_REPLICA: usize = 256;
 
-/// The limits of a read in sweeps, whose shards cannot all be open at once.
+/// The limits of a read that has too little memory to read all its shards at once. Such a read runs in *sweeps*: passes
+/// over the shards that visit a few at a time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sweeping {
     /// The number of owners that are read at once.
@@ -56,14 +60,14 @@ pub(crate) struct Sweeping {
     pub(crate) kept_bytes: usize,
 }
 
-/// The memory budget for the pages of one query.
+/// The memory budget of one query for the owners' answers, which arrive in pages.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     size: Size,
     /// Bytes of an owner's first page, if the query has a limit.
     few: Option<u32>,
-    /// Whether this budget is for further pieces of the series that is being delivered, which may be larger than other
-    /// pieces.
+    /// Whether this budget is for fetching the rest of the long series that the application is receiving now. That
+    /// series may come in larger pieces than the series that still wait for their turn.
     is_for_front: bool,
     ahead: Arc<Semaphore>,
     permits: Arc<Semaphore>,
@@ -78,19 +82,20 @@ enum Size {
 
 /// A memory limit for the whole query.
 ///
-/// Half of it is for the owners that have not finished. Each has a page, perhaps one more page read ahead, and the
-/// decoded answer for its next series. An eighth is for results that wait for the application. The rest is for the
-/// pieces of the current series, about four of which are in flight at once.
+/// Half of the limit is for the owners whose answers have not ended. For each of them the query holds the current page
+/// of the answer, perhaps the next page, and the decoded result for the next series. An eighth of the limit is for
+/// results that wait for the application. The rest is for the series that is being delivered, of which about four
+/// pieces are in flight at once.
 #[derive(Debug)]
 struct MemoryLimit {
     bytes: usize,
-    /// Whether the query returns windows. They take four times their encoded size once decoded, so their answers are
-    /// cut sooner.
+    /// Whether the query returns aggregated windows. Decoded windows take four times their encoded size, so the nodes
+    /// are asked to cut a series into smaller pieces.
     has_windows: bool,
     owners: usize,
     ended: AtomicUsize,
-    /// Whether the read runs in sweeps. It then uses another `bytes` to buffer series, and `owners` counts only the
-    /// owners that are read at once.
+    /// Whether the read visits its shards a few at a time (see `sweep`). If so, it uses the same amount as `bytes`
+    /// again to buffer series, and `owners` counts only the owners that are read at once.
     is_swept: bool,
     /// Whether the limit also covers the results that wait for the application.
     covers_read_ahead: bool,
@@ -132,8 +137,8 @@ impl Budget {
         Self { size, few: None, is_for_front: false, ahead, permits }
     }
 
-    /// Creates the budget of a selection or a list. Its memory stays within `bytes`, or within `query_bytes` if `bytes`
-    /// is `None`.
+    /// Creates the budget of a query that the nodes evaluate, or that lists names. The query's memory stays within
+    /// `bytes`, or within `query_bytes` if `bytes` is `None`.
     pub(crate) fn within(
         bytes: Option<usize>,
         query_bytes: usize,
@@ -161,7 +166,8 @@ impl Budget {
         let own = self.own()?;
         let budget =
             Self::within(own.covers_read_ahead.then_some(own.bytes), own.bytes, answers, false);
-        // A read in sweeps has twice the memory, because it also has a buffer for series.
+        // A read that visits its shards a few at a time has set half of its memory aside to buffer series, and
+        // `own.bytes` is only the other half. Both halves are available here.
         let most = if own.is_swept { 2 * own.bytes } else { own.bytes };
         (MIN_FIXED_BYTES + answers * MIN_BYTES_PER_REPLICA <= most)
             .then_some(Self { few: self.few, ..budget })
@@ -176,7 +182,7 @@ impl Budget {
         }
     }
 
-    /// The limits of the sweeps, or `None` if all shards can be open at once.
+    /// The limits for reading the shards a few at a time, or `None` if there is enough memory to read all at once.
     pub(crate) fn sweeping(&self) -> Option<Sweeping> {
         let own = self.own().filter(|own| own.is_swept)?;
         Some(Sweeping { owners: own.owners, kept_bytes: own.bytes })
@@ -211,12 +217,13 @@ impl Budget {
         least..=ample.min(query_bytes).max(least)
     }
 
-    /// The budget for further pieces of the series that is being delivered.
+    /// The budget for fetching the rest of the long series that the application is receiving now. It allows larger
+    /// pieces.
     pub(crate) fn at_front(&self) -> Self {
         Self { is_for_front: true, ..self.clone() }
     }
 
-    /// Whether the budget is large enough for every shard to hold a piece of the largest size.
+    /// Whether this budget already allows pieces of a series that are as large as those of `at_front`.
     pub(crate) fn is_at_front(&self) -> bool {
         self.own().is_none_or(|own| own.cut(self.is_for_front) == own.cut(true))
     }
@@ -232,8 +239,8 @@ impl Budget {
         self.own().filter(|own| own.covers_read_ahead).map(|own| own.bytes / 8)
     }
 
-    /// Adapts the budget to a query limit that is not sent to the owners. The size of an item is unknown, so the first
-    /// page is small and later pages grow.
+    /// Adapts the page sizes to a query that wants at most `limit` rows, windows or names. The owners are not told that
+    /// limit, and the size of a result is unknown. So the first page is small, and later pages grow.
     pub(crate) fn for_limit(self, limit: Option<usize>) -> Self {
         let few = limit.and_then(|limit| {
             u32::try_from(limit.saturating_mul(BYTES_PER_ITEM).max(MIN_FIRST_PAGE_BYTES)).ok()
@@ -248,22 +255,23 @@ impl Budget {
 
     /// The size of the page that follows a page of `bytes`.
     pub(super) fn next(&self, bytes: u32) -> u32 {
-        // In a sweep, only one shard at a time gets past its first page, so later pages may be larger.
+        // When the shards are visited a few at a time, only one shard at a time is read beyond its first page. Its
+        // later pages may therefore be larger.
         let swept = self.own().filter(|own| own.is_swept).map_or(0, |own| own.bytes / 48);
         let most = self.page().max(swept.min(PAGE_BYTES.end) as u32);
         self.few.map_or(u32::MAX, |_| bytes.saturating_mul(GROWTH)).min(most)
     }
 
-    /// Whether a page has reached the maximum size, instead of ending at the query's limit. Only then is the next page
-    /// worth reading ahead.
+    /// Whether a page of `bytes` has the maximum size. Only then is it worth fetching the next page in advance, because
+    /// a smaller page may already satisfy the query's limit.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
         bytes >= self.page() as usize
     }
 
     /// Takes a permit to read a page ahead, if one is free.
     pub(super) fn try_reserve(&self) -> Option<OwnedSemaphorePermit> {
-        // Finished owners' permits must stay unused, because their memory has gone into larger pages for the other
-        // owners.
+        // The semaphore was sized for all owners. The memory of those that have finished has gone into larger pages for
+        // the others, so their share of the permits must stay unused.
         let unused = self.own().map_or(0, |own| own.owners.div_ceil(2) - own.live().div_ceil(2));
         let has_room = self.ahead.available_permits() > unused;
         has_room.then(|| Arc::clone(&self.ahead).try_acquire_owned().ok())?

@@ -1,6 +1,7 @@
 //! Records why an owner has failed during a read, and decides when it is tried again.
 //!
-//! Invariant: a read waits for a failed owner only when no unused owner is left, and only for a bounded time.
+//! Invariant: a read waits for a failed owner only when it has tried all other owners of the shard, and only for a
+//! bounded time.
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -36,12 +37,12 @@ pub(super) enum Outlook {
     Stalled,
 }
 
-/// The longest time that a read waits for owners that it needs, while they are being compared or repaired, or are slow
-/// to store the map.
+/// The longest time that a read waits for owners that have asked it to retry later. An owner does that while its copy
+/// is being compared or repaired, or while it is slow to store the map.
 const MAX_DEFERRAL: Duration = Duration::from_secs(30);
 
 /// Failed owners that are worth another attempt. For example, a restarted node answers only on a new connection. When
-/// no unused owner is left, each of these is asked once more for the same series.
+/// the read has no untried owner left, it asks each failed owner once more, from the series at which it stopped.
 #[derive(Default)]
 pub(crate) struct OwnerRetries {
     /// Owners whose connection was lost, each with the deadline for a new connection.

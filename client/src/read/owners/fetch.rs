@@ -1,8 +1,9 @@
-//! Fetches one page of one owner's answer.
+//! Fetches one page of an owner's answer to a read. A *page* is the reply to one request: consecutive series of a
+//! shard, up to a size limit.
 //!
-//! Invariants: the full request exists only while it is being sent, so the shards of a query share one copy of its
-//! condition. A slow page gives up its stream when other queries need one. It resumes later, after the last series that
-//! it has delivered.
+//! Invariants: the request for a page is built just before it is sent, and dropped afterwards. So a query of many
+//! shards keeps only one copy of its condition, which may be large. If a node is slow to send a page and other queries
+//! need a QUIC stream, the fetch closes its stream. It resumes later, after the last series that it has delivered.
 
 use std::{collections::VecDeque, mem::take, sync::Arc};
 
@@ -40,8 +41,8 @@ pub(in crate::read) struct Page {
     pub(super) cut: Option<u32>,
 }
 
-/// Fetches one page. Sends its earlier parts to `parts` as they arrive, and returns the last part. A page ends between
-/// two series, or at the query's limit.
+/// Fetches one page of an owner's answer. Entries that are complete before the page ends are sent to `parts` as they
+/// arrive, and the remaining entries are returned. A page ends between two series, or at the query's limit.
 pub(super) async fn fetch<R: Paged>(
     core: &Core,
     request: &R,

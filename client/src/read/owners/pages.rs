@@ -1,9 +1,11 @@
-//! Fetches one owner's answer to a scan, a selection or a list, page by page.
+//! Reads one owner's answer to a query of one shard. The answer comes in *pages*: each request returns consecutive
+//! entries (series or names) up to a size limit, and the next request continues after the last of them.
 //!
-//! Invariants: each page has its own stream and task, and arrives completely whichever shard the application reads
-//! meanwhile. So any number of shards can be read together. Complete entries can be read while the rest of their page
-//! is still on its way. The next page is fetched while the current one is read, if the budget allows it. A failure is
-//! reported only when the reader reaches it. Dropping [`Pages`] cancels the node's work.
+//! Invariants: each page has its own stream and task, so it arrives completely even while the application is reading
+//! another shard. Any number of shards can therefore be read together. Complete entries can be read while the rest of
+//! their page is still on its way. The next page is fetched while the current one is read, if the query's memory budget
+//! allows it. A failure is reported only after the entries before it have been read. Dropping [`Pages`] cancels the
+//! node's work.
 
 use std::{collections::VecDeque, mem::replace, sync::Arc, time::Duration};
 
@@ -38,7 +40,7 @@ pub(in crate::read) trait Paged:
     /// The data of one series in a page.
     type Entry: Send + 'static;
 
-    /// The first minor version of the protocol that has the request.
+    /// The first minor version of the protocol that supports this request.
     const SINCE: u16;
     /// Whether an entry is complete once it is parsed. Otherwise the next frame may add to it.
     const HAS_WHOLE_ENTRIES: bool;
@@ -187,7 +189,8 @@ impl<R: Paged> Pages<R> {
         }
     }
 
-    /// Makes this owner send only digests, if one of the `others` already sends the result.
+    /// Asks this owner to send only digests, if one of the `others` that are read for the same shard already sends the
+    /// full result.
     pub(super) fn beside(mut self, others: &[Self]) -> Self {
         self.page.only_confirms = others.iter().any(|other| !other.page.only_confirms);
         self
@@ -225,8 +228,8 @@ impl<R: Paged> Pages<R> {
         true
     }
 
-    /// Returns the last series key of a full page, after which the next page will be needed. Each page reports it only
-    /// once.
+    /// Returns the series key after which the next page will be needed, if a page of the maximum size has arrived. The
+    /// key is returned only once for each page.
     pub(super) fn runs_out(&mut self) -> Option<Bytes> {
         while let State::Arriving(fetch) = &mut self.state
             && let Ok(arrival) = fetch.parts.try_recv()
@@ -283,7 +286,7 @@ impl<R: Paged> Pages<R> {
     }
 
     fn fetch(&mut self) -> Fetch<R::Entry> {
-        // The budget grows when other shards end, so the sizes are chosen as late as possible.
+        // Choose the sizes only now, because each shard that finishes leaves more of the query's memory to the others.
         if self.has_page {
             self.page.bytes = self.budget.next(self.page.bytes);
         }
@@ -312,8 +315,8 @@ impl<R: Paged> Pages<R> {
                     || others.iter().map(|owners| owners.rank(&core)).min().unwrap_or(Rank::Down);
                 core.stalled(node, replacement).await;
             };
-            // The fetch task detects a stall itself. The reader cannot, because it may be waiting for another shard
-            // that needs this page's permit.
+            // This task must detect a stalled owner itself. The reader of the pages cannot, because it may be waiting
+            // for another shard, whose fetch in turn waits for the permit that this task holds.
             let last: Arrival<R::Entry> = tokio::select! {
                 biased;
                 () = stalled => Err(OwnerFailure::stalled(&core, node)),
@@ -345,8 +348,8 @@ impl<R: Paged> Pages<R> {
         self.add(arrival);
     }
 
-    /// Parses a section of a batched answer as the first page. It counts with the requested size, although it may be
-    /// shorter.
+    /// Parses this shard's section of the answer to a request for many shards, and treats it as the first page. The
+    /// page is recorded with the size that was requested, even if the section is shorter.
     fn part_of(&self, Section { entries: mut payload, is_complete }: Section) -> Arrival<R::Entry> {
         let mut entries = VecDeque::new();
         self.request.take(&mut payload, &mut entries).map_err(|what| self.unreadable(what))?;

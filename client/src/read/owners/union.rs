@@ -1,8 +1,9 @@
-//! Reads one list of names from each node for all its shards, instead of one from each owner of each shard.
+//! Lists names, such as measurements or tag values, with one request to each node instead of one to each owner of each
+//! shard. The node answers with the union of the names in all the shards that the request lists.
 //!
-//! Invariants: every shard is in the requests to as many of its owners as the level requires, with one map and one
-//! epoch. A reader never retries and never waits for a node to return. It reports the node that has failed, and its
-//! caller decides how to continue.
+//! Invariants: each shard is requested from as many of its owners as the level requires. All those requests carry the
+//! same map index, and the same epoch of the shard. A reader never retries and never waits for a node to return. It
+//! reports the node that has failed, and its caller decides how to continue.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -30,16 +31,17 @@ use crate::{
     },
 };
 
-/// Reads the union of some shards from one node.
+/// Reads from one node the union of the names in some of its shards.
 pub(in crate::read) struct UnionReader {
     pages: Pages<ListUnion>,
-    /// The first of the shards, which carries the budget for the union requests.
+    /// The first shard of the request. Its `budget` is the memory budget that the requests to all nodes share.
     shard: Shard,
     failed: Arc<OnceLock<NodeId>>,
 }
 
-/// The readers that together give the names of `list` for all shards, without asking the `excluded` nodes. The first reader that
-/// fails sets `failed`. Returns `None` if the shards must be read one by one.
+/// Creates readers that together return the names that `list` asks for, from all `shards`. No reader asks one of the
+/// `excluded` nodes. The first reader that fails stores its node in `failed`. Returns `None` if the shards must be read
+/// one by one.
 pub(in crate::read) fn readers(
     shards: &[Shard],
     list: &List,

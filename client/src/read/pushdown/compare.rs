@@ -1,4 +1,5 @@
-//! Has the owners of a shard evaluate a selection, and compares their answers by digest.
+//! Has several owners of a shard evaluate the same query, and checks that they agree. Each owner sends its result for a
+//! series with a digest of the values behind it, and the client compares the digests.
 //!
 //! Invariant: an owner's answer for a series is used only if every asked owner has computed it from the same values.
 //! Raw rows are fetched only for the series in which the owners differ.
@@ -53,7 +54,7 @@ impl Comparison {
 pub(super) struct Compared {
     pub(super) owners: Owners<Select>,
     comparison: Comparison,
-    /// The prefetched rows of the next series in which the owners differ.
+    /// The request that prefetches the stored rows of several upcoming series on which the owners disagree.
     batch: Option<Box<Batch>>,
 }
 
@@ -93,7 +94,8 @@ impl Compared {
     }
 }
 
-/// The first owner's answer, if all owners have the same digest and the same cut.
+/// The first owner's answer for a series, if all owners agree. They agree if their answers have the same digest and,
+/// for a long series, leave the same time range for later pieces.
 fn agreed<'a>(answers: &[Option<&'a EncodedAnswer>]) -> Option<&'a EncodedAnswer> {
     let (first, others) = answers.split_first()?;
     let first = (*first)?;

@@ -1,8 +1,9 @@
-//! Has the owners of a shard reduce its series to tables of aggregates by group and window, and compares the tables
-//! cell by cell.
+//! Reads an aggregate of many series, such as that of a `GROUP BY`, as tables that the owners of a shard compute. A
+//! *group* here is a set of series with the same values for the grouping tags. A *table* covers consecutive series, and
+//! has one *cell* of aggregates for each group and time window.
 //!
-//! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again series
-//! by series.
+//! One owner sends the aggregates, and the others send only digests, which the client compares cell by cell. The cells
+//! in which owners differ are read again series by series.
 //!
 //! The owners decline if the windows of a group do not fit into a table. The time range is then read in shorter
 //! *spans*. A span is halved after each decline and grows after each success, so the number of requests is proportional
@@ -44,14 +45,16 @@ use crate::{
     },
 };
 
-/// The maximum number of time ranges of one table that are read again separately. Each costs a round trip.
+/// Where the owners' tables of aggregates differ, the affected time windows are read again. This is the maximum number
+/// of separate time ranges in which that is done for one table, because each range costs a round trip.
 const MAX_CORRECTION_RANGES: usize = 4;
 
-/// The budget allows decoded windows to take this many times the size at which answers are cut. A table may be as
-/// large.
+/// A table of aggregates may be this many times as large as the encoded size at which nodes cut a series into pieces.
+/// The memory budget allows for that much, because decoded windows grow by the same factor.
 const DECODED_SIZE_FACTOR: u32 = 4;
 
-/// Plans to read the shards of a query. `by_series` evaluates the series for which tables cannot be used.
+/// Plans to read the shards of a query. The owners aggregate many series into one table where they can. Where they
+/// cannot, `by_series` aggregates each series separately.
 pub(in crate::read) fn reading(
     core: &Arc<Core>,
     query: &Query,
@@ -62,7 +65,8 @@ pub(in crate::read) fn reading(
     let shards =
         plan(core, query, |owners| Budget::within(bytes, core.config.query_bytes, owners, true))?;
     let by_series = Comparison::new(core, &shards, by_series.clone());
-    // Fix the table size now. The budget grows during the read, but all owners must end their tables at the same size.
+    // Choose the maximum size of a table of aggregates once, now. A shard's share of the memory grows during the read,
+    // but the owners' tables can be compared only if all owners end them at the same size.
     let cut = shards.first().and_then(|shard| shard.budget.cut()).unwrap_or(u32::MAX);
     let bytes = grouping.bytes.min(cut.saturating_mul(DECODED_SIZE_FACTOR));
     let grouping = Grouping { bytes, only_digests: false, ..grouping.clone() };
@@ -102,16 +106,19 @@ struct Shared {
     tables: Option<Arc<Select>>,
 }
 
-/// Reads the tables of a shard. Each is followed by corrections for the cells in which the owners differ.
+/// Reads the aggregates of one shard, as tables with one cell for each group of series and time window. If the owners
+/// disagree on some cells, those are emptied, and their data follows the table series by series.
 pub(in crate::read) struct Reducing {
     shared: Arc<Shared>,
     source: Source,
-    /// The sort key of the last table in the merge with other shards. None of the table's series sorts before it.
+    /// The series key by which the most recent table is ordered when the results of all shards are merged. None of that
+    /// table's series sorts before this key.
     place: Bytes,
-    /// The time range that is being read. `later` has the remaining spans, with the next one last.
+    /// The time range that is being read. `later` is a stack of the time ranges that remain, with the next one on top.
     times: Range<i64>,
     later: Vec<Span>,
-    /// The length for the next span in ns, adapted to how the earlier spans have fitted.
+    /// The length of the next time range to request, in ns. It is halved when a range has too many windows for one
+    /// table, and grows when a range fits.
     width: u64,
     /// The number of series in the tables read so far for this time range.
     series: u64,
@@ -124,12 +131,12 @@ struct Span {
     shard: Shard,
     times: Range<i64>,
     after: Option<Bytes>,
-    /// The number of series in the tables up to the key `after`.
+    /// The number of series that were already read for this time range, up to the key `after`.
     series: u64,
 }
 
 impl Span {
-    /// The span's time range, clipped to the shard's group.
+    /// The part of `times` that lies within the time range of the shard's shard group.
     fn used(&self) -> Option<Range<i64>> {
         let map = self.shard.core.topology.map();
         let group = &map.shard(self.shard.id)?.group;
@@ -142,8 +149,8 @@ enum Source {
     Series(Selecting),
 }
 
-/// Reads the cells in which the owners differ again, series by series. It covers some groups of a table in one range of
-/// windows.
+/// A second read, series by series, for the cells of a table of aggregates on which the owners disagree. It covers one
+/// time range, and the series that belong to `groups`.
 struct Correction {
     reader: Selecting,
     /// The last series of the table.
@@ -152,7 +159,8 @@ struct Correction {
     grouper: Grouper,
 }
 
-/// One owner's table, and the cells in which another owner differs from it, each as window start and group.
+/// One owner's table of aggregates, and the cells on which another owner disagrees. A cell is identified by the start
+/// of its window and the key of its group of series.
 type Compared = (Table, Vec<(i64, Bytes)>);
 
 /// The reason why the owners' answers cannot be used as a table.
@@ -224,8 +232,9 @@ impl Reader for Reducing {
 }
 
 impl Reducing {
-    /// Returns the sort key for a piece with this series key. The sort key advances only in the last span, because
-    /// until then no further series is complete.
+    /// Returns the key by which a result for the series `key` is ordered among the results of other shards. Advancing
+    /// that key declares all earlier series complete. So it advances only once the last time range of the shard is
+    /// being read.
     fn reach(&mut self, key: Bytes) -> Bytes {
         if self.later.is_empty() {
             self.place = key;
@@ -233,8 +242,8 @@ impl Reducing {
         self.place.clone()
     }
 
-    /// Splits a span that did not fit, and reads its earlier half next. A span within one window is read series by
-    /// series instead.
+    /// Splits a time range that had too many windows for one table, and reads its earlier half next. A range that lies
+    /// within one window cannot be split, and is read series by series instead.
     fn halve(&mut self, whole: Span) -> Result<(), Error> {
         self.width = whole.used().map_or(0, |used| used.end.abs_diff(used.start) / 2);
         match self.cut(&whole) {
@@ -243,8 +252,8 @@ impl Reducing {
         }
     }
 
-    /// Continues after a span that has fitted. The next span is a quarter longer, or four times as long if the last one
-    /// was empty.
+    /// Starts to read the next time range, after the previous one has fitted into its tables. The new range is a
+    /// quarter longer than the previous one, or four times as long if the previous one had no series.
     fn read_on(&mut self, rest: Span) -> Result<(), Error> {
         let more = if self.series == 0 { self.width.saturating_mul(3) } else { self.width / 4 };
         self.width = self.width.saturating_add(more.max(1));
@@ -304,8 +313,8 @@ impl Reducing {
         if differences.is_empty() {
             by_series.agreed.increment(table.series);
         }
-        // The owners are not told at which series a correction ends, so limit its first pages to the size that its
-        // series need.
+        // The second read needs only the series of this table, but its request cannot name a last series. So size the
+        // first page of its answer for that number of series, to avoid fetching many more.
         let budget = shard.budget.clone().for_limit(usize::try_from(table.series).ok());
         for (times, groups) in ranges(differences, &grouping.grid) {
             groups.iter().for_each(|group| table.clear(group, &times));
@@ -350,14 +359,16 @@ pub(in crate::read) fn piece(key: &Bytes, content: Content) -> Option<Reduced> {
         _ if content.is_empty() => None,
         Content::Rows(rows) => Some(Reduced::Rows(key.clone(), rows)),
         Content::Windows(mut fields) => {
-            // Share one key, because each decoded key would keep its whole frame in memory.
+            // Replace the series key of each field with a clone of `key`. The decoded keys are slices of a network
+            // frame, and would keep that whole frame in memory.
             fields.iter_mut().for_each(|field| field.key = key.clone());
             Some(Reduced::Windows(SeriesWindows { key: key.clone(), fields }))
         }
     }
 }
 
-/// Compares the owners' tables. That is possible only if every owner has sent a table that ends with this series.
+/// Compares the tables of aggregates that the owners have sent. That is possible only if all tables end with the same
+/// series, so that every owner has an entry in `entries`.
 fn compare(
     entries: &[Option<&EncodedAnswer>],
 ) -> Result<Result<Compared, NoTable>, (usize, BlockError)> {
@@ -380,8 +391,9 @@ fn compare(
     Ok(Ok((table, differences)))
 }
 
-/// Merges the windows of these cells into a few time ranges, which are separated at the longest gaps. Each range comes
-/// with the groups that have a cell in it.
+/// Covers the given cells with a few time ranges. Each cell is the start of a window and the key of a group of series.
+/// The ranges are split at the longest gaps between the windows. Each range is returned with the groups that have a
+/// cell in it.
 fn ranges(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSet<Bytes>)> {
     cells.sort_unstable();
     let end = |at: usize| grid.bounds(cells[at].0).1;

@@ -1,5 +1,6 @@
-//! Combines the pieces of one series that a sweep buffers, so that they take less memory than one piece from every
-//! shard.
+//! Saves memory in a read that visits its shards a few at a time (see `sweep`). Such a read buffers each shard's result
+//! for a series, called a *piece*, until it has visited all shards. This module combines the pieces where it can, for
+//! example by adding up the aggregates of the same window.
 //!
 //! Invariant: the buffered pieces give the same query result as the original pieces would.
 
@@ -11,7 +12,7 @@ use quorate_protocol::{
     select::{Content, Evaluator, Output, Selection},
 };
 
-/// The estimated bytes that a piece or a field takes in addition to its values, for its several allocations.
+/// The estimated allocation overhead, in bytes, of one buffered result for a series, and of each field in that result.
 const OVERHEAD: usize = 256;
 
 /// Estimates the memory of a piece, in bytes. Its buffers may have twice the size of their contents.
@@ -34,7 +35,8 @@ pub(in crate::read) fn bytes(piece: &Content) -> usize {
         }
 }
 
-/// Adds the next piece of a series to the `kept` pieces, and merges it with the last one if `output` allows that.
+/// Adds `piece`, the next partial result for a series, to the results that are buffered in `kept`. If the kind of
+/// `output` allows it, `piece` is merged into the last buffered result.
 pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut piece: Content) {
     if piece.is_empty() {
         return;
@@ -46,7 +48,8 @@ pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut pi
         }
     }
     if let Content::Windows(fields) = &mut piece {
-        // Share one key, because each decoded key would keep its whole frame in memory.
+        // Replace the series key of each field with a clone of `key`. The decoded keys are slices of a network frame,
+        // and would keep that whole frame in memory.
         fields.iter_mut().for_each(|field| field.key = key.clone());
     }
     match (output, kept.last_mut(), piece) {
@@ -85,7 +88,8 @@ fn merge_window(known: &mut Vec<FieldWindows>, new: FieldWindows) {
     }
 }
 
-/// Applies the selector again to the rows that it has picked in two pieces.
+/// Combines two partial results of a selector, such as `max` or `last`, by applying the selector again to the rows of
+/// both.
 fn picked(output: &Output, key: &Bytes, pieces: [Rows; 2]) -> Option<Rows> {
     let again =
         Evaluator::new(Selection { output: output.clone(), ..Selection::default() }).ok()?;

@@ -1,8 +1,10 @@
-//! Fetches the second pieces of many long series with one request.
+//! Saves requests when a query reads many long series. A node answers with only the first *piece* of a series that
+//! exceeds a size limit, and the client must request the rest. This module fetches the second pieces of many series
+//! with one request.
 //!
-//! Series with the same sampling interval all become too long for one piece at the same number of rows. With one
-//! request for each second piece, the cost of a read would double at that point. A third piece gets its own request,
-//! which costs little compared with such a long series.
+//! Series with the same sampling interval all exceed the limit at the same number of rows. With one request for each
+//! second piece, the cost of a read would double as soon as its time range reached that number. A third piece gets its
+//! own request, which costs little compared with such a long series.
 //!
 //! Invariant: a second piece has exactly the rows of the times that the first piece did not cover, and reports which
 //! times still remain.
@@ -18,16 +20,17 @@ use crate::{
     read::query::encoded_bytes,
 };
 
-/// The minimum number of series that share a request. Their first pieces have fitted into one page, so their second
-/// pieces are small too.
+/// The minimum number of long series for which one shared request fetches the second pieces. The first pieces of these
+/// series have fitted into one page of the answer, so their second pieces are small too.
 const MIN_SHARED_SERIES: usize = 4;
 /// The maximum total size of the series keys in one request, in bytes.
 const MAX_KEY_BYTES: usize = 8 << 10;
-/// Series share a request only if their first pieces end within 1/`SLACK` of a piece's duration of each other, so that
-/// few rows are sent twice.
+/// Long series share a request for their second pieces only if their first pieces end at about the same time. The ends
+/// may differ by the duration of a first piece divided by `SLACK`. The request has one time range for all series, so
+/// larger differences would fetch many rows twice.
 const SLACK: u64 = 8;
 
-/// The second pieces of some series of one shard.
+/// One request that continues several long series of a shard, each after the first piece that a node has returned.
 pub(super) struct SecondPieces {
     /// The series, in ascending order.
     keys: Vec<Bytes>,
@@ -39,8 +42,8 @@ pub(super) struct SecondPieces {
 }
 
 impl SecondPieces {
-    /// Requests the rest of the series `first`, together with the later series in its page that were cut at about the
-    /// same time. Returns `None` if there are too few of them.
+    /// Requests the rest of the long series `first`. The request also covers the later series in the same page of the
+    /// answer whose first pieces end at about the same time. Returns `None` if there are too few such series.
     pub(super) async fn ask(
         all: &mut Answers,
         first: &SeriesAnswer,
@@ -53,8 +56,8 @@ impl SecondPieces {
         else {
             return Ok(None);
         };
-        // The shared request has no condition, so it can cover only series whose tags alone satisfy the query's
-        // condition.
+        // The request for several series is sent without a condition. So it can include only series whose tags alone
+        // satisfy the query's condition, which means that all their rows match.
         let is_whole = |key: &[u8]| matcher.decide(key) == Some(true);
         let Some((rest, (oldest, newest))) =
             first.rest.clone().filter(|_| is_whole(&first.key)).zip(rows.time_range())

@@ -1,4 +1,5 @@
-//! Evaluates the series in which owners differ, from their versioned rows.
+//! Evaluates a query in the client, for the series on which the owners of a shard disagree. It fetches each owner's
+//! rows of such a series with their versions, merges them, and computes the result from the merged rows.
 //!
 //! Invariants: a timestamp is evaluated only once every asked owner has sent all its rows for it. The rows of a series
 //! come in bounded pieces, and no more pieces are fetched than the answer needs.
@@ -22,8 +23,8 @@ use crate::{
     read::{owners::Owners, plan::Shard, query::encoded_bytes, scan::merge_copies},
 };
 
-/// The minimum number of timestamps to fetch first if the answer may need only few rows. Each further piece is larger
-/// by the same factor.
+/// If a query may need only a few rows of a series, as with a limit, the first request fetches at least this many
+/// timestamps. Each further request fetches this many times more than the one before.
 const FIRST_PIECE_TIMES: u64 = 16;
 /// The maximum size of a key's length prefix in a request, in bytes.
 const KEY_OVERHEAD: usize = 3;
@@ -46,7 +47,8 @@ struct Piece {
 }
 
 impl Batch {
-    /// Creates a batch for the first of the ascending `keys`, and for as many further keys as fit into a request.
+    /// Creates the request for the rows of several series. It covers the first of the ascending `keys`, and as many
+    /// further keys as fit into a request.
     pub(super) fn new<'a>(
         shard: Shard,
         evaluator: Evaluator,
@@ -112,8 +114,8 @@ impl Batch {
         Ok(series.finish())
     }
 
-    /// Skips ahead to a series, and returns its first piece. After a change of owners, some series of the batch may be
-    /// unneeded or have no rows.
+    /// Skips ahead to a series, and returns the first piece of its rows, which may be empty. If the read has switched
+    /// to other owners meanwhile, some requested series may no longer be needed, or may have no rows.
     async fn first_piece(&mut self, key: &Bytes) -> Result<Piece, Error> {
         while self.early.as_ref().is_none_or(|(early, _)| early < key) {
             let Some(next) = self.owners.next(merge).await? else { break };

@@ -1,11 +1,13 @@
-//! Holds back the batches of a forwarding subscription, and releases them in the order of their versions.
+//! Orders the batches that a gateway forwards to other systems. It holds each batch back for a short time, and releases
+//! the batches in the order of their versions.
 //!
-//! A source may store an earlier batch after a later one, because a quorum can acknowledge a write without the source.
-//! But a majority of the owners has then stored the earlier batch first, so among any half of the owners, at least one
-//! announces it first.
+//! For each shard, one owner sends the batches, and the others announce which batches they have stored. The sending
+//! owner may store write A after a later write B, because a quorum can acknowledge A without it. But a majority of the
+//! owners has then stored A before B. So once half of the owners have announced B, at least one of them has announced
+//! A, and the subscription knows that it must wait for A.
 //!
-//! Invariants: a held batch stays in its owners' pending lists, so no owner's floor moves past it. The wait is bounded
-//! in time and in bytes. This module does no I/O.
+//! Invariants: a held batch still counts as not delivered, so the position from which a later subscription resumes
+//! never moves past it. The wait is bounded in time and in bytes. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,11 +17,11 @@ use tokio::time::{Duration, Instant};
 use super::{Owner, Shards};
 use crate::subscribe::{StoredBatch, deduplicate::Name, events::cost};
 
-/// The minimum time for which every batch is held. The batches of one large request travel concurrently, so no owner
-/// knows their order.
+/// The minimum time for which every batch is held back before it is forwarded. A large write request is split into
+/// batches that travel concurrently, so the order in which an owner stores them says nothing about their versions.
 const LINGER: Duration = Duration::from_millis(250);
-/// How many of an owner's pending names are searched for a batch. An owner that has the name further back counts as not
-/// having announced it.
+/// How many of an owner's pending announcements are searched for a given batch, oldest first. If the batch comes later
+/// in that queue, the owner counts as not having announced it.
 const MAX_SEARCHED_NAMES: usize = 1_024;
 
 type Key = (Version, Name);
@@ -27,14 +29,15 @@ type Key = (Version, Name);
 #[derive(Default)]
 pub(super) struct Held {
     batches: BTreeMap<Key, StoredBatch>,
-    /// The held batches in order of arrival. Some entries are stale, because their batch was released early, ahead of a
-    /// higher version.
+    /// The held batches in order of arrival. Some entries are stale: releasing a batch also releases all batches with
+    /// lower versions, and their entries stay here.
     arrivals: VecDeque<(Instant, ShardId, Key)>,
     bytes: usize,
 }
 
 impl Shards {
-    /// Holds a batch that [`Self::take`] has found to be new, or returns it if the subscription keeps no order.
+    /// Holds back a new batch, so that it can be delivered in the order of versions. Only a forwarding subscription
+    /// does that. Any other subscription gets the batch back, to deliver it at once.
     pub(in crate::subscribe) fn hold(
         &mut self,
         batch: StoredBatch,
@@ -60,14 +63,15 @@ impl Shards {
         Some(self.held.as_ref()?.arrivals.front()?.0 + LINGER)
     }
 
-    /// Releases the batches that are due, and as many more as needed to hold at most `most` bytes.
+    /// Returns the held batches whose wait is over, in the order of their versions. It releases further batches early
+    /// until at most `most` bytes remain held.
     pub(in crate::subscribe) fn release(&mut self, now: Instant, most: usize) -> Vec<StoredBatch> {
         let Some(mut held) = self.held.take() else { return Vec::new() };
         let mut released = Vec::new();
         while let Some(&(at, shard, key)) = held.arrivals.front() {
             if held.batches.contains_key(&key) {
-                // Stop waiting after twice the lag timeout. A change of the source would have delivered a missing batch
-                // by then.
+                // Wait at most twice `lag_timeout` for missing earlier batches. After one such timeout, the
+                // subscription switches to an owner that has a missing batch, so the batch would have arrived by now.
                 let is_due = held.bytes > most || at + 2 * self.lag_timeout <= now;
                 if !(is_due || at + LINGER <= now && self.has_all_before(shard, key, &held)) {
                     break;
@@ -92,8 +96,8 @@ impl Shards {
         released
     }
 
-    /// Whether all batches that were acknowledged at quorum before this one began have arrived, as far as the live
-    /// owners' announcements show.
+    /// Whether the batch `batch_key` has no missing predecessor. A predecessor is a batch that was acknowledged at
+    /// quorum before the write of this batch began. The live owners' announcements show which such batches exist.
     fn has_all_before(&self, shard: ShardId, batch_key: Key, held: &Held) -> bool {
         let (version, name) = batch_key;
         let Some(shard) = self.shards.get(&shard) else { return true };

@@ -1,8 +1,10 @@
-//! Passes the floors of a forwarding subscription to its successor, and decides when the successor has a gap.
+//! Lets a gateway's forwarding subscription resume where an earlier one stopped. This module exports and imports the
+//! position that was reached in each owner's journal, and decides when the new subscription must report a gap.
 //!
-//! Forwarding subscriptions succeed each other for years, so every owner is unproven at some time: it may have batches
-//! that were missed. That is harmless while a proven owner is followed, because each write also reaches that owner, as
-//! a batch or in a repair that it reports.
+//! An owner is *unproven* if it may have batches that the subscription has missed, and *proven* otherwise. Forwarding
+//! goes on for years, so every owner is unproven at some time. That is harmless while the subscription follows a proven
+//! owner of the same shard. Each write also reaches that owner, either as a batch or in a repair, and the owner reports
+//! both.
 //!
 //! Invariant: an owner becomes proven again only when a gap is reported, or after the subscription has caught up with
 //! all owners. This module does no I/O.
@@ -17,7 +19,8 @@ use super::{Held, Owner, Shard, Shards};
 use crate::subscribe::{Gap, GapReason};
 
 impl Shard {
-    /// Whether all owners are followed, and one of them is proven.
+    /// Whether catching up would show that no batch of this shard was missed. For that, all owners must be answering,
+    /// and at least one must be known to have no missed batches.
     fn can_prove(&self) -> bool {
         let mut owners = self.owners.values();
         owners.clone().all(|owner| owner.usable && owner.begun)
@@ -26,8 +29,8 @@ impl Shard {
 }
 
 impl Shards {
-    /// Makes this a forwarding subscription. With a position, it resumes from there, and shards that the position lacks
-    /// count as new.
+    /// Makes this a forwarding subscription. If `position` is given, the subscription resumes from there in each
+    /// owner's journal. Shards that `position` does not list count as new, and are followed from their first batch.
     pub(in crate::subscribe) fn forward_from(
         &mut self,
         position: Option<&[(NodeId, ShardPosition)]>,
@@ -51,12 +54,14 @@ impl Shards {
         all.collect()
     }
 
-    /// Records that a source is waiting for the consumer, so that the wait does not count as lag.
+    /// Records that the subscription has stopped taking batches from an owner because the consumer is too slow. That
+    /// delay then does not count as lag of the owner.
     pub(in crate::subscribe) const fn pause(&mut self, now: Instant) {
         self.paused = Some(now);
     }
 
-    /// Returns a gap for each shard that is followed without any proven owner. Its owners then count as proven again.
+    /// Returns a gap for each followed shard in which every live owner may have batches that were missed. The gap tells
+    /// the consumer of those batches, so the owners' `unproven` flags are cleared.
     pub(in crate::subscribe) fn gaps(&mut self) -> Vec<Gap> {
         let mut gaps = Vec::new();
         for (id, shard) in &mut self.shards {
@@ -71,7 +76,8 @@ impl Shards {
         gaps
     }
 
-    /// Marks the unproven owners that a catch-up starting now would prove, and returns whether there are any.
+    /// Prepares a catch-up with all owners. Among the `unproven` owners, which may have batches that were missed, it
+    /// marks those that a successful catch-up would clear. Returns whether there are any.
     pub(in crate::subscribe) fn begin_proof(&mut self) -> bool {
         let mut has_any = false;
         for shard in self.shards.values_mut() {
@@ -84,7 +90,8 @@ impl Shards {
         has_any
     }
 
-    /// Marks the owners that [`Self::begin_proof`] selected as proven, after the subscription has caught up.
+    /// Clears the `unproven` flag of the owners that [`Self::begin_proof`] has marked. Call it after the subscription
+    /// has caught up, which shows that none of their batches is missing.
     pub(in crate::subscribe) fn end_proof(&mut self) {
         for shard in self.shards.values_mut().filter(|shard| shard.can_prove()) {
             shard.owners.values_mut().for_each(|owner| owner.unproven &= !owner.on_trial);
