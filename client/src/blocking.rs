@@ -65,7 +65,8 @@ use crate::{
 #[derive(Clone)]
 pub struct Client(Arc<Inner>, crate::Client);
 
-/// Invariant: the runtime outlives the closing of the client, so no accepted point is dropped with the runtime.
+/// The async client, and the runtime that it runs on. Dropping this value closes the client before it stops the
+/// runtime, so that points which writers have accepted are still sent.
 struct Inner {
     client: crate::Client,
     runtime: Runtime,
@@ -243,8 +244,8 @@ impl Client {
         self.block_on(self.as_async().close())
     }
 
-    /// The async client inside, for the calls that this type does not repeat. Run them with [`Self::block_on`]. A
-    /// clone of the async client is closed together with this client.
+    /// The wrapped async client, for the methods that have no blocking version. Run those methods with
+    /// [`Self::block_on`]. A clone of the async client is closed together with this client.
     #[must_use]
     pub fn as_async(&self) -> &crate::Client {
         &self.1
@@ -282,7 +283,8 @@ impl fmt::Debug for Client {
 }
 
 /// The results of a query or a subscription. The iterator yields the items of the stream `S`. It continues after a row
-/// that does not fit its type, and ends after any other error. Dropping it cancels the rest of the request.
+/// that cannot be converted to the requested Rust type, and ends after any other error. Dropping it cancels the rest of
+/// the request.
 #[derive(Debug)]
 #[must_use = "errors of the request arrive through the iterator"]
 pub struct Iter<S> {

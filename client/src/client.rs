@@ -1,5 +1,5 @@
-//! [`Client`] and its public methods, apart from the read methods in `reading`. Each method delegates to the module for
-//! its job.
+//! Defines [`Client`], the handle through which an application uses a cluster. Its public methods are here, except for
+//! the read methods, which are in `reading`. Each method delegates to the module for its job.
 //!
 //! Invariant: the background tasks run until the client is closed, or until its last clone, writer and subscription
 //! are gone.
@@ -42,15 +42,16 @@ use crate::{
 
 /// A handle to a cluster. Clones are cheap, and share connections, the write budget and background work.
 ///
-/// Call [`Self::close`] before the program ends: it waits for the points of writers and for copies in progress.
-/// Dropping the last clone does not wait, and gives up the copies that no node takes at once.
+/// Call [`Self::close`] before the program ends: it waits for the points of writers and for copies in progress. (A
+/// write returns at its consistency level, and its remaining copies are sent in the background.) Dropping the last
+/// clone does not wait, and abandons the copies that no node takes at once.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) core: Arc<Core>,
     /// Cancels the background tasks when its last holder is dropped, without waiting for them.
     pub(crate) alive: Arc<DropGuard>,
     writers: Arc<Writers>,
-    /// The memory of each read, if [`Self::with_read_bytes`] has set it.
+    /// The memory limit of each read in bytes, if [`Self::with_read_bytes`] has set one.
     read_bytes: Option<usize>,
     keys: Arc<read::Keys>,
     read_time: TimeLimit,
@@ -108,9 +109,10 @@ impl Client {
 
     /// Replaces the credentials of this client, for applications whose certificates are not in files. Connections with
     /// the old credentials are replaced within [`renew_spread`](crate::config::TransportConfig::renew_spread); writes
-    /// continue meanwhile. If a node was revoked, the connection to it closes at once. If only its CA is no longer
-    /// trusted, the connection closes after [`connect_timeout`](crate::config::TransportConfig::connect_timeout); until
-    /// then, a connection with the node's new certificate replaces it if the node has one.
+    /// continue meanwhile. If a node was revoked, the connection to it closes at once. If the new credentials merely
+    /// stop trusting a node's CA, the connection closes after
+    /// [`connect_timeout`](crate::config::TransportConfig::connect_timeout). If the node gets a new certificate before
+    /// then, a new connection replaces the old one.
     ///
     /// # Errors
     /// If the TLS library cannot use the credentials. The old ones then stay in use.
@@ -136,7 +138,8 @@ impl Client {
     pub async fn close(&self) -> bool {
         let deadline = deadline_in(self.core.config.close_timeout);
         let writers = self.writers.close();
-        // Points that are still pending at the deadline fail below, or go to their spool.
+        // Ignore a timeout. Points that are still pending then either fail when the client is cancelled below, or go to
+        // their writer's spool on disk.
         let _ = tokio::time::timeout_at(deadline, writers.flush()).await;
         let settled = tokio::select! {
             biased;
@@ -186,7 +189,7 @@ impl Client {
         write::write(&self.core, database, batch, None, options, Full::Wait).await
     }
 
-    /// Like [`Self::write`], but fails at once if the client's write budget is full.
+    /// Like [`Self::write`], but fails at once if the client's memory budget for writes in flight is full.
     ///
     /// # Errors
     /// As [`Self::write`]. Rows that do not fit into the budget fail with [`Code::Busy`](crate::error::Code::Busy).
@@ -228,13 +231,14 @@ impl Client {
     /// Starts a write, and returns as soon as the rows are encoded and on their way. The batch can then be filled again
     /// while the cluster stores the rows. Like [`Self::write`], this waits for metadata and for free budget.
     ///
-    /// Use it only if you can produce the rows again. The write is attempted once, whatever `options.retry_for` says.
+    /// Use this method only if you can produce the rows again after a failure. The write is attempted once, whatever
+    /// `options.retry_for` says.
     ///
     /// - Rows whose shard has just been replaced fail with a retryable code.
     /// - If a deletion covers some rows of a part, all rows of the part fail with a retryable code. [`Self::resend`]
     ///   then reports which rows are covered.
-    /// - A series beyond the limit, or a time too far in the future, also fails its whole part. [`Self::resend`] then
-    ///   stores the other rows.
+    /// - A new series that exceeds the database's limit on series, or a time too far in the future, also fails its
+    ///   whole part. [`Self::resend`] then stores the other rows.
     ///
     /// # Cancel safety
     /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were already sent are finished
@@ -248,10 +252,11 @@ impl Client {
     /// later write, and rows that have arrived meanwhile are not duplicated. `options.version` is not used.
     ///
     /// # Errors
-    /// As [`Self::write`]. Rows that were refused permanently are refused again while the cause lasts, and always if
-    /// another row of their series and time was not refused. A row that an earlier attempt may have stored stays
-    /// indefinite, and the [kind](WriteError::kind) of the error describes all attempts together.
-    /// [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch does not have.
+    /// As [`Self::write`]. Rows that were refused permanently are refused again while the cause lasts. A refused row
+    /// always stays refused if the batch has another row with the same series and time that was not refused. A row that
+    /// an earlier attempt may have stored stays indefinite, and the [kind](WriteError::kind) of the error describes all
+    /// attempts together. [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch
+    /// does not have.
     ///
     /// # Cancel safety
     /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were already sent are finished
@@ -267,10 +272,10 @@ impl Client {
         write::resend(&self.core, database, batch, failed, options).await
     }
 
-    /// Waits until every owner has every part of a write, following hints until they are delivered. The owners are
-    /// those of the newest map. An [`Outstanding`](crate::write::CopyState::Outstanding) copy is followed for as long
-    /// as the client that wrote it works on it. The call needs the role `write`; to follow a hint that has moved to
-    /// another node, it needs `read` too.
+    /// Waits until every owner has every part of a write. If a copy was kept as a hint, the call waits until that hint
+    /// is delivered. The owners are those of the newest map. An [`Outstanding`](crate::write::CopyState::Outstanding)
+    /// copy is awaited for as long as the client that wrote it keeps trying to deliver it. The call needs the role
+    /// `write`. To check on a hint that has moved to another node, it also needs the role `read`.
     ///
     /// # Errors
     /// [`NotConverged`] at once if a copy will not arrive by itself: its hint was quarantined, was discarded or has
@@ -327,23 +332,23 @@ impl Client {
     }
 
     /// Returns a version that is higher than that of every write which this client has begun, for
-    /// [`WriteOptions::version`]. A program that takes the version before it reads its inputs cannot overwrite a result
-    /// that was computed later, however long it is paused.
+    /// [`WriteOptions::version`]. This is useful for a program that writes computed results. If it takes the version
+    /// before it reads its inputs, it cannot overwrite a result that was computed later, however long it is paused.
     #[must_use]
     pub fn new_version(&self) -> quorate_protocol::id::Version {
         self.core.versions.begin().send()
     }
 
-    /// Asks a node for the cluster's floor, which is its high-water mark of versions. Without an answer, the last
-    /// reading stays in use.
+    /// Asks a node for the cluster's floor, a high-water mark that keeps versions rising after the nodes' clocks were
+    /// set back. If no node answers, the client keeps using the floor that it read last.
     #[doc(hidden)]
     #[boxed]
     pub async fn read_version_floor(&self) {
         self.core.read_clock().await;
     }
 
-    /// The version that corresponds to the present time `now_ns`. That is the time itself, or the cluster's floor of
-    /// versions if the floor is later.
+    /// The version that corresponds to the present time `now_ns`. That is the time itself, or the cluster's floor if
+    /// that is later. The floor is a high-water mark that keeps versions rising after the nodes' clocks were set back.
     #[doc(hidden)]
     #[must_use]
     pub fn version_at(&self, now_ns: u64) -> quorate_protocol::id::Version {
@@ -368,8 +373,8 @@ impl Client {
     ///
     /// To write with the policy and the level of this client, give [`Spool::writer`] the [`Self::writer_config`].
     ///
-    /// The call blocks to read and write a few small files and the end of the last segment. It must be made within a
-    /// Tokio runtime.
+    /// The call blocks to read and write a few small files and the end of the spool's newest log file. It must be made
+    /// within a Tokio runtime.
     ///
     /// # Errors
     /// If another writer is using the directory, if it belongs to another database or cluster, or if it cannot be used.
@@ -418,7 +423,8 @@ impl Client {
     }
 
     /// Returns a map that has every change of metadata which was complete before this call. [`Self::map`] may be a
-    /// moment behind, or far behind if its node is cut off. Reads at quorum and all do this by themselves.
+    /// moment behind, or far behind if the node that sends it map updates is cut off from the cluster. Reads at quorum
+    /// and all do this by themselves.
     ///
     /// # Errors
     /// [`Code::Unavailable`](crate::error::Code::Unavailable) if no majority of the voting nodes confirms a map within

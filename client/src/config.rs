@@ -59,13 +59,15 @@ pub(crate) use setters;
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Maximum encoded bytes of writes in flight, including background copies. Each part and each owner's copy of it
-    /// count 2 KiB extra. Default 64 MiB, and at most 4 GiB. When the budget is full, a write waits until its deadline. A larger budget
-    /// rides out longer pauses of a node, but takes more memory. Writes of at most 1/512 of the budget do not wait behind
-    /// larger ones: together they may exceed it by 1/128, and by 1 MiB at most.
+    /// count 2 KiB extra. Default 64 MiB, and at most 4 GiB. When the budget is full, a write waits until its deadline.
+    /// A larger budget rides out longer pauses of a node, but takes more memory. Small writes, of at most 1/512 of the
+    /// budget, do not wait behind larger ones. Together they may exceed the budget by 1/128 of it, and by 1 MiB at
+    /// most.
     ///
     /// A part is in memory once, whether it is queued, sent or hinted. Writing therefore takes at most this budget,
-    /// plus about 16 MiB for the client itself, plus the callers' batches and 8 bytes per row in flight. A stopped node
-    /// can hold the budget for `mute_after`; then its share is released.
+    /// plus about 16 MiB for the client itself, plus the callers' batches and 8 bytes per row in flight. Copies for a
+    /// node that has stopped answering can occupy the budget for the time `transport.mute_after`. Their share is then
+    /// released.
     pub budget_bytes: usize,
     /// Bytes of `budget_bytes` that copies for one slow node may hold after their write has reached its level. Default
     /// half of `budget_bytes`. A node is slow if it has not answered such a copy within twice `mute_after`.
@@ -83,8 +85,9 @@ pub struct ClientConfig {
     /// How long a new client waits for its first map, and for each node's first connection.
     /// Default 5 s. If the nodes answer, but a round trip takes more than 100 ms, it waits up to ten times as long for the map.
     pub connect_timeout: Duration,
-    /// How long a call waits for the first connections to the remaining minority of the nodes. Default 500 ms, or five
-    /// round trips on a slow link. A dead node delays each new client once by this time.
+    /// Once a new client has connected to a majority of the nodes, how long a call waits for the connections to the
+    /// other nodes. Default 500 ms, or five round trips on a slow link. A dead node delays each new client once by this
+    /// time.
     pub settle: Duration,
     /// How long after a write's deadline the client keeps trying to place a copy or a hint that no node accepts.
     /// Default 60 s. The client then gives the copy up, and counts it in a metric.
@@ -106,7 +109,8 @@ pub struct ClientConfig {
     pub write: WriteOptions,
     /// How the client reloads its certificates, if the builder was given their directory.
     pub certificates: CertificatesConfig,
-    /// The settings of the QUIC connections, their lanes and their flow-control windows.
+    /// The settings of the QUIC connections, including their flow-control windows and their lanes (long-lived streams
+    /// that each carry many requests).
     pub transport: TransportConfig,
 }
 
@@ -192,8 +196,9 @@ pub struct WriteOptions {
     /// How long to wait for the consistency level to be reached. Default 10 s.
     pub timeout: Duration,
     /// How long a write is retried, counted from its start; `timeout` then limits each attempt. Only rows with a
-    /// retryable error are sent again, with the version of the first attempt. Rows of a locked-out client are retried
-    /// too, because its certificate may be renewed meanwhile. The default, 0, makes one attempt.
+    /// retryable error are sent again, with the version of the first attempt. Rows are also retried if the cluster
+    /// refuses the client's certificate, because the certificate may be renewed meanwhile. The default, 0, makes one
+    /// attempt.
     pub retry_for: Duration,
     /// The retention policy. `None` means the database's default policy.
     pub retention_policy: Option<String>,
@@ -207,8 +212,8 @@ pub struct WriteOptions {
     /// message and its answer. The default, 0, keeps no history and costs nothing. 64 KiB hold about 800 steps, which
     /// is enough for most writes.
     pub history_bytes: usize,
-    /// Whether an integer takes the type of its existing field, if that type holds it exactly. The gateway and the loader set
-    /// this for line protocol.
+    /// Whether an integer value is converted to the type that its field already has, such as float, if that type can
+    /// represent the value exactly. The gateway and the loader set this for line protocol.
     #[doc(hidden)]
     pub convert_integers: bool,
 }

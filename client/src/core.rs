@@ -64,9 +64,10 @@ pub(crate) struct Core {
     pub(crate) config: ClientConfig,
     pub(crate) pool: Pool,
     pub(crate) topology: Arc<Topology>,
-    /// The node processes that are known to share the history of the client's map. Only their updates are applied.
+    /// The node processes whose maps are known to continue the client's map, and not to come from a restore of older
+    /// metadata. The client applies map updates only from these processes.
     lineage: Lineage,
-    /// Lets concurrent calls share one confirmation that the map is current.
+    /// Lets concurrent calls share one check with a majority that the client's map is current.
     confirmations: Confirmations,
     /// A weak reference to this state, so that a method with only `&self` can spawn a task that owns it.
     this: Weak<Self>,
@@ -93,7 +94,7 @@ pub(crate) struct Core {
     pub(crate) refusals: Refusals,
     /// The ranking of the nodes by health, and the state of the probes that maintain it.
     probes: Probes,
-    /// The pings and map fetches that all subscriptions of this client share.
+    /// Shares pings and map fetches among all subscriptions of this client.
     pub(crate) subscribers: Subscribers,
     /// Set when a point or a copy was lost and the application may not know of it.
     pub(crate) gave_up: AtomicBool,
@@ -168,7 +169,7 @@ impl Core {
         self.reached_idly(deadline)
     }
 
-    /// Like [`Self::reached`], but does not wake the connection pool from its idle state.
+    /// Like [`Self::reached`], but does not count as activity, so an idle connection pool stays idle.
     async fn reached_idly(&self, deadline: Instant) -> Result<(), Error> {
         if self.cancel.is_cancelled() {
             return Err(Error::Closed);
@@ -191,18 +192,19 @@ impl Core {
         if known { Ok(()) } else { Err(self.unreached()) }
     }
 
-    /// Waits for a new connection if the process has just been resumed.
+    /// Waits for a new connection if the process has just resumed from a suspension, during which its old connections
+    /// may have died.
     pub(crate) async fn redialled(&self, deadline: Instant) {
         // Ignore a timeout. The caller then finds the nodes down, and reports that.
         let _ = timeout_at(deadline, self.pool.redialled()).await;
     }
 
-    /// Returns `time`, or the moment when the process was last resumed if that is later.
+    /// Returns `time`, or the moment when the process last resumed from a suspension if that is later.
     pub(crate) fn or_resumed(&self, time: Instant) -> Instant {
         self.pool.dialer().resumed().map_or(time, |resumed| resumed.max(time))
     }
 
-    /// Makes [`Client::close`](crate::Client::close) return false.
+    /// Records that a point or a copy was lost, which makes [`Client::close`](crate::Client::close) return false.
     pub(crate) fn note_loss(&self) {
         self.gave_up.store(true, Ordering::Relaxed);
     }

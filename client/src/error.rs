@@ -108,7 +108,7 @@ pub enum Error {
     /// A value cannot be a point.
     #[error(transparent)]
     Point(#[from] PointError),
-    /// Rows do not fit their layout.
+    /// Rows that were added to a batch do not match the fields of their `Layout`.
     #[error(transparent)]
     Fill(#[from] FillError),
     /// Rows of a batch did not reach their level.
@@ -210,7 +210,8 @@ impl Error {
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
-            // A new query would use a newer map, which no longer has the shard.
+            // The shard was removed during the read. A new query would use a newer map, and would not ask for that
+            // shard.
             Self::ReadLevel { code: Code::ShardGone, .. } => true,
             Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.retryable(),
             Self::NotConverged(error) => error.reason.pending(),

@@ -1,4 +1,5 @@
-//! The history of a write: a step-by-step record that is kept if `WriteOptions::history_bytes` asks for it.
+//! Records the *history* of a write, a step-by-step log of its messages and their answers. A write has a history only
+//! if `WriteOptions::history_bytes` asks for it.
 //!
 //! Invariants: memory is bounded, and steps that do not fit are counted. A write without a history allocates nothing
 //! and pays one `Option` check per step. Background work keeps adding steps after the write has returned. The write
@@ -69,7 +70,7 @@ pub enum Step {
     },
     /// Parts were refused because their groups or owners have changed, so their rows are routed again.
     Rerouted {
-        /// The index of the map that routes them.
+        /// The index of the newer map by which the rows are routed.
         index: MetaIndex,
     },
     /// The part has reached its level, but an earlier write may have a higher version. So it is sent again.
@@ -217,7 +218,7 @@ struct Recorder {
     database: String,
     level: Level,
     rows: usize,
-    /// A map that has only the nodes, for their names.
+    /// A cluster map that contains only the nodes. It is used to print their names.
     names: ClusterMap,
     started: Instant,
     most_bytes: usize,
@@ -291,7 +292,7 @@ impl Notes {
         Self { recorder, part: None }
     }
 
-    /// Returns the recorder for the write's next part.
+    /// Returns a handle that records the steps of the write's next part, in the same log.
     pub(crate) fn part(&self) -> Self {
         let number = self.recorder.as_ref().map(|recorder| {
             let mut kept = recorder.kept.locked();
@@ -326,7 +327,7 @@ impl Notes {
         kept.entries.push(HistoryEntry { at, part: self.part, owner, step });
     }
 
-    /// The history for the receipt.
+    /// The recorded steps, for the write's receipt. Returns `None` if the caller did not ask for them.
     pub(crate) fn history(&self) -> Option<WriteHistory> {
         self.recorder.clone().map(WriteHistory)
     }

@@ -1,4 +1,5 @@
-//! The HTTP client of the import and of forwarding. It is no part of the public API.
+//! A small HTTP client. The import from InfluxDB uses it, and so does the gateway when it forwards points to other
+//! servers. It is not part of the public API.
 //!
 //! Invariants: a server behind HTTPS is always verified, by the rules of [`foreign`]. Nothing here follows a redirect, tries
 //! again or has a deadline, because each caller has its own rules for that.

@@ -19,7 +19,8 @@ pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Databa
     })
 }
 
-/// Refuses to write to a database that is being restored, or to delete from it. Nodes of earlier versions would allow that.
+/// Fails if the database is being restored from a backup, and so must not be written to or deleted from. The client
+/// checks this itself, because nodes of earlier releases do not.
 pub(crate) fn check_changeable(database: &Database) -> Result<(), Error> {
     Unfinished::of(database)
         .map_or(Ok(()), |unfinished| Err(Error::refused(Code::Invalid, unfinished.advice())))

@@ -1,7 +1,7 @@
 //! The receipt of a write: where each part is durable, and which points were dropped.
 //!
-//! Invariant: a receipt reports only the nodes' answers and the copies that were never sent. Every other copy is
-//! [`CopyState::Outstanding`].
+//! Invariant: a receipt gives a copy's state only if a node has answered for it, or if it was never sent. Every other
+//! copy is [`CopyState::Outstanding`].
 
 pub(crate) mod copy_progress;
 
@@ -92,7 +92,8 @@ pub struct PartReceipt {
     pub copies: Vec<OwnerCopy>,
     /// Tracks the progress of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
-    /// The first part of a failed write may carry the versions for its resend.
+    /// The versions with which `Client::resend` must send the failed rows, if the receipt's single version is not
+    /// enough. Only the first part of a failed write has them.
     pub(crate) resend: Option<Box<ResendVersions>>,
 }
 
@@ -140,7 +141,7 @@ pub struct Receipt {
     pub parts: Vec<PartReceipt>,
     /// Points that were past their retention, if any.
     pub dropped: Option<Dropped>,
-    /// The history of the write, if `WriteOptions::history_bytes` asked for it.
+    /// The step-by-step log of the write, if `WriteOptions::history_bytes` asked for it.
     pub history: Option<WriteHistory>,
     /// Whether this is the receipt of a resend, and other rows of the same write have reached their level before it.
     #[doc(hidden)]
@@ -148,7 +149,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// The highest version that a write with parts has in any shard.
+    /// The highest version that the write has in any shard. If the write failed before it had any part, this is just
+    /// `version`.
     #[doc(hidden)]
     #[must_use]
     pub fn highest_version(&self) -> Version {

@@ -20,9 +20,9 @@
 //! its push: it overwrites values that were written before the push, and never values that were written later. The
 //! spool may send a point twice, which is harmless.
 //!
-//! Points also wait in the spool while a refusal can end with time or with an operator's help: a clock that is too far
-//! ahead, a missing database or policy, or a missing right. Once a clock that was too far ahead is corrected, its points
-//! get new versions, below those of the client's later writes.
+//! Refused points also wait in the spool, if time or an operator can remove the cause. Such causes are a clock that is
+//! too far ahead, a missing database or policy, or a missing right. Once a clock that was too far ahead is corrected,
+//! its points get new versions, below those of the client's later writes.
 //!
 //! Points that the cluster refuses permanently, for example because a field has another type, do not hold up other
 //! points. The spool saves them in its subdirectory `refused/` as line protocol, together with the reason, and the log says
@@ -30,7 +30,8 @@
 //!
 //! Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
 //! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster. `refusal` decides which points
-//! wait, `renewals` has their new versions, and `room` decides how much of the disk the spool may use.
+//! wait, `renewals` has their new versions after a clock correction, and `room` decides how much of the disk the spool
+//! may use.
 //!
 //! [`Pushed::Written`]: crate::Pushed::Written
 //! [`Pushed::Spooled`]: crate::Pushed::Spooled

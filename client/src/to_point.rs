@@ -61,7 +61,8 @@ pub trait ToPoint {
     /// The point, if the type has a time.
     ///
     /// # Errors
-    /// As [`PointBuilder::at`]. A writer's errors, and those of [`PointBuilder::finish`], also name the field or the tag.
+    /// As [`PointBuilder::at`]. For an error that also names the invalid field or tag, use a `Writer` or
+    /// [`PointBuilder::finish`].
     fn to_point(&self) -> Result<Point, PointError>
     where
         Self: PointTime,

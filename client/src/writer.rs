@@ -1,8 +1,8 @@
 //! A [`Writer`] collects single points from many tasks into batches, and gives each task the result of its own point.
 //!
-//! Invariants: every push gets exactly one result. Each point holds a share of the budget until then, which bounds
-//! memory. If one task pushes two points with the same series and time, the later point wins. Nothing is awaited under
-//! the lock.
+//! Invariants: every push gets exactly one result. Until then, the point takes a share of the writer's memory budget.
+//! If one task pushes two points with the same series and time, the later point wins. Nothing is awaited while the
+//! writer's state is locked.
 //!
 //! Reading order: `key` groups points, `shard_queue` decides when a batch is sent, and `state` keeps the order between shard
 //! queues. `open` holds batches back, `send` writes them, and `spooled` does so with a [spool](crate::spool). `close` ends a
@@ -328,7 +328,8 @@ struct Added {
     count: usize,
     jobs: Vec<Job>,
     must_open: bool,
-    /// The batch's key, number and end token, if the batch is new and needs a linger timer.
+    /// Set if the batch is new and needs a timer for how long it may wait for more points. It has the batch's key, its
+    /// number, and a token that is cancelled when the batch has finished.
     waiting: Option<(Key, u64, CancellationToken)>,
 }
 

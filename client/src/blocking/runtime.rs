@@ -67,8 +67,9 @@ impl Runtime {
         // Tokio may panic if this thread blocks, so a temporary thread waits instead. Most pushes and most steps of an
         // iterator are ready at once, and need no such thread.
         let mut future = pin!(future);
-        // This poll must not use the cooperative budget of the caller's task. Once that is spent, Tokio postpones wake-ups
-        // until the task yields, which it never does while it waits here.
+        // Poll without Tokio's cooperative budget, which limits the work that a task does before it yields. If the
+        // caller's task had spent that budget, Tokio would postpone wake-ups until the task yields. The task never
+        // yields while it blocks here, so it would hang.
         let first = self.enter(|| {
             pin!(unconstrained(future.as_mut())).poll(&mut Context::from_waker(Waker::noop()))
         });

@@ -1,6 +1,7 @@
 //! The blocking form of [`crate::Writer`].
 //!
-//! Invariant: a writer and each of its pending points keep the client, and so its background thread, alive.
+//! Invariant: a writer keeps the client and its background thread alive. So does each `Pending`, the handle for the
+//! result of a pushed point.
 
 use super::Client;
 use crate::{
@@ -95,7 +96,7 @@ impl Writer {
         self.writer.spool()
     }
 
-    /// The async writer inside, for example to give it to a metrics recorder.
+    /// The wrapped async writer. For example, `recorder::Recorder` needs one to store the application's metrics.
     #[must_use]
     pub const fn as_async(&self) -> &crate::Writer {
         &self.writer

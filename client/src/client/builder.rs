@@ -101,9 +101,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Takes the seeds and the credentials from the output of `quorate invite --client`, in place of [`Self::seeds`] and
-    /// [`Self::certificates`]. If the invitation was read from a file, the client uses the credentials of a new one for the
-    /// same name that replaces the file, without a restart.
+    /// Takes the seeds and the credentials from the output of `quorate invite --client`, in place of [`Self::seeds`]
+    /// and [`Self::certificates`]. If the invitation was read from a file, the client watches that file. When it is
+    /// replaced by a new invitation for the same name, the client switches to the new credentials without a restart.
     ///
     /// ```no_run
     /// use quorate_client::{Client, certs::Invitation};
@@ -119,8 +119,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets where the client dials the nodes that it cannot reach at their advertised addresses, as behind a NAT or a
-    /// container's published ports. It replaces an earlier translation, also that of [`Self::from_env`].
+    /// Sets the address translation, for nodes that the client cannot reach at their advertised addresses. That happens
+    /// behind a NAT, or with a container's published ports. This call replaces an earlier translation, also that of
+    /// [`Self::from_env`].
     ///
     /// ```
     /// use quorate_client::{Client, config::Translation};
@@ -260,7 +261,8 @@ impl ClientBuilder {
                 let (credentials, _) = early_clock::load(env.unix_time(), may_wait, load)
                     .map_err(SetupError::Invitation)?;
                 let credentials = credentials.with_time(env.certificate_time());
-                // The reload task polls the invitation file until it is valid, so it needs no start time.
+                // The credentials may not be valid yet. But the task that reloads the invitation file polls it until
+                // they are, so pass `None` as the time to wait for.
                 let follow = |file| (Folder::of_invitation(file, credentials.clone()), None);
                 let followed = invitation.file().map(follow);
                 (credentials, followed)
@@ -310,8 +312,8 @@ fn open(
     Ok(Client::new(core))
 }
 
-/// Reloads the certificates from their directory until the client is closed. Invalid files never stop the client.
-/// `start` is the time from which they are valid, if the clock has not reached it yet.
+/// Reloads the certificates from their directory until the client is closed. Invalid files never stop the client. If
+/// the certificates are not valid yet, `start` is the time at which they become valid.
 async fn reload_certificates(core: Arc<Core>, mut directory: Folder, start: Option<UnixTime>) {
     if let Some(start) = start {
         let reopened = early_clock::reopen(&core, directory.dir(), start);

@@ -64,7 +64,8 @@ pub(super) fn load<T, E: Early>(
     }
 }
 
-/// Waits until the clock has reached `start`, and reads the directory again, because a later authority may be valid by then.
+/// Waits until the clock has reached `start`, and then reads the certificate directory again. The directory may have
+/// another CA certificate that has become valid in the meantime.
 pub(super) async fn reopen(core: &Core, directory: &Path, start: UnixTime) -> Option<Folder> {
     while core.env.unix_time() < start {
         sleep(POLL).await;

@@ -92,11 +92,11 @@ impl Client {
 
     /// Aggregates the rows of a query over the windows of a grid, which may have an offset and a time zone.
     ///
-    /// The nodes compute the windows. At quorum and all, this client merges the rows of a series itself if the owners
-    /// differ in it.
+    /// The nodes compute the windows. At quorum and all, the owners may disagree about a series. This client then
+    /// fetches and merges the rows of that series itself.
     ///
     /// # Errors
-    /// As [`Self::query`]. [`Error::Query`] if the query has a pick, or reads newest first.
+    /// As [`Self::query`]. [`Error::Query`] if the query sets `pick` (a selector of rows), or reads newest first.
     ///
     /// # Cancel safety
     /// Cancel safe. Cancelling the call stops the read.
@@ -109,10 +109,13 @@ impl Client {
     /// Aggregates the rows of a query by group of series and by window. For many series this costs far less than
     /// [`Self::aggregate_by`], but the caller has to merge the partial aggregates of different shards and series.
     ///
-    /// The nodes answer with tables. Data that the owners cannot put into a table, or in which they differ, comes
-    /// series by series: as picked rows if the query has a pick, and otherwise as windows. A pick must use the same
-    /// windows as the grouping, and only the values that it selects are meaningful in a table. The limits of the query
-    /// are ignored.
+    /// The nodes answer with tables, which have one cell of partial aggregates for each group of series and window.
+    /// Some data comes series by series instead, if the owners disagree about it or cannot put it into a table. Such
+    /// data normally comes as windows. The limits of the query are ignored.
+    ///
+    /// The query may set `pick`, which keeps only the rows that a selector such as `max` chooses in each window. The
+    /// data that comes series by series is then those rows. The selector must use the same windows as `grouping`, and
+    /// only the values that it chooses are meaningful in a table.
     ///
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query reads newest first.
@@ -138,8 +141,9 @@ impl Client {
 
     /// Lists the keys, measurements, tag keys or tag values of the series that a query selects.
     ///
-    /// The nodes answer from their index and read no values. So a series counts if it has rows in a shard group that
-    /// overlaps the query's times, and if its tags do not rule it out. Fields play no part. The limit counts names.
+    /// The nodes answer from their index and read no values. So a series is included if it has rows in a shard group
+    /// that overlaps the query's times, and if the conditions on tags do not rule it out. Fields are ignored. The
+    /// query's limit applies to the number of names returned.
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
@@ -160,9 +164,9 @@ impl Client {
     /// for. Results that were ready by then are delivered first; they are correct, but may be incomplete.
     ///
     /// A read that has finished in time never fails afterwards, however late you take its results. But a read works
-    /// only [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes) ahead of you, and InfluxQL one chunk,
-    /// so a larger result has to be taken in time. With [`Self::with_read_bytes`], and for stored rows, a read works
-    /// only while you wait for it.
+    /// only [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes) ahead of you, and an InfluxQL query
+    /// only one chunk ahead. So you must consume a larger result within the timeout. With [`Self::with_read_bytes`],
+    /// and for stored rows, a read works only while you wait for it.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -185,7 +189,7 @@ impl Client {
         }
     }
 
-    /// Returns a clone whose reads are the steps of one query, and share its deadline.
+    /// Returns a clone whose reads all share one deadline. This is for a query that consists of several reads.
     #[doc(hidden)]
     #[must_use]
     pub fn with_deadline(&self, deadline: read::Deadline) -> Self {
@@ -193,8 +197,8 @@ impl Client {
         Self { read_time: TimeLimit::Shared(deadline), ..self.clone() }
     }
 
-    /// Records what the query is waiting for, until the result is dropped. The timeout error of [`Self::with_deadline`]
-    /// reports it.
+    /// Records what the query is waiting for, until the returned guard is dropped. If the deadline of
+    /// [`Self::with_deadline`] passes meanwhile, the error includes the text `what`.
     #[doc(hidden)]
     #[must_use]
     pub fn note_wait(&self, what: &str) -> Option<read::Wait> {
@@ -213,16 +217,16 @@ impl Client {
         Self { read_bytes: Some(bytes), ..self.clone() }
     }
 
-    /// Returns a clone whose queries and aggregates read only the series with these canonical keys, which may be of many
-    /// measurements. The keys must ascend, and count towards the size of a query. An empty list stands for all series.
-    /// Rows of listed series have no versions.
+    /// Returns a clone whose queries and aggregates read only the series with these canonical keys, which may be of
+    /// many measurements. The keys must ascend, and count towards the size of a query. An empty list stands for all
+    /// series. If keys are given, the rows come without their versions.
     #[must_use]
     pub fn with_series(&self, series: Vec<bytes::Bytes>) -> Self {
         let keys = read::Keys { series, names_after: self.keys.names_after.clone() };
         Self { keys: Arc::new(keys), ..self.clone() }
     }
 
-    /// Returns a clone whose lists have only the names that sort after these bytes.
+    /// Returns a clone whose `list` calls return only the names that sort after `after`.
     #[must_use]
     pub fn with_names_after(&self, after: bytes::Bytes) -> Self {
         let keys = read::Keys { series: self.keys.series.clone(), names_after: Some(after) };
@@ -255,7 +259,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Refused`] if the database or policy does not exist, if the nodes are too old (`Unsupported`) or have
-    /// too many followers (`Busy`), or if no owner of a shard is up (`Unavailable`).
+    /// too many subscribers (`Busy`), or if no owner of a shard is up (`Unavailable`).
     ///
     /// # Cancel safety
     /// Cancel safe. Cancelling the call ends the subscription.

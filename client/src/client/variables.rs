@@ -1,4 +1,5 @@
-//! Reads the environment variables that the command `quorate` also uses.
+//! Configures a client's seeds and credentials from environment variables, such as `QUORATE_CONNECT`. The command
+//! `quorate` uses the same variables.
 //!
 //! Invariant: a missing or invalid variable is reported by its name, before anything is dialled.
 
@@ -13,9 +14,8 @@ const CONNECT: &str = "QUORATE_CONNECT";
 const CERTS: &str = "QUORATE_CERTS";
 
 impl ClientBuilder {
-    /// Reads the variables of [`Client::from_env`](crate::Client::from_env), for applications that add other settings
-    /// or call
-    /// [`Self::connect_lazy`].
+    /// Reads the environment variables of [`Client::from_env`](crate::Client::from_env), for applications that add
+    /// other settings or call [`Self::connect_lazy`].
     ///
     /// # Errors
     /// [`SetupError::Variable`] if a variable is missing, [`SetupError::Invitation`] if an invitation is unreadable, and

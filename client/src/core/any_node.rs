@@ -1,8 +1,9 @@
 //! Sends a request that any node can answer, through [`Core::first_answer`].
 //!
-//! Invariants: the answer comes from a map that is at least as new as the client's, so a caller sees its own changes.
-//! Grants, tokens and deletions are read this way, because they are not part of the map. A request that could do harm
-//! if it were applied late is never in flight on two nodes at once.
+//! Grants, tokens and deletions are read this way, because they are not part of the client's copy of the map.
+//!
+//! Invariants: the answering node's map is at least as new as the client's, so a caller sees its own changes. A request
+//! that could do harm if it were applied late is never in flight on two nodes at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,8 +32,8 @@ struct Missed {
 }
 
 impl Core {
-    /// Sends the request that `request` builds from the client's map index. Skips nodes with a minor version below
-    /// `minor`.
+    /// Sends the request that `request` builds from the client's map index. Any node may answer, unless its minor
+    /// protocol version is below `minor`.
     ///
     /// # Errors
     /// [`Error::Unreachable`] if no node was ever reached. [`Error::Refused`] with the code of the last node that has
@@ -44,7 +45,8 @@ impl Core {
         timeout: Duration,
     ) -> Result<(R::Reply, Bytes), Error> {
         let deadline = deadline_in(timeout);
-        // An idle gateway polls tokens and definitions constantly, so these two requests must not wake the pool.
+        // A gateway polls for tokens and definitions (users, continuous queries and subscriptions) even when it has no
+        // traffic. These two requests must not count as activity, or its connection pool would never become idle.
         if R::OP != Tokens::OP && R::OP != ListDefinitions::OP {
             self.pool.wake();
         }

@@ -1,5 +1,6 @@
-//! Tracks the copies that wait for slow owners, and decides which parts to *release*. A released part stops waiting and
-//! leaves a repair mark instead, which frees its share of the write budget for new writes.
+//! Keeps slow owners from filling the client's write budget, which is its memory limit for writes in flight. This
+//! module tracks the copies that wait for their owners, and decides which parts to *release*. A released part stops
+//! waiting and leaves a repair mark instead, which frees its share of the budget for new writes.
 //!
 //! Invariants:
 //!
@@ -43,7 +44,8 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(crate) fn new(config: &ClientConfig) -> Self {
-        // This is longer than it takes to detect an unresponsive owner, which gets a hint instead of a repair mark.
+        // A node that sends nothing for `mute_after` counts as down, and its copies become hints. Wait twice as long
+        // before calling an owner slow, so that a dead owner gets a hint and not a repair mark.
         let slow_after = config.transport.mute_after * 2;
         let node_budget = config.node_budget_bytes.unwrap_or(config.budget_bytes / 2);
         let state = BacklogState::new(config.budget_bytes, node_budget, slow_after);
@@ -66,15 +68,15 @@ impl Backlog {
         (self.slow_after / 8).max(Duration::from_millis(1))
     }
 
-    /// Registers that a write needs `bytes` of the budget, until the guard is dropped. Releases parts to free that many
-    /// bytes.
+    /// Registers that a write needs `bytes` of the budget, until the guard is dropped. To free that many bytes, tells
+    /// parts to stop waiting for slow owners.
     pub(crate) fn want(&self, bytes: usize) -> Wanted<'_> {
         self.with(|state| state.wanted += bytes);
         self.make_room();
         Wanted { backlog: self, bytes }
     }
 
-    /// Releases as many parts as are needed and allowed.
+    /// Frees budget by telling parts to stop waiting for slow owners, as far as that is needed and allowed.
     pub(crate) fn make_room(&self) {
         // Cancelling a token wakes the tasks of the part, so it is done outside the lock.
         for token in self.with(|state| state.let_go(Instant::now())) {
@@ -100,7 +102,8 @@ impl Core {
     }
 }
 
-/// A part's entry in the backlog. It lives as long as the part holds its share of the budget.
+/// A part's registration with the `Backlog`, which tracks the parts that wait for owners. It lives as long as the part
+/// has its share of the write budget.
 #[derive(Debug)]
 pub(crate) struct BacklogEntry {
     backlog: Arc<Backlog>,
@@ -113,7 +116,8 @@ impl BacklogEntry {
         self.id
     }
 
-    /// Records that the part has reached its consistency level, so its remaining copies may be released.
+    /// Records that the part has reached its consistency level, so the client may give up its remaining copies to free
+    /// the budget.
     pub(crate) fn reached(&self) {
         self.backlog.with(|state| state.reach(self.id));
         self.backlog.make_room();
@@ -144,7 +148,7 @@ impl Backlog {
 }
 
 impl Waiting<'_> {
-    /// Returns when the copy must stop waiting, because its part was released.
+    /// Returns when the copy must stop waiting, because the client gives it up to free memory or to close.
     pub(crate) async fn let_go(&self) {
         self.let_go.cancelled().await;
     }

@@ -2,8 +2,9 @@
 //! future with lower ones.
 //!
 //! Invariants: a version is replaced only if this machine's clock and the cluster's time agree that no node can have
-//! accepted it. No later write is sent before every open spool has tried to record the replacement, so a crash cannot
-//! reverse the order of writes. A client whose clock was always correct never asks.
+//! accepted it. No later write is sent before every open spool (a writer's queue on disk) has tried to record the
+//! replacement. Otherwise, after a crash, spooled points would have their high versions again and win over later
+//! writes. A client whose clock was always correct never asks.
 
 use std::{
     sync::{
@@ -29,13 +30,14 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct ClockCheck {
     /// Held by the task that reads the cluster's time, so that only one task does so at a time.
     turn: tokio::sync::Mutex<()>,
-    /// True while versions are being replaced, until the spools have recorded the replacement.
+    /// True while versions are being replaced, until the writers' spools have saved the replacement on disk.
     is_renewing: AtomicBool,
     spools: Mutex<Vec<Weak<Store>>>,
 }
 
 impl Core {
-    /// Registers a spool, and orders its records before all writes that begin from now on, whatever their versions are.
+    /// Registers a spool that has just been opened. Writes that begin from now on get higher versions than the points
+    /// that it already contains, however high those versions are.
     pub(crate) fn attach_spool(&self, mut store: Store, found: &Found) -> Arc<Store> {
         let mut spools = self.clock_check.spools.locked();
         let first_ticket = self.versions.inherit(found.versions.clone(), found.count());

@@ -1,6 +1,6 @@
 //! The client's view of its cluster: service discovery, and a cache of the cluster map.
 //!
-//! - `seeds` finds the cluster from the configured addresses.
+//! - `seeds` finds the cluster from the node addresses that the application has configured.
 //! - `topology` holds the map, and `shard_finder` looks up shards in it.
 //! - `follow` keeps the map up to date, and `lineage` detects that the cluster was restored to an
 //!   earlier state.

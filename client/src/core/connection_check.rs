@@ -1,7 +1,8 @@
 //! Checks every new connection before the client uses it.
 //!
-//! Invariant: like a node, the client refuses a cluster that was recovered from a node which the client's map lists as
-//! a former member. Such a cluster was made from an old data directory, and lacks all later changes.
+//! After losing its majority, a cluster can be recovered from one node's data directory. Invariant: the client refuses
+//! a recovered cluster if its own map lists that node as a former member, and so do the nodes. Such a cluster was made
+//! from an outdated directory, and lacks all later changes.
 
 use std::{
     sync::{Arc, Weak},
@@ -16,8 +17,9 @@ use quorate_transport::{
 
 use super::{Core, cluster::topology::Topology, versions::Versions};
 
-/// How long after choosing its cluster the client waits for its first map. After that, it accepts a recovered cluster
-/// without checking it against a map.
+/// How long after choosing its cluster the client waits for its first map. It needs the map to judge a node which
+/// claims that the cluster was recovered from a lost majority. After this time, it accepts such a node without the
+/// check.
 const FIRST_MAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct ClientGreeter {

@@ -1,7 +1,8 @@
-//! The seed of the digests with which reads compare the answers of owners.
+//! Provides the hash seed for read digests. A read compares the answers of a shard's owners by these digests.
 //!
 //! Invariant: a seed is random and lasts at most an hour, so a hash collision between stored values is never permanent.
-//! It lasts that long because a node can reuse its cached windows only with the same seed.
+//! The seed does not change more often, because a node can reuse its cached aggregates only for requests with the same
+//! seed.
 
 use std::{sync::Mutex, time::Duration};
 

@@ -1,5 +1,6 @@
-//! Orders the writes of one client that disagree on the type of a new field. The batches of a request or a file are in
-//! flight together, and the earliest line must still fix the type.
+//! Orders the writes of one client that disagree on the type of a new field. Several batches of one request or file can
+//! be in flight together, but the earliest line must still decide the type. So each write registers a *claim*, which
+//! lists the types that it wants for its new fields.
 //!
 //! Invariants: a write waits only for earlier writes, and only for writes that want a different type for one of its new
 //! fields. A claim ends when it is dropped, so no write waits for an abandoned one.
@@ -18,8 +19,9 @@ use tokio::sync::watch;
 
 use super::metadata_requests::MissingItem;
 
-/// The position of a write among the claims: its ticket, its version and the number of its claim. A write without a
-/// ticket is a resend of an earlier write, so it sorts first.
+/// The sort key that decides which write may choose a field's type first. It consists of the write's ticket (its number
+/// among the client's writes), its version, and a counter that breaks ties. A write without a ticket is a resend of an
+/// earlier write, so it sorts first.
 type Turn = (Option<u64>, Version, u64);
 
 type Claims = BTreeMap<(MissingItem, FieldType, Turn), watch::Receiver<()>>;

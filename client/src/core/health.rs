@@ -27,8 +27,8 @@ impl Core {
         self.connection(node).is_some()
     }
 
-    /// Returns the node's rank, which decides the order in which nodes are asked. A node whose circuit breaker is not
-    /// closed is at best `Doubted`.
+    /// Returns the node's rank, which decides the order in which nodes are asked. If recent failures have tripped the
+    /// node's circuit breaker, the node ranks no better than `Doubted`.
     pub(crate) fn rank(&self, node: NodeId) -> Rank {
         let peer = self.pool.peer(node).filter(|peer| peer.connection().is_some());
         let Some(peer) = peer else { return Rank::Down };
@@ -42,7 +42,8 @@ impl Core {
         let mut up = self.pool.up();
         let mut nodes = BTreeSet::new();
         up.retain(|connection| nodes.insert(connection.node()));
-        // Seeds are not peers yet, so `rank` is the same for all of them. The rank from the probes breaks the tie.
+        // Before the first map arrives, the pool does not know the seeds as cluster members, so `rank` is the same for
+        // all of them. The second key, the rank from health probes, then decides.
         let ranks = |node| (self.rank(node), self.probes.with(|ranking| ranking.rank(node)));
         up.sort_by_cached_key(|connection| ranks(connection.node()));
         up
@@ -67,8 +68,8 @@ impl Core {
         self.rank(node) == Rank::Well
     }
 
-    /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner counts as down. A
-    /// breaker never makes a level unreachable: if `level` needs a connected owner, that owner gets a pass.
+    /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner counts as down. If
+    /// the breakers admit too few owners for `level`, other connected owners get permission anyway.
     pub(crate) fn passes(&self, owners: &[NodeId], level: Level) -> Vec<Option<Pass>> {
         let up = |node: &NodeId| self.pool.peer(*node).filter(|peer| peer.connection().is_some());
         let peers: Vec<Option<PeerHandle>> = owners.iter().map(up).collect();
@@ -123,7 +124,8 @@ impl Core {
         all_tried
     }
 
-    /// Waits until, for each list of owners, a quorum has sent `Welcome` or no first dial is in progress any more.
+    /// Waits until, for each list of owners, a quorum is connected or the first dial of each owner has ended. On
+    /// connecting, a node reports the highest version that it has accepted.
     pub(crate) async fn heard(&self, shards: &[Vec<NodeId>], deadline: Instant) {
         let mut changes = self.pool.changes();
         let open = |owners: &Vec<NodeId>| {

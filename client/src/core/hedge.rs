@@ -2,7 +2,8 @@
 //! whenever the latest attempt fails or is late.
 //!
 //! Invariants: a node has at most one attempt at a time. The first success cancels the other attempts, and the nodes
-//! that were asked earlier but were slower lose rank. Only calls that are safe to repeat use this module.
+//! that were asked earlier but have not answered drop in the ranking. Only calls that are safe to repeat use this
+//! module.
 
 use std::{
     sync::{Arc, Mutex},
@@ -19,7 +20,8 @@ use super::{Core, Rank, probes::next_check};
 
 /// The pause after a failure, in a call that tries until its deadline.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A large answer counts as arriving if its connection has received this many bytes since the last check.
+/// If a connection has received this many bytes since the last check, a large answer is assumed to be downloading. Its
+/// lateness is then no reason to ask another node.
 const ARRIVING_BYTES: u64 = 1_000;
 
 /// The options of a hedged call: which nodes it may ask, and for how long.

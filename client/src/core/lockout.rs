@@ -1,4 +1,5 @@
-//! Decides whether the cluster has locked this client out, so that its calls fail with an error that is not retryable.
+//! Decides whether the cluster has locked this client out, for example because its certificate was revoked. The
+//! client's calls then fail with an error that is not retryable.
 //!
 //! Invariant: a lockout needs refusals from at least half of the nodes and no connection to any, so one misconfigured
 //! node does not cause it. The client keeps dialling meanwhile.
@@ -23,7 +24,8 @@ const RENEWAL_GRACE: Duration = Duration::from_secs(5);
 /// The TLS alert for a certificate that has expired or is not valid yet.
 const CERTIFICATE_EXPIRED_ALERT: u8 = 45;
 
-/// The client's certificate when it was last refused, and the time until which that certificate counts as just renewed.
+/// The certificate that the client had when nodes last refused it, and the end of the grace period after a change of
+/// certificate. Refusals are ignored until that time.
 pub(super) struct Lockout(Mutex<(Option<CertificateDer<'static>>, Instant)>);
 
 impl Lockout {

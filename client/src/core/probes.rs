@@ -1,8 +1,9 @@
 //! Health probes. When an answer is late, a probe asks the node for its *vitals* (disk latencies and map index), to
 //! distinguish a busy node from a stuck one.
 //!
-//! Invariants: probes run in the client's own task, and all callers share them. A node becomes slow or stalled only after two
-//! bad probes in a row, of which the second compares it with all other nodes. [`super::ranking`] has the rules.
+//! Invariants: probes run in the client's own task, and all callers share them. A node is ranked as slow or stalled
+//! only after two bad probes in a row. The second probe compares it with all other nodes. [`super::ranking`] has the
+//! rules.
 
 use std::{
     collections::BTreeSet,
@@ -37,7 +38,7 @@ const FOLLOWER_LAG: Duration = Duration::from_millis(300);
 /// How long a comparison of all nodes waits for half of them to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The ranking, and the signals between callers and the task that probes.
+/// The ranking of the nodes by health, and the notifications between callers and the task that probes the nodes.
 #[derive(Default)]
 pub(super) struct Probes {
     ranking: Mutex<Ranking>,
@@ -119,8 +120,8 @@ impl Core {
                 return;
             }
             if timeout_at(check_at, changed).await.is_err() {
-                // Probe even if the replacement is stalled too, because it may have recovered. If this node looks
-                // unhealthy, the comparison that follows also probes the replacement.
+                // Request a probe even if the nodes that could replace this one are stalled too, because they may have
+                // recovered. If this node looks unhealthy, all nodes are probed next, which would show that.
                 if begun.elapsed() >= self.patience() && replacement() < Rank::Down {
                     self.suspect(node);
                 }
@@ -200,9 +201,11 @@ impl Core {
         self.compare(node, before, &up, index).await;
     }
 
-    /// Probes all nodes at once, and ranks them against the median. Any node's rank can improve, but only the suspect's
-    /// can get worse. No node is expected to have a newer map than `index`. The suspect's downloaded bytes are counted
-    /// from `before`, because one probe alone sees few packets.
+    /// Probes all nodes at once, and ranks them against the median. Any node's rank can improve, but only the rank of
+    /// `suspect` can get worse. No node is penalised for lacking a map newer than `index`.
+    ///
+    /// `before` has the traffic counters of the suspect's connection from before its first probe. Its downloaded bytes
+    /// are counted from there, because few packets arrive during a single probe.
     async fn compare(
         &self,
         suspect: NodeId,
@@ -229,8 +232,8 @@ impl Core {
         let own = found.iter().find(|(node, _)| *node == suspect);
         let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
         for (node, finding) in &found {
-            // Postpone the next probes only after a false alarm. While one node is unhealthy, another may stall at any
-            // moment.
+            // Postpone this node's next probe only if the suspected node has turned out healthy too. While one node is
+            // unhealthy, the client must notice quickly if a second one stalls.
             if rank == Rank::Well && finding.rank(&usual) == Rank::Well {
                 self.probes.with(|ranking| ranking.cleared(*node, Instant::now()));
             }
@@ -290,9 +293,9 @@ impl Core {
 
 /// Estimates the bytes downloaded between two readings of a connection's counters.
 ///
-/// Sent bytes are subtracted, because the replies to them are not downloads. That is skipped during path MTU discovery,
-/// which every new connection runs: its packets are large and get no reply of that size, so they would hide a download
-/// over a narrow link.
+/// Sent bytes are subtracted, because the replies to them are not downloads. The exception is path MTU discovery, which
+/// every new connection runs. It sends large packets that get only small replies, so subtracting them would hide a
+/// download over a link with low bandwidth.
 fn downloaded(before: &NodeTraffic, now: &NodeTraffic) -> u64 {
     let since = |count: fn(&NodeTraffic) -> u64| count(now).saturating_sub(count(before));
     let sent = if since(|traffic| traffic.mtu_probes) > 0 {
@@ -309,7 +312,8 @@ pub(super) fn next_check(begun: Instant) -> Instant {
     Instant::now() + begun.elapsed().clamp(MIN_PATIENCE, MIN_PATIENCE * 5)
 }
 
-/// Asks a node for its vitals. A node of an earlier version can only show that it answers.
+/// Asks a node for its vitals, which are its disk latencies and its map index. A node of an earlier version can only
+/// show that it answers.
 pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<Vitals> {
     if connection.welcome().minor >= ReadVitals::MINOR {
         return Some(connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0);

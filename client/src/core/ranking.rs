@@ -3,9 +3,9 @@
 //! and no tasks.
 //!
 //! Two kinds of extra request find an unhealthy node. A *hedged request* repeats a late call on another node, as in
-//! Dean and Barroso's "The Tail at Scale". A *probe* asks a node for its vitals. Each kind has a token bucket that
-//! ordinary requests fill, like gRPC's retry budget, so that neither can amplify an overload. With an empty bucket, a
-//! node still gets one such request per [`EMPTY_BUCKET_PAUSE`].
+//! Dean and Barroso's "The Tail at Scale". A *probe* asks a node for its disk latencies and its map index. Each kind
+//! has a token bucket that ordinary requests fill, like gRPC's retry budget, so that neither can amplify an overload.
+//! With an empty bucket, a node still gets one such request per [`EMPTY_BUCKET_PAUSE`].
 //!
 //! Invariants: only a probe improves a rank, and by one step at a time. A node is slow or stalled
 //! only in comparison with the others. So a fault that all nodes share, or that is the client's
@@ -23,8 +23,9 @@ const TOKENS_PER_EXTRA: i32 = 100;
 const INITIAL_EXTRAS: i32 = 4;
 /// The capacity of a bucket in extra requests, and also its largest debt.
 const MAX_EXTRAS: i32 = 16;
-/// The pause between extra requests while the bucket is empty. A client whose callers all wait gets no tokens, and must
-/// still find an unhealthy node. On a slow link, the pause is measured in round trips.
+/// The pause between extra requests (hedges or probes) while their token bucket is empty. Only new requests add tokens,
+/// so a client whose calls are all stuck gets none. It must still be able to find the unhealthy node. On a slow link,
+/// the pause is measured in round trips.
 const EMPTY_BUCKET_PAUSE: Duration = Duration::from_secs(5);
 const EMPTY_BUCKET_ROUND_TRIPS: u32 = 100;
 /// The first and the longest pause between the probes of a demoted node.
@@ -33,9 +34,9 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// A node is an outlier if it takes this many times as long as the others, plus [`MARGIN`].
 const OUTLIER_FACTOR: u32 = 3;
 const MARGIN: Duration = Duration::from_millis(150);
-/// The smaller margin that applies if a slow download arrived during the probe: at least 800 bytes, at less than 4
-/// Mbit/s. A sender keeps only a few packets queued on a narrow link, so a page can take seconds while every probe
-/// stays within [`MARGIN`].
+/// Replaces [`MARGIN`], the extra latency that a probe tolerates, if a slow download arrived during the probe. A slow
+/// download is at least 800 bytes at less than 4 Mbit/s. On a link with low bandwidth, QUIC queues only a few packets,
+/// so probes stay fast even though a large answer takes seconds.
 const NARROW_LINK_MARGIN: Duration = Duration::from_millis(30);
 const MIN_DOWNLOAD_BYTES: u128 = 800;
 const NARROW_LINK_BYTES_PER_MS: u128 = 500;
@@ -188,7 +189,8 @@ struct Demotion {
 struct Comparison {
     /// The id of the connection over which the last comparison was made.
     connection: u64,
-    /// When a comparison last found the node stalled during a download, which indicates a narrow link.
+    /// When probes last found the node stalled while the client was downloading from it. That indicates a link with low
+    /// bandwidth.
     narrow: Option<Instant>,
 }
 
@@ -230,7 +232,8 @@ impl Ranking {
     }
 
     /// Returns the nodes that were recently found slow or stalled, each with the id of the connection that showed it.
-    /// This must not trigger a probe: an idle narrow link looks healthy, so its node would regain its rank.
+    /// This method must not trigger a probe. A link with low bandwidth looks healthy while it is idle, so the probe
+    /// would wrongly restore the node's rank.
     pub(super) fn sick(&self, now: Instant) -> Vec<(NodeId, u64)> {
         let is_sick = |demotion: &Demotion| {
             demotion.rank >= Rank::Slow && now - demotion.since < 2 * LONGEST_PAUSE
@@ -272,7 +275,8 @@ impl Ranking {
         }
     }
 
-    /// Records a comparison over a connection, with the rank that it has found and the bytes that were downloaded meanwhile.
+    /// Records the result of probing a node and comparing it with the others. `connection` is the id of the probed
+    /// connection, and `downloaded` is the number of bytes that it downloaded meanwhile.
     pub(super) fn compared(
         &mut self,
         node: NodeId,
@@ -294,7 +298,8 @@ impl Ranking {
     }
 
     /// Improves the rank of a node after a better probe. A slow or stalled node only rises to `Doubted`, until the next
-    /// probe. A node with a narrow link stays there longer, because an idle narrow link passes every probe.
+    /// probe. A node behind a link with low bandwidth stays `Doubted` for longer, because such a link passes every
+    /// probe while it is idle.
     pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
         let rank = self.rank(node);
         let narrow = self.comparisons.get(&node).and_then(|comparison| comparison.narrow);

@@ -1,8 +1,8 @@
 //! Builds the error texts that explain why this client has no connection to a node, and what the user can do.
 //!
 //! Invariants: a client cannot tell a dead node from an unreachable one, so all advice is conditional. It advises
-//! address translation only for a node that has never answered it. A client with the certificate of a node gets no
-//! advice, because a node's own gateway neither translates addresses nor speaks HTTP to nodes.
+//! address translation only for a node that has never answered it. A client with a node's certificate is the gateway
+//! inside that node. It is never advised to translate addresses or to use HTTP, because it can do neither.
 
 use std::net::SocketAddr;
 

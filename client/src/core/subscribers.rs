@@ -47,8 +47,9 @@ impl Subscribers {
 }
 
 impl Core {
-    /// Pings all live nodes until the guard is dropped. The transport closes the connection to a node that does not answer.
-    /// That includes nodes without followed shards, because one of them may be the client's source of maps.
+    /// Pings all live nodes until the guard is dropped. The transport closes the connection to a node that does not
+    /// answer. Nodes that own no subscribed shard are pinged too, because the client may get its map updates from one
+    /// of them.
     pub(crate) fn keep_pinging(self: &Arc<Self>, pause: Duration) -> Arc<DropGuard> {
         let mut pingers = self.subscribers.pingers.locked();
         if let Some(running) = pingers.get(&pause).and_then(Weak::upgrade) {

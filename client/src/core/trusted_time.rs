@@ -1,4 +1,5 @@
-//! Reads the cluster's trusted time, which decides whether a point is older than its retention and may be dropped.
+//! Reads the cluster's *trusted time*, the time by which data expires. It follows the nodes' clocks, but lags for a day
+//! after they have jumped ahead. The client uses it to decide whether a point is past its retention and may be dropped.
 //!
 //! Invariants: a reading is advanced with the monotonic clock, so a jump of this machine's wall clock does not affect
 //! it. A client that writes no expired points never asks.
@@ -30,7 +31,8 @@ pub(super) struct TrustedTime {
 }
 
 impl Core {
-    /// The trusted time in ns since the Unix epoch. Returns `None` if no node has ever reported it.
+    /// The time by which the cluster expires data, in ns since the Unix epoch. Returns `None` if no node has ever
+    /// reported it.
     pub(crate) async fn trusted_time(&self, deadline: Instant) -> Option<u64> {
         let deadline = deadline.min(Instant::now() + TIMEOUT);
         // Without an answer, the last reading stays in use. The future is boxed so that the future of every write stays
@@ -40,7 +42,8 @@ impl Core {
         Some(time.saturating_add(self.env.clock.steady_ns().saturating_sub(asked)))
     }
 
-    /// Discards the cached reading after an operator has confirmed the time, so that the next use asks again.
+    /// Discards the cached time by which the cluster expires data, so that its next use asks a node again. This is
+    /// needed after an operator has confirmed a jump of the clocks.
     pub(crate) fn forget_trusted_time(&self) {
         *self.trusted_time.reading.locked() = None;
     }

@@ -3,16 +3,16 @@
 //!
 //! Invariants:
 //!
-//! - A new version is higher than every plausible version that a node has reported. The client records a node's
-//!   `Welcome` before it sends that node a write. So a write wins over everything that a quorum of its owners had when
-//!   the client connected to them, whichever clock is wrong.
+//! - A new version is higher than every plausible version that a node has reported. Each node reports its highest
+//!   version in the handshake, before the client sends it a write. So a write wins over everything that a quorum of its
+//!   owners had when the client connected to them, whichever clock is wrong.
 //! - If a write's version is ahead of the client's clock, the write tells its owners so before it is acknowledged. A
 //!   later write of any client learns that version from a quorum, and takes a higher one before it is acknowledged.
 //! - Of two writes of one client to one shard, the write that began later has the higher version. If this conflicts
 //!   with the other rules, this rule takes precedence.
-//! - A version that no node can have accepted may be withdrawn. Once the clock is set back, the writes that still have
-//!   such a version get new ones, in their original order. These lie above all versions that may have been accepted,
-//!   and below the versions of later writes.
+//! - A version may be replaced if it is so far in the future that no node can have accepted it. Once the clock is set
+//!   back, the unfinished writes with such versions get new ones, in their original order. The new versions lie above
+//!   all versions that may have been accepted, and below the versions of later writes.
 //! - While the cluster's floor (its high-water mark of versions) is ahead of the clock, versions follow the floor.
 //!
 //! [`order`] keeps the writes in order, and `tests/writes/order_model.rs` checks the rules exhaustively.
@@ -49,8 +49,9 @@ pub(crate) use self::{
 };
 use crate::error::WriteError;
 
-/// A version that is at most this many ns ahead of the clock is not flagged as ahead to the owners. Its acknowledgement
-/// waits for the clock instead, so that normal clock skew never makes a client send a write twice.
+/// A write normally tells the owners if its version is ahead of the clock, which can make later writes resend with a
+/// higher version. If it is at most this many ns ahead, the client instead delays the acknowledgement until the clock
+/// has caught up. Normal clock skew thus never makes a client send a write twice.
 const SLIGHTLY_AHEAD_NS: u64 = 5_000_000;
 /// How long a reading of the cluster's time is recent enough to justify replacing versions, in ns.
 const READING_LIFETIME_NS: u64 = 10_000_000_000;
@@ -62,10 +63,11 @@ pub(crate) struct Versions {
     /// How far a version may be ahead of the cluster's time, in ns.
     skew: u64,
     reading: Mutex<Option<Reading>>,
-    /// The floor, extrapolated back to when the monotonic clock showed 0. It is 0 if the floor was not ahead of the
-    /// clocks at the last reading.
+    /// The cluster's floor (its high-water mark of versions), extrapolated back to the moment when the monotonic clock
+    /// showed 0. The value is 0 if the floor was not ahead of the clocks when it was last read.
     floor_origin: AtomicU64,
-    /// Whether a write has failed because its version was far ahead of the wall clock, since the floor was last read.
+    /// Whether a write has failed because its version was far ahead of the wall clock, since the client last asked a
+    /// node for the cluster's time.
     was_refused: AtomicBool,
     pub(crate) resends: Resends,
 }
@@ -74,7 +76,8 @@ pub(crate) struct Versions {
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     ahead: AtomicU64,
-    /// The highest version reported by older nodes, which do not report which versions were flagged as ahead.
+    /// The highest version that nodes of an older release have reported. Newer nodes report the highest version that
+    /// was ahead of its writer's clock, which goes into `ahead`.
     highest: AtomicU64,
 }
 
@@ -113,13 +116,15 @@ impl Ticket {
         self.versions.order.locked().send(self.number)
     }
 
-    /// Whether a writer's batch may take another point. It may not once the client has begun a direct write, because
-    /// that write's version must lie between those of the earlier and the later point.
+    /// Whether a `Writer` may add another point to the batch with this ticket. It may not once the client has begun a
+    /// write outside a `Writer`, such as `Client::write`. That write's version must lie between the versions of the
+    /// earlier and the later point.
     pub(crate) fn takes_more(&self) -> bool {
         self.versions.order.locked().takes_more(self.number)
     }
 
-    /// Moves a writer's batch to the end of the order, because it takes a point that must win over all earlier writes.
+    /// Gives a writer's unsent batch the version and the position of a write that begins now. This is called when a
+    /// point is added to the batch, because that point must win over all earlier writes.
     pub(crate) fn refresh(&mut self) {
         let wall = self.versions.at(self.versions.wall.wall_ns());
         self.number = self.versions.order.locked().refresh(self.number, wall);
@@ -134,17 +139,18 @@ impl Ticket {
         let is_ahead = versions.is_ahead(highest);
         let limit = versions.cluster_time();
         let mut order = versions.order.locked();
-        // An older node does not say whether its highest version belongs to an earlier write or to a concurrent one. A
-        // busy client has already adopted the earlier versions, and must not send everything twice. So the version
-        // counts only if it is ahead of the clock, or if the client was idle.
+        // A node of an older release reports only its highest version. That may belong to an earlier write, which this
+        // write must exceed, or to a concurrent write, which it need not. A busy client has already seen the earlier
+        // versions, and must not send everything twice. So use the version only if it is ahead of the clock, or if the
+        // client was idle.
         if is_ahead || highest > sent && order.was_idle(self.number) {
             earlier = earlier.max(highest);
         }
         order.settle(self.number, shard, earlier, limit)
     }
 
-    /// Returns the final version for rows that move from the live write to a spool or a resend. Pass `None` if their
-    /// shard is not known.
+    /// Makes this write's version final in a shard, and returns it. This is for rows that will be sent later, from a
+    /// spool on disk or by `Client::resend`. Pass `None` if their shard is not known.
     pub(crate) fn hand_over(&self, shard: Option<ShardId>) -> Version {
         self.versions.order.locked().finish(self.number, shard)
     }
@@ -160,17 +166,20 @@ impl Ticket {
         self.has_covered_rows.load(Ordering::Relaxed)
     }
 
-    /// Returns the version for resending the failed rows. `None` means that they keep the first version, as rows that a
-    /// deletion covers must.
+    /// Returns the version for resending the failed rows. `None` means that they keep the version of the first attempt.
+    /// Rows that a deletion covers must keep it, because a higher version would bring them back.
     pub(crate) fn version_for_resend(&self, error: &WriteError) -> Option<Version> {
         let retryable = error.failed.iter().filter(|failed| failed.code.class() != Class::Never);
         let lowest = retryable.map(|failed| self.hand_over(failed.shard)).min();
         lowest.filter(|_| may_rise(error) && !self.has_covered_rows())
     }
 
-    /// Returns the versions for a resend, by shard, if a single version is not enough. The lowest version would lose
-    /// against earlier writes that were raised in the other shards. So would the first version, which covered rows
-    /// keep.
+    /// Returns a version for each shard with which to resend the failed rows, or `None` if the single version in the
+    /// receipt is enough.
+    ///
+    /// A single version is not enough if this write's version was raised in only some shards. It is also not enough if
+    /// a deletion may cover some rows, because the receipt then keeps the version of the first attempt. In both cases
+    /// the resend could lose against earlier writes whose versions were raised.
     pub(crate) fn versions_for_resend(&self, error: &WriteError) -> Option<ResendVersions> {
         let order = self.versions.order.locked();
         if self.has_covered_rows() {
@@ -224,7 +233,8 @@ impl Versions {
         )
     }
 
-    /// Returns `time`, or the cluster's floor if that is later. The floor advances at half the speed of the clock.
+    /// Returns `time`, or the cluster's floor (its high-water mark of versions) if that is later. The floor advances at
+    /// half the speed of the clock.
     pub(crate) fn at(&self, time: u64) -> u64 {
         match self.floor_origin.load(Ordering::Relaxed) {
             0 => time,
@@ -275,8 +285,8 @@ impl Versions {
         self.order.locked().renew(wall.max(cluster), self.at(wall.min(cluster)))
     }
 
-    /// Reserves `count` tickets for the records of a spool, as if those writes had just begun. Returns the first
-    /// ticket.
+    /// Reserves `count` tickets (positions in the order of the client's writes) for the records that were found in a
+    /// spool on disk. Later writes get higher versions than those records. Returns the first ticket.
     pub(super) fn inherit(&self, versions: RangeInclusive<Version>, count: u64) -> u64 {
         self.order.locked().inherit(versions, count)
     }
@@ -313,8 +323,10 @@ impl Versions {
         self.order.locked().observe(version, wall)
     }
 
-    /// Records a version from the answer to a write. If the version is far ahead, reads the cluster's floor, which is
-    /// needed to choose the write's final version. The floor is read again for as long as it is ahead of the clock.
+    /// Handles a version that a node has reported in its answer to a write. A version far ahead of the clock may still
+    /// be valid, if the cluster's floor (its high-water mark of versions) is ahead too. So this method then reads the
+    /// floor, which the write needs to choose its final version. The reading is renewed for as long as the floor stays
+    /// ahead of the clock.
     pub(crate) async fn hear(&self, version: Version, connection: &Connection, deadline: Instant) {
         if self.is_far_ahead(version)
             && connection.welcome().minor >= ReadTimes::MINOR
@@ -326,9 +338,9 @@ impl Versions {
         }
     }
 
-    /// Records the highest version that a node has accepted, or the version of a deletion, and raises all unsent writes
-    /// above it. If the version is far ahead, first reads the node's time to decide whether it is plausible: the floor
-    /// may be ahead, or this machine's clock may be behind.
+    /// Makes all unsent and later writes get a higher version than `accepted`, which is a node's highest version or the
+    /// version of a deletion. If `accepted` is far ahead of the clock, first reads the node's time to decide whether it
+    /// is plausible. This machine's clock may be behind, or the nodes' clocks may have been set back.
     pub(crate) async fn move_past(
         &self,
         accepted: Version,

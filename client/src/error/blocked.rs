@@ -1,7 +1,8 @@
 //! Distinguishes a client that can make no call at all from the failure of a single call.
 //!
-//! The released errors have only public fields, so they cannot get another one, and programs rely on their codes. The
-//! client therefore marks these failures by the first words of their detail. Invariant: only this file knows those words.
+//! The error types have only public fields, so adding a field would break programs, and so would changing the error
+//! codes. The client therefore recognises these failures by the first words of their detail text. Invariant: only this
+//! file knows those words.
 
 use std::fmt;
 
@@ -25,7 +26,8 @@ pub enum Blocked {
 }
 
 impl Blocked {
-    /// Recognises a failure that this client has marked.
+    /// Returns why the client is blocked, if `code` and the first words of `detail` show that it is closed or locked
+    /// out.
     pub(crate) fn of(code: Code, detail: &str) -> Option<Self> {
         let closed = [CLIENT_CLOSED, WRITER_CLOSED, RUNTIME_STOPPED];
         match code {
@@ -52,7 +54,8 @@ pub(super) fn may_be_stored(code: Code, detail: &str) -> bool {
     (has_moved || code.class() != Class::Never) && Blocked::of(code, detail).is_none()
 }
 
-/// Prints a code and its detail. The code of a blocked client is left out, because its text would blame the nodes.
+/// Prints a code and its detail. If the client is closed or locked out, the code is left out, because the code's text
+/// would wrongly blame the nodes.
 pub(super) struct Reason<'a>(pub(super) Code, pub(super) &'a str);
 
 impl fmt::Display for Reason<'_> {

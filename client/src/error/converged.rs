@@ -13,7 +13,8 @@ use quorate_protocol::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Lacking {
-    /// The owner has permanently refused the hint, which is now in quarantine.
+    /// The owner has permanently refused the hint. The node that keeps the hint has set it aside, until an operator
+    /// retries or drops it.
     Quarantined {
         /// The node that keeps the hint.
         holder: NodeId,

@@ -14,7 +14,7 @@ pub enum QueryError {
     /// A name is empty.
     #[error("a query's {0} needs a name")]
     EmptyName(&'static str),
-    /// A condition on a tag has no value to compare with. An empty value counts as one.
+    /// A condition on a tag has no value to compare with. The empty string does count as a value.
     #[error("the condition on tag {key:?} names no value")]
     NoValues {
         /// The tag's key.

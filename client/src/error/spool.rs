@@ -1,4 +1,5 @@
-//! The error of opening a spool.
+//! The error of opening a spool, which is a directory in which a writer keeps points while the cluster does not accept
+//! them.
 //!
 //! Invariant: the spool's points are unchanged when this error is returned.
 
@@ -56,8 +57,8 @@ pub enum SpoolError {
         /// The directory.
         folder: PathBuf,
         /// The error of the operating system.
-        // The message already includes this error. The raw identifier stops thiserror from also making it the
-        // `source()`, which reports would print again.
+        // The message already includes this error. Writing the name as `r#source` stops thiserror from also returning
+        // it from `source()`. Otherwise a program that prints the chain of causes would print it twice.
         r#source: io::Error,
     },
 }

@@ -111,7 +111,7 @@ impl WriteError {
         self.failed.iter().flat_map(|failed| failed.rows.iter().copied())
     }
 
-    /// The history of the write, if `WriteOptions::history_bytes` asked for it.
+    /// The step-by-step log of the write, if `WriteOptions::history_bytes` asked for it.
     #[must_use]
     pub const fn history(&self) -> Option<&WriteHistory> {
         self.receipt.history.as_ref()

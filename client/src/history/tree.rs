@@ -1,4 +1,5 @@
-//! Prints a write's history as a tree: the write, its parts, the owners of each part, and the steps of their copies.
+//! Prints the step-by-step log of a write (`WriteHistory`) as a tree: the write, its parts, the owners of each part,
+//! and the steps of their copies.
 //!
 //! Invariant: the tree shows every recorded step once, with its time since the start of the write. Parts appear in
 //! order of starting, and owners in order of id.

@@ -1,4 +1,5 @@
-//! The list of a spool's segments, and the reading of their records.
+//! Lists the segments (log files) of a spool, and reads their records. A spool is a writer's queue on disk, and each
+//! record has the points of one batch.
 //!
 //! Invariants: only synced records are readable, and each is returned once, in order. Unreadable records are reported,
 //! and never block later records. Only `log` adds and removes segments.
@@ -36,7 +37,8 @@ pub(super) struct Segment {
     pub(super) damaged: bool,
 }
 
-/// The outcome of the writer's direct attempt to write the points of a record.
+/// The result of the writer's own attempt to send points to the cluster, if the same points were also put into the
+/// spool.
 #[derive(Debug)]
 pub(crate) enum Direct {
     Stored,
@@ -44,10 +46,12 @@ pub(crate) enum Direct {
     Refused(Vec<Arc<str>>),
 }
 
-/// Receives the outcome of the writer's direct attempt. If the sender is dropped, the spool must send the points.
+/// Receives the result of the writer's own attempt to send the points of a spooled record. If the channel closes
+/// without a result, the spool must send the points itself.
 pub(crate) type Written = oneshot::Receiver<Direct>;
 
-/// The spool's segments and counters. The log updates them as it appends, and the replay reads records through them.
+/// The spool's segments and counters. `SpoolLog` updates them as it appends records. The task that sends records to the
+/// cluster reads them through this type.
 #[derive(Debug)]
 pub(super) struct Catalog {
     state: Mutex<Contents>,
@@ -60,13 +64,14 @@ struct Contents {
     segments: VecDeque<Segment>,
     /// The sequence after the last synced record.
     next_sequence: u64,
-    /// Records whose points the writer is also sending directly.
+    /// The records whose points the writer is also sending to the cluster itself, by sequence number.
     in_flight: BTreeMap<u64, Written>,
     /// The running total of points, up to the last synced record.
     points: u64,
     /// The running total of points, up to the last record that was read.
     read: u64,
-    /// The number of points that were read and are not finished yet.
+    /// The number of points that were read from the spool, and are neither stored in the cluster nor saved as refused
+    /// yet.
     out: u64,
     /// Bytes of damaged segments and refused points.
     aside: u64,
@@ -122,7 +127,8 @@ impl Catalog {
         Self { state: Mutex::new(state), more: Notify::new() }
     }
 
-    /// The total size of all files in bytes, including the proof mark after the records of each segment.
+    /// The total size of all files in bytes, including the short marker after each segment's records that shows how far
+    /// it was synced.
     pub(super) fn bytes(&self) -> u64 {
         let state = self.state.locked();
         state.aside + state.segments.iter().map(|segment| segment.end + proof::MARK).sum::<u64>()
@@ -192,7 +198,8 @@ impl Catalog {
         self.state.locked().aside = bytes;
     }
 
-    /// Takes the receiver for the result of the writer's direct attempt, if this record has one.
+    /// Takes the receiver for the result of the writer's own attempt to send this record's points, if there is such an
+    /// attempt.
     pub(super) fn in_flight(&self, sequence: u64) -> Option<Written> {
         self.state.locked().in_flight.remove(&sequence)
     }

@@ -1,4 +1,5 @@
-//! The directory of a spool: its owner, its lock, and its files.
+//! Opens, locks and manages the files of a spool, which is a writer's queue on disk. The directory records which
+//! cluster and database it belongs to.
 //!
 //! Invariants: a spool of another cluster, another database or a newer format is never modified. Records found on
 //! opening are made as durable as records appended later. A write that a crash left unfinished does not count as
@@ -30,11 +31,12 @@ use super::{
 
 /// The format version of the directory.
 const FORMAT: u32 = 1;
-/// The start of the `identity` file, which names the spool's owner.
+/// The start of the `identity` file, which names the spool's cluster and database.
 const TITLE: &str = "quorate spool ";
 /// The name prefix of segments that are kept because they are damaged.
 const DAMAGED: &str = "damaged-";
-/// Saved copies of unfinished writes may take at most 1/`UNFINISHED_PARTS` of a spool's size limit.
+/// If a crash interrupted an append, the unfinished end of the file is saved for inspection. These saved copies may
+/// take at most 1/`UNFINISHED_PARTS` of a spool's size limit.
 const UNFINISHED_PARTS: u64 = 16;
 /// The subdirectory in which refused points are saved.
 const REFUSED: &str = "refused";
@@ -74,9 +76,10 @@ pub(super) struct Opened {
     pub(super) sum: Totals,
     pub(super) last: Last,
     pub(super) renewals: Renewals,
-    /// The lowest unfinished sequence, according to the `sent` file.
+    /// The sequence number of the first record that may still need sending, according to the file `sent`.
     pub(super) floor: u64,
-    /// Bytes of damaged segments, unfinished writes and refused points.
+    /// Bytes of the files that are kept only for inspection: damaged segments, appends that a crash interrupted, and
+    /// refused points.
     pub(super) aside: u64,
     pub(super) next_refused: u64,
 }
@@ -86,12 +89,13 @@ pub(super) struct Opened {
 pub(super) struct Last {
     pub(super) place: u64,
     pub(super) version: Version,
-    /// The highest place of any record.
+    /// The highest position of any record in the order of the spool's writes.
     pub(super) highest_place: u64,
 }
 
 impl Directory {
-    /// Locks the directory for this owner, and lists its contents. `max_bytes` is the limit of the spool.
+    /// Locks the directory, checks that it belongs to the cluster and database in `owner`, and lists its contents.
+    /// `max_bytes` is the size limit of the spool.
     pub(super) fn open(&self, owner: &Owner, max_bytes: u64) -> Result<Opened, SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         self.disk.create_directory(&self.path).map_err(failed)?;
@@ -148,7 +152,8 @@ impl Directory {
         Ok(opened)
     }
 
-    /// Reads the file `renewed`. Removes it if the spool has no records, because the numbering of places then starts
+    /// Reads the file `renewed`, which says how the versions of records were replaced after clock corrections. The file
+    /// identifies records by number. So it is removed if the spool has no records, because the numbering then starts
     /// again.
     fn renewals(&self, has_records: bool) -> io::Result<Renewals> {
         let path = self.path.join(RENEWED);
@@ -167,7 +172,8 @@ impl Directory {
         }))
     }
 
-    /// Replaces the file `renewed`, durably.
+    /// Durably replaces the file `renewed`, which says how the versions of records were replaced after clock
+    /// corrections.
     pub(super) fn save_renewals(&self, renewals: &Renewals) -> io::Result<()> {
         quorate_segment::disk::replace(&*self.disk, &self.path.join(RENEWED), &renewals.encode())
     }
@@ -296,7 +302,8 @@ impl Directory {
         Ok(())
     }
 
-    /// The lowest unfinished sequence. Returns 0 if the `sent` file is missing or refers to none of these segments.
+    /// Reads from the file `sent` the sequence number of the first record that may still need sending. Returns 0 if the
+    /// file is missing or refers to none of these segments.
     fn floor(&self, segments: &[Segment]) -> u64 {
         let read = || {
             let mut bytes = [0; SENT_FILE_BYTES];
@@ -304,7 +311,8 @@ impl Directory {
                 self.disk.open(&self.path.join("sent"), Open::Read)?.read_at(0, &mut bytes)?;
             Ok::<_, io::Error>((count == SENT_FILE_BYTES).then_some(bytes))
         };
-        // The file is only an optimisation: without it, finished records are sent again.
+        // The file `sent` is only an optimisation. Without it, records that the cluster already has are sent again,
+        // which is harmless.
         let Ok(Some(bytes)) = read() else { return 0 };
         let noted = segments.iter().find_map(|segment| noted(&segment.header, &bytes));
         noted.unwrap_or(0)
@@ -335,7 +343,8 @@ impl Directory {
         Ok(path)
     }
 
-    /// Records this owner in a new spool, or checks that an existing spool belongs to this owner.
+    /// Writes the cluster and database in `owner` to a new spool's `identity` file, or checks that an existing spool
+    /// has the same ones.
     fn claim(&self, owner: &Owner) -> Result<(), SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         let path = self.path.join("identity");
@@ -408,8 +417,8 @@ fn read_bytes(file: &dyn DiskFile, most: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a segment's last readable record, and returns the running totals including it, with its place and version.
-/// Returns `None` if no record is readable.
+/// Reads a segment's last readable record, and returns the running totals including it, with its version and its
+/// position in the order of writes. Returns `None` if no record is readable.
 fn last_of(file: &dyn DiskFile, header: &Header) -> io::Result<Option<(Totals, Last)>> {
     let mut reader = Reader::new(file, header)?;
     let mut last = None;

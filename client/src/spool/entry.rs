@@ -1,4 +1,5 @@
-//! The content of one spool record: the points of one write, as line protocol.
+//! Encodes and decodes the records of a spool, which is a writer's queue on disk. A record has the points of one write,
+//! as line protocol.
 //!
 //! Invariants: decoding an entry gives back the same points, version and policy. Each record carries the totals of all
 //! earlier records, so the last record alone gives the highest version and the number of points. `docs/spec/spools.md` describes
@@ -33,7 +34,8 @@ pub(crate) struct Entry {
 /// The *place* of a record: its position in the order in which versions were assigned. Records may be appended in a
 /// different order.
 pub(super) fn place_of(meta: &RecordMeta) -> u64 {
-    // Earlier releases did not store a place, so the sequence number stands in for it.
+    // Earlier releases did not store this position and left `stamp` at 0. For their records, use the sequence number
+    // instead.
     if meta.stamp == 0 { meta.sequence } else { meta.stamp }
 }
 

@@ -1,8 +1,9 @@
-//! The writing side of a spool: appends with group commit, and removes finished segments.
+//! Appends records to a spool, which is a writer's queue on disk, with group commit. It also removes the segment files
+//! whose records have all been sent.
 //!
 //! Invariants: a record is acknowledged, and becomes readable, only after it is synced. A file is never appended to
 //! after a failed write or sync. A record that is refused for lack of space leaves no trace. A
-//! [`Committer`](quorate_segment::commit::Committer) runs this log, one group at a time.
+//! [`Committer`](quorate_segment::commit::Committer) runs this log, and passes it one group of requests at a time.
 
 use std::{io, path::PathBuf, sync::Arc, time::Instant};
 
@@ -56,7 +57,7 @@ pub(super) enum Item {
     Ended(u64),
     /// Saves these lines in `refused/`.
     Refused(Vec<u8>),
-    /// Saves the renewals, which replace the versions of records after a clock correction.
+    /// Saves the file that says how the versions of records were replaced after clock corrections.
     Renewed(Renewals),
 }
 
@@ -178,7 +179,8 @@ impl SpoolLog {
     ) -> Result<(), KeepError> {
         let waiting = self.writer.as_ref().map_or(0, |writer| writer.pushed() as u64);
         let mut bytes = self.catalog.bytes() + waiting;
-        // The record may start a new segment, which needs a header and a proof mark.
+        // The record may start a new segment, which needs space for a header and for the marker that shows how far it
+        // was synced.
         let needed = header::LENGTH + proof::MARK + record::total(entry.encoded_len() as u64);
         if bytes + needed > self.max_bytes
             && let Ok(aside) = self.directory.aside()
@@ -264,7 +266,8 @@ impl SpoolLog {
                 error
             }
         };
-        // No record was accepted, so their sequences are reused, in a new file if this one failed.
+        // The flush has failed, so none of these records counts. Reset the sequence number and the totals, so that the
+        // next records reuse the numbers. After an I/O error, those records go into a new file.
         self.next_sequence = sequence;
         self.sum = before;
         let error = self.failed(error);
@@ -291,7 +294,8 @@ impl SpoolLog {
                 disk.remove(&path.join(name::of(number)))
             };
             if let Err(error) = removed {
-                // The next writer finds the file and sends its points again, which is harmless.
+                // The file stays behind. The next writer that opens the spool sends its points again, which is
+                // harmless.
                 tracing::warn!(%error, directory = %path.display(), "a file of a spool cannot be removed");
             }
         }

@@ -1,7 +1,8 @@
-//! Decides whether points that the cluster has not taken wait in a spool, or are set aside in `refused/`.
+//! Decides what a spool (a writer's queue on disk) does with points whose write has failed. It either keeps retrying
+//! them, or gives up and saves them in its subdirectory `refused/`.
 //!
-//! Invariant: points are set aside only for a fault in the points themselves. Any other failure, even an unknown one,
-//! would affect the later points too, and ends with time or with an operator's help.
+//! Invariant: the spool gives up only if the points themselves are at fault. Any other failure, even an unknown one,
+//! would affect the later points too. Such a failure ends with time or with an operator's help, so the points wait.
 
 use quorate_protocol::code::Code;
 

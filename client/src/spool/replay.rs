@@ -1,4 +1,4 @@
-//! Sends the records of a spool to the cluster, oldest first.
+//! The background task that sends the records of a spool (a writer's queue on disk) to the cluster, oldest first.
 //!
 //! Invariants: every record is sent with the version that its points got when they were pushed, unless a clock
 //! correction has replaced it. A record is removed only when its points have reached their level, or were refused
@@ -44,18 +44,19 @@ pub(crate) struct Replay {
     ready: VecDeque<StoredEntry>,
     /// Sequences of the records that were read and are not finished yet.
     open: BTreeSet<u64>,
-    /// The lowest unfinished sequence, as last reported to the store.
+    /// The sequence number of the oldest unfinished record, as last reported to the `Store`, which may remove all
+    /// earlier records.
     floor: u64,
     in_flight: JoinSet<Delivery>,
-    /// The place and sequence of each record in flight.
+    /// For each record in flight, its position in the order of writes, and its sequence number in the spool.
     sending: BTreeSet<(u64, u64)>,
-    /// Records with refused points that wait for an earlier record that is still in flight, so that refused lines are
-    /// saved in their original order.
+    /// Records whose points the cluster has refused while an earlier record is still in flight. They wait here for that
+    /// record, so that refused lines are saved in their original order.
     early: BTreeMap<(u64, u64), Delivery>,
     /// Bytes of lines in flight and in `early`.
     bytes: usize,
     refusals: Refusals,
-    /// Whether the replay must send no more records, because one could not be sent while the writer was closing.
+    /// Whether this task must stop sending, because a record could not be sent while the writer was closing.
     is_over: bool,
     /// Signals the end of this task when it is dropped, even after a panic.
     _drained: DropGuard,

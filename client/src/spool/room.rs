@@ -1,7 +1,11 @@
-//! Decides how much of its disk a spool may use.
+//! Decides how much disk space a spool may use. A spool is a directory in which a writer queues points while the
+//! cluster does not accept them.
 //!
-//! Invariant: a spool leaves enough disk space free that it can be emptied. Refused points are saved before their
-//! records are removed, so a spool that had filled the disk would be stuck. This module does no I/O.
+//! Invariant: a spool never fills its disk, because emptying the spool can need free space. When the cluster refuses
+//! queued points permanently, the spool first copies them to a file in `refused/`, and only then removes them from the
+//! queue. On a full disk that copy would fail, and the points could never be removed.
+//!
+//! This module does no I/O.
 
 /// The size at which a new segment starts. Space is freed one segment at a time.
 const SEGMENT_BYTES: u64 = 8 << 20;

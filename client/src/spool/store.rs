@@ -1,4 +1,5 @@
-//! An open spool, which a writer appends to and its replay reads from.
+//! An open spool, which is a writer's queue on disk. The writer appends points to it, and a background task (the
+//! *replay*) reads them and sends them to the cluster.
 //!
 //! Invariants: points that [`Store::keep`] has accepted are sent by this process, or by the next process that opens the
 //! spool. The directory is unlocked once [`Store::finish`] has returned.
@@ -26,13 +27,14 @@ use super::{
 };
 use crate::core::versions::Renewal;
 
-/// The limits of group commit: the bytes per sync, which the last record of a group may exceed, and the bytes that may
-/// queue for a sync.
+/// The limits of group commit. `group_bytes` is the amount that one sync covers, which the last record may exceed.
+/// `queue_bytes` is the amount that may wait for a sync.
 const LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
 /// Bytes of lines that are read at once.
 const READ_BYTES: usize = 1 << 20;
-/// How much lower than the first record's place another record's place may be. Batches that are in flight together are
-/// appended in any order.
+/// How many positions earlier than the spool's first record another record may be, in the order in which the writes
+/// began. Batches that are in flight together are appended in any order, so the first record is not always the earliest
+/// write.
 const MAX_REORDERING: u64 = 1_000_000;
 
 /// An open spool.
@@ -40,18 +42,19 @@ pub(crate) struct Store {
     directory: Arc<Directory>,
     pub(super) catalog: Arc<Catalog>,
     committer: Committer<SpoolLog>,
-    /// A ticket of the client and the place in the spool that corresponds to it. Later tickets map to places at the
-    /// same offset.
+    /// Converts between two numberings of writes. The first value is a write's number in this client (its ticket), and
+    /// the second is the same write's number in the spool (its place), which survives restarts. Later writes keep the
+    /// same difference between the two.
     origin: (u64, u64),
     renewals: Mutex<Renewals>,
     /// How long the cluster may take before points go to the disk.
     pub(crate) cluster_timeout: Duration,
     close_timeout: Duration,
-    /// Cancelled when the writer closes. The replay then sends as many records as it can, without retries.
+    /// Cancelled when the writer closes. The background task then sends as many records as it can, without retries.
     pub(super) closing: CancellationToken,
-    /// Cancelled when the replay must stop sending.
+    /// Cancelled when the background task must stop sending records.
     pub(super) stopped: CancellationToken,
-    /// Cancelled when the replay has ended.
+    /// Cancelled when the background task that sends records has ended.
     pub(super) drained: CancellationToken,
 }
 
@@ -59,14 +62,14 @@ pub(crate) struct Store {
 pub(crate) struct Found {
     /// The range of the spooled points' versions, from the first record's version to the highest.
     pub(crate) versions: RangeInclusive<Version>,
-    /// The range of places that the spooled records may have.
+    /// The range of positions that the spooled records may have in the order of the spool's writes.
     places: Range<u64>,
     pub(super) cursor: Cursor,
     pub(super) first: Vec<StoredEntry>,
 }
 
 impl Found {
-    /// The number of places that the spooled records may have.
+    /// The number of positions in the order of writes that must be reserved for the spooled records.
     pub(crate) const fn count(&self) -> u64 {
         self.places.end.saturating_sub(self.places.start)
     }
@@ -150,12 +153,14 @@ impl Store {
         Ok((store, Found { versions, places, cursor, first }))
     }
 
-    /// Maps this ticket to the first place of the records that were found on opening.
+    /// Aligns the client's numbering of writes (tickets) with the spool's numbering (places). `ticket` is the first of
+    /// the numbers that the client has reserved for the records in `found`.
     pub(crate) const fn number_from(&mut self, ticket: u64, found: &Found) {
         self.origin = (ticket, found.places.start);
     }
 
-    /// The place of a write that began after the spool was opened.
+    /// Converts a write's number in this client to its number in the spool, which survives restarts. The write must
+    /// have begun after the spool was opened.
     const fn place(&self, ticket: u64) -> u64 {
         self.origin.1.saturating_add(ticket.saturating_sub(self.origin.0))
     }
@@ -165,7 +170,8 @@ impl Store {
         self.renewals.locked().version(stored.place, stored.entry.version)
     }
 
-    /// Applies a renewal of the client's versions to the spooled records, and returns when it is synced.
+    /// Replaces the versions of the spooled records after a clock correction, as the client has done for its other
+    /// writes. Returns when the replacement is synced to disk.
     pub(crate) async fn renew(&self, renewal: Renewal) {
         let is_empty = self.stats().points == 0;
         let all = {
@@ -224,7 +230,7 @@ impl Store {
         read.await.unwrap_or((before, Vec::new()))
     }
 
-    /// Lets the replay send the remaining records, for at most the spool's `close_timeout`.
+    /// Lets the background task send the remaining records, for at most the spool's `close_timeout`.
     pub(crate) async fn send_rest(&self) {
         self.closing.cancel();
         // Points that are not sent in time stay in the spool.

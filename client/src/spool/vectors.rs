@@ -1,4 +1,4 @@
-//! Checks the encoding and decoding of spool files against the vectors of the specification.
+//! Checks the encoding and decoding of spool files against the test vectors of the specification.
 //!
 //! Invariant: a vector never changes while the format stays the same. An independent program generated the vectors.
 
@@ -79,7 +79,7 @@ fn records_are_written_and_read_as_specified() {
     }
 }
 
-/// The vector's records store no places, like the records of 0.1.3 and earlier.
+/// Like the records of 0.1.3 and earlier, those in this test vector do not store their position in the order of writes.
 #[tokio::test]
 async fn a_spool_of_an_earlier_release_opens_and_can_get_new_versions() {
     let disk = MemoryDisk::new();

@@ -1,8 +1,8 @@
-//! Back-pressure: makes a write wait until the client's budget has enough free bytes.
+//! Back-pressure: makes a write wait until the client's memory budget for writes in flight has enough free bytes.
 //!
 //! Invariants: writes get the budget in the order in which they asked, but a few small ones may overdraw it. While a
-//! write waits, the client stops waiting for slow owners of parts that have already reached their level, to free their
-//! share ([`crate::core::backlog`]).
+//! write waits, the client frees budget by giving up copies for slow owners. It does so only for parts that have
+//! already reached their level ([`crate::core::backlog`]).
 
 use std::pin::pin;
 
@@ -26,7 +26,8 @@ impl Call<'_> {
         }
         let begun = Instant::now();
         let backlog = &self.core.backlog;
-        // Tell the backlog that a write is waiting, so that it soon gives up copies for slow owners.
+        // Register that this write is waiting. The client then frees budget by giving up other writes' copies for slow
+        // owners.
         let _wanted = backlog.want(bytes as usize);
         let share = match self.full {
             Full::Refuse => None,

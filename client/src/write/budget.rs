@@ -1,4 +1,4 @@
-//! The client's budget for encoded parts in flight.
+//! Reserves bytes in the client's write budget, which limits the memory of encoded parts in flight.
 //!
 //! Invariant: a [`Share`] reserves its bytes until it is dropped. A write takes a share for each part, and holds it
 //! until the part's last copy has finished.

@@ -1,6 +1,6 @@
-//! Coordinates one write, which a server would do in Cassandra. The client looks up the retention
-//! policy, takes a version from its hybrid logical clock, splits the rows into one *part* for each
-//! shard, and waits until every part has reached the consistency level.
+//! Coordinates one write, as a coordinator node does in Cassandra. The client looks up the retention policy, takes a
+//! version from its hybrid logical clock, splits the rows into one *part* for each shard, and waits until every part
+//! has reached the consistency level.
 //!
 //! [`crate::write::encode`] makes the parts, [`crate::write::part`] decides whether one has reached
 //! its level, and [`crate::write::retry`] makes further attempts.
@@ -104,18 +104,19 @@ pub(super) struct Call<'a> {
     pub(super) version: Version,
     /// Whether `version` is fixed, so that all attempts are sent with it.
     pub(super) stamped: bool,
-    /// The time against which the retention of rows is checked: the client's clock, or the trusted time if that is
-    /// earlier.
+    /// The time against which the retention of rows is checked: the client's clock, or the time by which the cluster
+    /// expires data if that is earlier.
     pub(super) latest_time: u64,
     /// The write's position in the order of the client's writes. It is `None` if the caller supplied the version.
     pub(super) ticket: Option<Arc<Ticket>>,
-    /// Whether the write ends with this call, which makes its versions final. It is false for a writer, which makes
-    /// further calls with the same ticket.
+    /// Whether the write ends with this call, which makes its versions final. It is false for a `Writer`, which retries
+    /// a batch with further calls that share one `ticket`.
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
     convert_integers: bool,
-    /// This write's claim on the types of its new fields, held until they are registered.
+    /// Announces the types that this write wants for its new fields, until they are registered. Later writes of this
+    /// client that want other types wait for it.
     pub(super) claim: Option<Claim<'a>>,
     pub(super) notes: Notes,
     pub(super) outcomes: Outcomes,
@@ -320,7 +321,8 @@ impl<'a> Call<'a> {
             return rest;
         }
         self.refuse(conflicts);
-        // Other rows may have waited only for the refused rows, so route the rest again.
+        // A valid row is held back if a refused row has the same series and time. The refused rows have now failed, so
+        // route the remaining rows again.
         let (rest, conflicts) = self.send_ready(map, database, policy, Some(&rest.rows)).await;
         self.refuse(conflicts);
         rest
@@ -338,7 +340,7 @@ impl<'a> Call<'a> {
         let mut routed = self.stamp_and_route(map, database, policy, only).await;
         if routed.dropped.is_some() {
             // Expired rows are dropped without being sent, so no node would notice if this machine's clock were far
-            // ahead. Check their age against the cluster's trusted time.
+            // ahead. So check their age again, against the time by which the cluster expires data.
             let time = self.core.trusted_time(self.halfway_deadline()).await.unwrap_or(0);
             if time < self.latest_time {
                 self.latest_time = time;
@@ -372,8 +374,9 @@ impl<'a> Call<'a> {
         all_tried
     }
 
-    /// Routes rows once the first dials have ended. Fixes the write's version before any row is sent, after a quorum of
-    /// the owners has reported its highest version.
+    /// Assigns the rows to shards, and chooses the write's version. A new client first waits for its connections,
+    /// because each node reports its highest version on connecting. The version is fixed after a quorum of the owners
+    /// has done so, and before any row is sent.
     async fn stamp_and_route(
         &mut self,
         map: &ClusterMap,

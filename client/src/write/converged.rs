@@ -134,7 +134,8 @@ async fn follow(
 ) -> CopyStatus {
     match Admin::new(core).hint_fate(holder, owner, sequence, request_timeout(deadline)).await {
         Ok(Fate::Delivered) => {
-            // The delivery proves that the owner is alive, so redial it now if it is disconnected.
+            // The hint was delivered, so the owner is alive. If the client has no connection to the owner, redial it
+            // now.
             core.pool.nudge(owner);
             CopyStatus::Stored
         }

@@ -1,11 +1,11 @@
-//! Delivers one owner's copy of one part, and falls back to hinted handoff. The part's collector
-//! starts one such task for each owner.
+//! Delivers one owner's copy of one part, and falls back to hinted handoff. The task that counts the part's
+//! acknowledgements (its *collector*) starts one such task for each owner.
 //!
 //! Invariant: the task runs until the copy is stored, kept as a hint, marked for repair or refused. The owner's state
 //! decides which:
 //!
-//! - An owner without a live connection gets a hint at once. Any live node may keep that hint. If
-//!   a node has no space for it and another owner has stored the part, a repair mark replaces it.
+//! - An owner without a live connection gets a hint at once. Any live node may keep that hint. If a node has no space
+//!   for the hint, and another owner has stored the part, the client leaves a repair mark instead.
 //! - A busy or slow owner gets a repair mark instead, because hints would amplify an overload. The
 //!   client waits for a slow owner until the deadline. Once the level is reached, it stops earlier
 //!   if other writes need the memory or the client is closed ([`crate::core::backlog`]).
@@ -49,8 +49,8 @@ mod message;
 
 /// Delay before a retry if the node's answer suggested none.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
-/// The first and the longest pause before retrying an owner that has withdrawn because of its disk. Each attempt sends
-/// the whole part.
+/// The first and the longest pause before retrying an owner that has stopped taking writes because its disk is
+/// unhealthy. Each attempt sends the whole part.
 const WITHDRAWN_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_WITHDRAWN_PAUSE: Duration = Duration::from_secs(1);
 
@@ -73,18 +73,19 @@ pub(crate) enum Placed {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FullNode {
     node: NodeId,
-    /// Whether the node has stored its own copy from the same message. The collector may not have recorded that yet.
+    /// Whether the node has stored its own copy from the same message. The shared record of the copies' progress may
+    /// not show that yet.
     has_stored: bool,
 }
 
-/// A hint for `target` that is piggybacked on a message to another node. `done` is dropped without a result if that
-/// node did not take the hint, but a different node may.
+/// A hint for `target` that is piggybacked on a message to another node. `done` receives that node's answer. It is
+/// dropped without an answer if the node did not take the hint and another node should be tried.
 #[derive(Debug)]
 pub(crate) struct Carry {
     pub(crate) target: NodeId,
     pub(crate) done: oneshot::Sender<Placed>,
     pub(crate) under_way: HintInFlight,
-    /// Why the owner needs a hint. This is recorded in the write's history.
+    /// Why the owner needs a hint. This is recorded in the write's optional step-by-step log.
     pub(crate) why: Code,
 }
 
@@ -92,7 +93,7 @@ pub(crate) struct CopyTask {
     pub(crate) core: Arc<Core>,
     pub(crate) part: Arc<Part>,
     pub(crate) goal: Goal,
-    /// The id of the part's entry in the client's backlog.
+    /// The part's id in the client's `Backlog`, which decides when to stop waiting for slow owners.
     pub(crate) backlog_id: u64,
     /// The progress of all copies of the part.
     pub(crate) record: CopyTracker,
@@ -198,7 +199,8 @@ impl CopyTask {
             }
             Some(other) => other,
             None => {
-                // The hints in this message may be on disk. The copies that wait for them try another holder.
+                // The abandoned message may also have carried hints for other owners. Record that those hints may be on
+                // disk, and then drop them, so that the tasks of those owners try another node.
                 carry.iter().for_each(|carry| carry.under_way.placed());
                 drop(carry);
                 self.send(Event::LetGo { owner: self.index }).await;
@@ -259,7 +261,8 @@ impl CopyTask {
                 code => hopeless(code),
             };
             if is_over {
-                // Resolve the hints in this message before the collector learns of the refusal.
+                // Drop the hints that travelled with this copy before reporting the refusal. While they count as in
+                // flight, the part's failure could not be reported as definite.
                 carry.clear();
                 if let Some(pass) = pass {
                     pass.worked();
@@ -283,8 +286,8 @@ impl CopyTask {
                 continue;
             }
             carry.clear();
-            // An `Io` error for a part that was not written means that the node has withdrawn because of its disk. The
-            // node may be back at any moment.
+            // An `Io` error for a part that was not written means that the node has stopped taking writes because its
+            // disk is unhealthy. The node may be back at any moment.
             let is_withdrawn = error.code == Code::Io && !error.sent;
             if is_withdrawn {
                 self.core.doubt(self.owner);
@@ -355,10 +358,11 @@ impl CopyTask {
                         }
                         is_full = true;
                     }
-                    // The shard group is being truncated. That will soon decide whether the part still belongs to the
-                    // group, so retry.
+                    // The shard group is being ended early, and its new end time is not agreed yet. Retry, because it
+                    // will soon be known whether the part still belongs to the group.
                     Ok(Placed::Refused { code: Code::GroupClosing, .. }) => closing = true,
-                    // This holder's own clock may be the wrong one, so try the other candidates.
+                    // This node finds the part's version too far in the future. But its own clock may be wrong, so try
+                    // the other nodes.
                     Ok(Placed::Refused { code: Code::ClockSkew, index }) => too_early = Some(index),
                     Ok(Placed::Refused { code, index }) if holders.is_empty() => {
                         return self.refused(code, index).await;
@@ -387,8 +391,8 @@ impl CopyTask {
                 return self.abandon();
             }
             sleep(backoff.step()).await;
-            // Keep the hint gate open during this attempt, so that the write is not reported as definitely failed
-            // meanwhile.
+            // This attempt may store the part. Count it as a hint in flight, so that the write is not reported as
+            // definitely failed meanwhile.
             let Some(_under_way) = self.part.gate.enter() else { return };
             if self.core.is_live(self.owner)
                 && matches!(
@@ -430,8 +434,8 @@ impl CopyTask {
         found.is_none_or(|found| found.shard.epoch != self.part.epoch)
     }
 
-    /// Reports that no node will take a hint for this owner. The shard was dropped, its group was truncated, or a
-    /// co-owner refused the part's series, which a hint must not bring in either.
+    /// Reports that no node will take a hint for this owner. The shard was dropped, its group was ended early, or a
+    /// co-owner refused the part because of the limit on series. A hint must not bypass that limit.
     async fn refused(&self, code: Code, index: MetaIndex) {
         let detail = format!("shard {}{}", self.part.shard, advice(Some(code)));
         self.send(Event::Refused { owner: self.index, code, index, detail }).await;
@@ -461,8 +465,8 @@ impl CopyTask {
         if self.part.gate.closed() {
             return false;
         }
-        // Try the node with the full queue first. It has just marked the same time range itself, so it needs no further
-        // sync.
+        // Try the node with the full hint queue first. When it refused the hint, it stored a repair mark for the same
+        // time range itself, so it can answer without another sync.
         let mut sources: Vec<NodeId> = Vec::new();
         if full.has_stored {
             sources.push(full.node);
@@ -491,8 +495,9 @@ impl CopyTask {
         live
     }
 
-    /// Extends the deadline of one attempt, so that it can distinguish an unresponsive owner, which gets a hint, from a
-    /// slow owner. The caller does not wait for the extra time.
+    /// Extends the deadline of one attempt until the transport has had time to detect a dead connection. A dead owner
+    /// then gets a hint, and is not mistaken for a slow owner, which gets a repair mark. The write's caller does not
+    /// wait for the extra time.
     fn extended(&self, goal: Goal) -> Goal {
         let rtt =
             self.core.connection(self.owner).map(|connection| connection.rtt()).unwrap_or_default();
@@ -516,7 +521,8 @@ impl CopyTask {
             self.span.record("outcome", outcome);
             metrics::counter!("quorate_client_copies_total", "outcome" => outcome).increment(1);
         }
-        // The send cannot fail in normal operation, because the collector listens until the last sender is gone.
+        // The send cannot fail in normal operation, because the part's task receives events until the last sender is
+        // gone.
         let _ = self.events.send(event).await;
     }
 }

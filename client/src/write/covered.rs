@@ -1,4 +1,5 @@
-//! Fails the rows of a write that a deletion covers.
+//! Reports the rows of a write as failed if a deletion covers them. A deletion covers the matching values up to its own
+//! version, so it can also cover a write that arrives later with an older version.
 //!
 //! An owner stores a part without the values that a deletion covers, and reports the rows that had them. Its copy
 //! counts towards the level, so the other rows succeed.
@@ -9,7 +10,8 @@
 //!   deletion, so a write at quorum learns of each one.
 //! - A covered row never gets another version.
 //! - If a covered row has a field that was dropped after the row was encoded, the row is sent again with the field's
-//!   new id. Its version alone then decides whether it is stored.
+//!   new id. Dropping a field deletes all values with its old id, so only this second attempt shows whether the row's
+//!   version is too old.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -54,8 +56,8 @@ pub(crate) struct Covered {
 #[derive(Default)]
 struct Named {
     deleted: BTreeSet<RowId>,
-    /// Rows of measurements that were encoded with the id of a dropped field. The deletion may cover only that old id,
-    /// so these rows are sent again.
+    /// Rows that must be sent again, because their measurement was encoded with the id of a field that has since been
+    /// dropped. The deletion may cover only that old id, so the rows may succeed with a new one.
     retired: BTreeSet<RowId>,
 }
 

@@ -1,7 +1,8 @@
 //! Keeps a write from bringing a dropped field back, and from being refused because of one.
 //!
-//! A batch names its fields, so an old batch, such as one from a spool, would register a dropped field again with its
-//! old type. Also, a map from before the drop would refuse the field's new type.
+//! A batch refers to fields by name. So an old batch, such as one that waited in a spool on disk, would register a
+//! dropped field again with its old type. Conversely, a client whose map is from before the drop would refuse a write
+//! that gives the field a new type.
 //!
 //! Invariants: a write whose version is fixed registers no field that was dropped at or after that version. It leaves
 //! the values of such a field out, stores the other values of their rows, and reports those rows as covered. Rows that
@@ -38,7 +39,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) struct Drops(BTreeSet<(Option<Bytes>, Option<Bytes>)>);
 
 impl Drops {
-    /// Reads the answer to [`ListDrops`] for a write to this policy. Earlier nodes send only the first of its two lists.
+    /// Reads the answer to [`ListDrops`] for a write to this policy. The answer has two lists: the names dropped in the
+    /// whole database, and those dropped in single policies. Nodes of earlier releases send only the first list.
     fn decode(payload: &[u8], policy: PolicyId) -> postcard::Result<Self> {
         let (mut names, rest): (BTreeSet<_>, _) = postcard::take_from_bytes(payload)?;
         if !rest.is_empty() {
@@ -59,8 +61,8 @@ impl Drops {
     }
 
     /// Returns the selected rows that have a value of a dropped field, plus the rows with the same series and time,
-    /// ascending. Such duplicates must fail together. Otherwise a resend could bring back values that the other row has
-    /// replaced.
+    /// ascending. Rows with the same series and time must fail together. If only the earlier one failed, resending it
+    /// could overwrite the values of the later one.
     pub(super) fn rows(&self, batch: &Batch, selection: &Selection) -> Vec<RowId> {
         let mut rows = BTreeSet::new();
         for ((at, measurement), selected) in (0_u32..).zip(batch.measurements()).zip(selection) {
@@ -128,7 +130,8 @@ impl Call<'_> {
         match self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await {
             Ok((_, (_, list))) => Drops::decode(&list, policy)
                 .map_err(|why| Error::refused(Code::Internal, why.to_string())),
-            // A cluster drops nothing while it has a member of an earlier version.
+            // The node is too old to list dropped fields. No field can be dropped while the cluster has such a node, so
+            // the list is empty.
             Err(error) if error.code() == Code::Unsupported => Ok(Drops::default()),
             Err(error) => Err(error),
         }

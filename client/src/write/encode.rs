@@ -1,4 +1,4 @@
-//! Turns the routed rows of a write into parts, and starts them.
+//! Encodes the rows of a write into parts, once they are assigned to shards, and starts to send each part.
 //!
 //! Invariants: each part is encoded once, fits into a frame, and has its share of the budget before it starts. Every row
 //! ends in a started part or fails definitely. This module extends [`super::Call`].

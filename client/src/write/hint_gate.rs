@@ -1,10 +1,11 @@
-//! The gate that decides whether hints for a part may still be placed.
+//! Keeps the client from placing a hint for a part after it has told the caller that the part was not stored. Each part
+//! has a *gate* for this, which all of its copies share.
 //!
 //! Invariant: a part that was reported as definitely failed has no hint on any node, and never gets one.
 //!
-//! A copy must pass the gate before it places a hint. The collector closes the gate before it reports a definite
-//! failure, which succeeds only while no hint is durable, in flight or of unknown outcome. It also closes the gate when
-//! another attempt takes the part over. The gate never reopens.
+//! A copy must pass the gate before it places a hint. The part's task closes the gate before it reports a definite
+//! failure. Closing succeeds only while no hint is durable, in flight or of unknown outcome. The task also closes the
+//! gate when another attempt takes the part over. The gate never reopens.
 
 use std::sync::{Arc, Mutex};
 
@@ -45,8 +46,9 @@ impl Gate {
         state.closed
     }
 
-    /// Records that an owner has the part, or may have it, so that the gate cannot close. Otherwise, if the owner had
-    /// refused an earlier attempt, the collector could report a definite failure before it reads the new event.
+    /// Records that an owner has the part, or may have it. `close` then fails, so the part cannot be reported as
+    /// definitely failed. This covers the moment before the part's task receives the owner's answer, when it may know
+    /// only that the owner refused an earlier attempt.
     pub(crate) fn keep_open(&self) {
         self.0.locked().placed = true;
     }
@@ -63,8 +65,8 @@ impl Gate {
 }
 
 impl HintInFlight {
-    /// Records that the hint is durable, or may be. Call this before reporting the hint's result; otherwise the gate
-    /// could close in between.
+    /// Records that the hint is durable, or may be. Call this before reporting the hint's result. Otherwise the part
+    /// could be reported as definitely failed in between.
     pub(crate) fn placed(&self) {
         self.0.keep_open();
     }

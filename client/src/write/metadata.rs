@@ -2,9 +2,9 @@
 //!
 //! Invariants:
 //!
-//! - Rows that need no new metadata are sent before any command is proposed. The exception is a row with the same
-//!   series and time as a waiting row. It succeeds or fails with that row, unless that row's field is refused
-//!   permanently.
+//! - Rows that need no new metadata are sent before any command is proposed. The exception is a *held* row, which has
+//!   the same series and time as a row that waits for metadata. The two succeed or fail together, unless the waiting
+//!   row's field is refused permanently.
 //! - A row whose group is refused registers no field. So groups are created first, and the fields are chosen again after a
 //!   refusal, or if another write has given one of them another type.
 //! - Each command creates as many items as its limits allow, and the write proposes as many commands as it needs.
@@ -131,7 +131,8 @@ impl Call<'_> {
                 let database = rest.lacks.database;
                 let policy = rest.lacks.policy;
                 rest = self.send_known(&map, database, policy, Some(&others)).await;
-                // Not all fields were requested, so a permanent refusal of some says nothing about the others.
+                // After the failure to create a group, the remaining fields were not requested. So forget a permanent
+                // refusal of some fields, which must not fail the rows that need other fields.
                 not_created.fields.take_if(|(code, _)| code.class() == Class::Never);
             }
             if not_created.fields.is_some() || rest.count() >= rows {
@@ -200,8 +201,9 @@ impl Call<'_> {
     /// Fails the rows that still lack metadata. Rows whose group exists fail with the `fields` refusal.
     async fn give_up(&mut self, mut rest: Rest, fields: Option<Refusal>) {
         let map = self.core.topology.map();
-        // Send the held rows only after these permanent refusals. After any other error, a spool would resend the
-        // failed rows later, with the same version as the held rows.
+        // Some valid rows were held back, because they have the same series and time as a row that lacks a field. Send
+        // them only if that field was refused permanently. After any other error, a spool would resend the failed row
+        // later with the same version, and the later of the two rows might not win.
         if let Some((Code::LimitExceeded | Code::Invalid | Code::TooLarge, _)) = fields {
             self.release_held(&mut rest, &map).await;
         }
@@ -262,8 +264,9 @@ impl Call<'_> {
         }
         if let Some((code, detail)) = &not_created.groups {
             lacks.fields.clear();
-            // The rows of these groups may be retried, so later rows must not choose the field types in their place.
-            // `NoNodes` is the exception: it can last long, and fields can be registered despite it.
+            // If the failure is temporary, the rows of the missing groups may be retried. The earliest row must decide
+            // a field's type, so the other rows with new fields fail too, instead of registering them first. `NoNodes`
+            // is the exception, because it can last long and does not prevent registering fields.
             if code.class() != Class::Never && *code != Code::NoNodes {
                 not_created.fields = Some((*code, detail.clone()));
             }
@@ -346,8 +349,9 @@ impl NotCreated {
     }
 }
 
-/// Records a refusal. The first refusal is kept, unless it is permanent and the new refusal is retryable. A caller
-/// discards rows with a permanent error, but some of the rows may only need metadata that can still be created.
+/// Records a refusal. All waiting rows fail with the one refusal that is kept. That is the first one, unless it is
+/// permanent and the new refusal is retryable. A permanent error would make the caller discard all those rows, although
+/// some may succeed on a retry.
 fn note(told: &mut Option<Refusal>, refusal: Refusal) {
     let stays = |(code, _): &Refusal| code.class() == Class::Never;
     if told.as_ref().is_none_or(|told| stays(told) && !stays(&refusal)) {
@@ -407,8 +411,9 @@ impl Missing {
         policy.is_none_or(|policy| policy.group_at(time).is_none())
     }
 
-    /// Removes the items that now exist from a step, and refills it up to the limits of a command. Returns whether a field
-    /// exists with another type than was chosen.
+    /// Updates `step`, the fields and groups to request next. Removes those that the map now has, and adds more, up to
+    /// the limits of one command. Returns whether the map has one of the fields with a different type than this write
+    /// wants.
     fn fill(&mut self, step: &mut Step, map: &ClusterMap, now: i64) -> bool {
         step.times.retain(|time| self.lacks_group(map, *time));
         while step.times.len() < MAX_NEW_GROUPS
@@ -418,7 +423,8 @@ impl Missing {
                 step.times.push(time);
             }
         }
-        // Choose no fields yet if a group in the future is still to be requested, because that group may be refused.
+        // Choose no fields yet if a shard group with a future time has still to be requested. The cluster may refuse
+        // that group, and its rows must then not register any field.
         if self.times.back().is_some_and(|last| *last > now) {
             return false;
         }
@@ -432,7 +438,8 @@ impl Missing {
             }
             bytes += new.measurement.len() + new.field.len();
             if bytes > STEP_BYTES && !step.fields.is_empty() {
-                // The step's previous fields all fitted, so this field came from the queue and goes back to it.
+                // The command is full, so put this field back into the queue. It did come from the queue, because the
+                // fields that were already in `step` fitted before and are added first.
                 self.fields.push_front(new);
                 break;
             }

@@ -18,7 +18,7 @@ use quorate_protocol::{
     schema::{FieldType, MAX_FIELDS},
 };
 
-/// Why a row with a new field cannot be stored, whatever becomes of the other rows.
+/// Why a row with a new field cannot be stored, regardless of the other rows in its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
     TwoTypes,

@@ -71,13 +71,13 @@ impl Outcomes {
         !self.failed.is_empty() || self.parts.iter().any(|(_, why)| why.is_some())
     }
 
-    /// Waits for every started part. Returns the parts that may be routed again, and the index of the map that this
-    /// needs.
+    /// Waits for every started part. Returns the parts whose shard group has changed, so that their rows may be routed
+    /// again. Also returns the lowest map index that has all those changes.
     pub(super) async fn collect(&mut self) -> (Moved, Option<MetaIndex>) {
         let mut moved = Vec::new();
         let mut newest = None;
         for Started { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
-            // If the collector has ended without a result, the client was closed.
+            // If the part's task has ended without a result, the client was closed.
             let Ok(PartResult { receipt, failure, covered, version, needs_version }) = result.await
             else {
                 self.failed.push(FailedRows {
@@ -142,8 +142,8 @@ impl Outcomes {
         self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));
     }
 
-    /// Builds the result of a write that was first sent with `version`. If a `ticket` is given, its versions become
-    /// final here.
+    /// Builds the result of a write that was first sent with `version`. If the write's `ticket` (its position among the
+    /// client's writes) is given, the write's versions become final here.
     pub(super) fn finish(
         self,
         version: Version,

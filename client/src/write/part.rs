@@ -9,12 +9,11 @@
 //! every owner's copy ends up stored, hinted or marked for repair, unless the client gives up on
 //! all nodes, which it counts.
 //!
-//! After routing, the part's shard group may be truncated or dropped, or get other owners. Then:
+//! After routing, the part's shard group may be truncated (ended early) or dropped, or get other owners. Then:
 //!
-//! - If every owner refuses the part definitely, no node has it, and its rows may be routed again
-//!   as new parts. This is the usual case: a truncation never moves a group's end before a point
-//!   that any member has, so one `OutOfGroup` holds for all owners (`docs/spec/metadata.md`,
-//!   section 12).
+//! - If every owner refuses the part definitely, no node has it, and its rows may be routed again as new parts. This is
+//!   the usual case. A truncation never moves a group's end before a point that any member has, so if one owner answers
+//!   `OutOfGroup`, the others do too (`docs/spec/metadata.md`, section 12).
 //! - If a node has the part, or may have it, the part stays in its shard, because rows in two
 //!   shards would be read twice. The missing copies are marked for repair on the nodes that have
 //!   the part.
@@ -67,7 +66,8 @@ use crate::{
 pub(crate) struct Part {
     pub(crate) batch: BatchId,
     pub(crate) version: Version,
-    /// Whether the part is flagged as having a version ahead of the client's clock.
+    /// Whether the part's version is ahead of the client's clock. The owners are told so, and report that version to
+    /// later writes, which must exceed it.
     pub(crate) is_ahead: bool,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
@@ -88,12 +88,12 @@ pub(crate) struct Part {
     pub(crate) refusals: Refusals,
     /// The versions of other writes that nodes have reported so far.
     pub(crate) reported: Reported,
-    /// Records the part's steps if the caller asked for a history.
+    /// Records the part's steps if the caller asked for a step-by-step log of the write.
     pub(crate) notes: Notes,
 }
 
 impl Part {
-    /// Copies the part for another attempt, without the answers and the hint gate of this attempt.
+    /// Copies the part for another attempt, without this attempt's answers and its record of hints.
     pub(super) fn again(&self) -> Self {
         Self {
             owners: self.owners.clone(),
@@ -112,7 +112,8 @@ impl Part {
 /// The write that waits for a part's result.
 struct Caller {
     answer: oneshot::Sender<PartResult>,
-    /// The write's ticket. It is `None` if the caller supplied the version, which then cannot be raised.
+    /// The write's position among the client's writes, through which its version can be raised. It is `None` if the
+    /// caller supplied the version.
     ticket: Option<Arc<Ticket>>,
 }
 
@@ -122,8 +123,8 @@ pub(crate) struct Goal {
     pub(crate) level: Level,
     pub(crate) hint_copies: usize,
     pub(crate) deadline: Instant,
-    /// The lowest acceptable version for a part without a ticket. If the part reaches its level with a lower version,
-    /// it is sent again with this one.
+    /// The lowest acceptable version for a part whose version the caller has supplied, as in a resend. If the part
+    /// reaches its level with a lower version, it is sent again with this one.
     pub(crate) least_version: Version,
 }
 
@@ -133,7 +134,8 @@ pub(crate) struct PartFailure {
     pub(crate) code: Code,
     pub(crate) certainty: Certainty,
     pub(crate) detail: String,
-    /// If the part's group has changed so that no node has the part or ever will, the map index of that change.
+    /// Set if no node has the part or ever will, because its shard group has changed. The value is the map index of
+    /// that change.
     pub(crate) moved: Option<MetaIndex>,
     /// The nodes' refusals, if they concern only some rows, so that the other rows may succeed alone.
     pub(crate) refused: Option<Box<Refused>>,
@@ -146,7 +148,8 @@ pub(crate) struct PartResult {
     pub(crate) failure: Option<PartFailure>,
     pub(crate) covered: Option<Covered>,
     pub(crate) version: Version,
-    /// Whether the rows that are not covered still need a new version, which they get when they are sent alone.
+    /// Whether the part needed a higher version, but could not get it because a deletion covers some of its rows. The
+    /// other rows must then be sent again without those rows, with the higher version.
     pub(crate) needs_version: bool,
 }
 
@@ -216,13 +219,15 @@ struct Collector {
     /// The indexes of owners that refused the part because of their own clock, limit or map. Other owners may have
     /// accepted it.
     alone: Vec<usize>,
-    /// The owners in `alone` that would accept a hint: they refused because of their clock or the shard's epoch.
+    /// The owners that refused their copy but would accept it as a hint, by index. They refused because of their clock
+    /// or the shard's epoch, and neither is checked for hints.
     by_hint: BTreeMap<usize, Code>,
     /// Owners for whom no live node takes a hint at the moment.
     hopeless: BTreeSet<usize>,
     has_met_full_queue: bool,
     failure: Option<(Code, String)>,
-    /// The refusal of one of the owners in `alone`. It is reported as the reason if the part fails definitely.
+    /// The code and text from an owner that refused the part because of its own clock, limit or map. This is reported
+    /// as the reason if the part fails definitely.
     refusal: Option<(Code, String)>,
     /// The newest map index at which an owner reported that the part's group has changed.
     moved: Option<MetaIndex>,
@@ -230,7 +235,8 @@ struct Collector {
     outdated: bool,
     /// The deadline for hearing from the remaining owners, after a refusal that may be specific to one owner.
     unanimous: Option<Instant>,
-    /// Cancelled once the outcome is known, which stops the retries to owners that have withdrawn.
+    /// Cancelled once the outcome is known, which stops the retries to owners that take no writes because their disks
+    /// are unhealthy.
     decided: CancellationToken,
     /// The waiting write. It is `None` once it has its result, or another attempt has taken over.
     caller: Option<Caller>,
@@ -319,7 +325,8 @@ impl Collector {
             // The part's random id picks the first holder, so that holders share the load.
             for step in 0..copies {
                 let slot = (start + index + step) % carried.len();
-                // This always succeeds, because the gate cannot have been closed yet.
+                // This always succeeds, because hints are forbidden only after the part has failed or was sent anew,
+                // and nothing was sent yet.
                 let Some(under_way) = self.part.gate.enter() else { continue };
                 let (done, wait) = oneshot::channel();
                 let why = Code::Unavailable;
@@ -400,8 +407,8 @@ impl Collector {
             Event::Failed { owner, sent, code, detail } => {
                 let copy = if sent { Copy::Lost } else { Copy::Refused };
                 self.tracker.copy(owner, copy);
-                // A withdrawn owner's copy ends last. Its error must not overwrite the reason why the other owners
-                // refused.
+                // An owner with an unhealthy disk answers `Io`, and is retried until the part is decided, so its
+                // failure arrives last. That error must not overwrite the reason why the other owners refused.
                 if sent || code != Code::Io || self.failure.is_none() {
                     self.failure = Some((code, detail));
                 }
@@ -466,7 +473,8 @@ impl Collector {
 
     fn decide(&mut self) {
         match self.tracker.verdict() {
-            // The nodes that have not answered may no longer be owners, so do not wait for them.
+            // The shard's owners have changed. The nodes that have not answered may no longer be owners, so send the
+            // part to the new owners instead of waiting.
             Verdict::Waiting if self.outdated && !self.tracker.may_be_definite() => {
                 self.redirect_to_new_owners();
             }
@@ -477,8 +485,9 @@ impl Collector {
             }
             Verdict::Impossible => {
                 let certainty = self.certainty();
-                // The owners usually refuse for the same reason, so wait briefly for the others. That can make the
-                // failure definite.
+                // The level is out of reach, but some owners have not answered. They will probably refuse for the same
+                // reason, so wait briefly. If all refuse, the caller can be told that the part is definitely not
+                // stored.
                 let differ = !self.alone.is_empty() || self.moved.is_some();
                 if certainty == Certainty::Indefinite && differ && self.tracker.may_be_definite() {
                     let grace = self.core.stretched(self.core.config.transport.mute_after);

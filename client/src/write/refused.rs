@@ -1,7 +1,8 @@
-//! Sends the good rows of a part again, after nodes have refused it for a new series or a time in the future.
+//! Sends the good rows of a part again, after nodes have refused the part because of some rows. Those rows exceed the
+//! limit on series, or have a time too far in the future.
 //!
 //! A node refuses such a part as a whole, and reports the rows that are at fault. A node before minor version 6 reports
-//! none, so the part is then bisected.
+//! none, so the part is then bisected. Each subset of rows that is sent again is called a *piece*.
 //!
 //! Invariants:
 //!
@@ -35,7 +36,8 @@ use crate::{
     receipt::PartReceipt,
 };
 
-/// The most pieces that one write has in flight. Bisecting can make one for each row.
+/// The maximum number of pieces of refused parts that one write resends at a time. Bisecting a part to find its invalid
+/// rows can make one piece for each row.
 const PIECES_AT_ONCE: usize = 64;
 
 /// The hash of a row's series, and its time.
@@ -89,8 +91,9 @@ impl Part {
 }
 
 impl Refused {
-    /// Groups rows by which nodes refuse them, and why. Each owner counts series separately, so two rows may each reach
-    /// the level alone but not together.
+    /// Groups rows by which nodes refuse them, and why. Each owner enforces the limit on series separately, so
+    /// different owners may refuse different rows. Two such rows may each reach the level alone, but not together in
+    /// one part.
     fn by_verdicts(
         &self,
         rows: Vec<RowId>,

@@ -1,4 +1,4 @@
-//! The span and the metrics of one write.
+//! Records the tracing span and the metrics of one write.
 
 use quorate_protocol::consistency::Level;
 use tokio::time::Instant;

@@ -1,12 +1,13 @@
-//! Sends the rows of a write that did not reach their level again.
+//! Implements `Client::resend`, which sends the failed rows of an earlier write again.
 //!
 //! Invariants:
 //!
 //! - Only the failed rows are sent, with the write's final version in their shard. A row that a deletion covers keeps
 //!   the first version.
 //! - A failed row that the batch lacks causes an error, and is never skipped silently.
-//! - A row that was refused permanently stays refused if another row of its series and time may be stored. Both have
-//!   the same version, so the larger value would win instead of the later row.
+//! - A row that was refused permanently stays refused if another row of its series and time may be stored. Both rows
+//!   have the same version, and a tie between versions goes to the larger value. So resending one row separately could
+//!   let the earlier row win.
 //! - A resend never reports a definite failure for rows that an earlier attempt may have stored. If other rows of the
 //!   write have already reached their level, its error still reports a partial write.
 

@@ -1,8 +1,8 @@
-//! Retries of a write with a `retry_for`.
+//! Retries the failed rows of a write with exponential backoff, for the time that `WriteOptions::retry_for` allows.
 //!
 //! Invariants: only rows with a retryable error are sent again, with the version of the first attempt. A row that an
 //! earlier attempt may have stored is never reported as definitely failed. A write without `retry_for` is retried only
-//! if the client was paused during its attempt, and only within its original deadline. This module extends
+//! if the client's process was suspended during its attempt, and only within its original deadline. This module extends
 //! [`super::Call`].
 
 use std::{collections::HashSet, mem, time::Duration};
@@ -104,7 +104,8 @@ impl Call<'_> {
 
     /// Takes the retryable rows, and discards the receipts of their parts, which the next attempt replaces.
     fn take_failed(&mut self) -> Vec<RowId> {
-        // A caller that does not wait for the budget does not want retries for it either.
+        // `try_write` must fail at once if the client's memory budget is full, so do not retry the rows that failed for
+        // that reason.
         let no_room = |failed: &FailedRows| {
             self.full == Full::Refuse && failed.shard.is_none() && failed.code == Code::Busy
         };

@@ -3,12 +3,12 @@
 //! This module does no I/O. It takes a map, a batch and the time, and returns the rows of each shard, and the rows
 //! that are dropped, refused or waiting for metadata.
 //!
-//! Invariants: each row has exactly one fate. A row with one conflicting field is refused as a whole, before any of it
-//! is sent. Only the row's time, the given time and the policy decide whether a row is dropped. Only rows that wait ask for
-//! new fields.
+//! Invariants: each row is either routed, dropped as expired, refused or waiting. A row with one conflicting field is
+//! refused as a whole, before any of it is sent. Only the row's time, the given time and the policy decide whether a
+//! row is dropped. New fields are requested only for waiting rows.
 //!
-//! Rows of one series and time wait together, because the later row wins only if both are in one part. They also wait
-//! for a refused row, because a newer map may accept it.
+//! Rows of one series and time wait together, because the later row wins only if both are in one part. If one of them
+//! is refused, the others wait too, because a newer map may accept the refused row.
 
 use std::collections::HashMap;
 
@@ -70,7 +70,7 @@ enum Fate {
 pub(crate) struct FieldRules<'a> {
     /// Rows are routed as if they had no values of these fields.
     pub(crate) drops: &'a Drops,
-    /// Whether a field accepts the integers that its type holds exactly.
+    /// Whether an integer is accepted for a field of another numeric type, if that type can represent it exactly.
     pub(crate) convert_integers: bool,
 }
 
@@ -120,7 +120,8 @@ pub(crate) fn route(
     router.out
 }
 
-/// Returns the fate of each row if some rows have new or conflicting fields, and `None` if all rows can be sent.
+/// Decides for each row of a measurement whether it is sent, waits for a new field, or is refused. Returns `None` if
+/// all rows can be sent.
 fn fates(
     database: &Database,
     schema: Schema<'_>,
@@ -221,7 +222,8 @@ fn conflict(
     convert_integers: bool,
 ) -> String {
     let [of, name] = [measurement.name(), &field.name].map(|name| String::from_utf8_lossy(name));
-    // People paste the command into a shell, so it has only names that mean nothing special there.
+    // The message suggests a command, which people will paste into a shell. So names with special characters are
+    // replaced by placeholders.
     let is_plain = |name: &&str| {
         let is_safe =
             |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
@@ -276,8 +278,8 @@ struct Router<'a> {
     last: usize,
     /// The earliest time in each missing group, by the start of the group.
     missing: HashMap<i64, i64>,
-    /// The range from the earliest row's time to the end of the most recently seen missing group. Rows in this range
-    /// need no update of `missing`.
+    /// A cache for the missing shard group that was seen last. The range runs from the earliest row time in that group
+    /// to the group's end. A row in this range cannot change `missing`, so the update is skipped.
     gap: (i64, i64),
     measurements: usize,
     out: Routed,

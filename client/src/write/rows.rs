@@ -11,7 +11,7 @@ use quorate_protocol::batch::{Batch, MeasurementBuilder};
 
 use crate::{error::RowId, write::route::Selection};
 
-/// A part with at most this many fields of one measurement is never split for being too wide.
+/// A part with at most this many fields of one measurement is never split because of its number of fields.
 const MAX_NARROW_FIELDS: usize = 256;
 /// A part with more than `MAX_NARROW_FIELDS` fields may have at most this many cells (rows times fields) per actual value.
 const CELLS_PER_VALUE: usize = 8;
@@ -45,7 +45,7 @@ fn is_sparse(measurement: &MeasurementBuilder) -> bool {
         && is_too_wide(measurement.len(), used().count(), used().sum())
 }
 
-/// Divides some rows of a measurement into groups that are not too wide.
+/// Divides some rows of a measurement into sets that each have few fields in total, or mostly the same fields.
 fn by_fields(measurement: &MeasurementBuilder, mut rows: Vec<u32>) -> Vec<Vec<u32>> {
     let places: Vec<_> =
         measurement.rows().map(|(_, series, time)| (series.index() as usize, time)).collect();

@@ -1,4 +1,5 @@
-//! A write in two steps, which frees its batch before the cluster has answered.
+//! Implements `Client::send`, a write in two steps. The first step encodes and sends the rows, after which the caller
+//! may reuse the batch. The second step waits for the cluster's answer.
 //!
 //! Invariant: the write is attempted only once, because a retry would need the batch, which the caller may have
 //! refilled.
@@ -81,7 +82,8 @@ impl Sent {
         let refused = std::mem::take(&mut self.outcomes.refused);
         if let Some(ticket) = &self.ticket {
             // The valid rows of the refused parts may be sent again, and must then win over the client's earlier
-            // writes.
+            // writes. The versions of those writes may have been raised meanwhile, so report this write's current
+            // version.
             let versions = refused.iter().map(|(part, ..)| ticket.hand_over(Some(part.shard)));
             let raised = versions.min().filter(|_| !ticket.has_covered_rows());
             self.version = raised.unwrap_or(self.version);

@@ -1,4 +1,5 @@
-//! The database of a writer and its spool, which the writer may have been asked to create.
+//! The destination database of a `Writer` and of its spool. If the application has asked for it, a write creates that
+//! database when it is missing.
 //!
 //! Invariant: the database is created only until a write has found it, so a running writer does not bring back a
 //! database that an operator has dropped.
@@ -32,7 +33,8 @@ impl Target {
         Self { core: Arc::clone(core), database, create, was_found: AtomicBool::new(false) }
     }
 
-    /// Writes a batch, or these rows of it, with the version in `options`. A live write comes with its ticket.
+    /// Writes a batch, or these rows of it, with the version in `options`. A batch that comes straight from a writer
+    /// has a `ticket`, through which its version can still be raised. A batch from a spool has none.
     pub(crate) async fn write(
         &self,
         batch: &Batch,

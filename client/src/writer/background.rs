@@ -1,4 +1,5 @@
-//! Lets a background task, such as the reports of a recorder, push points until its writer closes.
+//! Lets a background task push points into a `Writer` until that writer closes. For example, `recorder::Recorder`
+//! pushes the application's metrics at intervals.
 //!
 //! Invariant: however a writer is closed, each background task pushes its last points before the writer refuses pushes.
 

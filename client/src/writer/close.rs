@@ -1,8 +1,8 @@
 //! The three ways in which a writer ends: [`Writer::close`], [`Writer::finish`], and [`Client::close`] for all
 //! writers of a client.
 //!
-//! Invariant: a client finds every writer that still has points, also one whose last handle was dropped, because the
-//! batches of such a writer keep it alive.
+//! Invariant: closing a client reaches every writer that still has points, even if the application has dropped that
+//! writer. The client has only weak references to its writers, but unfinished batches keep a writer alive.
 //!
 //! [`Client::close`]: crate::Client::close
 

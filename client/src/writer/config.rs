@@ -39,8 +39,8 @@ pub struct WriterConfig {
     /// but delay the results.
     pub max_rows: usize,
     /// Maximum number of batches in flight per shard. Default 4. A higher limit hides more network latency, and a lower
-    /// limit makes larger batches. A batch does not count if it had to be closed early because the same client made a
-    /// direct write.
+    /// limit makes larger batches. A write of the same client outside the writer, such as `Client::write`, ends the
+    /// current batch early. Such a batch does not count towards this limit.
     pub in_flight: usize,
     /// Maximum memory, in bytes, of points that have no result yet. Default 64 MiB. When it is used up, a push waits
     /// for at most `options.timeout`.

@@ -1,8 +1,8 @@
 //! The key by which a writer groups points into batches.
 //!
 //! Invariants: a key only groups points; each batch is routed again when it is written. Points that need a change of
-//! metadata never share a batch with points that do not, so the latter do not wait. A batch needs no more new shard
-//! groups than one command creates. This module does no I/O.
+//! metadata get batches of their own, so that they do not delay other points. A batch needs no more new shard groups
+//! than one command creates. This module does no I/O.
 
 use quorate_protocol::{
     change::MAX_NEW_GROUPS,

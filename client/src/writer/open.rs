@@ -1,5 +1,5 @@
-//! The two delays before a batch is sent: the first batches wait for the nodes, and later batches linger for more
-//! points.
+//! Implements the two delays before a `Writer` sends a batch. A new writer first waits until the nodes have reported
+//! their highest versions, which is called *opening*. Later, a batch may *linger* briefly to collect more points.
 //!
 //! Invariant: every batch is eventually sent, unless the runtime stops. In that case the writer gives up all points.
 
@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Shared, key::Key, state::Opened};
 
-/// Guards the opening of a writer. If it is dropped before the writer has opened, the runtime has stopped and no batch
-/// could ever be sent, so the writer gives up all points.
+/// A guard for the task that waits for the nodes before a new writer sends its first batches. If it is dropped before
+/// that wait is over, the runtime has stopped. No batch could ever be sent then, so the writer gives up all points.
 pub(super) struct Opening(pub(super) Arc<Shared>);
 
 impl Drop for Opening {

@@ -114,7 +114,8 @@ async fn write(slot: &mut Slot, points: Points) {
         let options = attempt_options(&shared, version, left);
         let result = attempt(&shared, &batch, only.as_ref(), &options, &ticket).await;
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
-        // Unlike `retryable`, this keeps the points of a client that is closed or locked out.
+        // Retry every error whose code is not permanent. Unlike `PushError::retryable`, this includes the errors of a
+        // client that is closed, or whose certificate the cluster refuses.
         let goes_on = |error: &PushError| error.code.class() != Class::Never;
         let mut failed = resolve(&shared, pushes, &result, version, goes_on);
         if failed.is_empty() {
@@ -177,8 +178,8 @@ pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration)
     }
 }
 
-/// Sends each successful push its result, and fails the pushes whose error `goes_on` rejects. Returns the remaining
-/// failed pushes.
+/// Reports the result of one attempt to the tasks that pushed the points. A failed point for which `goes_on` returns
+/// true gets no result yet, and is returned so that it can be retried.
 pub(super) fn resolve(
     shared: &Shared,
     pushes: Vec<Push>,
@@ -207,7 +208,8 @@ pub(super) fn resolve(
                 list.push((push, error));
                 continue;
             }
-            // The client drops exactly the points before the retention horizon, so the time identifies them.
+            // The receipt does not list the expired rows. But the client drops exactly the points that are older than
+            // the retention, so a point was dropped if its time is at most the latest dropped time.
             None if receipt.dropped.is_some_and(|dropped| push.time <= dropped.max_time) => {
                 dropped += 1;
                 Pushed::Dropped

@@ -1,8 +1,9 @@
-//! The queue of batches for one shard, which decides when each batch is sent. It has no clock and no tasks.
+//! A `Writer`'s queue of batches for one shard, which decides when each batch is sent. It has no clock and no tasks.
 //!
-//! Invariants: batches are sent in the order of their first points. The number of batches in flight is bounded, apart
-//! from batches that were closed early because of a direct write. A shard queue with points and no batch in flight
-//! always sends, so no point waits for an event that may never come. [`super::Writer`] drives the shard queues.
+//! Invariants: batches are sent in the order of their first points. The number of batches in flight is bounded. The
+//! exception is a batch that was closed early because the client made a write outside the writer, such as
+//! `Client::write`. A shard queue with points and no batch in flight always sends, so no point waits for an event that
+//! may never come. [`super::Writer`] drives the shard queues.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,7 @@ struct Filling<B> {
     number: u64,
     batch: B,
     rows: usize,
-    /// Whether the batch's linger time is over.
+    /// Whether the batch has waited long enough for more points (`WriterConfig::linger`).
     due: bool,
 }
 
@@ -23,7 +24,8 @@ pub(super) struct ShardQueue<B> {
     full: VecDeque<Filling<B>>,
     filling: Option<Filling<B>>,
     in_flight: usize,
-    /// The number of batches that may be in flight beyond the limit, because a direct write has closed them early.
+    /// The number of batches that may be in flight beyond the limit, because they were closed early. That happens when
+    /// the client makes a write outside the writer, such as `Client::write`.
     extra: usize,
     last: u64,
 }
@@ -74,8 +76,8 @@ impl<B> ShardQueue<B> {
         self.full.extend(self.filling.take());
     }
 
-    /// Like [`Self::freeze`], but the batch does not count towards the in-flight limit. Frequent cuts would otherwise
-    /// use up the limit with tiny batches.
+    /// Closes the current batch like [`Self::freeze`], but the batch does not count towards the in-flight limit. If
+    /// batches are often closed early, many tiny batches would otherwise use up that limit.
     pub(super) fn cut(&mut self) {
         self.extra += usize::from(self.filling.is_some());
         self.freeze();

@@ -1,9 +1,10 @@
-//! Sends one batch of a spooled writer: the cluster accepts it in time, or it goes to the spool.
+//! Sends one batch of a writer that has a spool (a queue on disk). If the cluster does not accept the batch in time,
+//! the batch goes to the spool.
 //!
-//! Invariants: those of `send` apply. In addition, a point gets its result as soon as it is spooled. An attempt that is
-//! still in flight then only decides whether the spool must send the point. The point holds its share of the budget
-//! until that attempt ends. A point that the cluster refuses permanently goes to the spool too, which saves it in
-//! `refused/`.
+//! Invariants: those of the module `send`, for writers without a spool, apply here too. In addition, a point gets its
+//! result as soon as it is spooled. An attempt that is still in flight then only decides whether the spool must send
+//! the point. The point holds its share of the budget until that attempt ends. A point that the cluster refuses
+//! permanently goes to the spool too, which saves it in `refused/`.
 
 use std::{
     collections::BTreeMap,
@@ -97,7 +98,8 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                     return;
                 }
                 if attempt.await.is_ok() {
-                    // If the replay has stopped, the next writer sends the record again, which is harmless.
+                    // Tell the spool that it need not send these points. If its task has stopped, the next writer that
+                    // opens the spool sends them again, which is harmless.
                     let _ = written.send(Direct::Stored);
                 }
                 drop(shares);

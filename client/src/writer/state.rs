@@ -1,14 +1,15 @@
-//! All shard queues of a writer, and the order between them.
+//! Holds a `Writer`'s queues of batches, one for each shard, and keeps the versions of points in order across those
+//! queues.
 //!
 //! Invariant: of two points with the same series and time, the point that is added later gets the higher version, even
 //! in another shard queue.
 //!
-//! A batch has the version of its last point. Points of one series and time share a shard queue as long as the policy
-//! is unchanged, and either all or none of them need a change of metadata. When that condition changes, the open
-//! batches are closed.
+//! A batch has the version of its last point. Two points with the same series and time normally go to the same queue.
+//! They may not if the policy changes between them, or if only one of them needs a change of metadata. In those cases
+//! the open batches are closed first, so that their versions stop rising.
 //!
-//! No batch is sent before the nodes have reported their highest versions. The waiting batches are then raised above
-//! those versions, in their original order. The writer's lock protects this state.
+//! No batch is sent before the nodes have reported their highest versions. The waiting batches then get higher versions
+//! than those, in their original order. The writer's lock protects this state.
 
 use std::{
     collections::HashMap,
@@ -66,7 +67,8 @@ pub(super) struct ShardQueues {
 }
 
 impl ShardQueues {
-    /// Returns true once, to the caller that must start the task that opens the writer.
+    /// Returns true on the first call only. That caller must start the task that waits for the nodes before the first
+    /// batches are sent.
     pub(super) fn must_open(&mut self) -> bool {
         let must = self.opened == Opened::No;
         if must {

@@ -1,6 +1,7 @@
-//! Pushes the points of one request together.
+//! Pushes several points into a `Writer` in one step, such as all points of one request to the gateway.
 //!
-//! Invariant: the points that go to one shard share a batch and its version, so that they are forwarded in their order.
+//! Invariant: the points that go to one shard share a batch and its version, so that a subscription which forwards them
+//! to another server keeps their order.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -46,8 +47,8 @@ impl Writer {
             batches.entry(*key).or_default();
         }
         for (point, key) in points.iter().zip(keys) {
-            // A point with a new field is stored later than the others. Putting all points of its shard into its batch
-            // keeps them on one version.
+            // Points with a new field normally get a separate batch, which is stored later. If a shard has such a
+            // point, put all of this call's points for that shard into that batch, so that they share one version.
             let key = key
                 .shard()
                 .map(Key::Fields)

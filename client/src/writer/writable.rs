@@ -1,6 +1,6 @@
 //! The values that a [`Writer`](super::Writer) accepts.
 //!
-//! Invariant: a `Point` is passed on without a copy, also from behind any pointer, as deref coercion would pass it.
+//! Invariant: a `Point` is borrowed and never copied, even if it is passed through a reference or a smart pointer.
 
 use std::{borrow::Cow, ops::Deref};
 

@@ -1,4 +1,5 @@
-//! The bookkeeping of the backlog: which parts wait for which owners, and since when. It has no clock and no tasks.
+//! Records which parts wait for which owners, and since when. When the write budget runs short, this decides which
+//! parts to *release*, so that they stop waiting for slow owners. The module has no clock and no tasks.
 //!
 //! Invariants:
 //!
@@ -143,7 +144,8 @@ impl BacklogState {
         }
     }
 
-    /// Releases parts, oldest first. Returns the tokens that cancel the waits of their copies.
+    /// Chooses the parts that stop waiting for slow owners to free the budget, oldest first. Returns the tokens that
+    /// cancel the waits of their copies.
     pub(super) fn let_go(&mut self, now: Instant) -> Vec<CancellationToken> {
         let mut tokens = Vec::new();
         let mut next = self.ready.first().copied();
@@ -179,7 +181,8 @@ impl BacklogState {
         late.flat_map(|part| part.waits.iter().copied()).collect()
     }
 
-    /// Releases the parts that have reached their level and wait only for these owners.
+    /// Gives up the remaining copies of the parts that have reached their level and wait only for owners in `sick`.
+    /// Returns the tokens that cancel the waits of those copies.
     pub(super) fn leave_behind(&mut self, sick: &BTreeSet<NodeId>) -> Vec<CancellationToken> {
         let is_held = |part: &Part| part.waits.iter().all(|owner| sick.contains(owner));
         let mut held = self.ready.clone();
@@ -193,7 +196,7 @@ impl BacklogState {
         self.wanted.saturating_sub(free)
     }
 
-    /// Whether this copy has waited so long for its owner that it may be released.
+    /// Whether this copy has waited so long for its owner that the client may give it up and leave a repair mark.
     fn is_over(&self, id: u64, part: &Part, owner: NodeId, now: Instant) -> bool {
         let Some(of_owner) = self.owners.get(&(owner, part.shard)) else { return false };
         let is_oldest = of_owner.parts.first() == Some(&id);

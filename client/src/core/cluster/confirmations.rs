@@ -1,4 +1,5 @@
-//! Lets the calls that need a current map at the same time share one confirmation.
+//! Batches the checks that the client's map is current. Such a check, a *confirmation*, needs a majority of the nodes.
+//! Calls that need one at the same time, such as quorum reads, share a single confirmation.
 //!
 //! Invariants: a call gets only the result of a confirmation that began after the call did, because an earlier one may
 //! have missed a change. If no confirmation is running, a call starts its own at once. No call waits for more than
@@ -11,8 +12,8 @@ use tokio::{sync::watch, time::timeout};
 
 use super::current::Unconfirmed;
 
-/// The longest time that a call waits for running confirmations to finish. On a slow link, waiting without a limit
-/// would cost a round trip.
+/// The longest time that a call waits for the running checks of the map to finish, before the next check starts anyway.
+/// Without a limit, that wait would add a whole round trip on a slow link.
 const MAX_GATHER_DELAY: Duration = Duration::from_millis(5);
 
 type Outcome = Result<(), Unconfirmed>;
@@ -38,9 +39,9 @@ impl Confirmations {
         Running(self)
     }
 
-    /// Waits for the next shared confirmation with this time limit, and returns its result. An `Err` tells the caller
-    /// to run its own confirmation while it holds the guard. The first call that waits gets `spawn` called, which must
-    /// start a task for [`Self::run`].
+    /// Waits for the next shared confirmation with this time limit, and returns its result. An `Err` contains a guard,
+    /// and tells the caller to run its own confirmation while it holds that guard. If this call is the first to wait,
+    /// it invokes `spawn`, which must start a task for [`Self::run`].
     pub(super) async fn share(
         &self,
         limit: Duration,

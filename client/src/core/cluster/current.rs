@@ -39,7 +39,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The reason why a map could not be confirmed as current.
 #[derive(Clone)]
 pub(crate) struct Unconfirmed {
-    /// Whether a majority has answered, but has changes that need a leader to be delivered.
+    /// Whether a majority of the nodes has answered, but has metadata changes that have not reached the client yet.
+    /// Delivering those changes needs a Raft leader.
     is_pending: bool,
     reason: String,
 }
@@ -163,8 +164,9 @@ async fn sync(
             (true, "its map has not arrived".to_owned())
         }
         Err(RequestError::Failure(failure)) => {
-            // Fetch the node's newer map even though it is unconfirmed. A read of known groups needs all fields that
-            // their owners know.
+            // The node could not confirm its map, but that map is newer than the client's, so fetch it anyway. A read
+            // may go ahead without a confirmation if the client knows its shard groups. It then needs all fields that
+            // the owners know.
             if failure.meta_index > core.topology.map().index {
                 follow::fetch(core, connection, Instant::now() + MAX_ATTEMPT_TIME + GRACE).await;
             }
@@ -180,7 +182,8 @@ async fn sync(
 }
 
 /// Asks a node for the index of the current map, and for the updates only if the client lacks some. The first request
-/// uses a shared lane, which is cheaper than a new stream but cannot carry a large map.
+/// goes over a long-lived stream that many requests share. That is cheaper than a new stream, but cannot carry a large
+/// map.
 async fn ask(
     core: &Core,
     connection: &Arc<Connection>,
@@ -198,8 +201,8 @@ async fn ask(
     connection.exchange(&MetaSync { after, ..request }, Bytes::new(), deadline, most).await
 }
 
-/// Fetches the newest map from the nodes that answer, which must be a majority. The owners that have acknowledged a
-/// write have its group in their maps, so this misses a group only if all of those owners are silent.
+/// Fetches the newest map from the nodes that answer, which must be a majority. Every owner that has acknowledged a
+/// write has the write's shard group in its map. So the result lacks that group only if none of those owners answers.
 async fn newest_of_majority(
     core: &Core,
     up: &[Arc<Connection>],

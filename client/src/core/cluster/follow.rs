@@ -5,9 +5,10 @@
 //!
 //! - A write waits for the stream only if it needs a newer map.
 //! - An update that does not apply to the cached map is dropped and requested again.
-//! - Updates are applied only from a node that shares the history of the cached map ([`Core::continues`]).
-//! - After the client's identity has changed, the client fetches the whole map again, because the
-//!   new identity may see other databases.
+//! - Updates are applied only from a node whose map is known to continue the cached map ([`Core::continues`]). That may
+//!   not be so after the cluster was restored to an earlier state.
+//! - After the client's certificate has changed to another identity, the client fetches the whole map again, because
+//!   the new identity may see other databases.
 
 use std::{sync::Arc, time::Duration};
 
@@ -103,17 +104,19 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
     // The stream sends changes to the current map, so it must end if that map is replaced as a whole.
     let mut reloads = core.topology.watch_reloads();
     let own = connection.own_identity();
-    // This connection still uses the client's old identity, and will be replaced soon. The map already belongs to the
-    // new identity, so do not watch it here.
+    // The client's certificate has changed to another identity, which may see other databases. If the cached map was
+    // already fetched with the new identity, do not watch it over a connection that still uses the old one. Such a
+    // connection will be replaced soon.
     if *own != core.pool.dialer().identity() && !core.topology.is_own(own) {
         return;
     }
     let mut wanted = core.topology.wanted.subscribe();
-    // The watched node counts as behind if it does not deliver a map index that is known to exist.
+    // This future completes when the watched node lags. That is the case if the client has heard of a newer map index,
+    // and the node does not deliver that map within `MAX_LAG`.
     let behind = async {
         loop {
-            // Read the map before locking `wanted`. A reload locks the map and then `wanted`, so reading the map under
-            // the lock of `wanted` could deadlock.
+            // Read the map before locking `wanted`. `Topology::replace` locks the map and then `wanted`, so taking the
+            // two locks in the opposite order here could deadlock.
             let index = core.topology.map().index;
             if wanted.wait_for(|wanted| *wanted > index).await.is_err() {
                 return;
@@ -137,8 +140,8 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
     }
 }
 
-/// Returns when most connections have the client's new certificate. Otherwise the map stream would keep the old
-/// connection open.
+/// Returns when the client's certificate was renewed, and most connections use the new one. The caller then ends its
+/// stream of map updates, which would otherwise keep the `old` connection open.
 async fn certificate_renewed(core: &Core, old: &Connection) {
     core.pool.dialer().replaced(old.own()).await;
     let mut changes = core.pool.changes();
@@ -168,8 +171,8 @@ async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchE
         && let Some(((MetaChanged { left, .. }, piece), deleted)) =
             stream.next_with_more::<Version>().await?
     {
-        // Move the client's versions past the newest deletion. Otherwise that deletion could cover the next write of a
-        // client that has been idle.
+        // Make the client's next versions higher than that of the newest deletion. A deletion covers all values up to
+        // its version, so it could otherwise erase the next write of a client that has been idle.
         if let Some(version) = deleted.filter(|_| deleted != passed) {
             core.versions.move_past(version, connection, stretch(MAX_LAG, connection.rtt())).await;
             passed = deleted;

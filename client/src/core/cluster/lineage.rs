@@ -1,9 +1,9 @@
 //! Detects that the cluster's metadata has gone back to an earlier state, as it does when all nodes are restored from
 //! copies of their directories.
 //!
-//! A map index identifies a map only within one history, and a restore begins a new history that reuses the same
-//! indexes. But a restore also restarts the nodes, and each process introduces itself with a random number, so the
-//! client can tell when it must check.
+//! After a restore, the cluster counts its map indexes up again from an earlier point, so the same index can mean a
+//! different map. A *history* is one such sequence of maps. A restore also restarts the nodes, and each node process
+//! sends the client a random id. A new id thus tells the client that it must check for a restore.
 //!
 //! Invariants: the client applies updates only from a process that is known to share the history of its map. A new
 //! process counts as such if a majority of known processes still answers, or after the client has fetched the whole map
@@ -36,7 +36,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A request with this index gets an answer without map updates, because no map is newer.
 const NO_UPDATES: MetaIndex = MetaIndex(u64::MAX);
 
-/// For each node, the id of the process that is known to share the history of the client's map.
+/// For each node, the id of the process whose map is known to continue the client's map, and not to come from a restore
+/// of older metadata.
 #[derive(Default)]
 pub(crate) struct Lineage(Mutex<BTreeMap<NodeId, u128>>);
 
@@ -50,8 +51,8 @@ impl Lineage {
     }
 }
 
-/// Returns a number that identifies the node's process. A node of minor version 0 does not introduce itself, so each
-/// connection to it counts as a new process.
+/// Returns a number that identifies the node's process. A node of minor protocol version 0 sends no such number, so
+/// each connection to it counts as a new process.
 fn process(connection: &Connection) -> u128 {
     connection
         .introduction()
@@ -59,15 +60,15 @@ fn process(connection: &Connection) -> u128 {
 }
 
 impl Core {
-    /// Whether this connection's node is known to share the history of the client's map, so that its updates may be
-    /// applied.
+    /// Whether this node's map is known to continue the client's map, so that its updates may be applied. That may not
+    /// be so after the cluster was restored to an earlier state.
     pub(crate) fn continues(&self, connection: &Connection) -> bool {
         !self.topology.is_known() || self.lineage.has(connection)
     }
 
-    /// Checks the node's history before a new connection is used. Otherwise a write could use a shard id that means
-    /// another shard on that node. A node whose map is behind the client's refuses such a write anyway, so its check
-    /// may finish later.
+    /// Checks, before a new connection is used, that the node was not restored to older metadata. After a restore, a
+    /// shard id in the client's map could mean another shard on that node. If the node's map is behind the client's,
+    /// the node refuses the client's writes anyway, so its check may finish later.
     pub(in crate::core) async fn admit(&self, connection: &Arc<Connection>) {
         if !self.is_witnessed(connection).await {
             let is_behind = connection.welcome().meta_index < self.topology.map().index;
@@ -80,7 +81,8 @@ impl Core {
         self.is_witnessed(connection).await || self.reload(connection, true).await
     }
 
-    /// Keeps retrying the checks that could not finish when a connection was opened. Never returns.
+    /// Keeps checking whether a node was restored to older metadata, for each connection on which that check has not
+    /// succeeded yet. Never returns.
     pub(crate) async fn keep_verifying(&self) {
         let mut changes = self.pool.changes();
         loop {
@@ -97,9 +99,10 @@ impl Core {
         }
     }
 
-    /// Accepts a new process without fetching its map, if known processes are still running, which rules out a restore.
-    /// One known process is enough for a node that the client meets for the first time. For a node that has restarted,
-    /// a majority must answer.
+    /// Tries to rule out a restore of the cluster without fetching the map of a new node process. A restore restarts
+    /// all nodes, so there was none if processes that the client already knows are still running. One known process is
+    /// enough for a node that the client meets for the first time. For a node that has restarted, a majority must
+    /// answer.
     async fn is_witnessed(&self, connection: &Connection) -> bool {
         if self.lineage.has(connection) {
             return true;
@@ -153,7 +156,8 @@ impl Core {
         let index = map.index;
         let own = connection.own_identity();
         let dialer = self.pool.dialer();
-        // Ignore a map that was fetched with an outdated identity. That connection will be replaced soon.
+        // Ignore a map of another cluster. Also ignore a map that was fetched with the identity of the client's
+        // previous certificate, because that connection will be replaced soon.
         let is_usable = dialer.local().is_ours(map.cluster)
             && (self.topology.is_own(own) || *own == dialer.identity());
         if !is_usable || index < before && !is_current {

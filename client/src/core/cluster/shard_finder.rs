@@ -1,6 +1,7 @@
 //! Finds a shard in a map by its id, without a search of all shards.
 //!
-//! Invariant: the index only says where to look. The map decides, so the answer is right for any map.
+//! Invariant: the lookup table only suggests where in the map to look. The shard itself always comes from the given
+//! map, so an outdated table never causes a wrong answer.
 
 use std::{collections::HashMap, sync::Mutex};
 

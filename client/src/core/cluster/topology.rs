@@ -1,8 +1,7 @@
 //! Holds the client's cached copy of the cluster map, which [`super::follow`] keeps up to date.
 //!
-//! Invariants: the map belongs to the client's own cluster. An older map replaces a newer one only
-//! if the cluster's history has gone back ([`super::lineage`]). The pool of connections knows every
-//! node of the map.
+//! Invariants: the map belongs to the client's own cluster. An older map replaces a newer one only if the cluster was
+//! restored to an earlier state ([`super::lineage`]). The pool of connections knows every node of the map.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -35,7 +34,8 @@ pub(crate) struct Topology {
     pub(crate) wanted: watch::Sender<MetaIndex>,
     /// How often [`Self::replace`] has replaced the map. It changes under the lock of `map`.
     reloads: watch::Sender<u64>,
-    /// The identity that fetched this map. Each identity may be granted other databases.
+    /// The identity in the client certificate with which this map was fetched. Different identities may see different
+    /// databases.
     fetched_by: Mutex<Option<Identity>>,
     /// When the client chose which of its seeds' clusters to join.
     pub(crate) chosen_at: OnceLock<Instant>,
@@ -59,7 +59,7 @@ impl Topology {
         self.fetched_by.locked().as_ref().is_none_or(|fetched_by| fetched_by == own)
     }
 
-    /// The map, or an empty map if another identity fetched it.
+    /// The cached map, or an empty map if it was fetched with a client identity other than `own`.
     pub(crate) fn map_of(&self, own: &Identity) -> Arc<ClusterMap> {
         if self.is_own(own) { self.map() } else { Arc::default() }
     }
@@ -101,7 +101,8 @@ impl Topology {
         Some(Arc::clone(&map))
     }
 
-    /// How many times the map was replaced as a whole, possibly by a map from another history.
+    /// How many times the cached map was replaced as a whole, instead of being updated with changes. That happens, for
+    /// example, after the cluster was restored to an earlier state.
     pub(crate) fn reloads(&self) -> u64 {
         *self.reloads.borrow()
     }
@@ -110,10 +111,12 @@ impl Topology {
         self.reloads.subscribe()
     }
 
-    /// Replaces the cached map with a whole map, which may be from another history. Returns whether it was replaced.
+    /// Replaces the cached map with a whole map, which may come from a cluster that was restored to an earlier state.
+    /// Returns whether it was replaced.
     ///
     /// A map with a lower index is accepted only if `goes_back` equals the current number of reloads. The caller reads
-    /// that number before it requests the map, so a concurrent reload wins.
+    /// that number before it requests the map. So if another task has replaced the map in the meantime, the lower index
+    /// is refused.
     pub(super) fn replace(
         &self,
         pool: &Pool,
@@ -126,7 +129,8 @@ impl Topology {
             if takes {
                 pool.update(map.active_nodes().map(Member::from));
                 *self.fetched_by.locked() = Some(own.clone());
-                // Reset the wanted index, because a higher index may exist only in the history that was lost.
+                // Forget the highest index that the client has heard of. If the cluster was restored to an earlier
+                // state, a map with that index no longer exists.
                 self.wanted.send_replace(map.index);
                 self.reloads.send_modify(|count| *count += 1);
                 *current = map;

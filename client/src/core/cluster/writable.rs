@@ -1,7 +1,8 @@
 //! Tells health checks whether this client can currently write points with present-day timestamps.
 //!
 //! Invariants: the answer comes from memory, without asking a node. One policy that has lost its owners does not make a
-//! client unhealthy while the cluster works for other policies, because a load balancer would then drop every gateway.
+//! client unhealthy while the cluster works for other policies. Otherwise all gateways would fail their health checks
+//! at once, and a load balancer would drop them all.
 
 use quorate_protocol::{
     consistency::Level,

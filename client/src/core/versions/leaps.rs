@@ -1,17 +1,19 @@
-//! Remembers the large jumps in a client's versions. After a wrong clock is corrected, the client uses them to find the
-//! last version before the jump.
+//! Remembers the *leaps*, or large jumps, in the versions that a client has issued. A leap happens when the clock jumps
+//! ahead. After the clock is corrected, the client uses the leaps to find the last version before the jump.
 //!
-//! Invariant: forgetting a leap only makes [`Leaps::split`] return a higher version and a lower ticket, which is safe.
+//! Invariant: forgetting a leap only makes [`Leaps::split`] return a higher version and an earlier ticket (a write's
+//! number among the client's writes). Both results are only bounds, so that is safe.
 
 use quorate_protocol::id::Version;
 
 /// The shortest step between two versions that counts as a leap, in ns.
 const MIN_LEAP_NS: u64 = 1_000_000_000;
-/// The most leaps that are kept. Only a client that hears from no node collects more than a few.
+/// The most leaps that are kept. Old leaps are discarded as nodes report versions, so only a client that hears from no
+/// node collects more than a few.
 const MAX_LEAPS: usize = 16;
 
-/// A jump in the client's versions. No version lies between `from` and `to`, and all tickets before `ticket` have
-/// versions of at most `from`.
+/// A jump in the client's versions. No version lies between `from` and `to`, and all writes with a number below
+/// `ticket` have versions of at most `from`.
 #[derive(Clone, Copy)]
 pub(super) struct Leap {
     pub(super) from: Version,
@@ -33,12 +35,12 @@ impl Leaps {
         Self(Vec::new())
     }
 
-    /// Records the step to a new ticket's version. Versions up to `binding` are never replaced, so only the last of the
-    /// leaps up to there is kept.
+    /// Records the step from the client's previous version to the version of a new write. Versions up to `binding` are
+    /// never replaced, so the leaps up to that version are discarded, except for the last one.
     pub(super) fn note(&mut self, leap: Leap, binding: Version) {
         let leaps = &mut self.0;
-        // Skip a short step, unless no recent leap is recorded. An occasional short step bounds the number of tickets
-        // that may need a new version.
+        // Skip a short step, unless no leap above `binding` is recorded. Recording an occasional short step limits how
+        // many writes must be considered for a new version after a clock correction.
         if leap.length() < MIN_LEAP_NS && leaps.last().is_some_and(|last| last.to > binding) {
             return;
         }
@@ -53,7 +55,7 @@ impl Leaps {
     }
 
     /// Splits the issued versions at `limit`. Returns an upper bound of the versions that are at most `limit`, and a
-    /// ticket before which no version exceeds `limit`.
+    /// write number. All writes with a lower number have a version of at most `limit`.
     pub(super) fn split(&self, limit: Version) -> (Version, u64) {
         let below = self.0.partition_point(|leap| leap.to <= limit);
         match self.0.get(below) {

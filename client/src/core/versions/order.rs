@@ -1,5 +1,6 @@
-//! Tracks the order of one client's unfinished writes, and the versions that they have or would get. It has no clock
-//! and no tasks.
+//! Tracks the order of one client's unfinished (*open*) writes, and their versions. Each write has a *ticket*, a number
+//! that grows with each write that begins. An open write is *raised* to a higher version when a node reports an earlier
+//! write that it must win over. The module has no clock and no tasks.
 //!
 //! Invariants: the versions of open writes ascend with their tickets, and are lowered only if no node can have accepted
 //! them. Once a write has its final version in a shard, neither that write nor an earlier one is raised there. A write
@@ -19,14 +20,15 @@ use super::{
 
 /// A client counts as idle if it has neither issued nor adopted a version for this many ns.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
-/// A batch whose version is at most this many ns old keeps it when it takes another point. No other write can have
-/// begun and been acknowledged in that time.
+/// A writer's batch normally gets a new version whenever a point is added. It keeps its version if that is at most this
+/// many ns old, because no other write can have begun and been acknowledged in so short a time.
 const FRESH_VERSION_NS: u64 = 10_000;
-/// A version must be kept if nodes would accept it within this many ns, because it may still be in flight to them.
+/// A version must not be replaced if nodes would accept it within this many ns from now. A write with that version may
+/// still be on its way to them.
 const IN_FLIGHT_NS: u64 = 5_000_000_000;
 
-/// The versions of one write, by shard. They differ if the write was raised after a later write had finished in some
-/// shard.
+/// The versions of one write, by shard. They can differ, because a write's version is not raised in a shard where a
+/// later write of this client has already finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardVersions {
     pub(crate) highest: Version,
@@ -61,10 +63,11 @@ pub(super) struct Order {
     tickets: u64,
     /// The first ticket after that of the last write that was sent.
     first_unsent: u64,
-    /// The first ticket after the last direct write, which is a write that is not a writer's batch.
+    /// The ticket number that follows the last direct write. A direct write is one that does not come from a `Writer`,
+    /// such as a call of `Client::write`.
     after_direct: u64,
-    /// For each shard, the last ticket whose version is final there. An entry stays while that ticket or an earlier one
-    /// is open.
+    /// For each shard, the ticket number of the latest write whose version is final there. An entry stays while that
+    /// write or an earlier one is unfinished.
     finished: BTreeMap<Option<ShardId>, u64>,
 }
 
@@ -124,8 +127,8 @@ impl Order {
         Version(time.saturating_add(self.skew).max(self.binding.0).saturating_add(IN_FLIGHT_NS))
     }
 
-    /// Forgets the adopted versions if the cluster would refuse them at this time. They came from a node that was cut
-    /// off from the others.
+    /// Forgets the versions that nodes have reported, if they are so far ahead of `time` that the cluster would refuse
+    /// them. Such versions came from a node that was cut off from the others.
     pub(super) fn unbind(&mut self, time: u64) {
         if self.binding.0 > time.saturating_add(self.skew).saturating_add(IN_FLIGHT_NS) {
             self.binding = Version(0);
@@ -224,8 +227,9 @@ impl Order {
         self.raise(self.first_unsent, above, wall);
     }
 
-    /// Returns the final version of a write in a shard whose owners have reported the version `earlier`. All other open
-    /// writes are raised above `earlier` too, because finishing this write may fix their versions in the shard.
+    /// Returns the final version of a write in a shard, given that the shard's owners have reported an earlier write
+    /// with the version `earlier`. All unfinished writes are first raised above `earlier`. That must happen now,
+    /// because once this write is final in the shard, the writes before it can no longer be raised there.
     pub(super) fn settle(
         &mut self,
         ticket: u64,

@@ -1,7 +1,9 @@
-//! Replaces the versions of writes that were so far ahead that no node can have accepted them.
+//! Computes new versions for unfinished writes after the client's clock was corrected. This is called a *renewal*. It
+//! affects only versions that were so far in the future that no node can have accepted them.
 //!
-//! Invariant: a replacement version depends only on the old version and on the write's ticket number. A batch in flight
-//! and its record in a spool therefore get the same replacement, in any process.
+//! Invariant: a replacement version depends only on the old version and on the write's number among the client's
+//! writes. A batch in flight and its copy in a writer's spool on disk therefore get the same replacement, in any
+//! process.
 
 use quorate_protocol::id::Version;
 

@@ -1,8 +1,13 @@
-//! Collects permanently refused points into a file that an operator can inspect.
+//! Collects the spooled points that the cluster has refused permanently, for a file that an operator can inspect. The
+//! file is line protocol, with the reasons as comments.
 //!
-//! Invariants: no text in a reason changes how the following lines parse, so the corrected file can be written again.
-//! Lines of one series and time keep the order in which they were pushed. The file is at most one block larger than the
-//! records that it frees; otherwise a spool on a full disk could never be emptied.
+//! Invariants:
+//!
+//! - No text in a reason changes how the following lines parse. So the operator can correct the file and write it to
+//!   the cluster.
+//! - Lines of one series and time keep the order in which they were pushed.
+//! - The file is at most one disk block larger than the spool's records that it replaces. Otherwise a spool on a full
+//!   disk could never be emptied.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -26,7 +31,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The disk space that even a small file takes, in bytes.
 const BLOCK: usize = 4 << 10;
 
-/// The heading for lines that cannot be grouped by their reasons.
+/// The heading for refused lines that have the same series and time, but different reasons. They must keep their order,
+/// so they cannot be listed under their separate reasons.
 const MIXED: &str = "for the reasons above, in their order, because they share series and times";
 
 /// A refused line.

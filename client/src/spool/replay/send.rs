@@ -1,7 +1,8 @@
-//! Delivers one record of a spool to the cluster.
+//! Delivers one record of a spool (a writer's queue on disk) to the cluster, with retries.
 //!
-//! Invariants: only rows that may still be accepted are sent again, with the version that the store currently assigns
-//! to the record. While the cluster accepts nothing, one record at a time probes it and all other records wait.
+//! Invariants: rows that were refused permanently are not sent again. Each attempt uses the record's current version,
+//! which a clock correction may have replaced. While the cluster accepts nothing, only one record at a time is retried,
+//! and all other records wait.
 
 use std::{
     collections::BTreeMap,
@@ -115,8 +116,8 @@ impl Sender {
         }
     }
 
-    /// Waits until this record may retry. `successes` is the number of successful attempts before its failed attempt.
-    /// Returns `None` if the writer is closing, which ends all retries.
+    /// Waits until this record may retry. `successes` is the value that `self.successes` had before this record's
+    /// failed attempt. Returns `None` if the writer is closing, which ends all retries.
     async fn permit(&self, successes: u64, why: &FailedRows) -> Option<MutexGuard<'_, Backoff>> {
         let wait = async {
             let mut permit = self.permit.lock().await;

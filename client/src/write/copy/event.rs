@@ -1,4 +1,5 @@
-//! The events that copies report to the part's collector.
+//! Defines the events by which the task for each owner's copy reports its progress. They go to the task that counts the
+//! part's acknowledgements.
 
 use quorate_protocol::{
     code::Code,
@@ -85,7 +86,7 @@ impl Event {
         }
     }
 
-    /// The event as a step of the write's history.
+    /// Converts the event to an entry for the write's optional step-by-step log.
     pub(crate) fn step(&self) -> Option<Step> {
         Some(match self {
             Self::Stored { sequence, buffered, .. } => {

@@ -1,7 +1,8 @@
-//! The messages of a copy: the write itself, the hints that travel in it, and marks.
+//! Sends the requests that deliver a part to a node. A write request can carry the node's own copy, hints for other
+//! owners, or both. A separate request leaves a repair mark.
 //!
-//! Invariant: a hint that may be on disk, even one whose answer was lost, is recorded in the part's hint gate before
-//! any task learns its result.
+//! Invariant: if a hint may be on a node's disk, even though its answer was lost, the part's `Gate` records that before
+//! any task learns the hint's result. The gate then keeps the write from being reported as definitely failed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -178,8 +179,8 @@ pub(super) async fn write(
         match answer.error {
             None => {
                 let Carry { done, under_way, .. } = carry.swap_remove(at);
-                // Record the hint first. The same node may refuse the copy, and the collector may see that refusal
-                // before the hint's result.
+                // Record that the hint is on disk before sending its result. The same node may have refused its own
+                // copy. If the part's task saw only that refusal, it could wrongly report that nothing was stored.
                 under_way.placed();
                 let _ = done.send(Placed::Kept { holder: node, sequence: answer.sequence });
             }
@@ -193,8 +194,8 @@ pub(super) async fn write(
                 let refused = Placed::Refused { code, index: written.meta_index };
                 let _ = carry.swap_remove(at).done.send(refused);
             }
-            // Report a full queue only if the node's own copy is settled. If that copy has failed too, the hint is sent
-            // again with the next attempt.
+            // The node has no space for the hint. Report that only if the node has stored its own copy, or was not
+            // asked to. If its copy has failed too, the hint is sent again with the next attempt.
             Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) if has_stored || !store => {
                 let _ =
                     carry.swap_remove(at).done.send(Placed::NoSpace(FullNode { node, has_stored }));

@@ -1,8 +1,8 @@
 //! The last steps for a part that has reached its level. They ensure that a later write wins over an earlier one.
 //!
-//! Invariants: a part of a live write is acknowledged only with its final version ([`crate::core::versions`]). If that
-//! version is a new one, the part must reach its level again with it. A row that a deletion covers never gets a new
-//! version.
+//! Invariants: a part is acknowledged only with its final version ([`crate::core::versions`]). If an owner has reported
+//! an earlier write with a higher version, the part gets a new version, and must reach its level again with it. This
+//! does not apply if the caller supplied the version. A row that a deletion covers never gets a new version.
 
 use std::sync::Arc;
 
@@ -38,8 +38,9 @@ impl Collector {
         begin(&self.core, part, self.goal, Arc::clone(&self.share), caller);
     }
 
-    /// Sends the result to the caller. A version that is only slightly ahead of the clock is not flagged as ahead, so
-    /// later writes would not learn of it. Its acknowledgement is therefore delayed until the clock has reached it.
+    /// Sends the result to the caller. If the part's version is slightly ahead of the clock, this first waits until the
+    /// clock has reached it. The owners are not told about such a small lead, so a later write could otherwise get a
+    /// lower version and lose.
     pub(super) fn answer(&self, caller: Caller, result: PartResult) {
         let versions = &self.core.versions;
         if result.failure.as_ref().is_some_and(|failure| failure.code == Code::ClockSkew) {
