@@ -13,8 +13,8 @@ const DAY: u64 = 24 * HOUR;
 /// Seconds from 0001-01-01 00:00 UTC to the Unix epoch.
 const YEAR_ONE_TO_UNIX: i128 = 62_135_596_800;
 
-/// Bounds `[start, end)` of the group that a policy with this group duration (ns, not 0) gives to
-/// `time`, clamped to the range of times.
+/// The time range `[start, end)` of the shard group that contains `time`. `group_duration` is the
+/// policy's group duration in ns, and must not be 0. Both bounds are clamped to the range of `i64`.
 #[must_use]
 pub fn group_bounds(time: i64, group_duration: u64) -> (i64, i64) {
     let duration = i128::from(group_duration.max(1));
@@ -92,10 +92,12 @@ pub fn owners(nodes: &[(NodeId, Option<&str>)], replication: u32, offset: u64) -
         .collect()
 }
 
-/// Like [`owners`], but prefers the members with free disk space (`roomy`) to the nearly full ones
-/// (`full`). If the roomy members are too few, they own every shard, and the full members share the
-/// remaining copies round-robin. Full members in zones without a roomy member are preferred, if
-/// there are enough of them.
+/// Chooses the owners of each shard of a new group, as [`owners`] does, but avoids nearly full
+/// disks. `roomy` lists the members with free disk space, and `full` lists the nearly full members.
+///
+/// If `roomy` has too few members for all copies, each of them owns every shard, and the remaining
+/// copies go round-robin to the members in `full`. Among the full members, only those in zones that
+/// have no member of `roomy` are used, provided that there are enough of them.
 #[must_use]
 pub fn owners_with_room(
     roomy: &[(NodeId, Option<&str>)],

@@ -85,10 +85,12 @@ pub enum PointError {
         /// The type of the value.
         given: FieldType,
     },
-    /// [`Self::NotFinite`] with the name of the field, from [`PointBuilder::finish`].
+    /// The value of the field with this name is NaN or infinite. [`PointBuilder::finish`] returns
+    /// this instead of [`Self::NotFinite`].
     #[error("the value of field \"{}\" is not a finite number; leave the field out", .0.escape_ascii())]
     NotFiniteField(Bytes),
-    /// [`Self::Empty`] for the value of the tag with this key, from [`PointBuilder::finish`].
+    /// The value of the tag with this key is empty. [`PointBuilder::finish`] returns this instead
+    /// of [`Self::Empty`].
     #[error("empty tag value of \"{}\"; leave the tag out", .0.escape_ascii())]
     EmptyTag(Bytes),
 }
@@ -230,7 +232,8 @@ impl PointBuilder {
         self.at(time::unix_ns(time))
     }
 
-    /// Like [`Self::at`], but the error for a NaN, an infinity or an empty tag names the field or the tag.
+    /// Finishes the point at a time in nanoseconds since the Unix epoch. Unlike [`Self::at`], it
+    /// names the field or the tag in the error for a NaN, an infinity or an empty tag value.
     ///
     /// # Errors
     /// Returns the first rule that the point breaks.

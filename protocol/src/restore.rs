@@ -98,9 +98,9 @@ impl Metadata {
     }
 
     /// Adds the states of the continuous queries, for a backup that begins at the version `now_ns`.
-    /// The backup may miss points that arrive after that, while holding results that were computed
-    /// from them. So each state records this version as the start of a range of doubtful results,
-    /// which the restore ends.
+    /// The backup may miss points that arrive later, and yet hold query results that were computed
+    /// from those points. So each state records that results from `now_ns` onwards may be wrong.
+    /// Restoring the backup sets the end of that range of versions.
     #[must_use]
     pub fn with_query_states(self, map: &ClusterMap, now_ns: u64) -> Self {
         let states =
@@ -161,10 +161,12 @@ pub fn is_loaded(shard: &Shard) -> bool {
     shard.epoch > Epoch(1)
 }
 
-/// Whether a cluster has never had a database, apart from those that are being restored. Only such
-/// a cluster gets the tokens of a backup, because any other cluster may have had those tokens and
-/// revoked them. With a node's map, this is also true for a cluster that has
-/// [stayed new](crate::change::Change::StayNew) because its only databases were abandoned restores.
+/// Whether a cluster is new, which means that it has never had a database except for unfinished
+/// restores. Only a new cluster gets the tokens of a backup, because any other cluster may have had
+/// those tokens and revoked them.
+///
+/// A cluster that has abandoned its restores can also have
+/// [stayed new](crate::change::Change::StayNew). Only a node's map records that.
 #[must_use]
 pub fn is_new(map: &ClusterMap) -> bool {
     let restoring =

@@ -109,10 +109,10 @@ impl Rows {
         merge::merge(parts)
     }
 
-    /// Like [`Self::merge`], but yields the result in consecutive time ranges. This bounds memory.
-    /// Every row of a result has a slot for every field, so merging inputs with different fields
-    /// all at once could take far more memory than the inputs do. If the result would not grow that
-    /// much, the iterator yields it in one step.
+    /// Merges several sets of rows of one series as [`Self::merge`] does, but yields the result in
+    /// consecutive time ranges to bound memory. Every row of a result has a slot for every field,
+    /// so merging inputs with different fields all at once could take far more memory than the
+    /// inputs do. If the result is small enough, the iterator yields it in one step.
     pub fn merge_in_steps(mut parts: Vec<Self>) -> impl DoubleEndedIterator<Item = Self> {
         let cuts = merge::cuts(&parts);
         (0..=cuts.len()).map(move |step| {

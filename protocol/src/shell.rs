@@ -23,7 +23,8 @@ pub fn arguments(names: &[&str], options: &str) -> String {
     line.trim().to_owned()
 }
 
-/// The [`arguments`] of a command that has one name and no options.
+/// Formats `name` as the only argument of a suggested shell command. The name is quoted if
+/// necessary, and preceded by `--` if it begins with a dash. See [`arguments`].
 #[must_use]
 pub fn operand(name: &str) -> String {
     arguments(&[name], "")

@@ -52,8 +52,8 @@ pub fn clean(text: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(out)
 }
 
-/// The position of the first byte of a line that is not UTF-8. A comment line may contain any
-/// bytes, so it gives `None`.
+/// The position of the first byte in `line` that is invalid as UTF-8. Returns `None` for a valid
+/// line, and for a comment line, which may contain any bytes.
 #[must_use]
 pub fn wrong_byte(line: &[u8]) -> Option<usize> {
     let error = std::str::from_utf8(line).err()?;

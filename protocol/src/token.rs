@@ -55,7 +55,8 @@ pub struct Token {
     pub hash: TokenHash,
     /// When it was made, ns since the Unix epoch by the leader's clock.
     pub at_ns: u64,
-    /// Whether the token may create and drop databases. If so, `all` grants full access.
+    /// Whether the token may create and drop databases. If so, the field `all` gives it full access
+    /// to every database.
     pub admin: bool,
     /// The token's access to every database, including future ones.
     pub all: Access,

@@ -44,7 +44,8 @@ pub enum ForgetStep {
     Finish {
         /// The index of the command that began the round.
         round: MetaIndex,
-        /// The fields for which no member held a value once its earlier writes had finished.
+        /// The fields for which no member found a value. Each member waited for its writes in
+        /// progress to finish before it searched its shards.
         fields: Vec<FieldId>,
     },
 }

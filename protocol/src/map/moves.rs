@@ -85,9 +85,10 @@ pub struct NewMove {
     pub to: Option<NodeId>,
     /// Why the shard moves.
     pub reason: MoveReason,
-    /// Whether the new node becomes an owner at once, without copying the shard first. This
-    /// requires that more than [`ClusterMap::may_lack`] owners have answered a `Fence` in `epoch`,
-    /// which confirms that their writes under older maps have ended.
+    /// Whether the new node becomes an owner at once, without copying the shard first. Before this
+    /// is set, more than [`ClusterMap::may_lack`] owners must have answered a `Fence` request while
+    /// the shard was in `epoch`. With that answer, an owner confirms that it has finished all
+    /// writes that it began under older maps.
     pub counts_at_once: bool,
 }
 
@@ -159,20 +160,20 @@ impl ClusterMap {
 
     /// Whether an owner's answer counts towards a quorum read. An owner that may be missing data
     /// normally does not count. The exception is a new owner that a move has added to a fully
-    /// replicated shard. It counts even while it is empty, because the other owners in any quorum
-    /// with it still overlap every earlier quorum.
+    /// replicated shard. That owner counts even while its copy is empty, because every quorum still
+    /// includes an older owner that has each write acknowledged at quorum.
     #[must_use]
     pub fn answers_quorums(&self, shard: ShardId, node: NodeId) -> bool {
         !self.is_lacking(shard, node) || self.move_of(shard).and_then(Move::voucher) == Some(node)
     }
 
-    /// Whether `nodes` together hold every write to a shard that was acknowledged at quorum. This
-    /// assumes that they have answered a `Fence`, which confirms that their writes under older maps
+    /// Whether `nodes` together hold every write to a shard that was acknowledged at quorum. Each
+    /// node must already have confirmed, by answering a `Fence`, that its writes under older maps
     /// have ended.
     ///
-    /// Enough of the nodes must be owners that are not missing data. The node that a move has just
-    /// added or removed can replace one of those if `Move::vouches` is set, but only for the writes
-    /// of the epoch in which it is an owner.
+    /// The result is true if enough of the nodes are owners with complete data. If `Move::vouches`
+    /// is set, the node that a move has just added or removed can stand in for one such owner. It
+    /// does so only for writes from the epoch in which that node is or was an owner.
     #[must_use]
     pub fn is_enough(&self, shard: &Shard, nodes: &[NodeId]) -> bool {
         let trusted = self.trusted(shard).filter(|owner| nodes.contains(owner)).count();

@@ -74,15 +74,16 @@ pub struct PolicySchema {
 /// The progress of the search in which each member reports the fields that it stores for a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldInventory {
-    /// The index of the command that began this search. From then on, nodes add every field that
-    /// they accept a value of to the policy's list.
+    /// The index of the command that began this search. From then on, whenever a node accepts a
+    /// value, it adds the value's field to the policy's list.
     pub index: MetaIndex,
     /// When the inventory began, in ns since the Unix epoch.
     pub at_ns: u64,
     /// The id of the first shard group that was created after the search for the policy's fields
     /// began. Only earlier groups are searched.
     pub next_group: GroupId,
-    /// The members that have finished their earlier writes and delivered their hints.
+    /// The members that are ready for the search, because they have finished their earlier writes
+    /// and delivered their hints.
     pub settled: Vec<NodeId>,
     /// The members that have searched their shards and registered the fields that they found. Each
     /// comes with the [`ClusterMap::searched_epochs`] at the time of its search, which shows

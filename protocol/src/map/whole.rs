@@ -27,10 +27,10 @@ pub struct NotWhole {
     pub gone: u32,
 }
 
-/// The maximum number of owners that can be without a write although a majority has acknowledged
-/// it. For example, that is 1 of 3 owners, or 2 of 5. The shard has `owners` owners now. The `gone`
-/// owners that have left since it was last fully replicated count too, because they may have been
-/// part of the majority.
+/// The maximum number of a shard's owners that can be missing a write that a majority has
+/// acknowledged, such as 1 of 3 or 2 of 5. `owners` is the present number of owners. `gone` is the
+/// number of owners that have left since the shard was last fully replicated. The former owners
+/// count too, because they may have been part of the majority.
 #[must_use]
 pub const fn may_lack(owners: usize, gone: u32) -> usize {
     (owners + gone as usize).saturating_sub(1) / 2
@@ -58,9 +58,10 @@ impl ClusterMap {
         shard.owners.iter().copied().filter(move |node| !lacks(node))
     }
 
-    /// How many of a shard's intact owners may still be without a write that was acknowledged at
-    /// quorum, because they were outside the majority. An owner that has lost its data counts as
-    /// complete again only after its copy equals those of more intact owners than this.
+    /// The maximum number of a shard's owners that can be missing a write that was acknowledged at
+    /// quorum, because they were outside the majority. An owner that has lost its data must
+    /// therefore match the copies of more than this many intact owners before it counts as complete
+    /// again.
     #[must_use]
     pub fn may_lack(&self, shard: &Shard) -> usize {
         may_lack(shard.owners.len(), self.not_whole_of(shard.id).map_or(0, |known| known.gone))

@@ -14,9 +14,9 @@ use crate::id::{GroupId, NodeId, PolicyId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
     /// Records how many copies each existing shard group should have, and makes the cluster replace
-    /// lost copies from now on. Every other wish implies this one. Nodes propose it before a change
-    /// of the members or of a policy, after which the intended numbers could no longer be derived
-    /// from the map.
+    /// lost copies from now on. Every other wish has this effect too. Nodes propose `KeepCopies`
+    /// before they change the members or a policy, because the intended numbers of copies could not
+    /// be derived from the map after that change.
     KeepCopies,
     /// Moves all shards off a node, and gives it no new ones.
     Drain {
@@ -52,9 +52,9 @@ pub struct Wishes {
     pub draining: Vec<Draining>,
     /// Whether a rebalance is under way.
     pub rebalance: bool,
-    /// The intended numbers of copies of the shard groups that may differ from their policy's
-    /// replication factor, ascending by policy and group. It is `None` until the first `Wish` is
-    /// applied.
+    /// The intended numbers of copies for ranges of shard groups, where these numbers may differ
+    /// from the policy's replication factor. The list ascends by policy and group. It is `None`
+    /// until the first `Wish` is applied.
     pub copies: Option<Vec<GroupCopies>>,
     /// The members that should get no new groups because their disks are nearly full, ascending.
     pub nearly_full: Vec<NodeId>,

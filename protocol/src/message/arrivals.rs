@@ -51,9 +51,9 @@ pub struct Arrival {
     pub to: i64,
     /// The highest version of the rows that arrived.
     pub highest: Version,
-    /// The sum of the hashes of the batches' headers. Another owner that finds the same sum in its
-    /// own log has the same batches. It is 0 if the hashes cannot prove that, so that the owners
-    /// must compare the values themselves.
+    /// The sum of the hashes of the batches' headers. If another owner finds the same sum in its
+    /// own log, both owners have the same batches. A sum of 0 means that the hashes cannot be used
+    /// for this check, and the owners must compare the values instead.
     pub sum: u64,
     /// How long ago the last of these rows arrived, in ms. It saturates at `u32::MAX`.
     pub age_ms: u32,
@@ -63,7 +63,8 @@ pub struct Arrival {
 /// answer to [`super::Survey`] includes this.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparisons {
-    /// The members that have not answered [`Arrivals`] on a connection that is still open.
+    /// The other members from which the reporting node has no answer to [`Arrivals`]. An answer
+    /// counts only while the connection that carried it is still open.
     pub unheard: Vec<NodeId>,
     /// The member's shards that have other owners, in ascending order.
     pub shards: Vec<ShardProof>,

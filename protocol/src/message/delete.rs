@@ -105,9 +105,14 @@ pub struct ListDrops {
     pub meta_index: MetaIndex,
 }
 
-/// The answer to `ListDrops`. The payload is a postcard-encoded list of
-/// `(Option<Bytes>, Option<Bytes>)`. Each pair has the unescaped names of a measurement and a
-/// field, where `None` stands for all. Values with these names and the requested version count as
-/// deleted.
+/// The answer to `ListDrops`. The payload has up to two postcard-encoded lists of unescaped names.
+/// Values with these names and the requested version count as deleted.
+///
+/// The first list has the drops in the whole database. Each entry is `(measurement, field)`, of
+/// type `(Option<Bytes>, Option<Bytes>)`. `None` stands for all measurements or all fields.
+///
+/// If both peers speak protocol 1.5 or later, a second list follows, with the drops that apply to
+/// one policy only. Each entry is `(policy, measurement, field)`, of type
+/// `(PolicyId, Bytes, Option<Bytes>)`. `None` stands for all fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropList {}

@@ -26,9 +26,9 @@ pub struct Follow {
 }
 
 impl Follow {
-    /// The first minor version in which a node does not count an ongoing `Follow` towards its limit
-    /// of open requests. From this version on, answers that never end also have their own streams,
-    /// apart from those for ordinary requests.
+    /// The first minor version that keeps endless requests, such as `Follow`, apart from ordinary
+    /// requests. They then use separate streams, and a node does not count an ongoing `Follow`
+    /// towards its limit of open requests.
     pub const APART: u16 = 5;
 }
 

@@ -96,7 +96,8 @@ pub struct MovePlan {
     pub draining: Vec<Draining>,
     /// Whether a rebalance is under way.
     pub rebalance: bool,
-    /// The moves that have begun, and then the others in their order; at most [`Self::MAX_LISTED`].
+    /// The moves in progress, followed by the planned moves in their planned order. At most
+    /// [`Self::MAX_LISTED`] are listed.
     pub moves: Vec<PlannedMove>,
     /// The number of moves, listed or not.
     pub count: u64,

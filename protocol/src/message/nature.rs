@@ -46,12 +46,13 @@ impl Class {
 /// How a node handles the payload of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// The request has no payload. One that arrives all the same is dropped at once.
+    /// The request needs no payload. If the peer sends a payload anyway, the node drops it at once.
     Unused,
     /// The node keeps the payload, and counts it against no limit. Raft's messages use this, so
     /// that they never wait behind other payloads such as hints.
     Kept,
-    /// Like `Kept`, and a node may send the payload in several frames.
+    /// The node keeps the payload, and counts it against no limit. A sending node may split the
+    /// payload over several frames.
     Long,
     /// The payload is kept, and counts against a per-connection limit until the request is
     /// answered. There is no flow control: a peer with too many such bytes is answered "busy".
@@ -64,12 +65,13 @@ pub enum Payload {
 /// How a request is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answered {
-    /// With a single answer, as soon as possible.
+    /// The node sends a single answer, as soon as possible.
     Once,
-    /// With an answer that needs much reading of stored data. A node limits how many such requests
-    /// run at once.
+    /// The node must read much stored data to answer, so it limits how many such requests run at
+    /// once.
     Queried,
-    /// With an endless stream of answers. A long silence is therefore no sign of a failure.
+    /// The node sends an endless stream of answers. A long silence is therefore no sign of a
+    /// failure.
     Endless,
 }
 
@@ -92,7 +94,8 @@ pub enum Who {
     ByChange,
 }
 
-/// The grant that a request needs in addition to its role, if the client is limited by grants.
+/// The grant (permission on a database) that a client needs for a request, in addition to its role.
+/// This applies only to clients that are limited by grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Granted {
     /// No grant: the request reveals no content of a database, or needs a role that grants do not limit.

@@ -28,8 +28,8 @@ impl Relay {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relayed {}
 
-/// Asks whether a node can reach some members now, and whether the gateway in that node's process
-/// can. Op `0x0084`, on its own stream.
+/// Asks a node to test whether it can reach some members now. A gateway that runs in the node's
+/// process makes the same test. Op `0x0084`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     /// The node that should make the attempts. Any other node forwards the request to it.

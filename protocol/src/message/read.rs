@@ -63,8 +63,8 @@ pub struct Rows {
     pub complete: bool,
 }
 
-/// Aggregates of one shard over windows of time, for the series, fields and times of a [`Scan`].
-/// Op `0x0031`, on its own stream.
+/// Asks for the aggregates of one shard by time window. The series, fields and times are selected
+/// as in a [`Scan`]. Op `0x0031`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Aggregate {
     /// The shard.

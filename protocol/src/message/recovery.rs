@@ -26,7 +26,8 @@ pub enum RecoverStep {
     /// The node collects the state of all members and reports whether recovery is possible, without
     /// starting it.
     Look,
-    /// Like `Look`. If the node itself has the newest metadata and recovery is allowed, it also begins the recovery.
+    /// The node collects the state of all members, and reports whether recovery is possible. If
+    /// recovery is allowed and this node has the newest metadata, it also begins the recovery.
     Begin,
 }
 

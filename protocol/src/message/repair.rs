@@ -44,9 +44,11 @@ impl Compare {
     pub const MINOR: u16 = 1;
 }
 
-/// The answer to `Compare`. A *cell* is one time bucket of one subrange of series hashes, whose
-/// index is `part`. The payload lists the non-empty cells, ascending by (part, start), each as
-/// `u32 part | i64 start | u64 values | u128 digest`. It may span several frames.
+/// The answer to `Compare`. The payload has one entry for each combination of a time bucket and a
+/// subrange of series hashes that has values. An entry is
+/// `u32 part | i64 start | u64 values | u128 digest`, where `part` is the index of the subrange and
+/// `start` is the start of the bucket. The entries ascend by (part, start), and may span several
+/// frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compared {
     /// The number of digests in the payload.
@@ -67,7 +69,8 @@ impl Span {
     pub const MINOR: u16 = 2;
 }
 
-/// The answer to [`Span`]: no row lies outside these times. They may be wider than the rows need.
+/// The answer to [`Span`]: a time range that contains all of the owner's rows in the shard. The
+/// range may be wider than necessary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spanned {
     /// The start of the time range, in ns.
@@ -186,8 +189,8 @@ pub enum RepairMode {
     /// The owner records a durable repair mark, answers at once, and repairs its copy in the
     /// background.
     Later,
-    /// The operator accepts that data which only lost copies had is gone. The owner fetches the
-    /// rows of the running owners, and the shard then counts as fully replicated.
+    /// The operator accepts the loss of any data that existed only in lost copies. The owner
+    /// fetches the rows of the running owners, and the shard then counts as fully replicated.
     Accept,
 }
 

@@ -18,21 +18,22 @@ impl ReadTimes {
     pub const MINOR: u16 = 6;
 }
 
-/// The times by which a node expires data, and decides whether the version of a write is too far
-/// ahead.
+/// The answer to `ReadTimes`. The node uses these times to decide when data expires, and whether
+/// the version of a write is too far in the future.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimesRead {
     /// The node's own clock, and the median of the members' clocks.
     pub clock: ClockRead,
-    /// The time by which the node expires data. It lags after the clocks have jumped ahead, so that
-    /// a wrong clock deletes nothing. It is 0 while a new node has no such time yet.
+    /// The node's trusted time, which decides when data expires. After the clocks have jumped
+    /// ahead, this time lags behind them, so that a wrong clock deletes nothing. It is 0 on a new
+    /// node that has no trusted time yet.
     pub trusted_ns: u64,
     /// The version floor, or 0 if the node has none. If the clocks are set back behind versions
     /// that were already accepted, new versions follow this floor instead of the clock. It advances
     /// at half the speed of a clock, so that the clocks catch up with it.
     pub floor_ns: u64,
-    /// The highest version that the node has accepted, where each version counts at most as the
-    /// time that the clocks showed then.
+    /// The highest version that the node has accepted. For this purpose, a version that was ahead
+    /// of the clocks is capped at the clocks' time when it was accepted.
     pub reached: Version,
 }
 
@@ -40,8 +41,8 @@ pub struct TimesRead {
 /// from then on expires data by their median. Op `0x0007`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmTime {
-    /// The latest median of the clocks that the operator confirms. With 0, the request only reads
-    /// the times.
+    /// The latest time that the operator confirms as correct. If the median of the members' clocks
+    /// is later than this, nothing is confirmed. So with 0, the request only reads the times.
     pub up_to_ns: u64,
 }
 
@@ -60,9 +61,9 @@ pub struct TimeConfirmed {
     pub trusted_ns: u64,
 }
 
-/// Asks a node to treat the highest version that it stores as valid, even if that is far ahead of
-/// the clocks. The node raises its version floor to it, which is the time that new versions follow
-/// while the clocks are behind. Op `0x0008`.
+/// Asks a node to treat its highest stored version as valid, even if that version is far ahead of
+/// the clocks. The node raises its version floor to that version. While the clocks are behind the
+/// floor, new writes take their versions from the floor instead. Op `0x0008`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptVersions {}
 
@@ -71,8 +72,8 @@ impl AcceptVersions {
     pub const MINOR: u16 = 6;
 }
 
-/// The answer to [`AcceptVersions`]. It is sent once the node has saved its new version floor, the
-/// time that new versions follow while the clocks are behind.
+/// The answer to [`AcceptVersions`]. The node sends it after saving its new version floor. While
+/// the clocks are behind that floor, new writes take their versions from the floor instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionsAccepted {
     /// The highest stored version that the node had distrusted until this request, because it was

@@ -113,8 +113,9 @@ pub struct HandoverRead {
 pub struct Handover {
     /// The policies that have subscriptions.
     pub policies: Vec<ForwardedPolicy>,
-    /// Batches that have already been forwarded, although some owner's journal may have them after
-    /// the positions in `policies`. The next gateway need not forward them again.
+    /// The batches that the next gateway can skip, because they have already been forwarded. That
+    /// gateway resumes at the journal positions in `policies`, and may meet these batches again in
+    /// the journal of some owner.
     pub batches: Vec<BatchName>,
 }
 
@@ -126,7 +127,7 @@ pub struct ForwardedPolicy {
     /// The subscriptions' outgoing queues that have handled all batches up to the positions in
     /// `shards`.
     pub queues: Vec<ForwardingQueue>,
-    /// The position of each shard in this node's journal.
+    /// For each shard, the position in this node's journal up to which its batches were forwarded.
     pub shards: Vec<ShardPosition>,
 }
 

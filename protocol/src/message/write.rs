@@ -86,9 +86,9 @@ pub struct OrderedWrite {
 pub struct OrderedWritten {
     /// The fields that earlier minor versions also have.
     pub written: Written,
-    /// The highest version among the writes that reached this node with `is_ahead` set, not
-    /// counting the writes of this connection. The sender's writes need a higher version to win
-    /// over those.
+    /// The highest version that other connections have written to this node with `is_ahead` set,
+    /// which marks a version that is ahead of its writer's clock. To overwrite the values of those
+    /// writes, the requester must use a higher version.
     pub ahead: Version,
 }
 

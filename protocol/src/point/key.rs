@@ -41,7 +41,8 @@ pub fn unescape_measurement(name: &[u8]) -> Vec<u8> {
     unescape(name, |byte| matches!(byte, b',' | b' '))
 }
 
-/// Like [`unescape_measurement`], but it does not copy a name without escapes.
+/// Removes the escapes from a measurement name. Unlike [`unescape_measurement`], it borrows a name
+/// that has no escapes.
 pub(crate) fn unescaped_measurement(name: &[u8]) -> Cow<'_, [u8]> {
     if find(name, b'\\', b'\\').is_some() { unescape_measurement(name).into() } else { name.into() }
 }
@@ -52,7 +53,8 @@ pub fn unescape_tag(name: &[u8]) -> Vec<u8> {
     unescape(name, |byte| matches!(byte, b',' | b' ' | b'='))
 }
 
-/// Like [`unescape_tag`], but it does not copy a name without escapes, which most names are.
+/// Removes the escapes from a tag key or value. Unlike [`unescape_tag`], it borrows a name that has
+/// no escapes, which is the usual case.
 #[must_use]
 pub fn unescaped_tag(name: &[u8]) -> Cow<'_, [u8]> {
     if find(name, b'\\', b'\\').is_some() { unescape_tag(name).into() } else { name.into() }
@@ -168,9 +170,10 @@ pub(crate) fn check_field_name(name: &[u8]) -> Result<(), PointError> {
     Ok(())
 }
 
-/// Refuses the unescaped names of a new field if no line can express them, because such data could
-/// be exported as line protocol but not imported again. This is more lenient than the checks for
-/// points: for example, a line can have a newline after a backslash.
+/// Checks that line protocol can express the unescaped measurement name and field name of a new
+/// field. Otherwise the field's data could be exported as line protocol, but not imported again.
+/// This is more lenient than the checks for points. For example, it allows a newline after a
+/// backslash.
 ///
 /// # Errors
 /// The first rule that a name breaks.

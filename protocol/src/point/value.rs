@@ -165,11 +165,12 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// The value that a field of this type stores for this value of line protocol, or `None` for a type conflict.
+    /// Converts a value from line protocol to the field type `kind`. Returns `None` for a type
+    /// conflict.
     ///
     /// Only integers change their type, and only if the result is exactly equal. A float never
-    /// becomes an integer. Otherwise a field would keep the whole floats of a series and refuse the
-    /// others, which would bias the data.
+    /// becomes an integer. Otherwise an integer field would accept `2.0` but refuse `2.5`, which
+    /// would bias the data.
     #[doc(hidden)]
     #[must_use]
     #[inline]

@@ -94,7 +94,8 @@ impl RowsRef<'_> {
         self.cuts_between(range, limit, |one, next| one == next)
     }
 
-    /// Like [`Self::cuts`]. Neighbouring rows stay together if their times `are_joined`.
+    /// Splits a range of rows of one series into ranges that fit `limit`. Two adjacent rows stay
+    /// together if `are_joined` returns true for their times.
     fn cuts_between(
         &self,
         range: Range<usize>,

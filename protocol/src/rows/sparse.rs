@@ -44,8 +44,8 @@ pub fn are_sparse(parts: &[Rows]) -> bool {
     sparse_cells(parts).is_some()
 }
 
-/// The number of cells that a merge of the parts would have, or `None` if the result would not be
-/// sparse.
+/// The number of slots (rows times fields) that merging `parts` into a single `Rows` would take.
+/// Returns `None` if the result would not be sparse.
 #[must_use]
 pub fn sparse_cells(parts: &[Rows]) -> Option<usize> {
     let ids = |part: &Rows| part.columns.iter().map(|column| column.field).collect::<Vec<_>>();
@@ -173,9 +173,10 @@ pub fn bundles(parts: Vec<Rows>) -> Vec<Rows> {
     fields.into_bundles()
 }
 
-/// Joins the result of [`bundles`] into rows with all fields, and yields them in consecutive time
-/// ranges. Without `keeps_versions`, the rows are those of [`Rows::collapse`]. An item is `None` if
-/// the rows of one time have more than `MAX_CELLS` cells (rows times fields).
+/// Joins the result of [`bundles`], in which each `Rows` has only some of the fields, into rows
+/// with all fields. Yields these rows in consecutive time ranges. If `keeps_versions` is false,
+/// there is one row per time, as after [`Rows::collapse`]. An item is `None` if the rows of one
+/// time have more than `MAX_CELLS` cells (rows times fields).
 pub fn join(
     bundles: Vec<Rows>,
     keeps_versions: bool,

@@ -170,7 +170,9 @@ impl EncodedAnswer {
         self.content.first() == Some(&ONLY_DIGESTS)
     }
 
-    /// Whether the entry has the same cells and digests as `table`, which was decoded from `other`. This decodes nothing.
+    /// Whether this answer confirms another owner's table, by having the same groups, windows and
+    /// digests. `other` is that owner's encoded answer, and `table` is its decoded form. The
+    /// comparison uses the encoded bytes, so this answer need not be decoded.
     #[must_use]
     pub fn confirms(&self, table: &Table, other: &Self) -> bool {
         let head = 1..table.head_len;

@@ -154,8 +154,9 @@ impl Collector {
         stop
     }
 
-    /// Like [`Self::add`], for sparse rows that are split by field into several `Rows` (bundles).
-    /// It does nothing unless the output is `Picked` or `Windows`.
+    /// Adds the next rows of a sparse series, which are split by field into several `Rows`
+    /// (bundles). Returns `Some` if the answer is complete or full, as [`Self::add`] does. Does
+    /// nothing unless the output is `Picked` or `Windows`.
     pub(super) fn add_bundles(&mut self, output: &Output, bundles: &[Rows]) -> Option<Stop> {
         let (Output::Picked(Pick { grid, .. }) | Output::Windows(grid)) = output else {
             return None;
@@ -218,8 +219,8 @@ impl Collector {
     }
 
     /// Applies `selector` to some rows of one field in the current window, and keeps the resulting
-    /// row if it beats the one chosen so far. `shared` returns the copy of a row that all fields
-    /// share.
+    /// row if it beats the row chosen so far. `shared` returns a copy of the row at an index, and
+    /// gives the same copy to all fields that choose that row.
     fn pick(
         &mut self,
         rows: RowsRef<'_>,
@@ -461,10 +462,10 @@ impl Size {
         }
     }
 
-    /// Like [`Self::add`], but returns false if the rows must be left for the next answer. One row
-    /// with many new fields gives every earlier row a slot for each of those fields. Rows times
-    /// fields could then exceed what an encoded block may have. After a result of false, this size
-    /// is no longer valid.
+    /// Adds the size of some rows, as [`Self::add`] does. Returns false if the rows must be left
+    /// for the next answer, because rows times fields could exceed the limit of an encoded block.
+    /// That can happen suddenly, since one row with many new fields gives every earlier row a slot
+    /// for each of them. After a result of false, `self` is no longer valid.
     fn add_unless_too_wide(&mut self, rows: RowsRef<'_>, range: Range<usize>, most: usize) -> bool {
         let is_first = self.rows == 0;
         self.add(rows, range);

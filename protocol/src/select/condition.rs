@@ -17,8 +17,9 @@ use crate::{
 /// The maximum number of levels of a condition. A list of any length is one level.
 pub const MAX_DEPTH: usize = 128;
 
-/// A condition on a row. A tag that a series lacks has the empty value. A test of a field that a row lacks is false.
-/// Names and values are unescaped, and a pattern matches anywhere unless it is anchored.
+/// A condition on a row. A missing tag counts as having the empty value. Any test of a missing
+/// field is false. Names and values are unescaped, and a pattern matches anywhere unless it is
+/// anchored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// True if all of these conditions hold, and so for an empty list.
@@ -208,7 +209,8 @@ impl Condition {
         parts.iter().for_each(|part| part.flatten(terms));
     }
 
-    /// Takes one condition of at most `levels` levels from the front of the terms.
+    /// Rebuilds one condition from the front of `terms`, which lists a tree in prefix order.
+    /// Returns `None` if the terms run out, or nest deeper than `levels`.
     fn nest(terms: &mut std::vec::IntoIter<Term>, levels: usize) -> Option<Self> {
         let levels = levels.checked_sub(1)?;
         let term = terms.next()?;

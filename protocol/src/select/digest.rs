@@ -31,11 +31,12 @@ pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 
     rows.columns.iter().map(of).fold(0, u64::wrapping_add)
 }
 
-/// Adds the hashes of values to the digests of a table, which has one digest for each group and
-/// window. Each of `runs` is an index into `digests` with a range of rows.
+/// Adds the hashes of values to the digests of a result table, which has one digest for each group
+/// of series and time window. Each item of `runs` pairs an index into `digests` with the range of
+/// rows to add there.
 ///
 /// A quorum read hashes every value of a query here, so this uses a cheaper hash than [`digest`].
-/// That function cannot change, because it must stay compatible with older nodes.
+/// The hash in `digest` cannot be replaced, because it must stay compatible with older nodes.
 pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[Run], digests: &mut [u64]) {
     for column in rows.columns {
         let a = mix(seed ^ (u64::from(column.field.0) << 8 | column.kind() as u64));

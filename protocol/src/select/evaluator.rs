@@ -219,14 +219,16 @@ impl Evaluator {
             .collect()
     }
 
-    /// Whether a range of rows can be used as it is. That requires no versions, no absent values,
-    /// distinct ascending times, and only selected times and fields.
+    /// Whether a range of rows can be evaluated in place, without merging or trimming it first. The
+    /// rows must carry no versions, have a value in every column, and have strictly ascending
+    /// times. All their times and fields must be selected by the query.
     pub(super) fn is_plain(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         self.is_plain_if_ascending(rows, range)
             && rows.times[range.clone()].is_sorted_by(|one, next| one < next)
     }
 
-    /// Like [`Self::is_plain`], but assumes that the times ascend strictly.
+    /// Whether a range of rows can be evaluated in place, without merging or trimming it first.
+    /// Unlike [`Self::is_plain`], this assumes that the times ascend strictly.
     pub(super) fn is_plain_if_ascending(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
         let is_plain = |column: &Column| column.present.is_all() && self.answers(&column.name);
@@ -338,9 +340,9 @@ impl SeriesEvaluator {
         self.add_digest(rows.borrowed(), 0..rows.len());
     }
 
-    /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and
-    /// takes nothing, if those rows have versions or absent values, or if they would have to be
-    /// merged, filtered or narrowed first.
+    /// Adds a range of borrowed rows as the next rows of the series, without copying them, and
+    /// returns true. Adds nothing and returns false if the rows have versions or absent values, or
+    /// must first be merged, filtered or trimmed. The caller must then use [`Self::push`].
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
         let selection = self.evaluator.selection();
@@ -362,9 +364,9 @@ impl SeriesEvaluator {
         reduces && !self.filters && answered.len() == read.len()
     }
 
-    /// Like [`Self::push`], for sparse rows that are split by field into
-    /// [bundles](crate::rows::sparse). It takes time in proportion to the number of values. Call it
-    /// only if [`Self::takes_bundles`] returns true.
+    /// Adds the next rows of a sparse series, which are split by field into several `Rows`
+    /// ([bundles](crate::rows::sparse)). Unlike [`Self::push`], this takes time only in proportion
+    /// to the number of values. Call it only if [`Self::takes_bundles`] returns true.
     #[doc(hidden)]
     pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
         if self.stop.is_some() {

@@ -184,8 +184,9 @@ impl Grid {
         (fit(start, i64::MIN), fit(end, i64::MAX))
     }
 
-    /// Like [`Self::bounds`], for a time at or after `end`, the end of a known window. It avoids a
-    /// division if the time is in the very next window.
+    /// The window `[start, end)` that holds `time`. The argument `end` is the end of a known
+    /// window, and must be at most `time`. Unlike [`Self::bounds`], this avoids a division if
+    /// `time` is in the very next window.
     #[inline]
     pub(super) fn bounds_after(&self, end: i64, time: i64) -> (i64, i64) {
         match end.checked_add_unsigned(self.every) {
@@ -243,7 +244,7 @@ impl Grid {
 }
 
 impl From<Windows> for Grid {
-    /// The same windows, which are aligned like shard groups.
+    /// Creates a grid with the same windows as `windows`, which are aligned like shard groups.
     fn from(windows: Windows) -> Self {
         match windows.bounds(0) {
             _ if windows.every() == 0 => Self::WHOLE,

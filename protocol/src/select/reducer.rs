@@ -204,9 +204,9 @@ impl Reducer {
         self.end.is_none() && self.series.as_ref().is_none_or(|series| !series.filters)
     }
 
-    /// Like [`Self::push`], for sparse rows that are split by field into
-    /// [bundles](crate::rows::sparse). It takes time in proportion to the number of values. Call it
-    /// only if [`Self::takes_bundles`] returns true.
+    /// Adds the next rows of a sparse series, which are split by field into several `Rows`
+    /// ([bundles](crate::rows::sparse)). Unlike [`Self::push`], this takes time only in proportion
+    /// to the number of values. Call it only if [`Self::takes_bundles`] returns true.
     #[doc(hidden)]
     pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
         let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else { return };
@@ -228,15 +228,19 @@ impl Reducer {
         }
     }
 
-    /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and takes nothing, if they
-    /// would have to be merged, filtered or narrowed first.
+    /// Adds a range of borrowed rows as the next rows of the series, without copying them, and
+    /// returns true. Adds nothing and returns false if the rows must first be merged, filtered or
+    /// trimmed. The caller must then use [`Self::push`].
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
         let is_ignored = self.series.as_ref().is_none_or(|series| series.is_done);
         (is_ignored || self.evaluator.is_plain(rows, &range)) && self.push_ascending(rows, range)
     }
 
-    /// Like [`Self::push_in_place`], for a caller that has checked already that the times of rows without versions ascend strictly.
+    /// Adds a range of borrowed rows without copying them, or returns false if they must first be
+    /// merged, filtered or trimmed. Unlike [`Self::push_in_place`], this does not check the order
+    /// of the times. If the rows have no versions, the caller must have checked that their times
+    /// ascend strictly.
     #[doc(hidden)]
     #[must_use]
     pub fn push_ascending(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {

@@ -25,7 +25,8 @@ pub(super) const SELECTORS: [Selector; 4] =
 /// The first byte of a table that has digests and no fields.
 pub(super) const ONLY_DIGESTS: u8 = 2;
 
-/// The aggregates of some series. A *cell* is one window of one group, and a position in every column.
+/// The aggregates of some series, by group of series and time window. Each pair of a group and a
+/// window is called a *cell*, and has the same index in every column.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Table {
     /// The number of series that have added a value.
@@ -35,7 +36,7 @@ pub struct Table {
     /// The digest of each cell. The list is empty if no digests were requested.
     digests: Vec<u64>,
     fields: Vec<FieldCells>,
-    /// The length of the encoding, without the fields.
+    /// The length in bytes of the table's encoding, up to where the fields' columns begin.
     pub(super) head_len: usize,
 }
 

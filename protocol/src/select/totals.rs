@@ -148,8 +148,9 @@ impl Totals {
         }
     }
 
-    /// Merges in `other`, which holds the aggregates of each range of rows in `runs`, in order. The
-    /// result has the same bits as adding the values of those rows directly.
+    /// Adds the aggregates in `other` to these totals. Entry `i` of `other` aggregates the rows
+    /// that `runs[i]` names, and is added to the cell that `runs[i]` names. The result has the same
+    /// bits as adding the values of those rows directly.
     pub(super) fn merge(&mut self, other: &Self, runs: &[Run]) {
         fn each<T: Copy>(ours: &mut [T], theirs: &[T], runs: &[Run], add: impl Fn(T, T) -> T) {
             runs.iter()

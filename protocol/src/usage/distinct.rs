@@ -10,8 +10,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// When two sets are joined, the smaller set's share of new members is estimated from its sampled
-/// hashes only if at least this many of them are expected.
+/// The number of sampled hashes that makes a sample representative. A union uses the smaller set's
+/// sample to estimate its share of new members only if that set is expected to have at least this
+/// many hashes in the combined sample.
 const REPRESENTATIVE: u64 = 16;
 
 /// The size of a set, with a sample of its members' hashes.
