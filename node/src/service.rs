@@ -239,9 +239,9 @@ impl Service for NodeService {
                     }
                 };
             }
-            // Like `stream!`, for requests that a peer may send to rebuild a lost replica. Such a
-            // rebuild has a guaranteed share of this node's time, which `on_behalf_of` lets the
-            // handler use.
+            // Decodes a request and streams its reply, for ops that a peer may use to rebuild a
+            // lost replica. Rebuilding has a guaranteed share of this node's time. `on_behalf_of`
+            // runs the handler within that share if the peer or this node is rebuilding the shard.
             macro_rules! stream_for_repair {
                 ($request:ty, $answer:ident) => {
                     match request.message::<$request>() {

@@ -445,9 +445,9 @@ pub enum Change {
         /// The fields.
         fields: Vec<NewField>,
     },
-    /// A member reports its progress in an [inventory](crate::map::FieldInventory), which is the
-    /// search of all members for the fields that a policy's shards hold. The inventory ends when
-    /// every member has reported its search.
+    /// Reports a member's progress in an [inventory](crate::map::FieldInventory). In an inventory,
+    /// every member searches its shards of a policy to find out which fields they hold. The
+    /// inventory ends when all members have reported that they have searched.
     ReportInventory {
         /// The member.
         node: NodeId,
@@ -499,9 +499,9 @@ pub enum Change {
         /// The progress records that have changed.
         progress: Vec<Progress>,
     },
-    /// Like [`Self::Run`], but also stores the state of the continuous queries. A gateway sends
-    /// this instead if it renews its turn (its lease on running the queries) with
-    /// [`KeepTurn`](crate::message::KeepTurn).
+    /// Acquires or renews a gateway's lease on running the continuous queries, and stores the state
+    /// of those queries. Gateways that also renew the lease with
+    /// [`KeepTurn`](crate::message::KeepTurn) send this change instead of [`Self::Run`].
     Checkpoint {
         /// A random number that the gateway chooses each time it acquires the lease on running the
         /// queries.
@@ -548,26 +548,27 @@ pub enum Change {
         /// results of this query.
         version: Version,
     },
-    /// Like [`Self::RestoreQueryStates`], but also records the write version at which the restore
-    /// happens. The leader proposes this variant in place of that one.
+    /// Restores the states of continuous queries from a backup, and records the write version at
+    /// which that happens. The leader proposes this variant in place of
+    /// [`Self::RestoreQueryStates`].
     RestoreQueryStatesAt {
         /// The new database, the name and the state of each query.
         states: Vec<(DatabaseId, String, QueryState)>,
         /// The version at which the restore happens. It may be ahead of the clock.
         version: Version,
     },
-    /// Like [`Self::Delete`], but by the rules of protocol 1.6, under which deletion records are
-    /// smaller and count less towards their size limit. The leader proposes this variant in place
-    /// of `Delete`.
+    /// Records a deletion by the rules of protocol 1.6. Under those rules, deletion records are
+    /// smaller, so more of them fit within the size limit. The leader proposes this variant in
+    /// place of [`Self::Delete`].
     DeleteShared {
         /// The request.
         request: DeletionRequest,
         /// The highest version that it covers.
         version: Version,
     },
-    /// Like [`RestoreStep::Deletions`], but by the rules of protocol 1.6, under which deletion
-    /// records count less towards their size limit. The leader proposes this variant in place of
-    /// that step.
+    /// Restores the deletion records of a backup by the rules of protocol 1.6, under which more
+    /// records fit within the size limit. The leader proposes this variant in place of
+    /// [`RestoreStep::Deletions`].
     RestoreSharedDeletions {
         /// The new database.
         database: DatabaseId,

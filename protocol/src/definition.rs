@@ -57,9 +57,9 @@ pub enum Definition {
     /// A record of which passwords and rights a client, token or user was given after the cluster
     /// was recovered from a lost Raft majority.
     Marks(AccessMarks),
-    /// A note that the cluster still counts as new, so that a restore may create the tokens and
-    /// users of a backup. The cluster has had no databases but those of unfinished restores, and
-    /// has revoked no access since the first of those restores.
+    /// A note that the cluster still counts as new, which allows a restore to create the tokens and
+    /// users of a backup. It means that every database so far came from an unfinished restore, and
+    /// that no access was revoked since the first such restore.
     StillNew,
     /// A note that a policy allows shard groups of several weeks while they hold little data, or
     /// that it once did. Clients before protocol 1.7 do not get this.

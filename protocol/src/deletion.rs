@@ -155,15 +155,17 @@ impl Predicate {
         tests(&self.tags)
     }
 
-    /// The measurements that the predicate matches in all policies, series and times, although
-    /// perhaps in only one field. Returns `None` unless the predicate names its measurements and is
-    /// limited by nothing but the field.
+    /// The names of the measurements that the predicate matches in all policies, series and times.
+    /// The predicate may be limited to one field. Returns `None` if it has any other limit, or if
+    /// it names no measurements.
     #[must_use]
     pub fn whole_measurements(&self) -> Option<&[Bytes]> {
         self.measurements_in_policy().filter(|_| self.policy.is_none())
     }
 
-    /// Like [`Self::whole_measurements`], but the predicate may also be limited to a policy.
+    /// The names of the measurements that the predicate matches in all series and times. The
+    /// predicate may be limited to one field and to one policy. Returns `None` if it has any other
+    /// limit, or if it names no measurements.
     #[must_use]
     pub fn measurements_in_policy(&self) -> Option<&[Bytes]> {
         let is_always = (self.from, self.to) == (i64::MIN, i64::MAX);

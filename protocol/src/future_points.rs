@@ -26,7 +26,8 @@ pub struct FuturePoints {
 }
 
 impl FuturePoints {
-    /// Names the series and the times. `date` formats a time in ns.
+    /// Describes the points for a message, as in "points of SERIES from FIRST to LAST". `date`
+    /// formats a time that is given in ns.
     #[must_use]
     pub fn describe(&self, date: fn(i64) -> String) -> String {
         let key = String::from_utf8_lossy(&self.series);

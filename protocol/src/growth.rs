@@ -75,9 +75,10 @@ pub const fn is_left_to_grow(spec: &PolicySpec) -> bool {
     spec.group_duration == 0 && default_group_duration(spec.duration) == WEEK
 }
 
-/// The end that a group should have at the time `now`, in a policy that allows groups of several
-/// weeks (`grows`) or once did. The result is earlier than the group's current end if the policy
-/// has changed and the group is now too long.
+/// The time at which a group should end, given the policy's current settings. It is earlier than
+/// the group's current end if the policy has changed and the group is now too long. `grows` says
+/// whether the policy still allows groups of several weeks. Use this only for a policy that allows
+/// them, or once did.
 #[must_use]
 pub fn allowed_end(policy: &Policy, grows: bool, group: &Group, now: i64) -> i64 {
     let longest = if grows { most_weeks(policy) * WEEK } else { policy.group_duration.max(WEEK) };

@@ -137,8 +137,8 @@ pub enum Reason {
     /// An equals sign in a tag value needs a backslash.
     #[error("invalid tag format; escape an equals sign in a tag value")]
     InvalidTagFormat,
-    /// Like [`Self::InvalidTagFormat`], but a backslash has made a comma or a space part of the
-    /// value. Most likely the value was meant to end in that backslash, as Windows paths do.
+    /// A tag value has an unescaped equals sign, after a comma or space that a backslash escapes.
+    /// Most likely the value was meant to end in that backslash, as in `path=C:\,host=a`.
     #[error(
         "invalid tag format; a backslash before a comma, a space or an equals sign escapes it, so a \
          tag value cannot end in one"

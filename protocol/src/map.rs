@@ -251,8 +251,8 @@ pub struct Group {
     pub end: i64,
     /// The group's shards. A series belongs to `shards[hash % len]`.
     pub shards: Vec<Shard>,
-    /// The attempt in progress to make the group end earlier. An attempt that left the end
-    /// unchanged stays recorded here.
+    /// The attempt to make the group end earlier, if one is in progress. An attempt that finished
+    /// without changing the group's end also stays recorded here.
     pub truncation: Option<Truncation>,
 }
 
@@ -459,8 +459,8 @@ impl Database {
         })
     }
 
-    /// Like [`Self::policy_named`], but returns the `Arc`. Successive maps share this `Arc` for as
-    /// long as the policy and its groups are unchanged.
+    /// The policy with this name, or the default policy, as its `Arc`. Successive maps share this
+    /// `Arc` for as long as the policy and its groups are unchanged.
     #[must_use]
     pub fn shared_policy(&self, name: Option<&str>) -> Option<&Arc<Policy>> {
         let id = self.policy_named(name)?.id;
@@ -534,8 +534,8 @@ impl Policy {
         (start, self.groups.get(behind).map_or(end, |group| end.min(group.start)))
     }
 
-    /// How many owners a shard is short of this policy's replication factor. Owners that are down
-    /// still count as owners.
+    /// How many more owners the shard needs to reach this policy's replication factor. Owners that
+    /// are down still count as owners.
     #[must_use]
     pub fn missing_copies(&self, shard: &Shard) -> usize {
         (self.replication as usize).saturating_sub(shard.owners.len())

@@ -103,13 +103,15 @@ impl Replicas {
         // Copy the batch, because it is a slice of a much larger receive buffer, which would
         // otherwise stay in memory until the batch is folded into the shard's file.
         let bytes = Bytes::copy_from_slice(batch.bytes());
-        // Record the batch's latest timestamp, so that the shard group is not ended early at a time before it. This
-        // must follow all other checks, because the node treats a recorded timestamp as that of an accepted batch.
+        // Record the batch's latest timestamp, so that a truncation cannot end the shard group
+        // before that time. This must come after all other checks, because the node assumes that
+        // every recorded timestamp belongs to an accepted batch.
         let recorded_time = self.accepted.accept(part.shard, header.max_time, || {
             self.check_ownership(&self.cx.routing.current(), header)
         })?;
-        // The node tracks the highest version that it has seen. Raise it before appending: afterwards the journal may
-        // delete the record at any time, and the node must still remember the record's version.
+        // The node tracks the highest write version that it has seen. Update that version before
+        // appending the batch. Once appended, the batch may be deleted from the journal at any
+        // time, and the node must still know its version then.
         match origin {
             Origin::Live { .. } => self.saw_version(part.version),
             Origin::Hint => self.saw_passed_on(part.version),

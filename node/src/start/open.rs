@@ -83,17 +83,18 @@ pub(super) async fn open(
     let ledger = Arc::new(Ledger::open(&data, identity.cluster(), node_env.env.clock.wall_ns()));
     let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));
     let saved_versions = data.versions()?;
-    // The node reports the highest version that it has seen to its clients. Versions in the journal
-    // that are implausibly far ahead, as after a broken clock, must not count for that, because
-    // they would hide the highest valid version.
+    // The node tells its clients the highest write version that it has seen. A broken clock may
+    // have left versions in the journal that are far in the future. They would hide the highest
+    // valid version, so compute a limit above which versions are ignored.
     let time =
         saved_versions.version.0.max(saved_versions.floor_ns).max(node_env.env.clock.wall_ns());
     let version_limit = Version(time.saturating_add(config.max_clock_skew_ns()));
     let mut highest_version = saved_versions.version;
     let mut highest_stored = shards.highest_version();
-    // A cursor records how far this node has compared a shard with another owner. It is outdated if
-    // the shard has folded fewer journal records than when the cursor was saved. Check that before
-    // the journal is replayed, because the replay folds records and would hide the difference.
+    // Anti-entropy saves cursors, which record how far it has compared each shard with another
+    // owner. A cursor is outdated if its shard now has fewer folded journal records than when the
+    // cursor was saved. Drop such cursors before replaying the journal, because the replay folds
+    // more records and would hide the difference.
     ledger.drop_outdated_cursors(&shards);
     let mut unfoldable_shards = BTreeSet::new();
     let (journal, recovery) = Journal::open_with_bounds(
@@ -113,9 +114,9 @@ pub(super) async fn open(
         },
     )?;
     ledger.replayed(&shards, recovery.highest);
-    // Save the ledger (anti-entropy's log of writes) at once. If the journal has lost records, it
-    // may now reuse their sequence numbers, and the old ledger file lists those numbers as already
-    // logged.
+    // Save the ledger (anti-entropy's log of writes) at once. If the journal has lost records, new
+    // writes may reuse their sequence numbers. The old ledger file would wrongly claim that these
+    // new writes are already logged.
     if let Err(error) = ledger.save(&data, &shards) {
         tracing::warn!(%error, "the record of comparisons could not be saved");
     }

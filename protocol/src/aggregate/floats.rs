@@ -63,7 +63,8 @@ impl FloatSummary {
                 let (sum, error) = two_sum(high, more);
                 (sum, low + error + rest)
             });
-        // The comparisons above treat -0.0 and 0.0 as equal, so fix the sign of a zero result here.
+        // The comparisons above treat -0.0 and 0.0 as equal. So if the minimum or maximum is zero,
+        // search the values again to find its correct sign.
         let signed = |end: f64, zero: f64| match end == 0.0 {
             true if values.iter().any(|value| value.to_bits() == zero.to_bits()) => zero,
             true => -zero,

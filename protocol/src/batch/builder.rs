@@ -157,8 +157,9 @@ impl Batch {
         self.measurements.get(measurement)?.point(RowRef(row))
     }
 
-    /// All rows as points, in the order of [`Self::rows_iter`], without those that have no field. Where there are many
-    /// columns, this is far less work than [`Self::point`] for each row.
+    /// Converts the rows to points, in the order of [`Self::rows_iter`]. Rows that have no field
+    /// are skipped. If the batch has many columns, this is far faster than calling [`Self::point`]
+    /// for each row.
     pub fn points(&self) -> impl Iterator<Item = Point> {
         self.measurements.iter().flat_map(|measurement| measurement.points())
     }

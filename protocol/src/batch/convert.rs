@@ -19,8 +19,8 @@ pub struct Conversions {
 /// The conversions of one measurement.
 #[derive(Debug, Default)]
 struct Converted {
-    /// One column per converted field. Each column has all values that its field accepts, including
-    /// those that needed no conversion.
+    /// One column for each field in which a value was converted. The column has the converted
+    /// values, and also the values that already had the field's type.
     columns: Vec<FieldColumn>,
     /// The number of converted values in each row. It is empty if there are no columns.
     counts: Vec<u32>,
@@ -39,7 +39,8 @@ impl Conversions {
         Self { measurements: batch.measurements().iter().map(convert).collect() }
     }
 
-    /// The number of converted values in the selected rows of each measurement.
+    /// The total number of converted values in some rows. `selection` lists the row indices for
+    /// each measurement.
     #[must_use]
     pub fn count(&self, selection: &[Vec<u32>]) -> u64 {
         let mut total = 0;

@@ -122,7 +122,8 @@ impl EncodedBatch {
         self.decode_with(&mut DecodedKeys::default())
     }
 
-    /// Like [`Self::decode`], but faster if `keys` has cached the same series from an earlier part.
+    /// Decodes and verifies the whole part. This is faster than [`Self::decode`] if the cache
+    /// `keys` has the same series from an earlier part.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -131,8 +132,9 @@ impl EncodedBatch {
         Ok(DecodedBatch { header: self.header, measurements })
     }
 
-    /// Like [`Self::decode_with`], but returns cached lists of series as they are, which avoids any
-    /// work per series.
+    /// Decodes and verifies the whole part, and returns its measurements. Each measurement shares
+    /// its list of series with the cache `keys` if possible. Unlike [`Self::decode_with`], this
+    /// does no work per series for a cached list.
     ///
     /// # Errors
     /// The part breaks a rule of the format.

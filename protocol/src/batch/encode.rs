@@ -75,7 +75,9 @@ pub fn encode_part(
     encode_converted_part(batch, &Conversions::default(), header, selection, field_id)
 }
 
-/// Like [`encode_part`], with conversions that were made for this batch.
+/// Encodes the selected rows as one part, as [`encode_part`] does. The columns in `conversions`,
+/// whose integers were converted to the types of their fields, replace the batch's own columns.
+/// `conversions` must have been made for this batch.
 ///
 /// # Errors
 /// Fails if no row is left to write, if the part would be too large, or if the selection is

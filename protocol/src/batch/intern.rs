@@ -11,8 +11,8 @@ pub struct Interner {
     bytes: Vec<u8>,
     /// Where each string ends in `bytes`.
     ends: Vec<usize>,
-    /// An open-addressing table whose size is a power of two. An entry is the hash and the id plus 1, or 0 if it is
-    /// free.
+    /// An open-addressing hash table whose size is a power of two. Each slot holds `(hash, id + 1)`
+    /// for one string. The second number is 0 in a free slot.
     table: Vec<(u32, u32)>,
 }
 
@@ -147,8 +147,8 @@ pub(super) fn wide_hash(string: &[u8], seed: u64) -> u64 {
     fold(fold(a ^ L, b ^ state), K)
 }
 
-/// Packs up to eight bytes into a number. Inputs of equal length give equal numbers only if they
-/// are equal.
+/// Packs up to eight bytes into a number. Different inputs of the same length always give different
+/// numbers.
 #[inline]
 fn word(bytes: &[u8]) -> u64 {
     if let Some(eight) = bytes.first_chunk::<8>() {

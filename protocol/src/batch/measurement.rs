@@ -195,9 +195,9 @@ impl MeasurementBuilder {
         Some((SeriesRef(series), len))
     }
 
-    /// Finds or adds the series for `spelling`, which is the text of a line's series key. That text
-    /// must be new, and have no escapes. Returns `None` unless it has the same tag keys as the
-    /// previous lines.
+    /// Finds or adds the series for `spelling`, the series key exactly as a line of line protocol
+    /// has it. The key must contain no escapes, and must not have appeared in an earlier line.
+    /// Returns `None` if its tag keys differ from those of the previous lines.
     pub(crate) fn series_by_spelled_tags(&mut self, spelling: &[u8]) -> Option<SeriesRef> {
         self.table.by_spelled_tags(spelling).map(SeriesRef)
     }

@@ -145,8 +145,8 @@ impl Presence {
         self.runs_in(0..self.len)
     }
 
-    /// Like [`Self::runs`], but limited to a range of rows. It reads no rows outside the range, so
-    /// many short ranges cost no more than one long range.
+    /// The runs of consecutive present rows within `range`, ascending. It reads no rows outside the
+    /// range, so many short ranges cost no more than one long range.
     #[doc(hidden)]
     #[inline]
     pub fn runs_in(&self, range: Range<usize>) -> impl Iterator<Item = Range<usize>> {
@@ -159,7 +159,8 @@ impl Presence {
         })
     }
 
-    /// The first row of a range that is present (or absent), or the end of the range.
+    /// Finds the first row in a range whose bit equals `present`. Returns the end of the range if
+    /// there is no such row.
     fn find(&self, Range { start, end }: Range<usize>, present: bool) -> usize {
         let Some(words) = self.bits.as_ref().filter(|_| start < end) else {
             return if present { start.min(end) } else { end };

@@ -34,9 +34,9 @@ pub(super) struct SeriesTable {
     shape: Shape,
     /// The tag keys of the most recent lines that added a new series.
     spelled: by_spelling::Shape,
-    /// Predicts the series key of the next line of line protocol. The first number is the id in
-    /// `keys` of the previous line's key. The second is the step by which that id differed from the
-    /// id of the line before. The next line's id is predicted to be their sum.
+    /// The state for predicting the series key of the next line of line protocol, as `(id, step)`.
+    /// `id` is the previous line's entry in `keys`, and `step` is how far the id advanced at that
+    /// line. The prediction is `id + step`.
     last: (u32, u32),
     /// Scratch buffers for building a series key, and for the positions of its tag values.
     scratch: Vec<u8>,
@@ -225,7 +225,8 @@ impl SeriesTable {
         (series, new)
     }
 
-    /// Like `intern`, but does not compute the hash of a new series yet.
+    /// Finds or adds the series with this canonical key, and returns its index and whether it is
+    /// new. The hash of a new series is left to be computed later.
     fn intern_without_hash(&mut self, key: &[u8], plain: bool) -> (u32, bool) {
         let (id, new) = self.keys.intern(key);
         if !new {

@@ -89,8 +89,8 @@ pub struct History {
     pub incomplete: Ranges,
     /// The time ranges in which results were dropped together with their policy or shard group.
     pub erased: Ranges,
-    /// Ranges of write versions. A stored result with such a version may have been computed from
-    /// points that were lost later, without a record of that loss here.
+    /// The ranges of write versions for which this record of losses is incomplete. A stored result
+    /// with such a version may have been computed from points that have since been lost.
     ///
     /// A range that starts at `i64::MIN` ends at the creation of the query. Every other range spans
     /// from a backup to its restore.
@@ -132,8 +132,8 @@ impl History {
         self.rolled_back.add(encoded(backup)..encoded(restore));
     }
 
-    /// Copies the ranges from a backup to its restore out of `other`, which is another `History` of
-    /// the same query.
+    /// Copies the restores that `other` has recorded, each a range of write versions from a backup
+    /// to its restore. `other` must belong to the same query.
     #[doc(hidden)]
     pub fn add_restores_of(&mut self, other: &Self) {
         self.rolled_back.extend(other.restores().cloned());
@@ -149,8 +149,9 @@ impl History {
         )
     }
 
-    /// Cuts the ranges in `rolled_back` off at `version`, so that no creation or restore is
-    /// recorded after it. This also ends the range that `back_up` has left open.
+    /// Removes all versions from `version` on from the ranges in `rolled_back`. Afterwards, neither
+    /// the query's creation nor any restore is recorded as later than `version`. The open-ended
+    /// range that `back_up` adds gets its end in this way.
     #[doc(hidden)]
     pub fn cap_versions(&mut self, version: Version) {
         self.rolled_back.remove(&(encoded(version)..i64::MAX));

@@ -79,8 +79,8 @@ impl fmt::Display for Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Part {
-    /// All access at once, which is set when the client, token or user is created, or when its
-    /// limits are lifted.
+    /// The entire access of the client, token or user. It counts as set when that holder is
+    /// created, or when its limits are lifted.
     Whole,
     /// The password.
     Password,
@@ -97,8 +97,8 @@ pub struct SetAt {
     /// The log index of the command that set the password or right. If a recovery lost that command
     /// and a returning node supplied it, this is the [`Recovered::index`] instead.
     pub index: u64,
-    /// If a recovery lost the command and a returning node supplied it, the last entry of that
-    /// node's log. Otherwise all zeros.
+    /// Normally all zeros. If the command was lost in a recovery and later supplied by a returning
+    /// node, this is the last entry of that node's Raft log.
     pub lost: LastEntry,
 }
 

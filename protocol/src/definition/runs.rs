@@ -60,8 +60,9 @@ pub struct Progress {
     /// For a subscription, the number of dropped batches. For a query, the number of results that
     /// differed from the stored value but were not written.
     pub dropped: u64,
-    /// For a subscription, when it last dropped a batch, in ns since the Unix epoch. A query reuses
-    /// this field for the number of the `SkipReason` for which it last left a result unwritten.
+    /// For a subscription, the time of the last dropped batch, in ns since the Unix epoch. For a
+    /// query, this is not a time. It holds a `SkipReason` as a number, which says why the query
+    /// last left a result unwritten.
     pub dropped_ns: u64,
 }
 

@@ -17,8 +17,8 @@ use crate::{
     select::Matcher,
 };
 
-/// A record is indexed under the tag value that has the fewest records so far. When tag values are
-/// compared for that, the count of each stops at this number.
+/// To index a deletion record, the code chooses the tag value that has the fewest records so far.
+/// It counts at most this many records per tag value, which keeps the choice cheap.
 const MAX_COUNTED_RECORDS: usize = 64;
 
 /// A record with its compiled condition.

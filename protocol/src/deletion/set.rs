@@ -42,8 +42,9 @@ pub struct Deletions {
     /// only the oldest is here. The empty name stands for all measurements.
     scopes: SharedMap<Bytes, Arc<Scope>>,
     by_nonce: SharedMap<(u128, DeletionId), ()>,
-    /// An index for finding the records that a new deletion includes. Each record appears once for
-    /// each of its [`restrictions`], under that hash and the start of its time range.
+    /// An index for finding the records that match only values which a new deletion also matches.
+    /// The key is a hash, the start of a record's time range, and its id. A record has one entry
+    /// for each hash of its [`restrictions`]: its measurement, field and conditions on tags.
     by_restriction: SharedMap<(u64, i64, DeletionId), ()>,
     version: Version,
     weight: usize,
@@ -65,8 +66,8 @@ fn scope_of(deletion: &Deletion) -> Bytes {
 }
 
 /// One hash for each restriction of a predicate: its measurement, its field, and each of its
-/// conditions on tags. A narrower predicate, which this one includes, has all these hashes too. The
-/// first hash is always 0, which every predicate shares.
+/// conditions on tags. If predicate A includes the narrower predicate B, then B has all the hashes
+/// of A. The first hash is always 0, so that even an unrestricted predicate has one.
 fn restrictions(predicate: &Predicate) -> impl Iterator<Item = u64> {
     let names = predicate.measurement.iter().chain(&predicate.field).map(|name| series_hash(name));
     let parts = conjuncts(&predicate.tags)
@@ -220,7 +221,8 @@ impl Deletions {
         self.version
     }
 
-    /// Whether values of this version and of these fields may be covered, whatever their names.
+    /// A quick test whether a deletion may cover values with this version in these fields. It looks
+    /// only at the version and the field ids, so it may give false positives.
     #[must_use]
     pub fn may_cover(&self, version: Version, mut fields: impl Iterator<Item = FieldId>) -> bool {
         version <= self.version

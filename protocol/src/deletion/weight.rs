@@ -15,11 +15,11 @@ const RECORD_BYTES: usize = 112;
 const NAME_BYTES: usize = 8;
 /// The weight of a compiled regular expression.
 const PATTERN_BYTES: usize = 4 << 10;
-/// The weight that a record does not have to count if another record has the same predicate apart
-/// from its time range.
+/// The share of a record's fixed weight (estimated size) that is counted only once for all records
+/// that differ only in their time range.
 const SHARED_RECORD_BYTES: usize = 32;
-/// The weight per regular expression that a record does not have to count if another record has the
-/// same predicate apart from its time range.
+/// The share of a regular expression's weight (estimated size) that is counted only once for all
+/// records that differ only in their time range.
 const SHARED_PATTERN_BYTES: usize = PATTERN_BYTES - 2 * NAME_BYTES;
 
 impl Deletion {
@@ -33,9 +33,9 @@ impl Deletion {
     #[doc(hidden)]
     pub const MAX_CLUSTER_WEIGHT: usize = 24 << 20;
 
-    /// Splits the record's weight (estimated size) by the rules of protocol 1.6, as
-    /// `(own, shared)`. Every record counts `own`. Records that differ only in their time range
-    /// count `shared` once between them. The ids of dropped fields do not count, because a new
+    /// Splits the record's weight (estimated size) into `(own, shared)`, by the rules of protocol
+    /// 1.6. `own` is counted for every record. `shared` is counted only once for all records that
+    /// differ only in their time range. The ids of dropped fields are left out, because a new
     /// record stores at most two.
     pub(super) fn split_weight(&self) -> (usize, usize) {
         let shared = SHARED_RECORD_BYTES + SHARED_PATTERN_BYTES * patterns(&self.predicate().tags);

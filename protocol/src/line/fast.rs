@@ -160,8 +160,9 @@ impl<'t> Parser<'_, 't> {
     }
 }
 
-/// The field name at the start of `text`, if it is that of column `next`. Lines usually list their
-/// fields in the order of the columns.
+/// Returns the field name at the start of `text` if it equals the name of the column with index
+/// `next`. This guess is usually right, because lines tend to list their fields in the order of the
+/// columns.
 #[inline]
 fn expected<'t>(
     measurement: Option<&MeasurementBuilder>,

@@ -133,8 +133,8 @@ fn digits(text: &[u8], mut at: usize, mut number: u64) -> (u64, usize) {
     (number, at)
 }
 
-/// The number that eight digits spell, with the first digit in the lowest byte. Reading eight at once makes timestamps
-/// cheap.
+/// Parses eight ASCII digits at once, which makes timestamps cheap to read. The first digit is in
+/// the lowest byte. Returns `None` if any byte is not a digit.
 #[inline]
 const fn eight_digits(bytes: u64) -> Option<u64> {
     const SIXES: u64 = 0x0606_0606_0606_0606;

@@ -163,7 +163,8 @@ pub(crate) fn decode(
     Ok(Column { field, name, present, values })
 }
 
-/// Like [`decode`], for only some ascending ranges of the rows.
+/// Reads a column of `rows` rows, and returns a column with only the rows in the ranges `wanted`.
+/// The ranges must ascend. `string` is used as in [`decode`].
 pub(crate) fn decode_rows(
     reader: &mut Reader<'_>,
     rows: usize,

@@ -164,7 +164,8 @@ pub fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, DecodeE
     Ok(out)
 }
 
-/// Like [`decode`], but may stop after the first `wanted` numbers.
+/// Returns at least the first `wanted` of `count` encoded numbers. It decodes whole chunks, so it
+/// may return more than `wanted`.
 pub(crate) fn decode_start(
     reader: &mut Reader<'_>,
     count: usize,
@@ -173,7 +174,7 @@ pub(crate) fn decode_start(
     decode(reader, count.min(wanted.next_multiple_of(CHUNK)))
 }
 
-/// Like [`decode`], but replaces the content of `out`.
+/// Reads `count` numbers into `out`, replacing its content.
 pub(crate) fn decode_into(
     reader: &mut Reader<'_>,
     count: usize,

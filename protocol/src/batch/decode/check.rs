@@ -83,7 +83,9 @@ impl EncodedBatch {
         self.check_with(home.map(|home| (home, home.database.schema())), known)
     }
 
-    /// Like [`Self::check`], but uses the fields of the part's policy instead of the database's.
+    /// Checks the part against every rule of its format, and against `home` if it is given. Fields
+    /// are looked up in the `Schema` of the part's policy, whereas [`Self::check`] uses the fields
+    /// of the whole database.
     ///
     /// # Errors
     /// Returns the first rule that the part breaks.

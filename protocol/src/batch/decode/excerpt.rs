@@ -219,9 +219,9 @@ impl EncodedMeasurement {
         if keys.iter().all(|key| key::is_series_key(key)) { Ok(keys) } else { Err(NO_KEY) }
     }
 
-    /// Finds the rows in the time range `within` for some series. `positions` are their ascending
-    /// indices in the measurement's list of series. [`EncodedColumn::decode_rows`] gives their
-    /// values.
+    /// Finds the rows of some series that lie in the time range `within`. `positions` are the
+    /// indices of these series in the measurement's list, in ascending order. Use
+    /// [`EncodedColumn::decode_rows`] to get the values of the rows.
     ///
     /// # Errors
     /// The times break a rule of the format, or there is no such position.

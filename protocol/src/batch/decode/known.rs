@@ -82,7 +82,7 @@ impl<'a> Section<'a> {
         Ok(())
     }
 
-    /// The bytes of `block` that follow this section.
+    /// The rest of the encoded measurement `block`, after its name and tags.
     pub(super) fn behind(&self, block: &'a [u8]) -> &'a [u8] {
         block.get(self.bytes.len()..).unwrap_or_default()
     }
@@ -118,7 +118,9 @@ impl KnownSeries {
         Self { headroom, entries: Mutex::default(), misses: Misses::default() }
     }
 
-    /// Like [`Section::find`], but returns `None` if a cache hit is unlikely now or later.
+    /// Returns the cache key for the encoded measurement `block`, which is its name and tags (see
+    /// [`Section::find`]). Returns `None` if the cache should be bypassed, because the measurement
+    /// has few series or recent lookups have kept missing.
     pub(super) fn section<'a>(
         &self,
         block: &'a [u8],

@@ -145,8 +145,9 @@ impl EncodedBatch {
         Ok(measurements)
     }
 
-    /// As [`Self::decode_lazily`], but the series stay encoded and unchecked. This suits a caller
-    /// that may have decoded the same list of series before.
+    /// Returns the part's measurements with only their times decoded. Unlike in
+    /// [`Self::decode_lazily`], the series stay encoded and unchecked. This suits a caller that may
+    /// have decoded the same list of series before.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -154,9 +155,10 @@ impl EncodedBatch {
         Ok(self.decode_samples(0)?.0)
     }
 
-    /// Like [`Self::decode_times`], but a measurement with a single float or integer field and at
-    /// most `most_rows` rows is returned in `Samples` instead, which is one flat list for the rows
-    /// of all such measurements.
+    /// Returns the part's measurements in two forms. Small measurements are decoded into `Samples`,
+    /// which is one flat list of rows. A measurement is small if it has a single float or integer
+    /// field and at most `most_rows` rows. The other measurements have only their times decoded, as
+    /// by [`Self::decode_times`].
     ///
     /// # Errors
     /// The part breaks a rule of the format.

@@ -103,7 +103,7 @@ impl Times {
         Ok(times)
     }
 
-    /// Replaces these times with those of another measurement, and keeps their buffers.
+    /// Reads the row counts and times of a measurement into `self`, reusing its buffers.
     pub(super) fn read(
         &mut self,
         reader: &mut Reader<'_>,

@@ -42,7 +42,7 @@ pub struct SampledField<'a> {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// The position of its series in the measurement.
+    /// The index of this row's series in the measurement's list of series.
     pub series: usize,
     pub time: i64,
     /// The bits of the float or the integer.
@@ -50,8 +50,8 @@ pub struct Sample {
 }
 
 impl<'a> Samples<'a> {
-    /// Adds a measurement with a single column, which is all that `reader` has left. Returns false,
-    /// and adds nothing, if the column holds neither floats nor integers.
+    /// Adds the rows of a measurement that has a single column. `reader` must contain exactly that
+    /// encoded column. Returns false, and adds nothing, unless the column holds floats or integers.
     pub(super) fn add(
         &mut self,
         series: EncodedSeries<'a>,

@@ -85,8 +85,9 @@ impl<'a> Tag<'a> {
         Ok(())
     }
 
-    /// Maps each tag value to a number with `number`, and adds that to the sum of every series with
-    /// this value. `numbers` is a scratch buffer.
+    /// Adds this tag's contribution to `sums`, which has one entry per series. The function
+    /// `number` computes the contribution, once for each distinct value of the tag. `numbers` is a
+    /// scratch buffer.
     #[inline]
     fn add_to(
         &self,
@@ -129,7 +130,8 @@ impl<'a> SeriesTags<'a> {
         Ok(read)
     }
 
-    /// Like [`Self::decode`], but returns only the total length of all keys.
+    /// Validates the tags as [`Self::decode`] does, without keeping them. Returns the total length
+    /// of all series keys, in bytes.
     pub(super) fn check(
         reader: &mut Reader<'a>,
         name: &'a [u8],
@@ -145,9 +147,9 @@ impl<'a> SeriesTags<'a> {
         Ok(read.key_bytes)
     }
 
-    /// Reads the tags and checks every rule, except that series must be distinct. The returned flag
-    /// says whether two series have the same hash, and so may be equal. If `keeps` is false, the
-    /// tags are read into one reused buffer and are not returned.
+    /// Reads and validates the tags, but leaves the check for duplicate series to the caller. The
+    /// returned flag is true if two series have the same hash, and so may be duplicates. If `keeps`
+    /// is false, the tags are read into one reused buffer and are not returned.
     fn read(
         reader: &mut Reader<'a>,
         name: &'a [u8],
@@ -211,9 +213,9 @@ impl<'a> SeriesTags<'a> {
         self.key_bytes
     }
 
-    /// Computes for each series the wrapping sum of `start` and one number per tag. `number` is
-    /// called with the escaped key and value, only once per distinct value. So all series can be
-    /// hashed in about the time of hashing their distinct tags.
+    /// Returns one sum per series, which can serve as a hash of the series. It is the wrapping sum
+    /// of `start` and of `number(key, value)` for each escaped tag of the series. This is fast
+    /// because `number` is called only once per distinct tag value.
     #[inline]
     pub fn sums(&self, start: u128, mut number: impl FnMut(&[u8], &[u8]) -> u128) -> Vec<u128> {
         let mut sums = vec![start; self.series];

@@ -36,7 +36,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Replaces this plan with one for a measurement. Returns false if no row is left.
+    /// Plans which rows of `measurement` to encode and in which order, overwriting the previous
+    /// plan. Returns false if there is no row to encode.
     pub(super) fn make(
         &mut self,
         measurement: &MeasurementBuilder,

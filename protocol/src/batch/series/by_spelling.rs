@@ -18,9 +18,10 @@ pub(super) struct Shape {
     tags: Vec<Vec<u8>>,
     /// For each tag in sorted order, its position in the line and the index of its tag column.
     sorted: Vec<(usize, usize)>,
-    /// For each tag, the offsets of its beginning, its value and its end. The list is reused.
+    /// A reused buffer for the tags of the current line. For each tag, it has the offsets at which
+    /// the tag begins, its value begins, and the tag ends.
     found: Vec<(usize, usize, usize)>,
-    /// The number of consecutive new series whose tag keys did not match this shape.
+    /// The number of consecutive new series whose tag keys differed from `tags`.
     misses: u8,
 }
 
@@ -30,8 +31,9 @@ pub(super) struct Shape {
 const MAX_MISSES: u8 = 3;
 
 impl Shape {
-    /// Locates the tags in a line's series key, after the measurement name of `name` bytes. Returns
-    /// false if the key has other tags than this shape.
+    /// Locates the tags in `spelling`, a line's series key, and stores their offsets in
+    /// `self.found`. `name` is the length of the measurement name. Returns false if the line's tag
+    /// keys differ from `self.tags`.
     fn find(&mut self, spelling: &[u8], name: usize) -> bool {
         self.found.clear();
         let mut at = name;

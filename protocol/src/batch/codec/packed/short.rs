@@ -7,8 +7,8 @@
 
 use super::{CHUNK, Frame, packed_len};
 
-/// The maximum distance of a number from the first of its chunk, in bits. It ensures that
-/// differences fit into 16 bits too.
+/// This fast path applies only if every number of a chunk is within `2^MAX_DISTANCE_BITS` of the
+/// first. The differences between neighbours then fit into 16 bits too.
 const MAX_DISTANCE_BITS: u32 = 14;
 
 /// Appends a chunk. Returns false, and appends nothing, if its numbers are too far apart.
@@ -29,8 +29,8 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
     let (least, width) = frame(&numbers);
     let plain = Frame { base: origin + i64::from(least), width };
     if width > 0 {
-        // A chunk has only 63 differences. Fill the unused slot with a real one, so that the slot
-        // does not increase the number of bits that the differences need.
+        // The 64 numbers have only 63 differences. Fill the spare slot with a copy of the first
+        // difference, so that it does not widen the range of the differences.
         let mut deltas = [numbers[1] - numbers[0]; CHUNK];
         for at in 0..CHUNK - 1 {
             deltas[at] = numbers[at + 1] - numbers[at];
@@ -50,7 +50,8 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
     true
 }
 
-/// Like [`super::frame`], for 16-bit numbers. Returns the base and the width.
+/// Returns the smallest of these numbers, and the bits needed for the largest offset from it. This
+/// is the 16-bit version of [`super::frame`].
 #[inline(never)]
 fn frame(numbers: &[i16; CHUNK]) -> (i16, u8) {
     let mut least = i16::MAX;
@@ -62,7 +63,8 @@ fn frame(numbers: &[i16; CHUNK]) -> (i16, u8) {
     (least, (16 - most.abs_diff(least).leading_zeros()) as u8)
 }
 
-/// Like [`super::pack`], for the first `count` of these 16-bit numbers.
+/// Appends `number - base` in `width` bits for each of the first `count` numbers. This is the
+/// 16-bit version of [`super::pack`].
 fn pack(out: &mut Vec<u8>, numbers: &[i16; CHUNK], count: usize, base: i16, width: u8) {
     if width == 0 {
         return;
