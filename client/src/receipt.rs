@@ -92,8 +92,8 @@ pub struct PartReceipt {
     pub copies: Vec<OwnerCopy>,
     /// Tracks the progress of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
-    /// The versions with which `Client::resend` must send the failed rows, if the receipt's single version is not
-    /// enough. Only the first part of a failed write has them.
+    /// The versions with which `Client::resend` must send the failed rows, for when `Receipt::version` alone is not
+    /// enough, as when the shards need different versions. This is set only in the first part of a failed write.
     pub(crate) resend: Option<Box<ResendVersions>>,
 }
 
@@ -124,14 +124,15 @@ impl Dropped {
     }
 }
 
-/// The result of a write. `{}` and `{:?}` are one line, `{:#?}` is everything.
+/// The result of a write. Formatting it with `{}` or `{:?}` prints one line, and `{:#?}` prints all details.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Receipt {
-    /// The version of the written rows. If some rows took a new version to win over an earlier write, this is the
-    /// highest one.
+    /// The version of the written rows. Some rows may have been given a higher version to win over an earlier write.
+    /// This field then has the highest version that was used.
     ///
-    /// In a [`WriteError`](crate::WriteError) it is the version with which the failed rows may be sent again. If that
-    /// differs between shards, this is the lowest, and [`Client::resend`](crate::Client::resend) knows the others.
+    /// In a [`WriteError`](crate::WriteError), this field has the version with which the failed rows may be sent again.
+    /// If the shards need different versions, the field has the lowest of them.
+    /// [`Client::resend`](crate::Client::resend) still uses the right version for each shard.
     pub version: Version,
     /// The index of the cluster map that routed the write.
     pub meta_index: MetaIndex,
@@ -143,7 +144,8 @@ pub struct Receipt {
     pub dropped: Option<Dropped>,
     /// The step-by-step log of the write, if `WriteOptions::history_bytes` asked for it.
     pub history: Option<WriteHistory>,
-    /// Whether this is the receipt of a resend, and other rows of the same write have reached their level before it.
+    /// Whether this receipt is for a resend of failed rows, and an earlier attempt already brought other rows of the
+    /// same write to their consistency level.
     #[doc(hidden)]
     pub follows_partial_write: bool,
 }

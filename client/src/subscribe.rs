@@ -209,7 +209,7 @@ impl Group {
         Self { client: client.clone(), seen: Seen::new(options.remembered), options }
     }
 
-    /// Like [`Client::subscribe`], with the options of this group.
+    /// Starts a subscription to a policy with the options of this group. See [`Client::subscribe`].
     ///
     /// # Errors
     /// As [`Client::subscribe`].
@@ -363,7 +363,7 @@ impl std::fmt::Debug for Shared {
     }
 }
 
-/// Starts a subscription, and returns when every shard is followed.
+/// Starts a subscription, and returns it once an owner of every shard is ready to send batches.
 async fn start(
     group: &Group,
     database: &str,
@@ -392,7 +392,8 @@ async fn start(
     let mut limit = options.buffer_bytes;
     if let Kind::Forwarding(position) = kind {
         shards.forward_from(position);
-        // A forwarding subscription never drops batches. It pauses its sources instead.
+        // A forwarding subscription never drops batches. If its consumer is too slow, it stops taking batches from the
+        // nodes instead.
         limit = usize::MAX;
     }
     let shared = Arc::new(Shared {

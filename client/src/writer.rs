@@ -234,7 +234,8 @@ impl Writer {
         }
     }
 
-    /// Like [`Self::push`], but fails at once if the budget is full.
+    /// Queues a point without waiting, and returns a [`Pending`] for its result. Unlike [`Self::push`], it fails at
+    /// once if the memory budget is full.
     ///
     /// # Errors
     /// As [`Self::push`].
@@ -402,8 +403,8 @@ impl Shared {
         Counters::add(&self.counters.pushed, "quorate_client_writer_points_total", count as u64);
     }
 
-    /// Closes the writer and gives up all waiting points, because no batch can be sent any more. `lost` counts the
-    /// points of the caller's own batch.
+    /// Closes the writer and gives up all waiting points, because no batch can be sent any more. `lost` is the number
+    /// of further points to count as given up, from a batch that the caller was sending.
     fn give_up(&self, lost: usize) {
         self.budget.close();
         let mut shard_queues = self.state.locked().give_up();

@@ -242,8 +242,8 @@ impl Delivery {
                     picked.records.iter().map(|record| record.sequence).collect();
                 is_complete &=
                     retarget::sort(&self.deliveries, self.target, picked.records).await.is_some();
-                // Return the hints that `pick` took to the queue. The queue ignores the hints that
-                // `retarget::sort` has just dropped or redirected.
+                // Put the hints back into the queue after checking them. The queue ignores those
+                // that `retarget::sort` has just dropped or redirected.
                 self.deliveries.handoff.put_back(self.target, &sequences);
             }
             next = picked.next;

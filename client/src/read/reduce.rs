@@ -45,8 +45,8 @@ pub struct ReducedStream {
 /// A partial aggregate. The caller merges the partial aggregates that have the same group and window.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reduced {
-    /// The aggregates of many series of one shard. [`Table::series`] also counts the series in the shard's earlier
-    /// tables for the same times.
+    /// The aggregates of many series of one shard. A shard may return several tables for one time range.
+    /// [`Table::series`] is then a running total, which includes the series of the earlier tables.
     Groups(Table),
     /// Some windows of one series, which the owners could not reduce by group.
     Windows(SeriesWindows),
@@ -103,7 +103,8 @@ impl Stream for ReducedStream {
     }
 }
 
-/// A `Join` that combines nothing: it converts each piece with this function and passes it on.
+/// An implementation of `Join` that does not combine the shards' results for a series. It only converts each result
+/// with the wrapped function, and passes it on.
 struct Unjoined<P>(fn(&Bytes, P) -> Option<Reduced>);
 
 impl<P: Send + 'static> Join for Unjoined<P> {

@@ -77,8 +77,9 @@ impl Row {
         Self::rows_of(key, rows, false, true)
     }
 
-    /// Like [`Self::split`], for an InfluxQL result. InfluxQL returns a tag as a column unless the query groups by that
-    /// tag. So these rows look up a name among both their tags and their fields.
+    /// Splits the columns of an InfluxQL result into rows. Unlike with [`Self::split`], these rows look up a name among
+    /// both their tags and their fields. The reason is that InfluxQL returns a tag as a column, unless the query groups
+    /// by that tag.
     #[doc(hidden)]
     #[must_use]
     pub fn split_answer(key: Bytes, rows: Rows) -> RowIter {

@@ -126,8 +126,9 @@ fn versioned(copies: &[Option<&Blocks>]) -> Pieces {
     decode(copies).and_then(|parts| in_steps(parts, true))
 }
 
-/// Like [`versioned`], but if most rows lack most fields, returns *bundles*: pieces that each have some of the fields,
-/// and only the rows with those fields. It also returns bundles if a merged point might not fit into a frame.
+/// Merges the owners' copies of a series into one row for each time and version. The result is split by fields if most
+/// rows lack most fields, or if a merged point might not fit into a frame. Each piece, called a *bundle*, then has some
+/// of the fields, and only the rows with those fields.
 fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
     let parts = decode(copies)?;
     let overlap = |two: &[Rows]| two[0].times.last() >= two[1].times.first();
@@ -250,8 +251,8 @@ impl Scanned {
         Self { merge: versioned, ..Self::collapsed(owners) }
     }
 
-    /// Lets a sparse series come in pieces that each have some of the fields, and that may overlap in time. This suits
-    /// a caller that copies the rows and does not need the pieces in time order.
+    /// Allows the scan to split a series by fields if most of its rows lack most fields. The resulting pieces may
+    /// overlap in time. This suits a caller that copies the rows and does not need them in time order.
     pub(super) fn in_bundles(self) -> Self {
         Self { merge: bundled, ..self }
     }

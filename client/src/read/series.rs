@@ -27,8 +27,8 @@ use super::{
 };
 use crate::{core::Core, error::Error};
 
-/// A merge starts to read its shards in waves, as their series become due. Each wave has this many times as many shards
-/// as the one before.
+/// The merge starts to read shards only when it needs them, several at a time. Each such wave of shards is larger than
+/// the previous wave by this factor.
 const GROWTH: usize = 4;
 
 /// Controls when the pages of a shard are fetched.
@@ -42,8 +42,8 @@ pub(super) trait Paging {
     /// Starts to fetch the next pages early. Returns false if the budget does not allow it now.
     fn ask_ahead(&mut self) -> bool;
 
-    /// The series key after which the reader will need another page of the shard's answer. The key is returned only
-    /// once for each page.
+    /// Returns the series key after which the reader will need another page of the shard's answer. Further calls return
+    /// `None` until the next page has arrived.
     fn runs_out(&mut self) -> Option<Bytes>;
 
     /// Releases the memory of a finished shard to the other shards.
@@ -75,8 +75,8 @@ pub(super) trait Reader: Send + 'static {
 pub(super) struct Reading<F> {
     /// The shards, in the order in which the pieces of a series are delivered.
     pub(super) shards: Vec<Shard>,
-    /// The request for a summary of each shard (see `outline`), if fetching those first may let the read skip shards or
-    /// owners.
+    /// A request for a summary of each shard, such as a lower bound for its series keys (see the module `outline`). It
+    /// is set if the summaries may let the read skip shards or owners.
     pub(super) outline: Option<Question>,
     /// The batched request for the first pages of many shards, if the readers' request can be batched.
     pub(super) first_pages: Option<Question>,
@@ -112,9 +112,9 @@ impl<R: Reader, J: Join<Piece = R::Piece>, F: FnMut(Shard) -> R + Send + 'static
     }
 }
 
-/// Merges shards into one stream, within the limits of a query. `unconfirmed` is set if the client's map may lack
-/// shards of the query. The stream then has no items, and fails with that error. If a shard cannot be read either, the
-/// stream fails with the shard's error, which is more specific.
+/// Merges shards into one stream, within the limits of a query. `unconfirmed` is an error that is set if the client's
+/// map may lack shards of the query. In that case the stream returns no items, only that error. If reading a shard
+/// fails as well, the stream returns the shard's error instead, because it is more specific.
 pub(super) fn merged<J: Join>(
     core: &Arc<Core>,
     query: &Query,
@@ -187,14 +187,15 @@ async fn read_all<R: Reader, J: Join<Piece = R::Piece>>(
 struct ReadAhead(BinaryHeap<Reverse<(Bytes, usize)>>);
 
 impl ReadAhead {
-    /// Records the page that a shard has just received.
+    /// Queues the shard at `index` for reading ahead, if its reader has just received a page and will need another.
     fn note(&mut self, reader: &mut impl Reader, index: usize) {
         if let Some(last) = reader.paging().runs_out() {
             self.0.push(Reverse((last, index)));
         }
     }
 
-    /// Reads ahead for the shards that will run out first, as far as the budget allows.
+    /// Fetches further pages in advance, as far as the memory budget allows. It begins with the shards that will need
+    /// their next page soonest.
     fn ask(&mut self, readers: &mut [impl Reader]) {
         while let Some(Reverse((_, index))) = self.0.peek()
             && readers[*index].paging().ask_ahead()

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{core::Core, error::Error};
 
-/// The memory for pages, in bytes. It is small, so that a caller that limits its read rate also spreads the load on the
-/// nodes evenly.
+/// The memory for buffering the owners' answers, in bytes. It is small so that the read cannot fetch far ahead. A
+/// caller that limits its read rate then puts an even load on the nodes.
 const PAGE_BYTES: usize = 8 << 20;
 
 /// The versioned rows of a shard, one series at a time; see [`Client::stored_rows`](crate::Client::stored_rows).
@@ -79,8 +79,8 @@ impl StoredRows {
         Ok(Self { shard: id, run, idle, step: ReusableBoxFuture::new(pending()) })
     }
 
-    /// Lets a sparse series come in pieces that have different fields and overlapping times. Their size is then
-    /// proportional to the number of values.
+    /// Allows the read to split a series by fields if most of its rows lack most fields. The resulting pieces may
+    /// overlap in time. Their size is proportional to the number of values, and not to rows times fields.
     #[doc(hidden)]
     #[must_use]
     pub fn in_bundles(self) -> Self {

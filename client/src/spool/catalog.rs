@@ -37,8 +37,8 @@ pub(super) struct Segment {
     pub(super) damaged: bool,
 }
 
-/// The result of the writer's own attempt to send points to the cluster, if the same points were also put into the
-/// spool.
+/// The result of a direct write. A writer may spool points while its own attempt to send them to the cluster is still
+/// in flight. This type tells the spool how that attempt ended.
 #[derive(Debug)]
 pub(crate) enum Direct {
     Stored,
@@ -204,7 +204,8 @@ impl Catalog {
         self.state.locked().in_flight.remove(&sequence)
     }
 
-    /// Records that a record with `points` points is finished, of which `refused` were refused.
+    /// Updates the counters after the cluster has stored or permanently refused all points of a record. The record had
+    /// `points` points, of which `refused` were refused.
     pub(super) fn ended(&self, points: u32, refused: u32) {
         let mut state = self.state.locked();
         state.out = state.out.saturating_sub(u64::from(points));
@@ -358,7 +359,7 @@ enum Ended {
 }
 
 impl Contents {
-    /// The sequence after the last record of a segment.
+    /// Returns the sequence number that follows the last record of the segment at `index`.
     fn sequences_end(&self, index: usize) -> Option<u64> {
         self.segments.get(index)?;
         let next = self.segments.get(index + 1);

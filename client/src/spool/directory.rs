@@ -152,9 +152,9 @@ impl Directory {
         Ok(opened)
     }
 
-    /// Reads the file `renewed`, which says how the versions of records were replaced after clock corrections. The file
-    /// identifies records by number. So it is removed if the spool has no records, because the numbering then starts
-    /// again.
+    /// Reads the file `renewed`, which says how the versions of records were replaced after clock corrections. If the
+    /// spool has no records, this removes the file instead. The file identifies records by number, and an empty spool
+    /// starts its numbering again, so the file would match the wrong records.
     fn renewals(&self, has_records: bool) -> io::Result<Renewals> {
         let path = self.path.join(RENEWED);
         let bytes = match self.disk.open(&path, Open::Read) {

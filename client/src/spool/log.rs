@@ -53,7 +53,7 @@ impl KeepError {
 pub(super) enum Item {
     /// Appends these points. If the writer is also sending them directly, `in_flight` reports whether that succeeded.
     Keep { entry: Entry, place: u64, in_flight: Option<Written> },
-    /// All records before this sequence are finished, and may be removed.
+    /// Reports that the records before this sequence number need no more sending, and may be removed.
     Ended(u64),
     /// Saves these lines in `refused/`.
     Refused(Vec<u8>),

@@ -18,8 +18,9 @@ const RENEWAL_BYTES: usize = 32;
 pub(super) struct Renewals(Vec<Renewal>);
 
 impl Renewals {
-    /// Adds the rule that replaces versions after one clock correction. If the spool is empty, the earlier rules are
-    /// dropped, except for the last one. A record that is being appended right now may still need that rule.
+    /// Adds the rule that replaces versions after one clock correction. If the spool is empty, the older rules are
+    /// dropped first. Only the most recent of them is kept, because a record that is being appended right now may need
+    /// it.
     pub(super) fn add(&mut self, renewal: Renewal, is_empty: bool) {
         if is_empty {
             self.0.drain(..self.0.len().saturating_sub(1));

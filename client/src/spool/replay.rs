@@ -42,7 +42,7 @@ pub(crate) struct Replay {
     sender: Arc<Sender>,
     cursor: Cursor,
     ready: VecDeque<StoredEntry>,
-    /// Sequences of the records that were read and are not finished yet.
+    /// The sequence numbers of the records that were read from the spool, and whose delivery has not finished yet.
     open: BTreeSet<u64>,
     /// The sequence number of the oldest unfinished record, as last reported to the `Store`, which may remove all
     /// earlier records.

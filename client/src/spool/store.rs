@@ -32,9 +32,9 @@ use crate::core::versions::Renewal;
 const LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
 /// Bytes of lines that are read at once.
 const READ_BYTES: usize = 1 << 20;
-/// How many positions earlier than the spool's first record another record may be, in the order in which the writes
-/// began. Batches that are in flight together are appended in any order, so the first record is not always the earliest
-/// write.
+/// The assumed maximum distance, in writes, by which a record can be appended out of order. Batches that are in flight
+/// together are appended in any order. So the spool may hold a write that began up to this many writes before the one
+/// in its first record.
 const MAX_REORDERING: u64 = 1_000_000;
 
 /// An open spool.
@@ -42,9 +42,8 @@ pub(crate) struct Store {
     directory: Arc<Directory>,
     pub(super) catalog: Arc<Catalog>,
     committer: Committer<SpoolLog>,
-    /// Converts between two numberings of writes. The first value is a write's number in this client (its ticket), and
-    /// the second is the same write's number in the spool (its place), which survives restarts. Later writes keep the
-    /// same difference between the two.
+    /// The offset between two numberings of writes, given as the two numbers of one write. The first is its number in
+    /// this client (its ticket). The second is its number in the spool (its place), which survives restarts.
     origin: (u64, u64),
     renewals: Mutex<Renewals>,
     /// How long the cluster may take before points go to the disk.
@@ -69,14 +68,15 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// The number of positions in the order of writes that must be reserved for the spooled records.
+    /// How many write numbers the client must reserve for the records that are already in the spool, so that its new
+    /// writes are ordered after them.
     pub(crate) const fn count(&self) -> u64 {
         self.places.end.saturating_sub(self.places.start)
     }
 }
 
-/// Fails if the spool is empty and its disk has too little space. Logs a warning for any other spool that cannot accept
-/// points.
+/// Checks that a newly opened spool has space for more points. Fails if the spool is empty and its disk has too little
+/// free space. In all other cases, a lack of space only logs a warning.
 fn check_room(spool: &Spool, directory: &Directory, catalog: &Catalog) -> Result<(), SpoolError> {
     let max_bytes = spool.max_bytes;
     let free = directory.free();
@@ -115,7 +115,8 @@ impl Store {
         let segments = std::mem::take(&mut opened.segments);
         let catalog = Catalog::new(segments, opened.next_sequence, opened.sum.points, opened.aside);
         let catalog = Arc::new(catalog);
-        // Read the first record, because its running total is needed to count the waiting points.
+        // Read the first record now. It stores how many points came before it, which is needed to count the points that
+        // are still in the spool.
         let mut cursor = Cursor::new(opened.floor);
         let first = catalog.read(&directory, &mut cursor, 1);
         check_room(spool, &directory, &catalog)?;

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use super::{Shared, shards::Wanted, stream};
 use crate::error::Error;
 
-/// Overdue batches are looked for four times per `SubscribeOptions::patience`. If that option is shorter than this
-/// duration, this duration is used instead, so that the checks do not run too often.
+/// A lower bound for `SubscribeOptions::patience`, used only to time the checks for overdue batches. Those checks run
+/// four times per `patience`, so a tiny value would make them run too often.
 const MIN_LAG_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// Runs until the policy is dropped.

@@ -27,8 +27,8 @@ const POLL: Duration = Duration::from_millis(10);
 /// How often a forwarding subscription looks for *unproven* owners. An owner is unproven if it may have stored batches
 /// that the subscription has missed.
 const PROOF_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a forwarding subscription tries to catch up with all owners. If it succeeds in this time, it stops
-/// suspecting that it has missed batches of some of them.
+/// The timeout of a catch-up that a forwarding subscription runs when it may have missed batches of some owner.
+/// Catching up with all owners within this time proves that no batch was missed.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A subscription's position in the journal of each owner of each shard.
@@ -94,8 +94,8 @@ async fn release_in_time(shared: &Shared) {
     }
 }
 
-/// Queues the batches that were held back for ordering as events, once their wait is over. It releases further batches
-/// early if the held ones would otherwise take more than half of the buffer.
+/// Passes the batches that were held back for ordering to the consumer's queue, once their wait is over. Further
+/// batches are passed on early if the held batches would otherwise take more than half of the buffer.
 pub(super) fn release(shared: &Shared) {
     let mut shards = shared.shards.locked();
     let batches = shards.release(Instant::now(), shared.options.buffer_bytes / 2);

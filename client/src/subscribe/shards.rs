@@ -77,9 +77,9 @@ struct Owner {
     /// entry has the batch's journal position, its identifier, the time of the announcement, and its version.
     pending: VecDeque<(Sequence, Name, Instant, Version)>,
     unproven: bool,
-    /// Whether the subscription is catching up with all owners in order to clear `unproven`, which says that batches of
-    /// this owner may have been missed. A new reason for `unproven` resets this flag, because the running catch-up does
-    /// not cover it.
+    /// Whether the running catch-up will clear `unproven` if it succeeds. (`unproven` says that batches of this owner
+    /// may have been missed.) If a new reason for `unproven` arises during the catch-up, this flag is reset, because
+    /// the catch-up does not cover that reason.
     on_trial: bool,
     /// Whether the last call of `Shards::plan` assigned the shard to this owner, because it was up and had not just
     /// failed.
@@ -127,7 +127,7 @@ impl StartStatus {
 }
 
 impl Owner {
-    /// Whether the owner may have stored batches since the subscription began that it will not report.
+    /// Whether the subscription may have missed batches of this owner, which the owner will neither send nor announce.
     const fn is_late(&self, from_start: bool) -> bool {
         self.unproven || (self.floor.is_none() && !from_start)
     }
@@ -280,14 +280,15 @@ impl Shards {
         }
         if notice.length == 0 {
             let first = owner.floor.is_none();
-            // Ignore a gap that lies before the start of the subscription.
+            // Ignore batches that were missed before the subscription started.
             let gap = notice.gap && (!first || shard.is_new);
             if gap || (first && !from_start) {
                 owner.doubt();
             }
-            // This frame has no batch. If it is not the owner's first frame, rows have entered the shard without a
-            // batch, as in a repair, which is always reported as a gap. For a first frame, a forwarding subscription
-            // reports no gap here, and lets `Shards::gaps` decide later.
+            // Decide whether missed batches may be reported as a gap event right now. An ordinary subscription always
+            // reports them now. A forwarding subscription does so only after the owner's first frame, because a later
+            // frame without a batch means that rows have entered the shard in another way, such as a repair. For the
+            // first frame, it lets `Shards::gaps` decide later.
             let is_due = self.held.is_none() || owner.begun;
             owner.floor = owner.floor.max(Some(notice.sequence));
             owner.begun = true;
@@ -393,8 +394,9 @@ impl Shards {
         ends.iter().any(is_reached) && ends.iter().all(|end| is_reached(end) || is_left(&end.0))
     }
 
-    /// Forgets the positions in the owners' journals, which mean nothing after a restore. The owners then send all batches
-    /// that they still keep, and each shard gets a gap.
+    /// Forgets the positions in the owners' journals, which mean nothing after the cluster was restored from a copy.
+    /// The owners then send all batches that they still keep. For each shard, the consumer gets a `Gap` event, which
+    /// says that batches may have been missed.
     pub(super) fn restart(&mut self) {
         for owner in self.shards.values_mut().flat_map(|shard| shard.owners.values_mut()) {
             owner.restart();
@@ -402,8 +404,8 @@ impl Shards {
     }
 
     /// Checks whether an owner's journal has gone back, as after a restore. `end` is the position of the owner's last
-    /// record of the shard. If the owner has reported a later position before, this does what [`Self::restart`] does,
-    /// for that owner only.
+    /// record of the shard. If the subscription had already reached a later position, it starts over at the beginning
+    /// of that owner's journal, and assumes that it may have missed batches of that owner.
     pub(super) fn check_end(&mut self, shard: ShardId, node: NodeId, end: Sequence) {
         let owner = self.shards.get_mut(&shard).and_then(|shard| shard.owners.get_mut(&node));
         if let Some(owner) = owner.filter(|owner| owner.floor > Some(end)) {

@@ -115,8 +115,8 @@ pub(super) struct Call<'a> {
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
     convert_integers: bool,
-    /// Announces the types that this write wants for its new fields, until they are registered. Later writes of this
-    /// client that want other types wait for it.
+    /// A guard that announces the types that this write wants for its new fields, until the fields are registered. A
+    /// later write of this client that wants different types for those fields waits until the guard is dropped.
     pub(super) claim: Option<Claim<'a>>,
     pub(super) notes: Notes,
     pub(super) outcomes: Outcomes,
@@ -308,7 +308,8 @@ impl<'a> Call<'a> {
         self.claim = None;
     }
 
-    /// Like [`Self::send_ready`], but fails the rows that this map refuses.
+    /// Sends the rows whose fields and shard groups this map has, and fails the rows that are invalid under this map.
+    /// Returns the remaining rows, which wait for new metadata.
     pub(super) async fn send_known(
         &mut self,
         map: &ClusterMap,
@@ -365,7 +366,8 @@ impl<'a> Call<'a> {
         (Rest::new(waiting, held, database, policy, new_fields, new_times), refused)
     }
 
-    /// Waits a limited time for the first dials of the nodes. Returns whether all dials have finished.
+    /// Waits a limited time until the client has tried once to connect to each node. Returns whether all those attempts
+    /// have finished.
     async fn first_dials(&self) -> bool {
         let begun = Instant::now();
         let all_tried = self.core.first_dials(self.halfway_deadline()).await;
@@ -374,9 +376,8 @@ impl<'a> Call<'a> {
         all_tried
     }
 
-    /// Assigns the rows to shards, and chooses the write's version. A new client first waits for its connections,
-    /// because each node reports its highest version on connecting. The version is fixed after a quorum of the owners
-    /// has done so, and before any row is sent.
+    /// Assigns the rows to shards, and fixes the write's version before any row is sent. Each node reports its highest
+    /// version when the client connects. So a new client first waits until a quorum of the owners has reported.
     async fn stamp_and_route(
         &mut self,
         map: &ClusterMap,

@@ -78,8 +78,9 @@ pub(crate) struct FullNode {
     has_stored: bool,
 }
 
-/// A hint for `target` that is piggybacked on a message to another node. `done` receives that node's answer. It is
-/// dropped without an answer if the node did not take the hint and another node should be tried.
+/// A hint for the node `target` that is piggybacked on a message to another node, the carrier. `done` receives the
+/// carrier's answer. If the carrier does not take the hint and another node should be tried, `done` is dropped without
+/// an answer.
 #[derive(Debug)]
 pub(crate) struct Carry {
     pub(crate) target: NodeId,
@@ -117,9 +118,9 @@ enum Attempt {
 }
 
 impl CopyTask {
-    /// Runs until the copy has finished. Without a `pass` from its circuit breaker, the owner counts as down. `carry`
-    /// holds the hints for other owners that travel with this copy. `waits` receives the results of this owner's hints
-    /// that travel with other copies.
+    /// Delivers the copy, or falls back to a hint or a repair mark. `pass` is the permission of the owner's circuit
+    /// breaker, and without it the owner counts as down. `carry` has the hints for other owners that are piggybacked on
+    /// this copy. `waits` receives the results of the hints for this owner that are piggybacked on other copies.
     pub(crate) async fn run(
         self,
         pass: Option<Pass>,
@@ -184,7 +185,8 @@ impl CopyTask {
         self.hint(holders, why).await;
     }
 
-    /// Like [`Self::store`], but stops waiting if other writes need the copy's share of the budget.
+    /// Sends the copy with [`Self::store`], and returns how the attempt ended. It stops waiting for the owner early if
+    /// other writes need the copy's share of the memory budget.
     async fn wait_for_owner(&self, pass: Pass, mut carry: Vec<Carry>) -> Attempt {
         let waiting = self.core.backlog.wait(self.backlog_id, self.owner);
         let attempt = tokio::select! {
@@ -434,8 +436,9 @@ impl CopyTask {
         found.is_none_or(|found| found.shard.epoch != self.part.epoch)
     }
 
-    /// Reports that no node will take a hint for this owner. The shard was dropped, its group was ended early, or a
-    /// co-owner refused the part because of the limit on series. A hint must not bypass that limit.
+    /// Reports that no node will take a hint for this owner. There are three possible reasons: the shard was dropped,
+    /// its group was ended early, or another owner refused the part because of the limit on series, which a hint must
+    /// not bypass.
     async fn refused(&self, code: Code, index: MetaIndex) {
         let detail = format!("shard {}{}", self.part.shard, advice(Some(code)));
         self.send(Event::Refused { owner: self.index, code, index, detail }).await;
@@ -458,9 +461,10 @@ impl CopyTask {
         self.hint(Vec::new(), why).await;
     }
 
-    /// Leaves a repair mark on a co-owner that has stored the part, and returns whether that succeeded. A hint queue
-    /// stays full while its target is down, so retrying the hint would only tie up the budget. The co-owner must have
-    /// the part, because repair reads it from there.
+    /// Leaves a repair mark on another owner after a node had no space for the hint, and returns whether that
+    /// succeeded. Retrying the hint would only tie up the memory budget, because a hint queue stays full while its
+    /// target is down. The owner that gets the mark must have stored the part, because repair reads the part from
+    /// there.
     async fn mark_instead_of_hint(&self, full: FullNode) -> bool {
         if self.part.gate.closed() {
             return false;

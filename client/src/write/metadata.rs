@@ -45,13 +45,14 @@ use crate::{
 /// replicated to every member, and other commands wait behind it.
 const STEP_BYTES: usize = 64 << 10;
 
-/// If a command had less time than this, its timeout is no evidence of a missing leader.
+/// The minimum time that a metadata command must have had before its timeout is blamed on a missing Raft leader.
 const MIN_WAIT: Duration = Duration::from_millis(250);
 
 /// Rows that cannot be sent yet, and their missing metadata.
 pub(super) struct Rest {
     pub(super) rows: Selection,
-    /// The rows that lack no field themselves, but wait for another row with the same series and time, ascending.
+    /// The rows that wait only because another waiting or refused row has the same series and time. The list is in
+    /// ascending order.
     held: Vec<RowId>,
     lacks: Missing,
 }
@@ -131,8 +132,9 @@ impl Call<'_> {
                 let database = rest.lacks.database;
                 let policy = rest.lacks.policy;
                 rest = self.send_known(&map, database, policy, Some(&others)).await;
-                // After the failure to create a group, the remaining fields were not requested. So forget a permanent
-                // refusal of some fields, which must not fail the rows that need other fields.
+                // A shard group could not be created, so the remaining fields have not been requested yet. Discard any
+                // permanent refusal of earlier fields. Otherwise it would also fail the rows that need only the
+                // remaining fields.
                 not_created.fields.take_if(|(code, _)| code.class() == Class::Never);
             }
             if not_created.fields.is_some() || rest.count() >= rows {
@@ -198,7 +200,8 @@ impl Call<'_> {
         }
     }
 
-    /// Fails the rows that still lack metadata. Rows whose group exists fail with the `fields` refusal.
+    /// Fails the rows that still lack metadata. `fields` says why new fields were not registered, and becomes the error
+    /// of the rows whose shard group exists.
     async fn give_up(&mut self, mut rest: Rest, fields: Option<Refusal>) {
         let map = self.core.topology.map();
         // Some valid rows were held back, because they have the same series and time as a row that lacks a field. Send
@@ -241,8 +244,9 @@ impl Call<'_> {
         count("awaited", begun);
     }
 
-    /// Proposes the commands of one step, and returns why some items were not created. After a failed command, no
-    /// further items of its kind are requested. If a group was not created, no further fields are requested either.
+    /// Proposes the commands that create the shard groups and fields in `step`, and returns why some were not created.
+    /// If the command for groups fails, the write requests no further groups, and likewise for fields. If any group was
+    /// not created, the write requests no further fields either.
     async fn ask(&self, lacks: &mut Missing, step: Step) -> NotCreated {
         let Step { fields, times } = step;
         let counts = (fields.len(), times.len());
@@ -264,9 +268,10 @@ impl Call<'_> {
         }
         if let Some((code, detail)) = &not_created.groups {
             lacks.fields.clear();
-            // If the failure is temporary, the rows of the missing groups may be retried. The earliest row must decide
-            // a field's type, so the other rows with new fields fail too, instead of registering them first. `NoNodes`
-            // is the exception, because it can last long and does not prevent registering fields.
+            // After a temporary failure, also fail the other rows that need new fields. The rows of the missing groups
+            // may be retried, and the earliest row must decide a field's type, so later rows must not register the
+            // field first. `NoNodes` is the exception, because it can last long and does not prevent registering
+            // fields.
             if code.class() != Class::Never && *code != Code::NoNodes {
                 not_created.fields = Some((*code, detail.clone()));
             }
@@ -284,9 +289,9 @@ impl Call<'_> {
         not_created
     }
 
-    /// Returns the refusal to report for a command that was sent at `asked` and created no groups. An unanswered
-    /// command looks like a missing leader. But if earlier commands used up most of the write's time, the real cause is
-    /// the number of groups.
+    /// Returns the error to report for a command that was sent at `asked` and created no shard groups. A timeout
+    /// normally suggests that Raft has no leader. But if earlier commands used up most of the write's time, the error
+    /// says instead that the write needs too many groups.
     fn why_no_groups(&self, error: Error, asked: Instant) -> Refusal {
         let had = self.goal.deadline.saturating_duration_since(asked);
         let was_short = had < (asked - self.started).max(MIN_WAIT);
@@ -349,9 +354,9 @@ impl NotCreated {
     }
 }
 
-/// Records a refusal. All waiting rows fail with the one refusal that is kept. That is the first one, unless it is
-/// permanent and the new refusal is retryable. A permanent error would make the caller discard all those rows, although
-/// some may succeed on a retry.
+/// Stores a refusal in `told`, which keeps the single error with which all waiting rows will fail. The first refusal is
+/// kept, except that a retryable refusal replaces a permanent one. A permanent error would make the caller discard all
+/// those rows, although some may succeed on a retry.
 fn note(told: &mut Option<Refusal>, refusal: Refusal) {
     let stays = |(code, _): &Refusal| code.class() == Class::Never;
     if told.as_ref().is_none_or(|told| stays(told) && !stays(&refusal)) {

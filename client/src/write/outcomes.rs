@@ -20,7 +20,8 @@ use crate::{
     receipt::{Dropped, PartReceipt, Receipt},
 };
 
-/// A part in flight. The row positions stay with the write, because the part may outlive the write and its batch.
+/// The write's record of a part in flight, with the positions of the part's rows in the batch. The positions are kept
+/// here and not in the part, because the part may outlive the write and its batch.
 pub(super) struct Started {
     pub(super) shard: ShardId,
     pub(super) rows: Selection,
@@ -29,7 +30,7 @@ pub(super) struct Started {
     pub(super) result: oneshot::Receiver<PartResult>,
 }
 
-/// A part that has reached the level, but of which a deletion covers some values.
+/// A part that has reached its consistency level, although a deletion covers some of its values.
 pub(super) struct Reached {
     pub(super) receipt: PartReceipt,
     pub(super) rows: Selection,

@@ -78,7 +78,8 @@ pub(crate) struct Part {
     pub(crate) rows: usize,
     pub(crate) from: i64,
     pub(crate) to: i64,
-    /// Whether the part was already sent to earlier owners or with an earlier version, and may be stored.
+    /// Whether an earlier attempt may have stored this part. Such an attempt went to the shard's previous owners, or
+    /// had a lower version.
     pub(crate) renewed: bool,
     /// Whether hints may still be placed.
     pub(crate) gate: Gate,
@@ -148,8 +149,9 @@ pub(crate) struct PartResult {
     pub(crate) failure: Option<PartFailure>,
     pub(crate) covered: Option<Covered>,
     pub(crate) version: Version,
-    /// Whether the part needed a higher version, but could not get it because a deletion covers some of its rows. The
-    /// other rows must then be sent again without those rows, with the higher version.
+    /// Whether the part needed a higher version to win over an earlier write, but could not get one because a deletion
+    /// covers some of its rows. The rows that are not covered must then be sent again on their own, with the higher
+    /// version.
     pub(crate) needs_version: bool,
 }
 
@@ -220,7 +222,7 @@ struct Collector {
     /// accepted it.
     alone: Vec<usize>,
     /// The owners that refused their copy but would accept it as a hint, by index. They refused because of their clock
-    /// or the shard's epoch, and neither is checked for hints.
+    /// or the shard's epoch. A node skips both checks when it receives a hint.
     by_hint: BTreeMap<usize, Code>,
     /// Owners for whom no live node takes a hint at the moment.
     hopeless: BTreeSet<usize>,
@@ -233,7 +235,8 @@ struct Collector {
     moved: Option<MetaIndex>,
     /// Whether an owner has refused the part because the shard has other owners now.
     outdated: bool,
-    /// The deadline for hearing from the remaining owners, after a refusal that may be specific to one owner.
+    /// The deadline for hearing whether the remaining owners refuse the part too, after one has refused. It is set if
+    /// the reason for the refusal may be specific to one owner.
     unanimous: Option<Instant>,
     /// Cancelled once the outcome is known, which stops the retries to owners that take no writes because their disks
     /// are unhealthy.
@@ -325,8 +328,8 @@ impl Collector {
             // The part's random id picks the first holder, so that holders share the load.
             for step in 0..copies {
                 let slot = (start + index + step) % carried.len();
-                // This always succeeds, because hints are forbidden only after the part has failed or was sent anew,
-                // and nothing was sent yet.
+                // Getting permission to place a hint always succeeds here. Hints are forbidden only after the part has
+                // failed or another attempt has taken it over, and nothing has been sent yet.
                 let Some(under_way) = self.part.gate.enter() else { continue };
                 let (done, wait) = oneshot::channel();
                 let why = Code::Unavailable;
@@ -499,8 +502,8 @@ impl Collector {
         }
     }
 
-    /// Whether no further answer can change the result. If all owners but one have refused the part permanently, the
-    /// last one would too.
+    /// Whether no further answer can change the result. That includes the case in which all owners but one have refused
+    /// the part permanently, because the last owner is then assumed to refuse too.
     fn is_decided(&self) -> bool {
         let refused =
             self.states.iter().filter(|state| matches!(state, CopyState::Refused)).count();

@@ -59,7 +59,8 @@ pub(crate) struct Refusals(Mutex<BTreeMap<NodeId, Option<RefusedRows>>>);
 pub(crate) struct Refused {
     part: Bytes,
     named: Vec<(NodeId, RefusedRows)>,
-    /// The number of nodes that must refuse a row for it to miss the level even if it were sent alone.
+    /// The number of nodes that must refuse a row before that row is known to be at fault. With that many refusals, the
+    /// row would miss the consistency level even if it were sent alone.
     decisive: usize,
 }
 

@@ -26,7 +26,7 @@ use crate::{
     receipt::Receipt,
 };
 
-/// Sends the failed rows of a write again, with the versions that its error has.
+/// Sends the failed rows of a write again, with the versions that are recorded in the write's error.
 pub(crate) async fn resend(
     core: &Arc<Core>,
     database: &str,
@@ -77,7 +77,8 @@ pub(crate) async fn resend(
     call.reported(database, Some(&only), &options).await
 }
 
-/// Returns the permanently refused rows that have the same series and time as a row that was not refused.
+/// Returns the rows that a resend must leave out. These are permanently refused rows that share their series and time
+/// with a row that may be stored.
 fn stay_refused(batch: &Batch, failed: &[FailedRows]) -> HashSet<RowId> {
     let for_good = failed.iter().filter(|failed| failed.code.class() == Class::Never);
     let refused = selection(batch, for_good.flat_map(|failed| &failed.rows));

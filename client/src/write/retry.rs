@@ -29,7 +29,8 @@ pub(super) struct Retries {
     /// The deadline of all attempts, or `None` if there is only one attempt.
     until: Option<Instant>,
     backoff: Backoff,
-    /// When the process last resumed from a suspension, as of the start of the current attempt.
+    /// The time at which the process last resumed from a suspension. It is read when an attempt starts, so that a
+    /// suspension during the attempt can be detected.
     resumed: Option<Instant>,
     /// Rows that an earlier attempt may have stored.
     pub(super) doubtful: HashSet<RowId>,

@@ -48,7 +48,8 @@ pub(crate) struct Routed {
     pub(crate) has_conversions: bool,
     /// Rows that need fields or groups the map does not have.
     pub(crate) waiting: Selection,
-    /// Rows that lack no field, but have the same series and time as a row that lacks one or is refused, ascending.
+    /// Valid rows that must wait because of another row with the same series and time. That other row either needs a
+    /// new field or is refused. The list is in ascending order.
     pub(crate) held: Vec<RowId>,
     pub(crate) new_fields: Vec<NewField>,
     /// The earliest time in each missing group, ascending. If that time is too far in the future, so are all other
@@ -357,7 +358,7 @@ impl Router<'_> {
         true
     }
 
-    /// The position in [`Routed::shards`] of the last group's shard for this series.
+    /// Finds the shard for a series hash in the shard group `self.last`, and returns its index in [`Routed::shards`].
     fn shard(&mut self, hash: u64) -> usize {
         let Target { group, shards } = &mut self.groups[self.last];
         // The remainder is below the number of shards, so it fits into a usize.

@@ -58,7 +58,8 @@ pub(crate) async fn send(
 }
 
 impl Sent {
-    /// The version with which the rows were sent. Rows that are produced and sent again should keep it; see [`WriteOptions::version`].
+    /// The version with which the rows were sent. If you rebuild the batch to send these rows again, pass this version
+    /// in [`WriteOptions::version`].
     #[must_use]
     pub const fn version(&self) -> Version {
         self.version
@@ -81,9 +82,9 @@ impl Sent {
         }
         let refused = std::mem::take(&mut self.outcomes.refused);
         if let Some(ticket) = &self.ticket {
-            // The valid rows of the refused parts may be sent again, and must then win over the client's earlier
-            // writes. The versions of those writes may have been raised meanwhile, so report this write's current
-            // version.
+            // Report this write's current version, which may be higher than the one that was sent. The caller may
+            // resend the valid rows of the refused parts. Those rows must then win over the client's earlier writes,
+            // whose versions may have been raised meanwhile.
             let versions = refused.iter().map(|(part, ..)| ticket.hand_over(Some(part.shard)));
             let raised = versions.min().filter(|_| !ticket.has_covered_rows());
             self.version = raised.unwrap_or(self.version);

@@ -33,8 +33,8 @@ impl Target {
         Self { core: Arc::clone(core), database, create, was_found: AtomicBool::new(false) }
     }
 
-    /// Writes a batch, or these rows of it, with the version in `options`. A batch that comes straight from a writer
-    /// has a `ticket`, through which its version can still be raised. A batch from a spool has none.
+    /// Writes a batch, or only the rows in `only`, with the version in `options`. `ticket` is the batch's position
+    /// among the client's writes, and allows the version to be raised later. It is `None` for a batch from a spool.
     pub(crate) async fn write(
         &self,
         batch: &Batch,

@@ -35,8 +35,8 @@ impl Writer {
         self.end().await;
     }
 
-    /// Like [`Self::close`], but every point gets its whole `retry_for` (2 minutes from its push), as in an open
-    /// writer.
+    /// Stops accepting points, and waits until every point has a result. Unlike [`Self::close`], it lets every point
+    /// use its whole `retry_for` (by default 2 minutes from its push).
     ///
     /// # Errors
     /// [`GivenUp`] if any point has failed since the writer was created. Points that remain in the spool have not

@@ -19,8 +19,8 @@ pub(super) enum Key {
     Shard(ShardId),
     /// The points go to this shard, and have fields that are not registered yet.
     Fields(ShardId),
-    /// The points need new shard groups, which one command can create. The value is the start of that time range, in
-    /// ns.
+    /// The points need new shard groups. They lie in a time range that is short enough for one command to create all
+    /// its groups. The value is the start of that range, in ns.
     Groups(i64),
     /// The database or policy of the points is not in the map.
     Unknown,

@@ -15,7 +15,8 @@ use tokio::{
 use super::{NewPoint, Pending, PushError, Writer, full, key::Key};
 
 impl Writer {
-    /// Like [`Self::push`], for all of these points or none. The results are in the order of the points.
+    /// Queues either all of these points or none of them, and returns a `Pending` for each, in the same order. It waits
+    /// for the memory budget as [`Self::push`] does.
     #[doc(hidden)]
     #[boxed]
     pub async fn push_together(&self, points: &[Point]) -> Result<Vec<Pending>, PushError> {

@@ -181,8 +181,8 @@ impl Journal {
         Self::open_with_bounds(config, home, None, disk, executor, sink, recovered)
     }
 
-    /// Like [`Self::open`]. With a [`BoundsFile`], which records the range of sequence numbers that must exist, it also
-    /// detects records that are missing at the start or the end of the journal.
+    /// Opens the journal as [`Self::open`] does, and can also detect records that are missing at its start or its end.
+    /// That needs a [`BoundsFile`], which records the range of sequence numbers that must exist.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -255,8 +255,8 @@ impl Journal {
         self.append_record(shard, batch, false).await
     }
 
-    /// Like [`append`](Self::append), but always waits for the sync. Use it for batches that the sender deletes once
-    /// they are acknowledged.
+    /// Appends a batch, and returns once the batch is synced. Unlike [`append`](Self::append), it waits for the sync
+    /// under every durability setting. Use it for batches that the sender deletes once they are acknowledged.
     ///
     /// # Errors
     /// As [`append`](Self::append).

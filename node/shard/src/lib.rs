@@ -282,8 +282,8 @@ impl ShardStore {
         self.admit_up_to(shard, bytes, 100)
     }
 
-    /// Like [`Self::admit`], for a write that hinted handoff delivers. Hints may use only a part of the memory, so that
-    /// live writes have the rest. See [`Config::hint_fresh_percent`].
+    /// Reserves memory for a batch that hinted handoff delivers, and returns the reservation as [`Self::admit`] does.
+    /// Hints may use only a part of the memory, so that live writes have the rest. See [`Config::hint_fresh_percent`].
     ///
     /// # Errors
     /// As [`Self::admit`].

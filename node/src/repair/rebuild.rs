@@ -110,8 +110,8 @@ struct Postponed {
 enum RoundError {
     #[error("its owners have changed")]
     OwnersChanged,
-    /// Too few owners with complete data are up, or too few of them could be reconciled. `there` of
-    /// them took part, and `needed` are required.
+    /// Too few owners with complete data are up, or too few of them could be reconciled. The field `there` is the
+    /// number that took part, and `needed` is the required number.
     #[error("{there} of the {needed} sound ones that it takes agree{}", .why.as_deref().unwrap_or_default())]
     TooFewOwners { there: usize, needed: usize, why: Option<String> },
     /// An operator has accepted losing the data of the owners that are down. But `owner` is up and cannot be compared,
@@ -361,8 +361,8 @@ impl Round<'_> {
         self.require_enough(fenced)
     }
 
-    /// If the shard is being moved, a successful attempt lets the old owner delete its replica. Before that, this makes
-    /// the other nodes in `nodes` verify their replicas by reading them.
+    /// Makes the owners in `nodes` that keep the shard verify their replicas by reading them. This is done only if the
+    /// shard is being moved, because the old owner will then delete its replica.
     async fn verify_remaining_copies(&self, nodes: &[NodeId]) -> Result<(), RoundError> {
         let active_move =
             self.map.move_of(self.work.shard).filter(|running| running.step != MoveStep::Filling);
@@ -480,8 +480,8 @@ impl Round<'_> {
         Err(RoundError::TooFewOwners { there, needed, why: self.why.clone() })
     }
 
-    /// Records why an owner that is up could not be reconciled. When accepting a loss, this fails
-    /// the round instead, because the data of a running owner is never given up.
+    /// Records why an owner that is up could not be reconciled. If an operator has asked to give up the data of the
+    /// owners that are down, this returns an error instead. Going on would also give up this owner's data.
     fn note_disagreement(&mut self, owner: NodeId, why: String) -> Result<(), RoundError> {
         tracing::debug!(shard = %self.work.shard, %owner, why, "not compared");
         if self.accepts_loss {

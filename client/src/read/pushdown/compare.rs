@@ -94,8 +94,9 @@ impl Compared {
     }
 }
 
-/// The first owner's answer for a series, if all owners agree. They agree if their answers have the same digest and,
-/// for a long series, leave the same time range for later pieces.
+/// Returns the first owner's answer for a series, if all owners agree. They agree if their answers have the same
+/// digest. An answer may cover only part of a long series, so the time range that remains to be read must be the same
+/// too.
 fn agreed<'a>(answers: &[Option<&'a EncodedAnswer>]) -> Option<&'a EncodedAnswer> {
     let (first, others) = answers.split_first()?;
     let first = (*first)?;

@@ -45,12 +45,13 @@ use crate::{
     },
 };
 
-/// Where the owners' tables of aggregates differ, the affected time windows are read again. This is the maximum number
-/// of separate time ranges in which that is done for one table, because each range costs a round trip.
+/// The maximum number of time ranges that are read again when the owners disagree on a table of aggregates. The number
+/// is small because each range costs a round trip.
 const MAX_CORRECTION_RANGES: usize = 4;
 
-/// A table of aggregates may be this many times as large as the encoded size at which nodes cut a series into pieces.
-/// The memory budget allows for that much, because decoded windows grow by the same factor.
+/// The factor between two size limits: that of a table of aggregates, and that of the encoded answer for one series.
+/// The memory budget has space for the larger table, because it expects an answer to grow by this factor when it is
+/// decoded.
 const DECODED_SIZE_FACTOR: u32 = 4;
 
 /// Plans to read the shards of a query. The owners aggregate many series into one table where they can. Where they
@@ -106,8 +107,8 @@ struct Shared {
     tables: Option<Arc<Select>>,
 }
 
-/// Reads the aggregates of one shard, as tables with one cell for each group of series and time window. If the owners
-/// disagree on some cells, those are emptied, and their data follows the table series by series.
+/// Reads the aggregates of one shard, as tables with one cell for each group of series and time window. Cells on which
+/// the owners disagree are emptied. Their data is read again series by series, and is returned after the table.
 pub(in crate::read) struct Reducing {
     shared: Arc<Shared>,
     source: Source,
@@ -232,9 +233,9 @@ impl Reader for Reducing {
 }
 
 impl Reducing {
-    /// Returns the key by which a result for the series `key` is ordered among the results of other shards. Advancing
-    /// that key declares all earlier series complete. So it advances only once the last time range of the shard is
-    /// being read.
+    /// Returns the sort key that a result for the series `key` gets when the results of all shards are merged. A higher
+    /// sort key tells the caller that all earlier series are complete. So the sort key advances to `key` only while the
+    /// shard's last time range is being read, and otherwise stays as it was.
     fn reach(&mut self, key: Bytes) -> Bytes {
         if self.later.is_empty() {
             self.place = key;
@@ -263,7 +264,8 @@ impl Reducing {
         }
     }
 
-    /// Finds a window boundary inside the span, about `width` after its start.
+    /// Finds where to split a time range: at a window boundary about `self.width` ns after its start. Returns `None` if
+    /// that boundary is not inside the range.
     fn cut(&self, span: &Span) -> Option<i64> {
         let used = span.used()?;
         let (before, after) =
@@ -299,8 +301,8 @@ impl Reducing {
         Ok(())
     }
 
-    /// Empties the cells of a table in which the owners differ, and plans to read them again. The table covers the
-    /// series after `after` up to `last`.
+    /// Returns the table of aggregates without the cells on which the owners disagree, and queues a second read of
+    /// those cells. The table covers the series keys in the range `(after, last]`.
     fn corrected(
         &mut self,
         mut table: Table,
@@ -313,8 +315,8 @@ impl Reducing {
         if differences.is_empty() {
             by_series.agreed.increment(table.series);
         }
-        // The second read needs only the series of this table, but its request cannot name a last series. So size the
-        // first page of its answer for that number of series, to avoid fetching many more.
+        // The second read needs only the series of this table, but a request cannot say at which series to stop. So
+        // limit the first page of the answer to about as many series as the table has, to avoid fetching many more.
         let budget = shard.budget.clone().for_limit(usize::try_from(table.series).ok());
         for (times, groups) in ranges(differences, &grouping.grid) {
             groups.iter().for_each(|group| table.clear(group, &times));
@@ -367,8 +369,8 @@ pub(in crate::read) fn piece(key: &Bytes, content: Content) -> Option<Reduced> {
     }
 }
 
-/// Compares the tables of aggregates that the owners have sent. That is possible only if all tables end with the same
-/// series, so that every owner has an entry in `entries`.
+/// Compares the tables of aggregates that the owners have sent. `entries` has each owner's table, or `None` if that
+/// owner's table ends at a different series. In that case the tables cannot be compared.
 fn compare(
     entries: &[Option<&EncodedAnswer>],
 ) -> Result<Result<Compared, NoTable>, (usize, BlockError)> {

@@ -68,7 +68,7 @@ pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut pi
     }
 }
 
-/// Whether the `new` piece has only one window, which is also the last window of the `known` piece.
+/// Whether all aggregates in `new` belong to a single time window, which is the last window in `known`.
 fn continues(known: &[FieldWindows], new: &[FieldWindows]) -> bool {
     let last = known.iter().filter_map(|field| Some(field.windows.last()?.0)).max();
     new.iter().flat_map(|field| &field.windows).all(|(start, _)| Some(*start) == last)

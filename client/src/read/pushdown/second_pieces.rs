@@ -99,7 +99,7 @@ impl SecondPieces {
         Ok(Some(Box::new(Self { keys, times, answers, early: None })))
     }
 
-    /// Whether this request covers the second piece of a series, whose remaining times are `rest`.
+    /// Whether this request covers the series `key`, and all of the time range `rest` that is still to be read for it.
     pub(super) fn has(&self, key: &Bytes, rest: &Range<i64>) -> bool {
         self.times.start <= rest.start
             && rest.end <= self.times.end

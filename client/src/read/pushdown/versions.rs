@@ -23,8 +23,8 @@ use crate::{
     read::{owners::Owners, plan::Shard, query::encoded_bytes, scan::merge_copies},
 };
 
-/// If a query may need only a few rows of a series, as with a limit, the first request fetches at least this many
-/// timestamps. Each further request fetches this many times more than the one before.
+/// The minimum number of timestamps in the first request for a series, if the query may need only a few rows, as with a
+/// limit. It is also the factor by which each further request grows.
 const FIRST_PIECE_TIMES: u64 = 16;
 /// The maximum size of a key's length prefix in a request, in bytes.
 const KEY_OVERHEAD: usize = 3;

@@ -38,7 +38,8 @@ use crate::{
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Maximum delay between retries.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How long a record waits for the cluster's time, if the client's versions may be too far ahead.
+/// How long the sending of a record waits to learn the cluster's current time. That time is needed if the client's
+/// versions may lie too far in the future.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State that all records in flight share.

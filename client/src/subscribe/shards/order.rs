@@ -96,8 +96,9 @@ impl Shards {
         released
     }
 
-    /// Whether the batch `batch_key` has no missing predecessor. A predecessor is a batch that was acknowledged at
-    /// quorum before the write of this batch began. The live owners' announcements show which such batches exist.
+    /// Whether all batches that must be delivered before the batch `batch_key` have arrived. Those are the batches that
+    /// were acknowledged at quorum before its write began. The subscription learns of them from the live owners, which
+    /// announce each batch that they store.
     fn has_all_before(&self, shard: ShardId, batch_key: Key, held: &Held) -> bool {
         let (version, name) = batch_key;
         let Some(shard) = self.shards.get(&shard) else { return true };

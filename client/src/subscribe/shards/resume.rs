@@ -19,8 +19,8 @@ use super::{Held, Owner, Shard, Shards};
 use crate::subscribe::{Gap, GapReason};
 
 impl Shard {
-    /// Whether catching up would show that no batch of this shard was missed. For that, all owners must be answering,
-    /// and at least one must be known to have no missed batches.
+    /// Whether catching up with the owners would prove that no batch of this shard was missed. That requires that all
+    /// owners are answering, and that the subscription has certainly missed nothing from at least one of them.
     fn can_prove(&self) -> bool {
         let mut owners = self.owners.values();
         owners.clone().all(|owner| owner.usable && owner.begun)
@@ -60,8 +60,9 @@ impl Shards {
         self.paused = Some(now);
     }
 
-    /// Returns a gap for each followed shard in which every live owner may have batches that were missed. The gap tells
-    /// the consumer of those batches, so the owners' `unproven` flags are cleared.
+    /// Finds the shards in which the subscription may have missed batches of every live owner, and returns a `Gap` for
+    /// each. Once the consumer is warned in this way, the suspicion is settled, so the owners' `unproven` flags are
+    /// cleared.
     pub(in crate::subscribe) fn gaps(&mut self) -> Vec<Gap> {
         let mut gaps = Vec::new();
         for (id, shard) in &mut self.shards {
@@ -76,8 +77,9 @@ impl Shards {
         gaps
     }
 
-    /// Prepares a catch-up with all owners. Among the `unproven` owners, which may have batches that were missed, it
-    /// marks those that a successful catch-up would clear. Returns whether there are any.
+    /// Prepares a catch-up with all owners, whose purpose is to prove that no batch was missed. An owner is `unproven`
+    /// if some of its batches may have been missed. This sets `on_trial` for each such owner whose flag a successful
+    /// catch-up can clear, and returns whether there is any.
     pub(in crate::subscribe) fn begin_proof(&mut self) -> bool {
         let mut has_any = false;
         for shard in self.shards.values_mut() {

@@ -105,7 +105,8 @@ impl Refusal {
     }
 }
 
-/// Sends one write message. Each hint with a final answer is resolved and removed from `carry`.
+/// Sends one write request to `node`, with the hints in `carry` and, if `store` is set, the node's own copy. If the
+/// node's answer for a hint is final, the hint is removed from `carry` and its result is reported.
 pub(super) async fn write(
     core: &Core,
     part: &Part,

@@ -29,8 +29,8 @@ impl Collector {
         Some(Part { batch, version, is_ahead, bytes, ..self.part.again() })
     }
 
-    /// Sends a part from [`Self::with_version`], which then answers the caller. The copies of the old version that are
-    /// still missing are not needed any more.
+    /// Starts a new attempt with `part`, which [`Self::with_version`] has given a new version. The new attempt answers
+    /// the caller. The current attempt places no more hints, because copies with the old version are no longer needed.
     pub(super) fn send_with_version(&self, part: Part, caller: Caller) {
         metrics::counter!("quorate_client_new_versions_total").increment(1);
         part.notes.add(|| Step::NewVersion { version: part.version });
@@ -39,8 +39,8 @@ impl Collector {
     }
 
     /// Sends the result to the caller. If the part's version is slightly ahead of the clock, this first waits until the
-    /// clock has reached it. The owners are not told about such a small lead, so a later write could otherwise get a
-    /// lower version and lose.
+    /// clock has reached that version. Without the wait, a later write could get a lower version and lose, because
+    /// owners warn later writes only of versions that are far ahead.
     pub(super) fn answer(&self, caller: Caller, result: PartResult) {
         let versions = &self.core.versions;
         if result.failure.as_ref().is_some_and(|failure| failure.code == Code::ClockSkew) {
