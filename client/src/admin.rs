@@ -117,9 +117,9 @@ impl<'a> Admin<'a> {
         cluster::propose(self.core, change, deadline).await.map(|proposed| proposed.outcome)
     }
 
-    /// How many times the client has fetched its whole map again, because the nodes may have been restored from copies.
-    /// When this number changes, anything that was cached by map index is out of date, and the index may have
-    /// decreased. [`Client::watch`](crate::Client::watch) reports each such map.
+    /// How many times the client has fetched the whole cluster map again, because the nodes may have been restored from
+    /// old copies of their directories. A change of this number means that the map index may have decreased, so discard
+    /// anything that you have cached by map index. [`Client::watch`](crate::Client::watch) reports each reloaded map.
     #[must_use]
     pub fn map_reloads(self) -> u64 {
         self.core.topology.reloads()

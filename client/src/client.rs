@@ -189,7 +189,8 @@ impl Client {
         write::write(&self.core, database, batch, None, options, Full::Wait).await
     }
 
-    /// Like [`Self::write`], but fails at once if the client's memory budget for writes in flight is full.
+    /// Writes a batch and waits for the consistency level, as [`Self::write`] does. But if the client's memory budget
+    /// for writes in flight is full, this fails at once instead of waiting.
     ///
     /// # Errors
     /// As [`Self::write`]. Rows that do not fit into the budget fail with [`Code::Busy`](crate::error::Code::Busy).
@@ -347,17 +348,18 @@ impl Client {
         self.core.read_clock().await;
     }
 
-    /// The version that corresponds to the present time `now_ns`. That is the time itself, or the cluster's floor if
-    /// that is later. The floor is a high-water mark that keeps versions rising after the nodes' clocks were set back.
+    /// Returns the version that corresponds to the present time `now_ns`. The result is the later of `now_ns` and the
+    /// cluster's *floor*, a high-water mark that keeps versions rising after the nodes' clocks were set back.
     #[doc(hidden)]
     #[must_use]
     pub fn version_at(&self, now_ns: u64) -> quorate_protocol::id::Version {
         self.core.versions.at(now_ns).into()
     }
 
-    /// Like [`Self::writer`], but the writer creates its database with these settings when its first points reach a
-    /// cluster that lacks it. That needs the role `admin`. An existing database stays as it is, and a database that is
-    /// dropped later is not created again. [`Spool::create_database`] does the same for a spooled writer.
+    /// Returns a [writer](Self::writer) that creates its database if necessary. If the cluster lacks the database when
+    /// the first points arrive, it is created with these settings, which needs the role `admin`. An existing database
+    /// stays as it is, and a database that is dropped later is not created again. [`Spool::create_database`] does the
+    /// same for a spooled writer.
     #[must_use]
     pub fn creating_writer(
         &self,

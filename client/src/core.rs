@@ -169,7 +169,8 @@ impl Core {
         self.reached_idly(deadline)
     }
 
-    /// Like [`Self::reached`], but does not count as activity, so an idle connection pool stays idle.
+    /// Waits until the client has reached its cluster, as [`Self::reached`] does. This call does not count as activity,
+    /// so an idle connection pool stays idle.
     async fn reached_idly(&self, deadline: Instant) -> Result<(), Error> {
         if self.cancel.is_cancelled() {
             return Err(Error::Closed);

@@ -206,7 +206,7 @@ impl Error {
         }
     }
 
-    /// Whether the same call may succeed later, without anything being changed for it.
+    /// Whether the same call may succeed later, even if the caller changes nothing.
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {

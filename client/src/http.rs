@@ -31,8 +31,9 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Trusts these certificates, or else the system's. Returns `None` if none can be read. `advice` tells the user how to trust
-    /// another one.
+    /// Creates the TLS settings that trust the certificates in `only`, or the system's certificates if `only` is
+    /// `None`. Returns `None` if no certificate can be read. `advice` is the text that tells the user how to trust
+    /// another certificate.
     pub fn new(only: Option<Vec<CertificateDer<'static>>>, advice: &'static str) -> Option<Self> {
         let trusted = only.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
         Some(Self { connector: Arc::new(foreign::client_config(trusted)?).into(), advice })

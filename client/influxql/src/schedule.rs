@@ -404,16 +404,17 @@ impl Schedule {
         run.times.start..run.times.end.saturating_add(ahead)
     }
 
-    /// Returns the end of the last window that `fill(previous, 30d)` can fill with the value of a
-    /// point at time `point`. Every run that computes a window up to there looks back far enough to
-    /// see the point.
+    /// `fill(previous, 30d)` carries the value of a point forward into later, empty windows. For a
+    /// point at time `point`, this returns the end of the last window that the value can fill.
+    /// Every run that computes one of those windows looks back far enough to see the point.
     pub(crate) fn fill_carries_until(&self, point: i64) -> i64 {
         self.window(point.saturating_add(self.fill_lookback)).end
     }
 
-    /// Whether a newer point at time `later` replaces the point at time `point` as the previous
-    /// value for `fill(previous, 30d)`, before the older point is more than those 30 days in the
-    /// past. If so, no result changes when runs can no longer look back to the older point.
+    /// `fill(previous, 30d)` carries the value of a point forward for at most 30 days. This returns
+    /// whether a newer point at time `later` takes over from the point at time `point` before those
+    /// 30 days are over. If so, no result changes when the older point drops out of the runs'
+    /// look-back.
     pub(crate) fn is_superseded(&self, point: i64, later: i64) -> bool {
         self.window(later).end.saturating_add(self.transform_margin())
             <= point.saturating_add(self.fill_lookback)
@@ -447,8 +448,8 @@ impl Schedule {
         covered_until.min(end)
     }
 
-    /// Returns a single run that computes `windows`. It is cut off where the last run that is due
-    /// by `until` ends. Returns `None` if no window remains.
+    /// Returns a single run that computes `windows`, in place of several scheduled runs. Windows
+    /// that no run due by `until` would reach are left out. Returns `None` if no window remains.
     pub(crate) fn joined_run(&self, windows: Range<i64>, until: i64) -> Option<Run> {
         let times = windows.start..windows.end.min(self.times(self.last_due(until)).end);
         (!times.is_empty()).then_some(Run { due: until, times })
@@ -587,9 +588,9 @@ impl Schedule {
         Some(Statement::Select(Box::new(Select { fill_lookback, ..self.select_for_range(&times) })))
     }
 
-    /// `floor` is a time before which a run must not read points. Returns it if the query engine
-    /// must enforce this limit, because [`Self::statement_with_floor`] cannot write it into the
-    /// statement of this query.
+    /// Returns `Some(floor)` if the query engine must itself keep a run from reading points before
+    /// the time `floor`. That is necessary if [`Self::statement_with_floor`] cannot express the
+    /// limit in this query's statement.
     pub(crate) fn floor_for_engine(&self, floor: i64) -> Option<i64> {
         (self.lookback_cut == Some(Cut::BeforeRun)).then_some(floor)
     }

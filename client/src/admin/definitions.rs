@@ -67,7 +67,7 @@ impl Definitions {
         self.list.iter().filter_map(Definition::as_subscription)
     }
 
-    /// How long the first unfinished run of a query has been due.
+    /// How far a continuous query is behind its schedule: the time since its oldest unfinished run became due.
     #[must_use]
     pub fn lag(&self, query: &ContinuousQuery) -> Duration {
         Duration::from_nanos(self.now_ns.saturating_sub(self.runs.due(query).max(0).unsigned_abs()))

@@ -19,8 +19,9 @@ use tokio::time::Instant;
 use super::Admin;
 use crate::{error::Error, lookup};
 
-/// A cached set of deletions is normally updated by fetching only the new ones, so it keeps deletions that the cluster
-/// has forgotten. It is fetched whole again once those exceed the cluster's number of deletions divided by this value.
+/// Limits the obsolete entries in a cached set of deletions. An update normally fetches only new deletions, so the
+/// cache keeps deletions that the cluster has forgotten. The whole set is fetched again once the obsolete entries
+/// exceed 1/`FORGOTTEN_SHARE` of the number of deletions that the cluster keeps.
 const FORGOTTEN_SHARE: u64 = 64;
 
 /// Selects the values to delete. Names and values are unescaped.
@@ -145,7 +146,8 @@ impl Admin<'_> {
         self.send_deletion(&query, true).await
     }
 
-    /// Like [`Self::drop_field`], but in one retention policy. The other policies keep their values and their types.
+    /// Deletes all values of a field in one retention policy, and forgets the field's type there. The other policies
+    /// keep their values and their types. [`Self::drop_field`] drops a field in all policies.
     ///
     /// # Errors
     /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol 1.5, and [`Code::Invalid`]
@@ -164,7 +166,8 @@ impl Admin<'_> {
         self.send_deletion(&query, true).await
     }
 
-    /// Like [`Self::drop_field`], for all fields of a measurement.
+    /// Deletes all values of a measurement in all policies, and forgets the types of its fields. This is
+    /// [`Self::drop_field`] for every field of the measurement.
     ///
     /// # Errors
     /// As [`Self::delete`].
@@ -179,7 +182,7 @@ impl Admin<'_> {
         self.send_deletion(&DeleteQuery::all(database).measurement(measurement), true).await
     }
 
-    /// Like [`Self::drop_measurement`], for many measurements at once. It drops all of them or none.
+    /// Drops several measurements, each as [`Self::drop_measurement`] does. It drops all of them or none.
     ///
     /// # Errors
     /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol 1.4, and
@@ -216,9 +219,9 @@ impl Admin<'_> {
         self.decode(connection.node(), &list)
     }
 
-    /// Returns the deletions of a database as an indexed set. Given an earlier result from the same cluster, it fetches
-    /// only the newer deletions. A large set may then still contain a few deletions that the cluster has since
-    /// replaced, or forgotten because their times have expired.
+    /// Returns the deletions of a database as an indexed set. If `known` is an earlier result from the same cluster,
+    /// only the newer deletions are fetched. A large set may then still contain a few obsolete deletions, which the
+    /// cluster has since replaced, or has forgotten because their time ranges have expired.
     ///
     /// # Errors
     /// As [`Self::deletions`].

@@ -60,7 +60,8 @@ impl Admin<'_> {
         map.policies().filter_map(of).collect()
     }
 
-    /// Creates the shard groups for a bulk load into a policy that [grows](Self::growth).
+    /// Creates the shard groups for a bulk load in advance, in a policy that [lets its groups grow](Self::growth) to
+    /// longer time ranges. `history` counts the load's values per week, which decides the lengths of the groups.
     #[doc(hidden)]
     #[boxed]
     pub async fn create_groups_for(self, policy: PolicyId, history: &History, now: i64) {

@@ -55,8 +55,9 @@ impl<'a> Admin<'a> {
         }
     }
 
-    /// Returns an error once this client finds that a node's disk or link delays its answers. If other nodes can answer
-    /// in its place, race this future against a call to that node, to give the call up early.
+    /// Waits until this client finds that the node has stalled, which means that its disk or link delays its answers.
+    /// Then returns an error that says so. If other nodes can answer instead, race this future against a call to the
+    /// node, to abandon that call early.
     #[doc(hidden)]
     #[boxed]
     pub async fn stalled(self, node: NodeId) -> Error {

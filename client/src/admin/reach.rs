@@ -37,7 +37,7 @@ pub enum Dialler {
     Gateway(NodeId),
 }
 
-/// A failed attempt to reach a node from one side.
+/// A failed attempt to reach a node from this client, from another node or from a gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Direction {
     /// The side that tried to connect.
@@ -49,8 +49,8 @@ pub struct Direction {
 }
 
 impl Admin<'_> {
-    /// Has this client, each of these nodes and each of their gateways try to reach all of these nodes, and returns the
-    /// attempts that fail. Each attempt gets `timeout`.
+    /// Tests the connections to `nodes`, and returns the attempts that fail. Each node is dialled by this client, by
+    /// the listed nodes, and by the gateways of those nodes. Each attempt gets `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -116,9 +116,9 @@ impl Admin<'_> {
         failing
     }
 
-    /// Asks a member to dial `addr` as a client does, and returns the failure if that fails. A node uses this to test
-    /// its own address. So this client must have a node's certificate, and the process at `addr` must present a
-    /// certificate with the same name.
+    /// Asks a member to dial `addr` as a client does, and returns the failure if the dial fails. A node uses this to
+    /// test whether others can reach its own address. So this client must have a node's certificate, and the process at
+    /// `addr` must present a certificate with the same name.
     ///
     /// # Errors
     /// [`Error::Unreachable`] if this client does not reach the member. [`Code::Unsupported`] if the member runs an earlier

@@ -49,9 +49,10 @@ impl Admin<'_> {
         Err(failed.unwrap_or_else(|| down("no node is up".to_owned())))
     }
 
-    /// Tells the node that [`Self::recovery_status`] names to continue without a majority, as the first node of a new
-    /// cluster. If lost nodes come back, they can join it with their data. Changes of metadata that only the missing
-    /// nodes had are discarded. If no recovery is needed, the answer says so in `refused`, and nothing changes.
+    /// Tells `node` to continue without a majority, as the first node of a new cluster. Pass the node with the newest
+    /// metadata, which [`Self::recovery_status`] reports. If lost nodes come back, they can join the new cluster with
+    /// their data. Changes of metadata that only the missing nodes had are discarded. If no recovery is needed, the
+    /// answer says so in `refused`, and nothing changes.
     ///
     /// # Errors
     /// As [`Self::recovery_status`].

@@ -92,9 +92,9 @@ impl Admin<'_> {
         restores.pop().ok_or_else(changed)
     }
 
-    /// Like [`Self::begin_restore`] for several databases, each with its name and its origin. It asks only once which
-    /// nodes have free space, because those figures come with the plan of all shard moves, which is expensive to
-    /// compute.
+    /// Begins or continues to restore several databases, as [`Self::begin_restore`] does for one. Each entry of
+    /// `sources` has the source database, its new name and its origin. The free space of the nodes is requested only
+    /// once for all databases, because it comes with the plan of all shard moves, which is expensive to compute.
     ///
     /// # Errors
     /// As [`Self::begin_restore`].
@@ -177,9 +177,9 @@ impl Admin<'_> {
     ) -> Result<Restore, Error> {
         let map = self.core.topology.map();
         let new = map.database(database).ok_or_else(changed)?;
-        // First send each measurement's fields for the whole database, up to the limit that the nodes accept. Any
-        // fields beyond that limit arrive with the field lists of the policies, which are sent next. The higher limit,
-        // `MAX_FIELDS`, works only if every node is upgraded, so the lower one is used if it suffices for each policy.
+        // First send the fields of the whole database, up to the number per measurement that the nodes accept. The
+        // remaining fields arrive with the field lists of the policies, which are sent next. Only upgraded nodes accept
+        // `MAX_FIELDS`, so use the older limit, `MAX_FIELDS_AT_FIRST`, if the fields of every policy fit within it.
         let own = metadata.schemas.iter().filter(|schema| schema.database == source.id);
         let widest = own
             .flat_map(|schema| &schema.measurements)
@@ -456,8 +456,9 @@ impl Admin<'_> {
         Ok(with_free_space(up, &plan))
     }
 
-    /// Makes a cluster that has never had a database still count as new after a restore is abandoned. Only a new
-    /// cluster gets the tokens of a backup, so this lets a later restore bring them back.
+    /// A restore brings back the tokens of a backup only into a *new* cluster, which is one that has never had a
+    /// database. This call makes a new cluster keep that status even if it begins a restore and abandons it, so that a
+    /// later restore can still bring the tokens back.
     ///
     /// Returns whether the cluster has accepted [`Change::StayNew`]. The command is not sent if a member runs an
     /// earlier version, because restores work there without it.
@@ -520,8 +521,9 @@ fn stall_reason(
     Some(format!(": {why}; do what 'quorate node-ctl moves' says"))
 }
 
-/// Chooses the nodes that may receive restored shards. It leaves out the nodes that are being drained, unless all are.
-/// Of the others, it keeps those with at least a quarter of the free space of the emptiest one.
+/// Chooses the nodes that may receive restored shards. Nodes that are being drained are left out, unless all nodes are
+/// being drained. A node is also left out if it has less than a quarter of the free space of the emptiest remaining
+/// node.
 fn with_free_space(mut nodes: Vec<NodeId>, plan: &MovePlan) -> Vec<NodeId> {
     let stays = |node: &NodeId| plan.draining.iter().all(|draining| draining.node != *node);
     if nodes.iter().any(stays) {

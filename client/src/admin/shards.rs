@@ -84,8 +84,9 @@ pub struct BucketDigest {
 }
 
 impl Admin<'_> {
-    /// Like [`ClusterMap::shard`], for programs that visit all shards. The client keeps an index, so that finding a shard does
-    /// not take longer in a larger map.
+    /// Finds a shard in `map` by its id, and returns it with its database, policy and group. Unlike
+    /// [`ClusterMap::shard`], this uses an index, so it takes no longer in a larger map. It suits programs that visit
+    /// all shards.
     #[must_use]
     pub fn find_shard(self, map: &ClusterMap, shard: ShardId) -> Option<ShardPlace<'_>> {
         self.core.topology.shards.find(map, shard)
@@ -111,8 +112,9 @@ impl Admin<'_> {
         self.buckets(node, self.exchange(node, &request, timeout).await?)
     }
 
-    /// Like [`Self::shard_digest`], but the node answers only if it would answer a read at quorum. So if a quorum of the
-    /// owners has the same digests, each of them has every acknowledged value.
+    /// Returns the digests of one node's copy of a shard, as [`Self::shard_digest`] does. But the node answers only if
+    /// it would also answer a read at quorum. So if a quorum of the owners returns the same digests, each of those
+    /// owners has every acknowledged value.
     ///
     /// # Errors
     /// As [`Self::shard_digest`]. The code is `Io` if the copy may lack values, `StaleEpoch` if this client's map is out
@@ -142,7 +144,7 @@ impl Admin<'_> {
     /// Returns the time range and the approximate number of one node's rows in a shard.
     ///
     /// # Errors
-    /// As [`Self::shard_digest`]. Nodes of earlier versions answer only other nodes.
+    /// As [`Self::shard_digest`]. A node of an earlier version refuses this request unless it comes from another node.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.

@@ -37,9 +37,9 @@ pub struct ClusterTime {
 }
 
 impl Admin<'_> {
-    /// Has the members compare their clocks, and returns the cluster's time. After a jump of the clocks, a member may
-    /// expire data by an earlier time that it still trusts. The result comes from the member for which that time lags
-    /// most.
+    /// Has the members compare their clocks, and returns the cluster's time. After the clocks have jumped ahead, a
+    /// member may keep expiring data by an earlier time, its *trusted time*. The result comes from the member whose
+    /// trusted time is furthest behind the clocks.
     ///
     /// # Errors
     /// The error of a member, if no more than half of the members answer. The call needs the role `admin`.

@@ -213,8 +213,9 @@ impl Admin<'_> {
         self.tokens_if_changed(0, timeout).await.map(|news| news.tokens.unwrap_or_default())
     }
 
-    /// Like [`Self::tokens`], for polling: the answer leaves the tokens out if they have not changed since the answer
-    /// that named `edition`. Polling does not make an idle client dial its missing nodes more often.
+    /// Lists the tokens as [`Self::tokens`] does, but only if they have changed. Pass the `edition` of the previous
+    /// answer. If the tokens are still the same, the new answer leaves them out. This is meant for polling, and does
+    /// not make an idle client dial its disconnected nodes more often.
     ///
     /// # Errors
     /// As [`Self::tokens`].

@@ -34,8 +34,9 @@ impl Admin<'_> {
         self.keep_turn_with(runner, (progress, &BTreeMap::new()), timeout)
     }
 
-    /// Like [`Self::keep_turn`], but also stores each node's entry of `handovers` on that node. A `Handover` says how
-    /// far writes were forwarded, so that the next gateway can resume from there.
+    /// Renews the gateway's lease on every node and yields the answers, as [`Self::keep_turn`] does. Each node also
+    /// stores its own entry of `handovers`. A `Handover` says how far writes were forwarded to subscribers, so that the
+    /// next gateway can resume from there.
     #[doc(hidden)]
     pub fn keep_turn_with(
         self,
@@ -53,9 +54,9 @@ impl Admin<'_> {
         self.ask_all(request, KeepTurn::MINOR, timeout).map(|(node, kept, _)| (node, kept))
     }
 
-    /// Reads from each node how far the previous gateway had forwarded writes. The `Handover` that says so may be
-    /// empty. The `Sequence` is the position of the node's last journal record at the moment when the node received the
-    /// `Handover`.
+    /// Reads each node's `Handover`, which says how far the previous gateway had forwarded writes to subscribers. A
+    /// `Handover` may be empty. It comes with a `Sequence`, the position that the node's journal had reached when the
+    /// node received the `Handover`.
     #[doc(hidden)]
     pub fn handovers(
         self,

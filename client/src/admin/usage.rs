@@ -108,7 +108,8 @@ impl Admin<'_> {
         self.database_usage_with(database, |_, _| {}).await
     }
 
-    /// Like [`Self::database_usage`], and calls `progress` with the number of measured shards and of all shards.
+    /// Returns the disk usage of a database, as [`Self::database_usage`] does. While it works, it calls `progress` with
+    /// the number of shards measured so far and the total number of shards.
     ///
     /// # Errors
     /// As [`Self::database_usage`].

@@ -56,7 +56,7 @@ impl Writer {
         Ok(Pending { pending, client: self.client.clone() })
     }
 
-    /// Like [`Self::push`], but fails at once if the budget is full.
+    /// Queues a point without waiting. Unlike [`Self::push`], this fails at once if the writer's memory budget is full.
     ///
     /// # Errors
     /// As [`crate::Writer::try_push`].
@@ -76,7 +76,8 @@ impl Writer {
         self.client.block_on(self.writer.close());
     }
 
-    /// Like [`Self::close`], but every point gets its full time for retries.
+    /// Stops accepting points, and waits until all points have a result. Unlike with [`Self::close`], every point gets
+    /// its full time for retries.
     ///
     /// # Errors
     /// [`GivenUp`] if any point has failed since the writer was created.

@@ -261,8 +261,8 @@ impl ClientBuilder {
                 let (credentials, _) = early_clock::load(env.unix_time(), may_wait, load)
                     .map_err(SetupError::Invitation)?;
                 let credentials = credentials.with_time(env.certificate_time());
-                // The credentials may not be valid yet. But the task that reloads the invitation file polls it until
-                // they are, so pass `None` as the time to wait for.
+                // The credentials may not be valid yet. The task that reloads the invitation file needs no start time
+                // for that case, so pass `None`. It simply polls the file until the credentials are valid.
                 let follow = |file| (Folder::of_invitation(file, credentials.clone()), None);
                 let followed = invitation.file().map(follow);
                 (credentials, followed)

@@ -36,7 +36,8 @@ impl Client {
         read::query(&self.core, &query, self.read_bytes, &self.keys, &self.read_time).await
     }
 
-    /// Like [`Self::query`], but each value has its own version, so one time may have several rows.
+    /// Reads rows as [`Self::query`] does, together with the version of each value. Values with the same time but
+    /// different versions come in separate rows.
     ///
     /// # Errors
     /// As [`Self::query`]. The query may select only by measurement, tags, fields and times.
@@ -78,7 +79,8 @@ impl Client {
         self.aggregate(query, u64::try_from(every.as_nanos()).unwrap_or(u64::MAX)).await
     }
 
-    /// Like [`Self::aggregate_every`], with the length of a window in nanoseconds.
+    /// Aggregates the rows of a query over windows of `every` nanoseconds. [`Self::aggregate_every`] does the same with
+    /// a `Duration`.
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
@@ -272,7 +274,7 @@ impl Client {
         self.subscribe_with(database, policy, SubscribeOptions::default()).await
     }
 
-    /// Like [`Self::subscribe`], with a filter or other limits.
+    /// Follows the writes to a policy, as [`Self::subscribe`] does, with options that set a filter or other limits.
     ///
     /// # Errors
     /// As [`Self::subscribe`].

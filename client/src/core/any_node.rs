@@ -70,8 +70,9 @@ impl Core {
         answer.ok_or_else(|| last.unwrap_or(Error::refused(Code::Unavailable, "no node is up")))
     }
 
-    /// Like [`Self::ask_any`], but tries again until the deadline unless a node refuses permanently. `request` also gets
-    /// the time that is left, in milliseconds.
+    /// Sends a request that any node may answer, and returns the first reply. Unlike [`Self::ask_any`], this retries
+    /// until the deadline, unless a node refuses permanently. `request` builds the request from the client's map index
+    /// and the remaining time in milliseconds.
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last failure. The call fails with [`Code::Unsupported`] as soon as it
@@ -98,9 +99,9 @@ impl Core {
         answer.ok_or_else(|| self.unanswered(last))
     }
 
-    /// Like [`Self::ask_until`], for a request that could do harm if a node applied it after the call has returned. The
-    /// request goes to a node that has just passed a health check. Another node is tried only after the first has
-    /// failed.
+    /// Sends a request to one node at a time, and returns the first reply. Use this instead of [`Self::ask_until`] for
+    /// a request that could do harm if a node applied it after the call has returned. The request goes to a node that
+    /// has just passed a health check. Another node is tried only after that node has failed.
     pub(crate) async fn ask_one_at_a_time<R: Request>(
         &self,
         minor: u16,

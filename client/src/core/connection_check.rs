@@ -1,8 +1,8 @@
 //! Checks every new connection before the client uses it.
 //!
 //! After losing its majority, a cluster can be recovered from one node's data directory. Invariant: the client refuses
-//! a recovered cluster if its own map lists that node as a former member, and so do the nodes. Such a cluster was made
-//! from an outdated directory, and lacks all later changes.
+//! a recovered cluster if the client's map says that this node had been replaced or removed. The nodes apply the same
+//! rule. Such a cluster was made from an outdated directory, and lacks all later changes.
 
 use std::{
     sync::{Arc, Weak},

@@ -26,7 +26,7 @@ type Turn = (Option<u64>, Version, u64);
 
 type Claims = BTreeMap<(MissingItem, FieldType, Turn), watch::Receiver<()>>;
 
-/// The new fields of all writes that have not registered them yet.
+/// The types that this client's writes want for new fields, while those fields are not in the cluster map yet.
 #[derive(Debug, Default)]
 pub(crate) struct FieldClaims {
     claims: Mutex<Claims>,

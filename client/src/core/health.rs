@@ -124,8 +124,9 @@ impl Core {
         all_tried
     }
 
-    /// Waits until, for each list of owners, a quorum is connected or the first dial of each owner has ended. On
-    /// connecting, a node reports the highest version that it has accepted.
+    /// Waits until enough owners have reported their highest versions, which a node does when the client connects to
+    /// it. `shards` lists the owners of each shard. The wait for a shard ends when a quorum of its owners is connected,
+    /// or when the first dial of each owner has ended.
     pub(crate) async fn heard(&self, shards: &[Vec<NodeId>], deadline: Instant) {
         let mut changes = self.pool.changes();
         let open = |owners: &Vec<NodeId>| {

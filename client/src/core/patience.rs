@@ -18,8 +18,8 @@ impl Core {
         stretch(wait, nearest.unwrap_or_else(|| self.pool.dialer().quickest_answer()))
     }
 
-    /// Like [`Self::reached`], for a new client. If a node has answered with a long round-trip time, the wait for the
-    /// first map is extended beyond the deadline.
+    /// Waits until a new client has its first map. Unlike [`Self::reached`], this extends the wait beyond the deadline
+    /// if a node has answered with a long round-trip time.
     pub(crate) async fn first_reached(&self, deadline: Instant) -> Result<(), Error> {
         let reached = self.reached(deadline).await;
         if reached.is_ok() || Instant::now() < deadline {

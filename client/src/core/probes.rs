@@ -109,8 +109,8 @@ impl Core {
         sick.into_iter().map(|(node, _)| node).collect()
     }
 
-    /// Returns when a node is stalled and other nodes can replace it. Run this concurrently with a request to the node.
-    /// `replacement` gives the worst rank among those other nodes.
+    /// Waits until the node is ranked as stalled, and healthier nodes could answer in its place. Run this concurrently
+    /// with a request to the node. `replacement` returns the worst rank among the nodes that would take over.
     pub(crate) async fn stalled(&self, node: NodeId, replacement: impl Fn() -> Rank) {
         let begun = Instant::now();
         let mut check_at = begun + MIN_PATIENCE;
@@ -120,8 +120,8 @@ impl Core {
                 return;
             }
             if timeout_at(check_at, changed).await.is_err() {
-                // Request a probe even if the nodes that could replace this one are stalled too, because they may have
-                // recovered. If this node looks unhealthy, all nodes are probed next, which would show that.
+                // Request a probe even if the nodes that could replace this one are stalled too. If the probe finds
+                // this node unhealthy, all nodes are probed next, which shows whether the replacements have recovered.
                 if begun.elapsed() >= self.patience() && replacement() < Rank::Down {
                     self.suspect(node);
                 }

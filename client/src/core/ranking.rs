@@ -252,8 +252,8 @@ impl Ranking {
         }
     }
 
-    /// Charges the probe bucket for a probe, or for a request that was repeated because of a probe. Wrong findings
-    /// therefore make probes rarer.
+    /// Takes the cost of one probe from the token bucket that limits probes. This is also charged for a request that
+    /// was repeated on another node because of a probe's result, so wrong results make probes rarer.
     pub(super) fn spend_probe(&mut self) {
         self.probes.add(-TOKENS_PER_EXTRA);
     }

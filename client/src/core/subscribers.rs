@@ -34,7 +34,8 @@ pub(crate) struct Subscribers {
 }
 
 impl Subscribers {
-    /// Runs `fetch`, unless another caller's fetch starts after this call began and completes first.
+    /// Runs `fetch`, which fetches the cluster map, so that concurrent callers share the work. The fetch is skipped if
+    /// another caller's fetch has both started and finished since this call began.
     pub(crate) async fn coalesced(&self, fetch: impl Future<Output = ()>, deadline: Instant) {
         let before = self.begun.load(Ordering::SeqCst);
         let Ok(mut ended) = timeout_at(deadline, self.ended.lock()).await else { return };

@@ -49,9 +49,9 @@ pub(crate) use self::{
 };
 use crate::error::WriteError;
 
-/// A write normally tells the owners if its version is ahead of the clock, which can make later writes resend with a
-/// higher version. If it is at most this many ns ahead, the client instead delays the acknowledgement until the clock
-/// has caught up. Normal clock skew thus never makes a client send a write twice.
+/// How far a version may be ahead of the clock, in ns, without the write telling its owners so. Telling them can force
+/// later writes to be sent again with a higher version. Within this limit, the client instead delays the
+/// acknowledgement until the clock has caught up. Normal clock skew thus never makes a client send a write twice.
 const SLIGHTLY_AHEAD_NS: u64 = 5_000_000;
 /// How long a reading of the cluster's time is recent enough to justify replacing versions, in ns.
 const READING_LIFETIME_NS: u64 = 10_000_000_000;
@@ -76,8 +76,8 @@ pub(crate) struct Versions {
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     ahead: AtomicU64,
-    /// The highest version that nodes of an older release have reported. Newer nodes report the highest version that
-    /// was ahead of its writer's clock, which goes into `ahead`.
+    /// The highest version that nodes of an older release have reported. Newer nodes report only versions that were
+    /// ahead of the clock of the client that wrote them. The highest of those is in `ahead`.
     highest: AtomicU64,
 }
 
@@ -139,10 +139,10 @@ impl Ticket {
         let is_ahead = versions.is_ahead(highest);
         let limit = versions.cluster_time();
         let mut order = versions.order.locked();
-        // A node of an older release reports only its highest version. That may belong to an earlier write, which this
-        // write must exceed, or to a concurrent write, which it need not. A busy client has already seen the earlier
-        // versions, and must not send everything twice. So use the version only if it is ahead of the clock, or if the
-        // client was idle.
+        // A node of an older release reports only the highest version that it has. This write must exceed that version
+        // if it belongs to an earlier write, but not if it belongs to a concurrent one. A busy client has already seen
+        // the versions of earlier writes, and must not send everything twice. So exceed the reported version only if it
+        // is ahead of the clock, or if the client was idle.
         if is_ahead || highest > sent && order.was_idle(self.number) {
             earlier = earlier.max(highest);
         }
@@ -270,7 +270,8 @@ impl Versions {
         self.read_time(READING_LIFETIME_NS).is_some()
     }
 
-    /// Whether the last version is too far ahead of the wall clock, and no recent reading of the cluster's time explains it.
+    /// Whether this client's newest version may be invalid. That is so if the version is too far ahead of the wall
+    /// clock, unless a node has recently reported a cluster time that is late enough for it.
     pub(super) fn is_in_doubt(&self) -> bool {
         let wall = self.wall.wall_ns();
         let is_beyond = |time| self.order.locked().is_out_of_reach(time);
@@ -324,9 +325,9 @@ impl Versions {
     }
 
     /// Handles a version that a node has reported in its answer to a write. A version far ahead of the clock may still
-    /// be valid, if the cluster's floor (its high-water mark of versions) is ahead too. So this method then reads the
-    /// floor, which the write needs to choose its final version. The reading is renewed for as long as the floor stays
-    /// ahead of the clock.
+    /// be valid, if the cluster's floor (its high-water mark of versions) is ahead too. For such a version, this method
+    /// asks the node for the floor, which the write needs to choose its final version. Later calls ask again from time
+    /// to time, for as long as the floor stays ahead of the clock.
     pub(crate) async fn hear(&self, version: Version, connection: &Connection, deadline: Instant) {
         if self.is_far_ahead(version)
             && connection.welcome().minor >= ReadTimes::MINOR

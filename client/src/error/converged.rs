@@ -49,8 +49,8 @@ pub enum Lacking {
         /// The node that keeps the hint.
         holder: NodeId,
     },
-    /// Timeout: the hint went to another node, or its holder no longer knows it, and the owner does not have the
-    /// same data as the others yet.
+    /// The wait has timed out, and the owner does not have the same data as the other owners yet. The node that kept
+    /// the hint has passed it on to another node, or no longer knows of it.
     OnItsWay {
         /// The node that kept the hint.
         holder: NodeId,

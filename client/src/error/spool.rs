@@ -17,7 +17,7 @@ pub enum SpoolError {
     InUse {
         /// The directory.
         folder: PathBuf,
-        /// The id of the process, if that is known.
+        /// The id of the process that is using the spool, if it is known.
         process: Option<u32>,
     },
     /// The spool belongs to another database or cluster.

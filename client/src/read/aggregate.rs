@@ -85,8 +85,8 @@ impl SeriesWindows {
     }
 }
 
-/// The windows of the current series that were not delivered yet, because the next piece of the series may add values
-/// to the last window. The fields ascend by id and type.
+/// The windows of the current series that are held back from the application. Nodes send a long series in pieces, and
+/// the next piece may add values to the last window. The fields are sorted by id and type.
 #[derive(Debug, Default)]
 struct OpenWindows(Vec<FieldWindows>);
 

@@ -96,7 +96,7 @@ impl DeleteQuery {
                 measurements.filter(|measurement| own.is_none_or(|own| *own == measurement.name));
             for measurement in measurements.filter(|measurement| measurement.field(key).is_some()) {
                 // The key is a field of this measurement, but the user may mean a tag of that name in another
-                // measurement. Allow that, unless the condition would also select this measurement's series merely
+                // measurement. That is allowed only if the condition cannot select this measurement's series merely
                 // because they lack the tag.
                 if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
                     let measurement = String::from_utf8_lossy(&measurement.name);

@@ -26,8 +26,8 @@ use super::{
 };
 use crate::core::{Core, Rank};
 
-/// The minimum number of shards for which requests are batched. With fewer shards, separate requests are faster,
-/// because a long answer then arrives without delay.
+/// The minimum number of shards for which a query sends each node one batched request, instead of one request for each
+/// shard. With fewer shards, separate requests are faster, because a long answer then arrives without delay.
 pub(super) const MIN_GATHERED_SHARDS: usize = 4;
 
 /// One shard's portion of a node's answer to a batched request.

@@ -61,8 +61,8 @@ pub(super) trait Join: Send + 'static {
 /// `read_ahead_bytes`. `Ok(None)` marks the regular end of the stream.
 type Message<T> = Result<Option<(Vec<(Bytes, T)>, Option<OwnedSemaphorePermit>)>, Error>;
 
-/// The future that merges the shards, if the application's stream polls it directly instead of a task. The mutex is
-/// never locked. It only keeps the stream `Sync`.
+/// The future that merges the shards, for a read in which the application's stream polls that future and no separate
+/// task runs it. The mutex is never locked. It only keeps the stream `Sync`.
 struct Driven(Mutex<BoxFuture<'static, ()>>);
 
 impl std::fmt::Debug for Driven {

@@ -21,7 +21,8 @@ use super::{
     query::Query,
 };
 
-/// Returns the request for the outlines of a query's shards, or `None` if they are not worth a round trip.
+/// Returns a request for an *outline* of each shard: a lower bound for the query's series keys, and perhaps a digest of
+/// the shard. Outlines let a read skip shards or replicas. Returns `None` if they are not worth a round trip.
 pub(super) fn question(query: &Query, shards: &[Shard]) -> Option<Question> {
     let reads_all = query.limit.is_none() && query.tags.is_empty() && query.condition.is_none();
     let digest = reads_all && shards.iter().any(|shard| shard.has_ended && shard.required() > 1);
@@ -32,7 +33,8 @@ pub(super) fn question(query: &Query, shards: &[Shard]) -> Option<Question> {
     (digest || may_end_early).then_some(Question::Outline { measurement, from, to, digest })
 }
 
-/// Fetches the outlines, records them in the shards, and removes the shards that have no rows for the query.
+/// Asks the owners of each shard for a lower bound of the query's series keys, and perhaps for a digest of the shard.
+/// Returns the shards with those answers recorded in them. Shards that have no rows for the query are left out.
 pub(super) async fn refine(shards: Vec<Shard>, question: Question) -> Vec<Shard> {
     let Some(first) = shards.first() else { return shards };
     let mut gathering = Gathering::new(first, question);
@@ -57,7 +59,7 @@ pub(super) async fn refine(shards: Vec<Shard>, question: Question) -> Vec<Shard>
     refined
 }
 
-/// One owner's outline of a shard.
+/// One owner's summary of a shard, which lets a read skip the shard or some of its replicas.
 struct Outline {
     /// No series of the query sorts before this key. `None` if the owner has no rows for the query.
     floor: Option<Bytes>,
@@ -72,9 +74,9 @@ impl Outline {
     }
 }
 
-/// Records in the shard what the owners' outlines show: a lower bound for its series keys, and whether the copies are
-/// equal. If no owner has rows for the query, gives the shard's share of the memory to the other shards and returns
-/// `None`.
+/// Returns the shard, updated with what its owners have reported: a lower bound for its series keys, and whether their
+/// copies are equal. If no owner has rows for the query, gives the shard's share of the memory to the other shards and
+/// returns `None`.
 fn outlined(shard: Shard, owners: Vec<NodeId>, outlines: &[Outline]) -> Option<Shard> {
     let Some(floor) = outlines.iter().filter_map(|outline| outline.floor.clone()).min() else {
         shard.budget.release(shard.required());

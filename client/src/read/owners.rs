@@ -164,8 +164,9 @@ impl<R: Paged> Owners<R> {
         self.sources.len() >= required
     }
 
-    /// Like [`Self::choose`], but also waits for failed owners that may return. It does not wait if an owner was too
-    /// old for the request, because the caller can then fall back to a plain scan, which every owner supports.
+    /// Adds owners to the read until the level is met, and returns whether it is. Unlike [`Self::choose`], this also
+    /// waits for failed owners that may return. It does not wait if an owner was too old for the request, because the
+    /// caller can then fall back to a plain scan, which every owner supports.
     async fn choose_or_wait(&mut self) -> bool {
         while !self.choose() {
             if self.has_old_owner {

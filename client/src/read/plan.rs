@@ -68,8 +68,8 @@ pub(super) struct OtherOwners {
 }
 
 impl OtherOwners {
-    /// The health of the least healthy owner that a read would need, if it asked the healthiest of these owners. It is
-    /// `Down` if there are too few owners.
+    /// The worst rank among the owners that a read would use, if it chose the required number of owners, healthiest
+    /// first. The result is `Down` if there are too few owners.
     pub(super) fn rank(&self, core: &Core) -> Rank {
         let ranks = self.nodes.iter().map(|node| core.rank(*node));
         let suffices =

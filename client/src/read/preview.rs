@@ -85,7 +85,7 @@ async fn count(
     let mut counts = BTreeMap::<Bytes, (u64, u64)>::new();
     let mut stream =
         super::aggregate(core, query, Grid::WHOLE, None, &super::Keys::default(), time).await?;
-    // With a single window, each series comes in one item.
+    // The whole time range is a single window, so the stream yields each series exactly once.
     while let Some(found) = stream.next().await.transpose()? {
         let name = unescape_measurement(measurement_of(&found.key));
         let (series, values) = counts.entry(name.into()).or_default();

@@ -154,7 +154,7 @@ impl Reader for Selecting {
     }
 }
 
-/// One answer for each series that a selection finds in a shard.
+/// Reads a shard's results for a query, with one answer for each matching series.
 struct Answers {
     comparison: Comparison,
     source: Source,

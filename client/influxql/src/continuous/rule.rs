@@ -80,9 +80,9 @@ pub(super) struct ResultFacts {
     /// Whether a deletion in the target may have removed an earlier result for the same series,
     /// field and time.
     pub(super) may_be_deleted: bool,
-    /// `Some` if the window already has results, and computing the query again could give different
-    /// rows. The `bool` is true if an earlier attempt of this same run may have written those
-    /// results.
+    /// `Some` if the window already has results and the query is not repeatable, which means that
+    /// computing it again could give different rows. The `bool` is true if the existing results may
+    /// come from an earlier attempt of the current run.
     pub(super) window_written_by_this_run: Option<bool>,
 }
 

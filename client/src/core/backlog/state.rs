@@ -34,7 +34,7 @@ struct Part {
 /// The parts that wait for one owner of one shard.
 #[derive(Debug, Default)]
 struct Owner {
-    /// Whether the last copy that ended had waited for longer than `slow_after`.
+    /// Whether the owner counts as slow, for example because its last answer took longer than `slow_after`.
     slow: bool,
     parts: BTreeSet<u64>,
 }

@@ -17,7 +17,8 @@ use super::current::Unconfirmed;
 const MAX_GATHER_DELAY: Duration = Duration::from_millis(5);
 
 type Outcome = Result<(), Unconfirmed>;
-/// A confirmation that has not begun yet: its time limit, and the channel that will carry its result.
+/// A shared check that the client's map is current, before that check has begun. It consists of the check's time limit,
+/// and the channel that will carry its result.
 type Waiting = (Duration, watch::Receiver<Option<Outcome>>);
 
 #[derive(Default)]
@@ -27,10 +28,11 @@ pub(crate) struct Confirmations {
     next: Mutex<Option<Waiting>>,
 }
 
-/// Counts a confirmation as under way, until it is dropped.
+/// A guard that counts one check of the client's map as running, until the guard is dropped.
 pub(super) struct Running<'a>(&'a Confirmations);
 
-/// The sender of a shared confirmation's result. If it is dropped, each waiting call runs a confirmation of its own.
+/// Sends the result of a shared check of the client's map to the calls that wait for it. If this sender is dropped
+/// without a result, each of those calls runs a check of its own.
 pub(super) struct Next(watch::Sender<Option<Outcome>>);
 
 impl Confirmations {
@@ -39,9 +41,12 @@ impl Confirmations {
         Running(self)
     }
 
-    /// Waits for the next shared confirmation with this time limit, and returns its result. An `Err` contains a guard,
-    /// and tells the caller to run its own confirmation while it holds that guard. If this call is the first to wait,
-    /// it invokes `spawn`, which must start a task for [`Self::run`].
+    /// Joins the next shared check that the client's map is current, and returns its result. Only calls with the same
+    /// time limit share a check. If this call is the first to join, it invokes `spawn`, which must start a task for
+    /// [`Self::run`].
+    ///
+    /// An `Err` means that there is no check to share. The caller must then run its own check, while it holds the guard
+    /// in the `Err`.
     pub(super) async fn share(
         &self,
         limit: Duration,
@@ -70,8 +75,8 @@ impl Confirmations {
         outcome.ok_or_else(|| self.begin())
     }
 
-    /// Waits briefly for more calls to join, then runs `confirmation` and sends its result to all of them. The future
-    /// must do nothing before it is polled.
+    /// Runs `confirmation`, a check that the client's map is current, and sends its result to all calls that share it.
+    /// It first waits briefly, so that more calls can join. The future must do nothing before it is polled.
     pub(super) async fn run(&self, next: Next, confirmation: impl Future<Output = Outcome>) {
         let mut running = self.running.subscribe();
         let _ = timeout(MAX_GATHER_DELAY, running.wait_for(|running| *running == 0)).await;

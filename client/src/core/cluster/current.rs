@@ -165,8 +165,8 @@ async fn sync(
         }
         Err(RequestError::Failure(failure)) => {
             // The node could not confirm its map, but that map is newer than the client's, so fetch it anyway. A read
-            // may go ahead without a confirmation if the client knows its shard groups. It then needs all fields that
-            // the owners know.
+            // may go ahead with an unconfirmed map if that map has all the read's shard groups. The map should then
+            // also have every field that the owners know.
             if failure.meta_index > core.topology.map().index {
                 follow::fetch(core, connection, Instant::now() + MAX_ATTEMPT_TIME + GRACE).await;
             }

@@ -76,7 +76,9 @@ impl Core {
         }
     }
 
-    /// Like [`Self::continues`], but first tries to verify a process that is not known yet.
+    /// Returns whether this node's map updates may be applied, because its map continues the client's map and does not
+    /// come from a restore of older metadata. Unlike [`Self::continues`], this checks a node process that is not known
+    /// yet, which may replace the client's map with the node's.
     pub(crate) async fn verify(&self, connection: &Arc<Connection>) -> bool {
         self.is_witnessed(connection).await || self.reload(connection, true).await
     }

@@ -114,9 +114,9 @@ impl Topology {
     /// Replaces the cached map with a whole map, which may come from a cluster that was restored to an earlier state.
     /// Returns whether it was replaced.
     ///
-    /// A map with a lower index is accepted only if `goes_back` equals the current number of reloads. The caller reads
-    /// that number before it requests the map. So if another task has replaced the map in the meantime, the lower index
-    /// is refused.
+    /// A map with a lower index is accepted only if `goes_back` equals [`Self::reloads`], which counts these
+    /// replacements. The caller reads that count before it requests the map. So if another task has replaced the map in
+    /// the meantime, the lower index is refused.
     pub(super) fn replace(
         &self,
         pool: &Pool,

@@ -33,8 +33,9 @@ pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
     Some(format!("writes at consistency {level} fail: {others}; see 'quorate status'"))
 }
 
-/// Whether writes can succeed on the nodes in `able`. If they are a majority, one writable policy is enough. If they
-/// are a minority, no group can be created, so every policy that has a current group must be writable.
+/// Whether writes can succeed if only the nodes in `able` accept them. If those nodes are a majority, one writable
+/// policy is enough. If they are a minority, no shard group can be created, so every policy that has a group for the
+/// present time must be writable.
 fn can_write(map: &ClusterMap, able: &[NodeId], level: Level, now: i64) -> bool {
     let reaches = |shard: &Shard| match level {
         // Level `any` needs only one node, because any node can keep a hint.

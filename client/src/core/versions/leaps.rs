@@ -35,12 +35,12 @@ impl Leaps {
         Self(Vec::new())
     }
 
-    /// Records the step from the client's previous version to the version of a new write. Versions up to `binding` are
-    /// never replaced, so the leaps up to that version are discarded, except for the last one.
+    /// Records the step from the client's previous version to the version of a new write. A correction of the clock
+    /// never replaces versions up to `binding`. So of the recorded steps up to `binding`, only the last is kept.
     pub(super) fn note(&mut self, leap: Leap, binding: Version) {
         let leaps = &mut self.0;
-        // Skip a short step, unless no leap above `binding` is recorded. Recording an occasional short step limits how
-        // many writes must be considered for a new version after a clock correction.
+        // Skip a short step if a step above `binding` is already recorded. Otherwise record it, because an occasional
+        // entry limits how many writes must be considered for a new version after a clock correction.
         if leap.length() < MIN_LEAP_NS && leaps.last().is_some_and(|last| last.to > binding) {
             return;
         }
@@ -54,8 +54,9 @@ impl Leaps {
         }
     }
 
-    /// Splits the issued versions at `limit`. Returns an upper bound of the versions that are at most `limit`, and a
-    /// write number. All writes with a lower number have a version of at most `limit`.
+    /// Finds the boundary between the issued versions that are at most `limit` and the higher ones. Returns a version
+    /// and a ticket (a write's number among the client's writes). The version is an upper bound of the issued versions
+    /// that are at most `limit`. Every write before the ticket has a version of at most `limit`.
     pub(super) fn split(&self, limit: Version) -> (Version, u64) {
         let below = self.0.partition_point(|leap| leap.to <= limit);
         match self.0.get(below) {

@@ -32,7 +32,8 @@ const IN_FLIGHT_NS: u64 = 5_000_000_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardVersions {
     pub(crate) highest: Version,
-    /// The lower versions that the write keeps in some shards, ascending. `None` stands for all shards.
+    /// The shards in which the write keeps a lower version than `highest`, each with that version, in ascending order
+    /// of version. A shard of `None` stands for all shards.
     pins: Vec<(Option<ShardId>, Version)>,
 }
 
@@ -54,14 +55,14 @@ pub(super) struct Order {
     clock: HybridClock,
     /// The highest version that was adopted from elsewhere.
     adopted: Version,
-    /// Versions up to this one are never replaced. Nodes have reported them, or they were issued to exceed a reported
-    /// version.
+    /// A correction of the clock never replaces a version up to this one. Nodes have reported such versions, or the
+    /// client has issued them to exceed a reported version.
     binding: Version,
     leaps: Leaps,
     skew: u64,
     open: BTreeMap<u64, Open>,
     tickets: u64,
-    /// The first ticket after that of the last write that was sent.
+    /// The ticket (write number) that follows the ticket of the latest write that was sent.
     first_unsent: u64,
     /// The ticket number that follows the last direct write. A direct write is one that does not come from a `Writer`,
     /// such as a call of `Client::write`.
@@ -109,7 +110,8 @@ impl Order {
         ticket
     }
 
-    /// Reserves `count` tickets for earlier writes that already have these versions, however far ahead they are.
+    /// Reserves `count` tickets (write numbers) for earlier writes, such as those found in a spool on disk. Those
+    /// writes already have `versions`, and new writes get higher versions, however far ahead of the clock that is.
     /// Returns the first ticket.
     pub(super) fn inherit(&mut self, versions: RangeInclusive<Version>, count: u64) -> u64 {
         let ticket = self.tickets;
@@ -141,8 +143,9 @@ impl Order {
         self.clock.last() > self.limit(time)
     }
 
-    /// Replaces the versions that no node can have accepted by the time `latest`. The new versions end at `earliest`,
-    /// or higher if they must exceed a version that has to be kept.
+    /// Replaces the versions that are so far ahead that no node can have accepted them by the time `latest`. The new
+    /// versions lie just below the time `earliest`. They lie higher if that is needed to exceed a version that is kept.
+    /// Returns `None` if there is nothing to replace.
     pub(super) fn renew(&mut self, latest: u64, earliest: u64) -> Option<Renewal> {
         let limit = self.limit(latest);
         let highest = self.clock.last();
@@ -222,7 +225,7 @@ impl Order {
         is_adopted
     }
 
-    /// Raises the unsent writes above a version. Skips a write if a later one has already been sent.
+    /// Gives the unsent writes higher versions than `above`. A write is skipped if a later write has already been sent.
     pub(super) fn raise_unsent(&mut self, above: Version, wall: u64) {
         self.raise(self.first_unsent, above, wall);
     }
@@ -248,8 +251,8 @@ impl Order {
         self.version(ticket, shard)
     }
 
-    /// Raises the open writes from ticket `first` on above a version, by as little as possible, and keeps them in
-    /// order.
+    /// Gives the unfinished writes from ticket `first` on higher versions than `above`. The versions rise as little as
+    /// possible, and keep their order.
     fn raise(&mut self, first: u64, mut above: Version, wall: u64) {
         if !self.observe(above, wall) {
             return;

@@ -14,7 +14,8 @@ pub(crate) struct Renewal {
     pub(crate) limit: Version,
     /// The highest version that the client had issued.
     pub(crate) highest: Version,
-    /// The number of the first write that this renewal does not affect.
+    /// The number of the first write that keeps its version. A client numbers its writes in the order in which they
+    /// begin.
     pub(crate) end: u64,
     /// The replacement versions lie below this one, and the versions of later writes above it.
     pub(crate) top: Version,

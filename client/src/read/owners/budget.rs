@@ -94,8 +94,8 @@ struct MemoryLimit {
     has_windows: bool,
     owners: usize,
     ended: AtomicUsize,
-    /// Whether the read visits its shards a few at a time (see `sweep`). If so, it uses the same amount as `bytes`
-    /// again to buffer series, and `owners` counts only the owners that are read at once.
+    /// Whether the read visits its shards a few at a time (see `sweep`). If so, it buffers series in a second allowance
+    /// of the same size as `bytes`, and `owners` counts only the owners that are read at once.
     is_swept: bool,
     /// Whether the limit also covers the results that wait for the application.
     covers_read_ahead: bool,
@@ -270,8 +270,8 @@ impl Budget {
 
     /// Takes a permit to read a page ahead, if one is free.
     pub(super) fn try_reserve(&self) -> Option<OwnedSemaphorePermit> {
-        // The semaphore was sized for all owners. The memory of those that have finished has gone into larger pages for
-        // the others, so their share of the permits must stay unused.
+        // The semaphore was sized for all owners. The memory of finished owners has since gone into larger pages for
+        // the remaining owners, so the permits of the finished owners must stay unused.
         let unused = self.own().map_or(0, |own| own.owners.div_ceil(2) - own.live().div_ceil(2));
         let has_room = self.ahead.available_permits() > unused;
         has_room.then(|| Arc::clone(&self.ahead).try_acquire_owned().ok())?

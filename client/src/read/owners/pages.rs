@@ -92,7 +92,7 @@ pub(in crate::read) fn joined(unread: Bytes, payload: Bytes) -> Bytes {
 /// Consecutive entries of a page.
 pub(super) struct Part<E> {
     pub(super) entries: VecDeque<E>,
-    /// How the page has ended. Only the last part has this.
+    /// How the page has ended. It is `None` while more entries of the page are still to come.
     pub(super) end: Option<End>,
 }
 
@@ -140,7 +140,8 @@ pub(in crate::read) struct Pages<R: Paged> {
     page: Page,
     /// For each shard of the request, the owners that could replace this one.
     others: Vec<OtherOwners>,
-    /// The minimum time that a page waits for this owner, even if it has stalled and the other owners suffice.
+    /// The minimum time to wait for a page from this owner before switching to another owner. It applies even if this
+    /// owner has stalled and the other owners suffice.
     grace: Duration,
     /// Whether a page has arrived.
     has_page: bool,
