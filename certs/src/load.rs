@@ -1,8 +1,8 @@
 //! Reads the certificates that a process starts with, and reports problems before any peer connects.
 //!
 //! Invariant: if credentials load, every peer with the same CA accepts them at that time. Otherwise the error names the
-//! file and says what to do. The size of a file is checked before it is read. `quorate` calls this module at start, and
-//! `authority` calls it to open a CA.
+//! file and says what to do. The size of a file is checked before it is read. The `quorate` command calls this module
+//! when it starts, and the module `authority` calls it to open a CA.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -27,9 +27,9 @@ impl Credentials {
     /// Reads and checks `dir/{ca.crt,tls.crt,tls.key}`, and `dir/ca.crl` if it is there.
     ///
     /// # Errors
-    /// The first thing that is wrong: a file that is missing, no file, too large or damaged; a key
-    /// of another certificate; a certificate that is expired, revoked, of another CA or cluster, without
-    /// identity, or not made for what its identity does.
+    /// The first problem that is found. A file may be missing, not a regular file, too large or damaged. The key may
+    /// belong to another certificate. The certificate may be expired or revoked, come from another CA or cluster, name
+    /// no identity, or lack a key usage that its identity needs.
     pub fn load(dir: &Path, now: UnixTime) -> Result<Self, LoadError> {
         let files = [CA_CERT, LEAF_CERT, LEAF_KEY].map(|name| dir.join(name));
         let missing = || leaf_hint(dir, &files);
@@ -71,7 +71,7 @@ impl Credentials {
     }
 }
 
-/// The roots that may be trusted at `now`, and when the last of them ends.
+/// The root certificates that are valid at `now`, and the time at which the last of them expires.
 fn trusted_roots(
     file: &Path,
     roots: &[CertificateDer<'static>],
@@ -94,8 +94,8 @@ fn trusted_roots(
         let validity = Validity::of(&parsed);
         let hint =
             || "make a new CA with 'quorate certs ca', and all certificates again".to_owned();
-        // After a rollover the old root may expire beside the new one. TLS itself never looks at
-        // the dates of a root, so one that is over is left out here.
+        // After the CA was replaced, the file may hold an expired old root beside the new one. TLS itself never checks
+        // the dates of a root, so an expired root is left out here.
         match in_time(file, validity, now, &hint) {
             Ok(()) => {
                 trusted.push(root.clone());
@@ -121,7 +121,8 @@ pub(crate) struct CaFiles {
     pub(crate) pem: String,
 }
 
-/// Reads and checks `dir/{ca.crt,ca.key}`. Of several certificates, the key's own is the CA.
+/// Reads and checks `dir/{ca.crt,ca.key}`. If `ca.crt` holds several certificates, the one that matches the private key
+/// in `ca.key` is used as the CA's certificate.
 #[cfg(feature = "authority")]
 pub(crate) fn authority(dir: &Path) -> Result<CaFiles, LoadError> {
     let [cert_file, key_file] = [CA_CERT, CA_KEY].map(|name| dir.join(name));
@@ -192,7 +193,8 @@ fn in_time(
     }
 }
 
-/// A bounded read of a regular file; anything else could block or never end.
+/// Reads a regular file of at most `MAX_FILE` bytes. Other kinds of files, such as pipes, are refused, because reading
+/// them could block or never end.
 pub(crate) fn read(file: &Path, missing: &dyn Fn() -> String) -> Result<Vec<u8>, LoadError> {
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::NotFound => LoadError::Missing { file: file.to_owned(), hint: missing() },
@@ -209,8 +211,8 @@ pub(crate) fn read(file: &Path, missing: &dyn Fn() -> String) -> Result<Vec<u8>,
     Ok(bytes)
 }
 
-/// All certificates of a file, at least one, and the file's text. Nothing else may be in it: the
-/// text of a `ca.crt` is copied to every identity, and a key must not go with it.
+/// Reads a PEM file, and returns its certificates and its text. The file must hold at least one certificate, and no
+/// other kind of section. The text of a `ca.crt` is copied to every node and client, so a private key in it would leak.
 pub(crate) fn read_certificates(
     file: &Path,
     missing: &dyn Fn() -> String,
@@ -244,7 +246,7 @@ fn read_key(
     })
 }
 
-/// Says what is wrong without repeating what is in the file.
+/// Describes a PEM error without quoting the file, which may hold a private key.
 pub(crate) fn pem_fault(error: &pem::Error) -> String {
     match error {
         pem::Error::MissingSectionEnd { .. } => "a PEM section has no end line",
@@ -259,7 +261,7 @@ pub(crate) fn damaged(file: &Path, why: &str) -> LoadError {
     LoadError::Damaged { file: file.to_owned(), why: why.to_owned() }
 }
 
-/// `P/N` as the `--dir P --name N` that makes it.
+/// The options of `quorate certs` that create the directory `dir`. For example, `pki/n1` gives `--dir pki --name n1`.
 fn dir_and_name(dir: &Path) -> String {
     let parent = match dir.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -307,7 +309,8 @@ fn leaf_hint(dir: &Path, files: &[PathBuf; 3]) -> String {
 fn remake_hint(dir: &Path, identity: &Identity) -> String {
     let place = dir_and_name(dir);
     let name = identity.name();
-    // A directory that is not named after its holder is not the one that the CA has made.
+    // The CA names each directory after the holder of the certificate. A directory with another name is a copy, so the
+    // command cannot make the certificate again in place.
     if !dir.ends_with(name) {
         return format!(
             "get a new one from the CA, with 'quorate invite' or 'quorate certs renew --dir DIR {}'",
@@ -332,7 +335,7 @@ pub enum LoadError {
     Missing {
         /// The path of the file.
         file: PathBuf,
-        /// How to make it.
+        /// Advice on how to create the file.
         hint: String,
     },
     /// A file cannot be read.
@@ -343,7 +346,7 @@ pub enum LoadError {
         /// The I/O error.
         source: io::Error,
     },
-    /// A file holds something else than it should.
+    /// A file does not have the expected content.
     #[error("{} cannot be used: {why}; restore it or make it again with 'quorate certs'", file.display())]
     Damaged {
         /// The path of the file.
@@ -358,10 +361,10 @@ pub enum LoadError {
         key: PathBuf,
         /// The certificate.
         cert: PathBuf,
-        /// How to mend it.
+        /// Advice on how to fix the problem.
         hint: String,
     },
-    /// The certificate was signed by somebody else.
+    /// The certificate was signed by a different CA.
     #[error("{} was not signed by the CA in {}: take both from the same 'quorate certs' directory", cert.display(), ca.display())]
     OtherAuthority {
         /// The certificate.
@@ -369,7 +372,7 @@ pub enum LoadError {
         /// The CA.
         ca: PathBuf,
     },
-    /// The CA is of another cluster than the certificate.
+    /// The CA and the certificate belong to different clusters.
     #[error("{} is the CA of cluster '{cluster}', but the certificate beside it is {identity}: take both from the same 'quorate certs' directory", file.display())]
     OtherCluster {
         /// The CA's file.
@@ -379,7 +382,7 @@ pub enum LoadError {
         /// Who the certificate is for.
         identity: Identity,
     },
-    /// A certificate in the CA's place that may not sign.
+    /// The CA's file holds a certificate that is not allowed to sign other certificates.
     #[error("{} is not a CA certificate: copy ca.crt from the CA's directory", file.display())]
     NotAnAuthority {
         /// The path of the file.
@@ -390,7 +393,7 @@ pub enum LoadError {
     Expired {
         /// The path of the file.
         file: PathBuf,
-        /// Its last moment.
+        /// The end of the certificate's validity.
         not_after: Moment,
         /// How to renew it.
         hint: String,
@@ -400,7 +403,7 @@ pub enum LoadError {
     Revoked {
         /// The path of the file.
         file: PathBuf,
-        /// How to make another.
+        /// Advice on how to get a new certificate.
         hint: String,
     },
     /// The file of an invitation was replaced by one that cannot be used.
@@ -416,12 +419,12 @@ pub enum LoadError {
     OtherHolder {
         /// The path of the file.
         file: PathBuf,
-        /// Who it was for.
+        /// The identity in the certificate that the process uses.
         was: Box<Identity>,
-        /// Who it is for now.
+        /// The identity in the new certificate.
         is: Box<Identity>,
     },
-    /// The invitation in use was replaced by one that trusts none of its CAs.
+    /// The invitation in use was replaced by a new one, which trusts none of the CAs of the old one.
     #[error("{} is from another CA than the invitation in use, and may be for another cluster: restart this process to use it", file.display())]
     OtherInviter {
         /// The path of the file.
@@ -432,12 +435,12 @@ pub enum LoadError {
     NotYetValid {
         /// The path of the file.
         file: PathBuf,
-        /// Its first moment.
+        /// The start of the certificate's validity.
         not_before: Moment,
         /// The time of the check.
         now: Moment,
     },
-    /// No identity in the certificate.
+    /// The certificate does not name a valid identity.
     #[error("{}: {source}; make it with 'quorate certs'", file.display())]
     Identity {
         /// The path of the file.
@@ -445,14 +448,14 @@ pub enum LoadError {
         /// What is wrong.
         source: IdentityError,
     },
-    /// Peers would refuse it for another reason, such as a usage it was not made for.
+    /// Peers would refuse the certificate for a reason that no other variant covers, such as a missing key usage.
     #[error("peers would not accept {}: {source}; {hint}", file.display())]
     NotAccepted {
         /// The path of the file.
         file: PathBuf,
         /// The error that peers would report.
         source: rustls::Error,
-        /// How to mend it.
+        /// Advice on how to fix the problem.
         hint: String,
     },
 }

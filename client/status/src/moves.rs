@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{Snapshot, words::count};
 
-/// A smaller gap between two nodes is not worth a suggestion, in bytes.
+/// A rebalance is suggested only if the fullest node stores at least this many bytes more than the emptiest node.
 const LEAST_GAP: u64 = 1 << 30;
 
 impl Snapshot {
@@ -69,7 +69,8 @@ impl Snapshot {
         [self.with_obstacles(all), self.complaints()].concat()
     }
 
-    /// Adds what holds up the moves, if something waits for them.
+    /// Appends the reasons why shard moves are blocked to the messages in `waiting`. Adds nothing if `waiting` is
+    /// empty.
     fn with_obstacles(&self, mut waiting: Vec<String>) -> Vec<String> {
         if let Some(plan) = self.moves.as_ref().filter(|_| !waiting.is_empty()) {
             waiting.extend(plan.obstacles.iter().cloned());
@@ -77,7 +78,8 @@ impl Snapshot {
         waiting
     }
 
-    /// Suggests a rebalance if two nodes differ by more than a fifth, and none is under way.
+    /// Suggests a rebalance if the emptiest node stores at least a fifth less than the fullest, and no move or
+    /// rebalance is under way.
     pub fn rebalance_advice(&self) -> Option<String> {
         let plan = self.moves.as_ref().filter(|plan| plan.count == 0 && !plan.rebalance)?;
         let takes_shards = |node: &&NodeForecast| {
@@ -102,7 +104,8 @@ impl Snapshot {
         })
     }
 
-    /// Whether a shard of at most this size can move without crowding a zone.
+    /// Whether the node `from` has a shard of at most `most_bytes` that could move to `to`. The shard must not have
+    /// more of its other owners in the zone of `to` than in the zone of `from`.
     fn can_give(&self, from: NodeId, to: NodeId, most_bytes: u64) -> bool {
         let map = &self.survey.map;
         let zone = |node: NodeId| map.node(node).and_then(|node| node.zone.as_deref());
@@ -119,7 +122,7 @@ impl Snapshot {
     }
 }
 
-/// A plan of moves as one object. `quorate node-ctl moves --help` explains its keys.
+/// Describes a plan of shard moves as a JSON object. `quorate node-ctl moves --help` explains its keys.
 pub fn describe_moves(plan: &MovePlan, map: &ClusterMap) -> Value {
     let name = |node: Option<NodeId>| node.map(|node| map.name_of(node));
     let describe_move = |planned: &PlannedMove| {

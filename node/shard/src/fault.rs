@@ -13,31 +13,31 @@ pub enum Step {
     FoldBegins,
     /// An ingest holds the write lock and has written nothing yet.
     IngestBegins,
-    /// A transaction with series or blocks of an unfinished run, or of a draft, is about to be
-    /// committed.
+    /// A transaction that readers will not see yet is about to be committed. It writes series or blocks of an
+    /// unfinished run, or it writes to a new file that will later replace the shard's file.
     Commit,
-    /// That transaction is committed.
+    /// The transaction that `Commit` announced has been committed.
     Committed,
     /// The transaction that makes a run live is about to be committed.
     Flip,
-    /// The run is live. The fresh batches in it are still in memory, or the runs that it replaces still have their
-    /// blocks.
+    /// The new run is live, but its inputs have not been removed yet. After a fold, the batches are still in
+    /// memory. After a merge, the old runs still have their blocks.
     Flipped,
-    /// Some blocks of dead runs are deleted.
+    /// Some blocks of runs that are no longer live have been deleted.
     Deleted,
     /// A dense pass has begun and has written nothing yet.
     DenseBegins,
-    /// Its draft is complete and synced.
+    /// The dense pass has written and synced the shard's new file.
     DenseWritten,
-    /// The draft is about to replace the shard's file.
+    /// A new file is about to replace the shard's file.
     Replace,
-    /// The draft has replaced the file.
+    /// The new file has replaced the shard's file.
     Replaced,
     /// A scan has taken its fresh batches and has not read anything stored yet.
     ScanBegins,
     /// A scan is about to read the next page of stored blocks.
     ScanPage,
-    /// A purge has found all values of a shard covered, and has not taken the write lock yet.
+    /// A purge has found that deletions cover all values of a shard. It has not taken the write lock yet.
     EmptyBegins,
 }
 

@@ -1,8 +1,8 @@
 //! Records the location at which a data directory was in use, so that a copy of the directory can
 //! be recognised as a copy.
 //!
-//! `place.json` holds that location, and `twin.json` exists while a copy must not take over. `LOCK`
-//! names the last process.
+//! `place.json` holds that location. A copy that finds another process running as the same node, its *twin*, writes
+//! `twin.json`, and serves nothing while that file exists. `LOCK` names the last process that used the directory.
 //!
 //! Invariants: the node records the location only after it has checked that no other process runs
 //! as the same node. A directory at another location was copied or moved, which alone does not stop
@@ -24,7 +24,8 @@ use crate::disk::{self, SystemDisk};
 
 pub(crate) const PLACE_FILE: &str = "place.json";
 pub(crate) const TWIN_FILE: &str = "twin.json";
-/// The start of the line of `LOCK` that has the start id. Every release empties that file when it takes the lock.
+/// The prefix of the line in `LOCK` that holds the start id, which identifies one process of the node. Every release
+/// empties that file when it takes the lock.
 const START: &str = "start ";
 /// The entries of a data directory that no other directory may share.
 const STORES: [&str; 6] = ["identity.json", "meta", "journal", "shards", "stored", "handoff"];
@@ -37,16 +38,18 @@ const STORE_DEPTH: usize = 3;
 pub(crate) struct Place {
     /// The canonical path.
     pub(crate) path: String,
-    /// The volumes of containers all have one path, but each has its own inode and time of birth.
+    /// The directory's inode. Different container volumes are mounted at the same path, so only the inode and the
+    /// creation time tell them apart.
     inode: u64,
     created_ns: Option<u64>,
     advertise: String,
-    /// Whether the advertised address was known to be another host's or port's. Only this changes in the clone of a machine.
+    /// Whether the advertised address was known to differ from the address on which the node listens. When a whole
+    /// machine is cloned, this is the only field that changes.
     is_advertised_elsewhere: bool,
 }
 
 impl Place {
-    /// The present place of a directory, without the addresses.
+    /// The current location of a data directory. The fields for the advertised address are left empty.
     pub(crate) fn of(data: &Path) -> io::Result<Self> {
         let found = fs::metadata(data)?;
         let created = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -57,7 +60,7 @@ impl Place {
         })
     }
 
-    /// A place of which only the path is known. No directory is there.
+    /// A location of which only the path is known. It has no inode, so it matches no real directory.
     pub(crate) fn named(path: &Path) -> Self {
         Self { path: path.to_string_lossy().into_owned(), ..Self::default() }
     }
@@ -67,7 +70,8 @@ impl Place {
         Self { advertise: advertise.to_owned(), is_advertised_elsewhere: is_elsewhere, ..self }
     }
 
-    /// The recorded place. An earlier release has recorded none, and a damaged record counts as none.
+    /// Reads the location that `place.json` records. Returns `None` if the file is damaged or missing, as it is after
+    /// an earlier release.
     pub(crate) fn recorded(data: &Path) -> Option<Self> {
         read(&data.join(PLACE_FILE)).ok()
     }
@@ -76,13 +80,14 @@ impl Place {
         write(&data.join(PLACE_FILE), self)
     }
 
-    /// Whether both places are one directory, under whichever path.
+    /// Whether both locations are the same directory, even if their paths differ.
     pub(crate) fn is_same_directory(&self, other: &Self) -> bool {
         let births = self.created_ns.zip(other.created_ns);
         self.inode == other.inode && births.is_none_or(|(own, theirs)| own == theirs)
     }
 
-    /// Whether this place is not the recorded one. A name that fails to resolve makes no difference.
+    /// Whether the directory or its advertised address has changed since `recorded` was saved. A host name that no
+    /// longer resolves does not count as a change.
     pub(crate) fn is_away_from(&self, recorded: &Self) -> bool {
         !self.is_same_directory(recorded)
             || self.path != recorded.path
@@ -91,7 +96,8 @@ impl Place {
     }
 }
 
-/// The other process of its node that a copy has met.
+/// Another process that runs as the same node. A copied data directory records it in `twin.json` when it finds that
+/// process running.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Twin {
@@ -100,7 +106,8 @@ pub(crate) struct Twin {
 }
 
 impl Twin {
-    /// The twin that a directory remembers. A damaged file still counts.
+    /// Reads `twin.json`, which exists if this data directory is a copy that has found another process running as the
+    /// same node. A damaged file still returns `Some`, with an empty address, so that the copy keeps serving nothing.
     pub(crate) fn remembered(data: &Path) -> Option<Self> {
         let file = data.join(TWIN_FILE);
         file.exists().then(|| read(&file).unwrap_or_default())
@@ -110,7 +117,7 @@ impl Twin {
         write(&data.join(TWIN_FILE), self)
     }
 
-    /// Forgets the twin of a directory, and returns whether it had one.
+    /// Deletes `twin.json`, so that a copied data directory may serve again. Returns whether the file existed.
     pub(crate) fn forget(data: &Path) -> io::Result<bool> {
         match fs::remove_file(data.join(TWIN_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -118,7 +125,7 @@ impl Twin {
         }
     }
 
-    /// Says why the directory serves nothing, and what to do.
+    /// The message for an operator that says why a copied data directory serves nothing, and what to do.
     pub(crate) fn advice(data: &Path) -> String {
         let path = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
         let path = path.to_string_lossy();
@@ -135,12 +142,14 @@ fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
     Ok(checksummed_json::decode(&fs::read(file)?)?)
 }
 
-/// These files describe the real directory, so they bypass a simulated disk, as `LOCK` does.
+/// Replaces `place.json` or `twin.json`. Both describe the real directory, so they bypass a simulated disk, as `LOCK`
+/// does.
 fn write(file: &Path, value: &impl Serialize) -> io::Result<()> {
     disk::replace(&SystemDisk, file, &checksummed_json::encode(value)?)
 }
 
-/// The start id of the last process of a directory, unless an earlier release or a tool has locked it since.
+/// Reads from `LOCK` the id of the last node process that used the directory. Returns `None` if an earlier release or a
+/// tool has locked the directory since, because that empties the file.
 pub(crate) fn last_start(data: &Path) -> Option<u128> {
     let text = fs::read_to_string(data.join(LOCK)).ok()?;
     let digits = text.lines().find_map(|line| line.strip_prefix(START))?;
@@ -153,7 +162,8 @@ pub fn is_same_file(one: &Path, other: &Path) -> bool {
     file_id(one).is_some_and(|found| Some(found) == file_id(other))
 }
 
-/// A store of `data`, or a part of one, that is also that of the data directory `other`.
+/// Finds a file or subdirectory of the stores in `data` that the data directory `other` uses too, for example through a
+/// link.
 pub fn shared_store(data: &Path, other: &Path) -> Option<PathBuf> {
     STORES.iter().find_map(|name| shared_file(&data.join(name), &other.join(name), STORE_DEPTH))
 }
@@ -168,7 +178,8 @@ fn shared_file(own: &Path, other: &Path, depth: usize) -> Option<PathBuf> {
 }
 
 impl DataDir {
-    /// Refuses a copy that would write into the directory at its recorded place.
+    /// Fails if this data directory is a copy that shares files with its original, for example through a link. The node
+    /// would otherwise write into the original.
     pub(crate) fn check_unshared(&self) -> Result<(), DataError> {
         let Some(recorded) = Place::recorded(&self.path) else { return Ok(()) };
         let original = PathBuf::from(recorded.path);
@@ -181,7 +192,8 @@ impl DataDir {
         }
     }
 
-    /// Leaves the start id of this process in `LOCK`, so that commands can tell it from a twin. A full disk must not stop the start.
+    /// Writes the id of this process into `LOCK`, so that commands can tell it from another process that runs as the
+    /// same node. Errors are ignored, because a full disk must not stop the start.
     pub(crate) fn note_start(&self, start: u128) {
         let _ = self.lock.file().write_all(format!("{START}{start:032x}\n").as_bytes());
     }

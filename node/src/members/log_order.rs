@@ -1,14 +1,17 @@
-//! Compares the metadata logs of members in the order that Raft uses.
+//! Decides which member has the newest metadata log, by the same order that Raft uses.
 //!
-//! Invariant: the order is that of openraft's log ids: term, then the id of the leader that wrote the entry, then index. One
-//! term can have two leaders, of which the later has the higher id, and the longer log of the earlier one may lack
-//! committed entries. A node of an earlier release does not name that leader, so its term is ordered by index alone.
+//! Invariant: logs are ordered by their last entry, as openraft orders log ids: by term, then by the id of the leader
+//! that wrote the entry, then by index. The leader's id matters because one term can have two leaders. The later leader
+//! has the higher id, and the earlier leader's log may be longer and still lack committed entries. A node of an earlier
+//! release does not report the leader's id, so logs that end in the same term as that node's are ordered by index
+//! alone.
 
 use std::ops::Deref;
 
 use quorate_protocol::{id::NodeId, message::Standing};
 
-/// The standing of a member, with the leader that wrote its last log entry if the member has named it.
+/// A member's report of how up to date its metadata log is. `author` is the leader that wrote the last log entry, if
+/// the member has reported that.
 #[derive(Clone, Debug)]
 pub(super) struct Report {
     pub(super) standing: Standing,
@@ -30,7 +33,8 @@ impl From<Standing> for Report {
 }
 
 impl Report {
-    /// A key that orders this log among all that are compared, which must include it.
+    /// The sort key of this member's log: a newer log has a greater key. `all` must hold every report that is being
+    /// compared, including this one. The key leaves out the leader's id if any report of the same term lacks it.
     pub(super) fn rank<'r>(
         &self,
         all: impl IntoIterator<Item = &'r Self>,
@@ -45,14 +49,15 @@ impl Report {
     }
 }
 
-/// The payload of `Recovery`. The authors follow the standings, where earlier releases do not look.
+/// Encodes the reports as the payload of a `Recovery` message. The leaders' ids come in a second list at the end, which
+/// earlier releases ignore.
 pub(super) fn encode(reports: &[Report]) -> postcard::Result<Vec<u8>> {
     let (standings, authors): (Vec<&Standing>, Vec<Option<NodeId>>) =
         reports.iter().map(|report| (&report.standing, report.author)).unzip();
     postcard::to_stdvec(&(standings, authors))
 }
 
-/// What such a payload says of one node.
+/// Decodes the report of `node` from the payload of a `Recovery` message.
 pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<Report> {
     let (standings, rest): (Vec<Standing>, _) = postcard::take_from_bytes(payload).ok()?;
     let authors: Vec<Option<NodeId>> = postcard::from_bytes(rest).unwrap_or_default();

@@ -1,10 +1,9 @@
 //! Lists users, continuous queries and subscriptions for gateways, checks passwords, and reports
 //! the queries and subscriptions that are not running.
 //!
-//! Invariants: no client gets the hash of a password here. A client without the role admin learns
-//! only of the users who share a right with it, and can try only their passwords. Of the other
-//! definitions, it gets those that belong to databases that it may read, and no subscription,
-//! because a destination may contain a password.
+//! Invariants: no client gets the hash of a password here. A client without the role admin learns only of the users who
+//! share a right with it, and can try only their passwords. That client gets the other definitions only for the
+//! databases that it may read. It never gets a subscription, because a destination may contain a password.
 
 use std::{num::NonZeroU32, sync::Arc};
 
@@ -28,20 +27,23 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Core, grants::allows};
 use crate::{meta::limits, notice::notice, session::Peer};
 
-/// How long no gateway may have the turn before that is a notice, in ns. A takeover takes less.
+/// How long the continuous queries and subscriptions may be without a gateway that runs them before operators get a
+/// notice, in ns. A normal takeover by another gateway takes less time.
 const UNATTENDED_NS: u64 = 15_000_000_000;
-/// How long dropped batches stay a notice, in ns.
+/// How long the notice about a subscription's dropped batches stays after the last drop, in ns.
 const DROPPED_NS: u64 = 600_000_000_000;
 
 impl Core {
-    /// The progress, and the definitions that concern a peer unless it has this list already.
+    /// Answers with the progress of the continuous queries and subscriptions, followed by the definitions that the peer
+    /// may see. The definitions are left out if the peer has the same list already.
     pub(super) async fn definition_list(
         &self,
         peer: &Peer,
         request: ListDefinitions,
     ) -> Result<(DefinitionList, Bytes), Failure> {
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
-        // The snapshot follows the index, which progress does not change.
+        // The snapshot of the map is replaced only when the map's index changes, and progress does not change the
+        // index. So the snapshot's progress may be stale, and the newest map is used instead.
         let map = self.map_with_renewals();
         let mut list: Vec<_> = map
             .definitions
@@ -65,7 +67,8 @@ impl Core {
         Ok((answer, if edition == request.edition { runs } else { [runs, list].concat().into() }))
     }
 
-    /// Adds the present version to a change that creates or restores continuous queries, once all members can apply that.
+    /// Adds the current write version to a change that creates or restores continuous queries. That needs a newer kind
+    /// of command, so the change stays as it is unless all members can apply that command.
     pub(super) fn with_query_version(&self, change: Change) -> Change {
         let newer = match &change {
             Change::Define { edit: edit @ Edit::CreateQuery { .. } } => {
@@ -77,7 +80,8 @@ impl Core {
             },
             _ => return change,
         };
-        // Until the log has a command of this version, only the leader knows whether it will take one.
+        // The new command needs a newer protocol version. Until the Raft log has a command of that version, only the
+        // leader knows whether it would accept one. So until then, any other node keeps the old command.
         let meta = &self.cx.meta;
         let knows = meta.role() == RaftRole::Leader || meta.level() >= newer.minor();
         if knows && meta.all_speak(&meta.map(), newer.minor()) { newer } else { change }
@@ -97,7 +101,8 @@ impl Core {
         let Some(hash) = user.and_then(|user| user.password.clone()) else {
             return Ok((PasswordChecked { stamp: None }, Bytes::new()));
         };
-        // The work goes on when its request has gone, so it keeps the turn itself.
+        // The lock allows one password hash at a time. Hashing continues even if the request is cancelled, so the guard
+        // moves into the closure.
         let turn = Arc::clone(&self.password_hashing).lock_owned().await;
         let checked = self.replicas.executor.run(move || {
             let _turn = turn;
@@ -108,7 +113,8 @@ impl Core {
         Ok((PasswordChecked { stamp }, Bytes::new()))
     }
 
-    /// Reports queries and subscriptions that fail or that no gateway runs. Only the leader does, so that each shows once.
+    /// Reports continuous queries and subscriptions that fail, or that no gateway runs. Only the leader reports them,
+    /// so that each notice appears once.
     pub(crate) fn job_notices(&self) -> Vec<Notice> {
         if self.cx.meta.role() != RaftRole::Leader {
             return Vec::new();
@@ -124,7 +130,8 @@ fn is_password(hash: &PasswordHash, password: &[u8]) -> bool {
     })
 }
 
-/// A user without its password, and with the rights that a peer has too.
+/// A copy of `user` without the password, and with only the rights that the peer `who` has too. Returns `None` if they
+/// share no right.
 fn shared_part(map: &ClusterMap, user: &User, who: &Identity) -> Option<User> {
     let roles = Access { read: who.permits(Role::Read), write: who.permits(Role::Write) };
     let rights = if who.permits(Role::Admin) {
@@ -146,7 +153,8 @@ fn visible(
             return Some(Arc::new(Definition::User(shared_part(map, user, who)?)));
         }
         other if other.is_for_nodes() => false,
-        // A client that may only write needs it to plan the groups of a load.
+        // This definition says how long the policy's shard groups are. A client that may only write needs it too, to
+        // plan the groups of a bulk load.
         Definition::Growth { database, .. }
             if who.permits(Role::Write) && allows(map, who, *database, Access::WRITE) =>
         {
@@ -190,7 +198,8 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
             .into_iter()
             .chain(progress.error.iter().map(|why| format!("fails: {why}")))
             .collect();
-        // The failure of a destination begins with its URL. Any other error of a subscription has its own advice.
+        // If a destination has failed, the error begins with its URL, and advice is added here. Any other error of a
+        // subscription already contains advice.
         let is_url =
             |why: &String| why.split(' ').next().is_some_and(|first| first.contains("://"));
         let advice = match definition.as_subscription() {

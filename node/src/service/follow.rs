@@ -1,7 +1,10 @@
-//! Answers `Follow` by connecting a session to the feeds.
+//! Answers the `Follow` request, with which a client subscribes to the new writes of some shards.
+//! The node streams each batch that it stores in those shards to that client, which is called a
+//! *follower*.
 //!
-//! Invariants: the number of followers is limited, and they do not count against the limit on open
-//! requests. The answer ends with a failure that tells the follower what to do.
+//! Invariants: followers have their own limit, and do not count against the limit on open requests.
+//! The stream never ends with success. Its last message is an error that tells the client what to
+//! do next, such as to follow another owner.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -19,7 +22,7 @@ use crate::{
     session::ReplySink,
 };
 
-/// A follower at the other end of a session.
+/// A client that has subscribed to new writes, and the reply stream on which it receives them.
 struct Subscriber<'a> {
     peer: &'a Peer,
     reply: &'a mut ReplySink,
@@ -36,7 +39,8 @@ impl Follower for Subscriber<'_> {
 }
 
 impl Core {
-    /// Streams batches until the follower disconnects, its shards are gone, or this node stops.
+    /// Streams the new batches of the requested shards to a client, until the client disconnects,
+    /// the shards are gone, or this node stops.
     pub(super) async fn follow(&self, peer: &Peer, request: Follow, mut reply: ReplySink) {
         match self.feeds.enter(request.shards.len()) {
             Ok(slot) => reply.stay_open(slot),

@@ -1,4 +1,5 @@
-//! The interface between sessions and the service that answers their requests.
+//! The interface between sessions and the service that answers their requests. A *session* is the node's side of one
+//! connection from a client or another node.
 //!
 //! Invariant: sessions know the node only through [`Service`]. The public paths of these types are in `server`.
 
@@ -54,17 +55,19 @@ pub trait Service: Send + Sync + 'static {
     /// The node's greeting.
     fn greeting(&self) -> Greeting;
 
-    /// The node's vitals, from memory. Without them, the request goes to [`Self::call`].
+    /// The node's health indicators for `ReadVitals`, taken from memory. If this returns `None`, the request goes to
+    /// [`Self::call`] like any other.
     fn vitals(&self, _asker: NodeId) -> Option<Vitals> {
         None
     }
 
-    /// The introduction that follows `Welcome`.
+    /// The details about itself that the node sends to a peer after `Welcome`.
     fn introduction(&self) -> Arc<Introduction> {
         Arc::default()
     }
 
-    /// Where the clients in the node's process offer direct connections.
+    /// The registry through which a client in the node's own process, such as its gateway, offers to carry its streams
+    /// in memory instead of over QUIC. With `None`, all streams use QUIC.
     #[doc(hidden)]
     fn neighbours(&self) -> Option<Arc<Neighbours>> {
         None
@@ -91,12 +94,13 @@ pub trait Service: Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
-    /// Returns once a peer that was let in must leave, with the reason.
+    /// Resolves when an admitted peer must be disconnected, and returns the reason.
     fn dismissed(&self, _peer: &Peer) -> BoxFuture<'static, String> {
         Box::pin(std::future::pending())
     }
 
-    /// Called when a node dials that names this cluster, which may be another one. Must not wait for anything.
+    /// Called when another node connects, with the cluster id from its `Hello`. That may be the id of a different
+    /// cluster. Must not wait for anything.
     fn met(&self, _cluster: ClusterId) {}
 
     /// Called when a peer was admitted. Must not wait for anything.
@@ -106,10 +110,9 @@ pub trait Service: Send + Sync + 'static {
     /// not wait for anything.
     fn connected(&self, _node: NodeId, _from: SocketAddr) {}
 
-    /// Answers one request, which `peer` is allowed to make: exactly one final answer through
-    /// `reply`. The future is dropped when the peer cancels the request or is gone; if it ends
-    /// without a final answer, the peer gets `Internal`. A request of several frames arrives
-    /// joined.
+    /// Answers one request, which `peer` is allowed to make. The future must send exactly one final answer through
+    /// `reply`. If it ends without one, the peer gets the error `Internal`. The future is dropped when the peer cancels
+    /// the request or disconnects. A request that was sent in several frames arrives here as one frame.
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()>;
 }
 
@@ -119,9 +122,9 @@ pub(crate) struct Shared {
     pub(crate) config: TransportConfig,
     /// Sessions watch the credentials, so that a revoked peer is disconnected.
     pub(crate) credentials: watch::Sender<Arc<Credentials>>,
-    /// How the node accepts a quiet connection.
+    /// The QUIC configuration for clients that ask for a *quiet* connection, on which the node sends no keep-alives.
     pub(crate) quiet: watch::Sender<Option<Arc<quinn::ServerConfig>>>,
-    /// Set when the node stops: no new requests.
+    /// Cancelled when the node stops, after which sessions accept no new requests.
     pub(crate) stop: CancellationToken,
     pub(crate) limits: Arc<Limits>,
     pub(crate) last_session: AtomicU64,

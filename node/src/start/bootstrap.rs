@@ -1,11 +1,13 @@
-//! Makes a node a member: of its old cluster if that still runs, and of a new cluster otherwise.
+//! Decides which cluster a node joins when its data directory belongs to none. A node that is told to found a cluster
+//! joins its old cluster instead, if that still runs.
 //!
-//! A lost disk looks like a new machine, and the command line still says `--bootstrap`. So the node
-//! asks the members that its cluster file ([`crate::members::cluster_file`]) and the setting
-//! `members` name. It also listens for as long as members take to dial a lost node.
+//! After a node has lost its disk, it looks like a new machine, and its command line still says `--bootstrap`. So the
+//! node first asks the members that are listed in its cluster file ([`crate::members::cluster_file`]) and in the
+//! setting `members`. It also listens for a while, because the members of a running cluster keep dialling a node that
+//! they have lost.
 //!
-//! Invariants: a node that a running cluster knows founds no other cluster. It waits while a member
-//! of its cluster file is silent. If nothing names other members, the node does not wait.
+//! Invariants: a node that a running cluster knows founds no other cluster. It waits while a member in its cluster file
+//! does not answer. If no other members are listed anywhere, the node does not wait.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -29,9 +31,10 @@ use crate::{config::NodeConfig, data::Identity, members::cluster_file::ClusterFi
 
 /// Pause between dials of a member that does not answer.
 const DIAL_PAUSE: Duration = Duration::from_millis(200);
-/// Pause between attempts to come back into a cluster that refuses this node for now.
+/// Pause between attempts to rejoin a cluster that refuses this node for now.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
-/// How often a node that waits for silent members says so, and checks that its cluster file still exists.
+/// How often a node logs that it still waits for members to answer. It also checks then that its cluster file still
+/// exists.
 const REMIND_EVERY: Duration = Duration::from_secs(30);
 
 /// The result of a search for the node's cluster.
@@ -40,7 +43,8 @@ enum Found {
     Member(String),
     /// All nodes have answered, and none is in a cluster.
     NoCluster,
-    /// The time is over.
+    /// The search has timed out. No member of a cluster was found, but some nodes have not answered, or there were none
+    /// to ask.
     Silence,
 }
 
@@ -62,7 +66,7 @@ impl Members {
                     members.had_others = !members.addresses.is_empty();
                 }
                 Ok(None) => {}
-                // The node was in a cluster, but it is unknown in which.
+                // The file exists, so the node was in a cluster, although the members of that cluster are unknown.
                 Err(error) => {
                     tracing::warn!("{} cannot be read: {error}", path.display());
                     members.had_others = true;
@@ -78,8 +82,8 @@ impl Members {
     }
 }
 
-/// Makes a node without a cluster a member: of a new cluster, of the one that it is to join, or of the one that it
-/// belonged to.
+/// Makes a node that has no cluster a member of one. The node founds a new cluster, joins the cluster that `mode`
+/// names, or rejoins the cluster that it belonged to.
 pub(super) async fn enter(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
@@ -110,7 +114,8 @@ pub(super) async fn enter(
     Ok(())
 }
 
-/// Joins the cluster whose data the directory has, however the node was started.
+/// Rejoins the cluster when the data directory still has that cluster's data but has lost its node id. This happens in
+/// every start mode, so the node never founds another cluster.
 async fn rejoin(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
@@ -185,7 +190,7 @@ async fn look_for_cluster(
     come_back(config, dialer, identity, advertise, &through).await.map(Some)
 }
 
-/// Asks these nodes for their cluster, and listens for members that dial this node.
+/// Asks the nodes at `addresses` whether they are in a cluster, and also listens for members that dial this node.
 async fn search(
     dialer: &Arc<Dialer>,
     startup: &StartupService,
@@ -230,9 +235,10 @@ pub(super) async fn ask(dialer: Arc<Dialer>, address: String) -> Arc<Connection>
     }
 }
 
-/// Joins the running cluster, which replaces the lost disk if it knows this node's name. If the cluster refuses that
-/// name, the node logs it at once, but keeps asking until the join times out. So a service manager restarts it only
-/// rarely, and a restart finds a disk that was mounted meanwhile.
+/// Joins the running cluster. If the cluster knows this node's name, the node takes the place of its lost disk. If the
+/// cluster refuses the name, the node logs that at once, but keeps asking until the join times out. The node thus exits
+/// rarely enough that a service manager does not restart it in a tight loop. It does exit in the end, so that a restart
+/// can find a disk that was mounted meanwhile.
 async fn come_back(
     config: &NodeConfig,
     dialer: &Dialer,

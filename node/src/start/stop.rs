@@ -1,8 +1,7 @@
 //! Stops a node, one component after another.
 //!
-//! Invariants: the stop is recorded last, so a process that ends at any earlier moment has crashed
-//! as far as the next start can tell. That loses no synced write. The log names each component that
-//! delays the stop.
+//! Invariants: the clean stop is recorded on disk last. If the process ends earlier, the next start treats that as a
+//! crash, which loses no synced write. The log names each component that delays the stop.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -13,14 +12,15 @@ use tokio::time::timeout;
 use super::{Node, exit_history, pending_hints};
 use crate::members::contact;
 
-/// How long a part may take before the log names it.
+/// How long a component may take to stop before the log names it.
 const WARN_AFTER: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Hands over the lead of the metadata, stops answering, gives running requests a moment to finish, and closes
+    /// Hands Raft leadership to another node, stops answering, gives running requests a moment to finish, and closes
     /// everything. Afterwards a node can start on the same files and at the same address at once.
     ///
-    /// This waits for as long as the disk does. A program may give up and exit, which the next start treats as a crash.
+    /// This has no timeout, so a hung disk blocks it. A program may give up and exit, which the next start treats as a
+    /// crash.
     #[boxed]
     pub async fn shutdown(self) {
         self.stopping().await;
@@ -46,7 +46,8 @@ impl Node {
         wait_for("the hint queues", core.handoff.close()).await;
         wait_for("the repair marks", core.marks.close()).await;
         wait_for("the journal", core.replicas.journal.close()).await;
-        // These come before the shards, which can take long.
+        // Closing the shards can take long, and the process may be killed meanwhile. So the small state files are saved
+        // first.
         wait_for("the files of the data directory", async {
             core.data.settle().await;
             core.membership.save_extents().await;

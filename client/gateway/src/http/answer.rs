@@ -19,7 +19,8 @@ use super::{
     refusal::Refusal,
 };
 
-/// The version of InfluxDB whose write API this is. Clients decide by it what they may send.
+/// The InfluxDB version that the gateway reports, because it implements that version's write API. Clients use the
+/// version to decide what they may send.
 pub(crate) const INFLUXDB: &str = "1.8.10";
 
 pub(crate) const MESSAGE_PACK: &str = "application/x-msgpack";
@@ -29,14 +30,15 @@ const VERSION_HEADER: HeaderName = HeaderName::from_static("x-influxdb-version")
 const BUILD_HEADER: HeaderName = HeaderName::from_static("x-influxdb-build");
 const ERROR_HEADER: HeaderName = HeaderName::from_static("x-influxdb-error");
 
-/// The error header has at most this many bytes: some proxies refuse longer heads.
+/// The most bytes of the error header, because some proxies refuse responses with long headers.
 const MAX_ERROR_HEADER: usize = 1_024;
-/// A shorter body fits into the ten packets that TCP sends at once, so compressing it would save no round trip.
+/// The smallest body that is compressed. A shorter body fits into the ten packets that TCP sends at once, so
+/// compressing it would save no round trip.
 const GZIP_MIN_BYTES: usize = 12 << 10;
 
 pub(crate) type Answer = Response<Content>;
 
-/// Who reads an error.
+/// The version of the InfluxDB API that a client speaks, which decides the JSON keys of an error response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     /// Clients of InfluxDB 1, which read `error`.
@@ -47,7 +49,7 @@ pub(crate) enum Dialect {
     V3,
 }
 
-/// Done, and nothing to say.
+/// Builds the response `204 No Content`.
 pub(crate) fn done() -> Answer {
     with_status(StatusCode::NO_CONTENT, Bytes::new())
 }
@@ -58,15 +60,16 @@ pub(crate) fn json(status: StatusCode, value: &Value) -> Answer {
     answer
 }
 
-/// Any body, with its type.
+/// Builds a response with the body `content`, and with `kind` as its `Content-Type`.
 pub(crate) fn body(status: StatusCode, kind: &'static str, content: Bytes) -> Answer {
     let mut answer = with_status(status, content);
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     answer
 }
 
-/// A 200 whose body is computed as fast as the client reads it. A failure near the beginning replaces the answer, in
-/// [`begin`], and a later one breaks the connection. The stream is dropped when the client hangs up or stops reading.
+/// Builds a response with status 200 whose body is computed as fast as the client reads it. If the stream fails near
+/// its beginning, [`begin`] returns the error, which replaces this response. A later failure breaks the connection.
+/// The stream is dropped when the client hangs up or stops reading.
 pub(crate) async fn streamed(
     kind: &'static str,
     pieces: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
@@ -74,7 +77,8 @@ pub(crate) async fn streamed(
     Ok(body(StatusCode::OK, kind, Bytes::new()).map(|_| Content::Stream(pieces.boxed())))
 }
 
-/// Computes the beginning of an answer that is streamed.
+/// Computes the first bytes of a streamed body before the status is sent, so that an early failure can still become
+/// an error response.
 pub(crate) async fn begin(answer: Answer, unsent: &mut Unsent) -> Result<Answer, Refusal> {
     let (head, content) = answer.into_parts();
     let content = match content {
@@ -103,14 +107,15 @@ pub(crate) fn refused(refusal: &Refusal, dialect: Dialect) -> Answer {
     answer
 }
 
-/// A refusal for a client of InfluxDB 1 that has asked for MessagePack.
+/// Builds an error response for a client of InfluxDB 1 that has asked for MessagePack.
 pub(crate) fn refused_in_message_pack(refusal: &Refusal) -> Answer {
     let mut answer = body(refusal.status, MESSAGE_PACK, message_pack_error(&refusal.text).into());
     explain(&mut answer, refusal);
     answer
 }
 
-/// Says in headers why something was refused, and what to do about it. The losses of a write go with the answer.
+/// Adds the headers that say why a request was refused, and what the client can do about it. If the refusal loses
+/// points of a write, their counts are attached to the response as an extension.
 pub(crate) fn explain(answer: &mut Answer, refusal: &Refusal) {
     if let Some(losses) = refusal.losses() {
         answer.extensions_mut().insert(losses);
@@ -128,7 +133,8 @@ pub(crate) fn explain(answer: &mut Answer, refusal: &Refusal) {
     }
 }
 
-/// A text as a header can have it: in one line, not too long.
+/// Turns a text into a valid header value: replaces control characters by spaces, and cuts it to `MAX_ERROR_HEADER`
+/// bytes.
 fn header(text: &str) -> HeaderValue {
     let line = text.chars().map(|character| if character.is_control() { ' ' } else { character });
     let mut value = String::new();
@@ -141,20 +147,20 @@ fn header(text: &str) -> HeaderValue {
     HeaderValue::from_bytes(value.as_bytes()).unwrap_or(HeaderValue::from_static("error"))
 }
 
-/// What a browser asks before it sends something.
+/// Builds the response to `OPTIONS`, which a browser sends as a CORS preflight request.
 pub(crate) fn options() -> Answer {
     text(StatusCode::OK, "")
 }
 
-/// Asks for a token in a way that opens no login dialog. A browser would keep a password from that dialog, and would
-/// send it with the requests of every other page too.
+/// Changes the response's authentication challenge from `Basic` to `Bearer`, so that a browser opens no login dialog.
+/// A browser would keep a password from that dialog, and would send it with the requests of every other page too.
 pub(crate) fn avoid_dialog(answer: &mut Answer) {
     if let Some(challenge) = answer.headers_mut().get_mut(WWW_AUTHENTICATE) {
         *challenge = HeaderValue::from_static("Bearer realm=\"InfluxDB\"");
     }
 }
 
-/// Lets the page that has sent a request read the answer, whatever its origin is.
+/// Adds the CORS headers that let the web page that sent a request read the response, whatever the page's origin is.
 pub(crate) fn allow_cross_origin(answer: &mut Answer, request: &HeaderMap) {
     let Some(origin) = request.get(ORIGIN) else { return };
     let allow = "Accept, Accept-Encoding, Authorization, Content-Encoding, Content-Length, Content-Type, X-Quorate-Database";
@@ -174,7 +180,7 @@ pub(crate) fn finish(mut answer: Answer, request: &HeaderMap) -> Answer {
     let headers = answer.headers_mut();
     headers.insert(VERSION_HEADER, HeaderValue::from_static(INFLUXDB));
     headers.insert(BUILD_HEADER, HeaderValue::from_static("OSS"));
-    // Without this, a foreign page could load an answer as a script.
+    // Without `nosniff`, a page from another site could load a response as a script.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     if !compresses {
         return answer;

@@ -1,4 +1,5 @@
-//! The memory budget that all requests share. The setting `buffer_bytes` gives its size.
+//! Limits the memory that the gateway's HTTP requests hold together. The setting `buffer_bytes` gives the size of this
+//! budget.
 //!
 //! Invariants:
 //!
@@ -14,20 +15,21 @@ use quorate_memory::{Counter, Purpose, advice, can_allocate};
 
 use super::refusal::Refusal;
 
-/// A query with a text of at most this many bytes does not compete with the long ones.
+/// A query whose text has at most this many bytes is exempt from the limit on the memory of all long queries.
 const SHORT_QUERY: usize = 16 << 10;
 
-/// The room as one request sees it. Clones belong to the same request.
+/// One request's handle to the memory budget that all requests share. It also counts the bytes that this request holds.
+/// Clones belong to the same request.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
     by_all: Counter,
     by_queries: Counter,
-    /// Its limit is the most bytes of one request.
+    /// Counts the bytes of this request alone, against the limit for a single request.
     own: Counter,
     purpose: Purpose,
 }
 
-/// Bytes that a request holds until this is dropped.
+/// A reservation of bytes in the memory budget. Dropping it releases them.
 #[derive(Debug)]
 pub(crate) struct Share {
     memory_budget: MemoryBudget,
@@ -43,37 +45,39 @@ impl MemoryBudget {
         Self { by_all, by_queries, own, purpose: Purpose::Write }
     }
 
-    /// The same room for a new request, which holds nothing yet.
+    /// A handle to the same budget for a new request, which holds no memory yet.
     pub(crate) fn for_request(&self) -> Self {
         Self { own: Counter::new(self.total()), purpose: Purpose::Write, ..self.clone() }
     }
 
-    /// The same room for a new query.
+    /// A handle to the same budget for a new query, which may take at most half of the budget.
     pub(crate) fn for_query(&self) -> Self {
         Self { own: Counter::new(self.by_queries.limit()), purpose: Purpose::Query, ..self.clone() }
     }
 
-    /// The bytes of all requests together.
+    /// The size of the budget: the most bytes that all requests may hold together.
     pub(crate) const fn total(&self) -> usize {
         self.by_all.limit()
     }
 
-    /// A share that belongs to no request, unless more than `ceiling` bytes would then be in use.
+    /// Reserves `bytes` outside of any request. Returns `None` if more than `ceiling` bytes of the budget would then be
+    /// in use.
     pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Share> {
         let mut share = self.for_request().share();
         share.own.resize(bytes);
         share.of_all.grow_if(bytes, |then| then <= ceiling).then_some(share)
     }
 
-    /// An empty share.
+    /// Creates a reservation of zero bytes for this request, which can grow later.
     pub(crate) fn share(&self) -> Share {
         let [of_all, of_queries, own] =
             [&self.by_all, &self.by_queries, &self.own].map(Counter::share);
         Share { memory_budget: self.clone(), of_all, of_queries, own }
     }
 
-    /// A share for something that the gateway builds, such as a batch. The sender has no say in its size, so it never makes
-    /// a request too large: it counts as half of the room at most. Batches are cut to about a quarter.
+    /// Reserves memory for something that the gateway builds, such as a batch. The sender cannot control that size, so
+    /// it must never get the request refused as too large. The reservation is therefore capped at half of the budget,
+    /// and at what the request may still take. Batches are cut to about a quarter of the budget.
     pub(crate) fn take_for_work(&self, bytes: usize) -> Result<Share, Refusal> {
         let mut share = self.share();
         share.grow(bytes.min(self.total() / 2).min(self.most()))?;
@@ -101,7 +105,7 @@ impl MemoryBudget {
 }
 
 impl Share {
-    /// Takes more bytes, before they are kept.
+    /// Reserves `bytes` more bytes. Call this before the memory is kept.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Refusal> {
         let memory_budget = &self.memory_budget;
         if bytes > memory_budget.most() {
@@ -109,7 +113,8 @@ impl Share {
         }
         let MemoryBudget { by_all, own, purpose, .. } = memory_budget;
         let is_short = own.used() + bytes <= SHORT_QUERY;
-        // Some requests always get through, because the process may stay short of memory whatever they do.
+        // The real memory of the process is checked only for a larger request while much of the budget is in use. The
+        // process may be short of memory for other reasons, and some requests must still get through then.
         let is_much = !is_short && by_all.used() + bytes > by_all.limit() / 8;
         if is_much && !can_allocate(*purpose, bytes as u64) {
             return Err(Refusal::busy("the process is short of memory"));
@@ -126,21 +131,21 @@ impl Share {
         Ok(())
     }
 
-    /// Gives back what it has beyond so many bytes.
+    /// Shrinks the reservation to at most `bytes`.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         for share in [&mut self.of_all, &mut self.of_queries, &mut self.own] {
             share.resize(share.bytes().min(bytes));
         }
     }
 
-    /// Takes or gives back bytes, so that it has so many.
+    /// Grows or shrinks the reservation to exactly `bytes`.
     pub(crate) fn set(&mut self, bytes: usize) -> Result<(), Refusal> {
         self.shrink_to(bytes);
         if bytes > self.bytes() { self.grow(bytes - self.bytes()) } else { Ok(()) }
     }
 
-    /// Gives `vector` the capacity `wanted`, or as much of it as a request may have, but at least `needed`. The share
-    /// then counts that capacity.
+    /// Grows the capacity of `vector` to `wanted`, or as far as the request's limit allows, but at least to `needed`.
+    /// This reservation then has the size of that capacity.
     pub(crate) fn reserve(
         &mut self,
         vector: &mut Vec<u8>,
@@ -149,7 +154,8 @@ impl Share {
     ) -> Result<(), Refusal> {
         let most = self.bytes() + self.memory_budget.most();
         let capacity = wanted.min(most).max(needed);
-        // The old allocation lives until it has been copied. That alone makes no request too large.
+        // The old allocation lives until it has been copied, so both allocations are counted for a moment. The sum is
+        // capped, so that the copy alone never gets a request refused as too large.
         self.set((capacity + vector.capacity()).min(most).max(capacity))?;
         vector.reserve_exact(capacity - vector.len());
         self.shrink_to(capacity);

@@ -5,10 +5,11 @@
 
 use crate::{error::Error, limits::Held};
 
-/// The work that one query may take, in bytes that are allocated or an equal effort. That is a second or two.
+/// The most work that parsing one query may take, which amounts to a second or two. One unit of work is one
+/// allocated byte, or a similar effort.
 pub(crate) const MOST_WORK: usize = 512 << 20;
 
-/// The account of one parse.
+/// Counts the memory and the work that parsing one query takes, and enforces their limits.
 pub(crate) struct Meter<'h> {
     held: Option<&'h mut Held>,
     /// The bytes in use, including those that `held` had before.
@@ -20,7 +21,7 @@ pub(crate) struct Meter<'h> {
     stop: Option<Stop>,
 }
 
-/// Why a meter has refused a payment.
+/// The limit that has stopped the parser: the one on work, or the one on memory.
 pub(crate) enum Stop {
     Work,
     Memory(Error),
@@ -33,12 +34,13 @@ impl Default for Meter<'_> {
 }
 
 impl<'h> Meter<'h> {
-    /// A meter that allows so much work, and counts its memory in `held` after the first `bytes`.
+    /// Creates a meter that allows `work` units of work, and reserves its memory in `held`. The first `bytes`
+    /// of `held` are already in use.
     pub(crate) fn new(held: &'h mut Held, bytes: usize, work: usize) -> Self {
         Self { bytes, held: Some(held), work, ..Self::default() }
     }
 
-    /// Pays for work that keeps no memory. Returns `None` if that is refused.
+    /// Counts work that keeps no memory. Returns `None` if a limit has been exceeded, now or earlier.
     pub(super) fn work(&mut self, work: usize) -> Option<()> {
         match self.work.checked_sub(work) {
             Some(left) => self.work = left,
@@ -47,12 +49,14 @@ impl<'h> Meter<'h> {
         self.stop.is_none().then_some(())
     }
 
-    /// Pays for memory. Returns `None` if that is refused.
+    /// Counts `bytes` of memory that the parser is about to allocate, also as work. Returns `None` if a limit
+    /// has been exceeded, now or earlier.
     pub(super) fn take(&mut self, bytes: usize) -> Option<()> {
         self.work(bytes)?;
         self.bytes += bytes;
         if let Some(held) = self.held.as_mut().filter(|held| held.bytes() < self.bytes) {
-            // All queries share a counter, which need not hear of each token.
+            // Reserve in steps of 4 KiB, so that the memory counter that all queries share is not updated for
+            // each token.
             self.stop = held.set(self.bytes.next_multiple_of(4 << 10)).err().map(Stop::Memory);
         }
         self.stop.is_none().then_some(())
@@ -62,12 +66,13 @@ impl<'h> Meter<'h> {
         self.bytes
     }
 
-    /// Frees what was taken since [`Self::bytes`] was `bytes`, for later payments.
+    /// Resets the memory in use to `bytes`, an earlier result of [`Self::bytes`]. The freed memory stays
+    /// reserved, for later allocations of the parser.
     pub(super) const fn return_to(&mut self, bytes: usize) {
         self.bytes = bytes;
     }
 
-    /// Why a payment was refused, if one was.
+    /// The limit, on work or on memory, that has stopped the parser. Returns `None` if no limit was exceeded.
     pub(crate) fn into_stop(self) -> Option<Stop> {
         self.stop
     }

@@ -1,5 +1,8 @@
-//! The directory of a run. It holds the state, and three files of compressed line protocol, which
-//! `quorate write` can load too.
+//! Saves the old and the new values of one run of `quorate rewrite` or `quorate delete --where`, so that the run can
+//! be resumed or undone.
+//!
+//! Each run has a directory with its state, `state.json`, and three files of compressed line protocol, which
+//! `quorate write` can load too. The values are saved in *pieces*, each of which covers some series and times.
 //!
 //! Invariants: the state refers only to bytes that are synced, and those bytes never change. A
 //! directory without a state belongs to a run that has changed nothing. Only one process at a time
@@ -25,7 +28,7 @@ use crate::state::lock::Lock;
 
 const STATE: &str = "state.json";
 
-/// One of the three files.
+/// One of the three files in which a rewrite saves values. The fields of `Parts` say what each file holds.
 #[derive(Clone, Copy)]
 pub(super) enum Part {
     Before,
@@ -45,23 +48,23 @@ impl Part {
     }
 }
 
-/// One item for each file.
+/// One `T` for each of the three files in which a rewrite saves values.
 pub(super) struct Parts<T> {
-    /// The values that leave the source.
+    /// The selected values as they were before the rewrite.
     pub(super) before: T,
-    /// The values that the target gets.
+    /// The new values that the rewrite writes.
     pub(super) after: T,
-    /// The values that the target had in those places.
+    /// The existing values that the new values overwrite.
     pub(super) replaced: T,
 }
 
-/// What one file has of a piece.
+/// The values that one of the three files holds for one piece of a rewrite, both as points and as batches.
 pub(super) struct Saved {
     pub(super) points: Points,
     pub(super) batches: Vec<Batch>,
 }
 
-/// Reads the directory of any run. That needs no lock.
+/// Reads the files that a rewrite has saved in its directory. Reading needs no lock.
 pub(super) struct Files {
     pub(super) directory: PathBuf,
 }
@@ -87,7 +90,8 @@ impl Files {
         frame.and_then(|frame| decode(&frame)).map_err(failed("read", &path))
     }
 
-    /// Works on the files in parallel, because printing and parsing lines takes much of the time of a mend.
+    /// Calls `work` for each of the three files, on two threads. Printing and parsing line protocol takes much of
+    /// the time of a rewrite.
     fn for_each_file<T: Send>(
         &self,
         verb: &str,
@@ -107,14 +111,14 @@ impl Files {
     }
 }
 
-/// Writes the directory of this process's run.
+/// Writes the saved values and the state of the rewrite that this process runs. Its lock keeps other processes out.
 pub(super) struct Journal {
     pub(super) files: Files,
     _lock: Lock,
 }
 
 impl Journal {
-    /// Takes a directory without a state for a new run.
+    /// Begins a new rewrite in a directory that has no state file, and removes any leftover files there.
     pub(super) fn create(directory: PathBuf, lock: Lock) -> Self {
         let journal = Self { files: Files { directory }, _lock: lock };
         journal.discard_draft();
@@ -125,12 +129,14 @@ impl Journal {
         let directory = directory.canonicalize().map_err(failed("read", directory))?;
         let lock = lock(disk::directory_of(&directory))?;
         let files = Files { directory };
-        // A directory that is no run must not be taken for a draft, and cleared.
+        // Check for the state file before `Self` exists. Dropping `Self` clears a directory without a state file,
+        // and that must not happen to an unrelated directory.
         files.state()?;
         Ok(Self { files, _lock: lock })
     }
 
-    /// Adds the values of a piece from `policy` to the files. Returns its frames.
+    /// Appends the values of one piece, which were read from `policy`, to the three files. Returns the byte range
+    /// and the checksum of the piece in each file.
     pub(super) fn append(
         &self,
         state: &State,
@@ -151,7 +157,8 @@ impl Journal {
             writeln!(frame, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")?;
             frame.write_all(&points.to_lines())?;
             let frame = frame.finish()?;
-            // A killed survey may have left bytes behind the last piece.
+            // A process that was killed while it saved values may have left bytes after the last recorded piece.
+            // They are cut off.
             let ends = state.pieces.iter().map(|piece| piece.frames[part as usize].bytes.end);
             let start = ends.max().unwrap_or(0);
             let mut file = File::options().append(true).create(true).open(path)?;
@@ -178,7 +185,8 @@ impl Journal {
                 Err(error) if directory.starts_with(root) => {
                     return Err(failed("write", directory)(error));
                 }
-                // The directories above the root may be new too, but this user may not be able to open the old ones.
+                // The directories above the root may be new too, so they are synced as well. Errors there are
+                // ignored, because this user may not be allowed to open the old ones.
                 _ => {}
             }
         }
@@ -191,7 +199,8 @@ impl Journal {
         store().map_err(failed("write", &path))
     }
 
-    /// Removes the files of a run that has not begun. A file that stays is overwritten by the next run.
+    /// Removes the saved values if the directory has no state file, which means that the rewrite has changed
+    /// nothing. Errors are ignored, because the next rewrite overwrites any file that stays.
     fn discard_draft(&self) {
         if !self.files.has_state() {
             for part in Part::ALL {

@@ -1,9 +1,11 @@
-//! Reads a hint segment of InfluxDB 0.11, and loads its blocks.
+//! Reads a segment file from the hinted-handoff queue of InfluxDB 0.11, and loads the points in its blocks.
 //!
 //! A segment has blocks `[u64 length][u64 shard][points as lines]`, where the length covers shard and lines.
-//! After them, 8 bytes say where the first unsent block begins. All numbers are big-endian, and nothing has a
-//! checksum. Invariant: whatever the bytes are, the result has all complete blocks from the start of the file,
-//! and says why it ended early. The last 8 bytes are believed only if the file is complete.
+//! After the blocks, a footer of 8 bytes gives the offset of the first unsent block. All numbers are
+//! big-endian, and nothing has a checksum.
+//!
+//! Invariant: for any input, the result has all complete blocks from the start of the file, and says why
+//! parsing ended early if it did. The footer is trusted only if the file is complete.
 
 pub mod files;
 
@@ -12,28 +14,28 @@ use std::{collections::BTreeMap, fmt};
 use futures_util::future::LocalBoxFuture;
 use quorate_loader::{BlockLoader, Error};
 
-/// Bytes of a number, and of what says how far a segment was sent.
+/// The size of each number in a segment: a block's length, its shard id, and the footer.
 const NUMBER_BYTES: usize = 8;
 
-/// What one write had for one shard.
+/// One block of a segment, which holds the points of one write for one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Block<'a> {
-    /// Where it begins in the file.
+    /// The byte offset of the block in the file.
     pub offset: usize,
-    /// The shard, as that system counted them.
+    /// The id of the shard in InfluxDB.
     pub shard: u64,
-    /// Lines of points.
+    /// The points, as line protocol.
     pub text: &'a [u8],
 }
 
-/// What the blocks of a file end with too early.
+/// A block with an impossible length, at which parsing stopped before the end of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// Where the block begins that is none.
+    /// The byte offset of the invalid block in the file.
     pub offset: usize,
-    /// How long it says it is.
+    /// The length that the block's header claims, in bytes.
     length: u64,
-    /// Bytes that the file has behind this length.
+    /// The number of bytes in the file after the block's length field.
     left: usize,
 }
 
@@ -49,17 +51,18 @@ impl fmt::Display for Broken {
 pub struct Segment<'a> {
     /// The blocks in the order in which they were appended.
     pub blocks: Vec<Block<'a>>,
-    /// How many of the first were sent.
+    /// How many blocks, from the start of the file, InfluxDB had already delivered.
     pub sent: usize,
-    /// A block that was torn, or a length that was changed: what is behind it cannot be found.
+    /// The block at which parsing stopped, because it is incomplete or its length is damaged. Any blocks after
+    /// it cannot be found.
     pub broken: Option<Broken>,
 }
 
-/// Finds the blocks of a file.
+/// Splits the bytes of a segment file into its blocks.
 pub fn parse(bytes: &[u8]) -> Segment<'_> {
     let mut segment = Segment::default();
     let mut rest = bytes;
-    // No more than a number can only be the one at the end, or what is left of it.
+    // If at most 8 bytes are left, they are the footer or a part of it, and not a block.
     while rest.len() > NUMBER_BYTES
         && let Some((length, body)) = number(rest)
     {
@@ -78,7 +81,8 @@ pub fn parse(bytes: &[u8]) -> Segment<'_> {
         let at = |offset: usize| offset as u64 == head;
         let unsent = segment.blocks.iter().position(|block| at(block.offset));
         let all = at(bytes.len() - NUMBER_BYTES).then_some(segment.blocks.len());
-        // Whatever else it says was torn: sending a block again changes nothing.
+        // A footer that points neither to a block nor to the end of the blocks is damaged. All blocks then
+        // count as unsent, which is safe because writing a block twice changes nothing.
         segment.sent = unsent.or(all).unwrap_or(0);
     }
     segment
@@ -200,7 +204,8 @@ mod tests {
                 let segment = parse(&whole[..cut]);
                 let before = ends.iter().filter(|end| **end <= cut).count() - 1;
                 prop_assert_eq!(content(&segment), &blocks[..before], "cut {}", cut);
-                // Of the number at the end, or a length, up to 8 bytes look alike.
+                // Up to 8 bytes after a complete block could be the footer, so they do not count as a broken
+                // block.
                 let torn = cut - ends[before] > 8 && before < blocks.len();
                 prop_assert_eq!(segment.broken.is_some(), torn, "cut {}", cut);
             }

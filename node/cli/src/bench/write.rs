@@ -33,7 +33,8 @@ use figures::Figures;
 use submit::Input;
 use watch::Watch;
 
-/// Maximum number of rows that are generated in advance. Later rows walk back and forth over the same values.
+/// Maximum number of rows that are generated in advance. Later rows reuse their values, going through them forwards
+/// and backwards in turn.
 const MADE_ROWS: u64 = 2_000_000;
 /// Maximum bytes of text that are generated in advance.
 const MADE_TEXT: u64 = 8 << 30;
@@ -221,7 +222,8 @@ impl Write {
         Spread { replication: self.replication, shard_duration: self.shard_duration }
     }
 
-    /// The number of nodes to start; none if an existing cluster is measured. `quorate dev` is never used implicitly.
+    /// The number of nodes that the benchmark starts itself, or `None` if the user has named an existing cluster to
+    /// measure. A cluster that merely runs on this machine, such as that of `quorate dev`, does not count as named.
     fn own_nodes(&self) -> Option<usize> {
         match self.nodes {
             Some(nodes) => Some(nodes as usize),
@@ -253,7 +255,8 @@ pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
             None => Scene::connect(&args.connect, args.spread(), env).await,
         }
     };
-    // The database is created only once the scene exists, so that an interruption never leaves it behind.
+    // The database is created only after this `select!`. From then on, `scene.end()` always runs and drops it, so an
+    // interruption never leaves the database behind.
     let mut scene = tokio::select! {
         scene = start => scene?,
         () = &mut interrupted => return Err(Fail::failed("interrupted")),

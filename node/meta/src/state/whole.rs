@@ -1,9 +1,11 @@
-//! Marks shards as whole again once enough of their owners have agreed on their data.
+//! Records in the cluster map which shards are not *whole*, that is, not known to be fully replicated. A shard stops
+//! being whole when an owner leaves or loses its data. It is whole again once enough owners have compared their
+//! copies and agree.
 //!
-//! Invariants: a shard's record of lacking or departed owners is cleared only after enough trusted owners have agreed
-//! that at least one of them must have each write that was acknowledged at quorum. An agreement from an earlier epoch
-//! proves nothing in the current one. Deleted shards have no record. The model check in `tests/moves/model.rs` shows
-//! that each rule is needed, by leaving it out.
+//! Invariants: a shard's record of owners that lack data or have left is cleared only after enough trusted owners
+//! have agreed. Enough means that each write that was acknowledged at quorum must be on at least one of them. An
+//! agreement from an earlier epoch proves nothing in the current one. Deleted shards have no record. The model check
+//! in `tests/moves/model.rs` shows that each rule is needed, by leaving it out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,12 +23,13 @@ use quorate_protocol::{
 
 use super::{Refusal, moves, refuse};
 
-/// The place of a shard, for people.
+/// Names a shard in messages, with its database and policy.
 pub(super) fn name(place: &ShardPlace<'_>) -> String {
     format!("{}.{} shard {}", place.database.name, place.policy.name, place.shard.id)
 }
 
-/// Changes all live shards that are wanted, and begins a new epoch of each; which they are.
+/// Applies `change` to each live shard that `wanted` accepts, and begins a new epoch of that shard. Returns the ids
+/// of the changed shards.
 pub(super) fn renew(
     map: &mut ClusterMap,
     wanted: impl Fn(&Shard) -> bool,
@@ -52,13 +55,14 @@ pub(super) fn renew(
     renewed
 }
 
-/// Its owners, or what they have, are not what they were.
+/// Gives a shard a new epoch, because its owners have changed or one of them has lost data.
 pub(super) const fn begin_epoch(shard: &mut Shard) {
-    // Only that it is another one matters.
+    // The new epoch only has to differ from the old one, so the number may wrap around.
     shard.epoch = Epoch(shard.epoch.0.wrapping_add(1));
 }
 
-/// Changes what is known of a shard, which is whole if nothing is left to know.
+/// Applies `change` to the record of why a shard is not fully replicated, and creates the record if needed. The
+/// record is removed if it then has no owner that lacks data or has left.
 pub(super) fn note(map: &mut ClusterMap, shard: ShardId, change: impl FnOnce(&mut NotWhole)) {
     let at = map.not_whole.partition_point(|known| known.shard < shard);
     if map.not_whole.get(at).is_none_or(|known| known.shard != shard) {
@@ -72,7 +76,7 @@ pub(super) fn note(map: &mut ClusterMap, shard: ShardId, change: impl FnOnce(&mu
     }
 }
 
-/// Counts an owner that has gone from a shard.
+/// Records that `node` is no longer an owner of the shard.
 pub(super) fn note_gone(map: &mut ClusterMap, shard: ShardId, node: NodeId) {
     note(map, shard, |known| {
         known.lacking.retain(|lacking| *lacking != node);
@@ -80,7 +84,7 @@ pub(super) fn note_gone(map: &mut ClusterMap, shard: ShardId, node: NodeId) {
     });
 }
 
-/// Forgets shards that are gone.
+/// Removes the records of deleted shards from `map.not_whole`.
 pub(super) fn forget_gone(map: &mut ClusterMap) {
     if map.not_whole.is_empty() {
         return;
@@ -103,7 +107,8 @@ pub(super) fn whole(
     let mut enough = Vec::new();
     let mut refusals = Vec::new();
     for place in map.shards() {
-        // Whoever asks again finds it whole, or gone.
+        // A repeated request may name shards that are fully replicated by now, or deleted. They are skipped without
+        // an error.
         let Some(epoch) = asked.get(&place.shard.id) else { continue };
         if map.not_whole_of(place.shard.id).is_none() && map.releasing(place.shard.id).is_none() {
             continue;
@@ -133,7 +138,8 @@ pub(super) fn whole(
     Ok(Outcome::Partly { code, detail })
 }
 
-/// Why those who have agreed do not make a shard whole.
+/// Says why the agreement of the owners in `agreed` is not enough to mark the shard as fully replicated. Returns
+/// `None` if it is enough.
 fn refusal(
     map: &ClusterMap,
     place: &ShardPlace<'_>,

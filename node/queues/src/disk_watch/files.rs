@@ -1,6 +1,7 @@
 //! Wraps a [`Disk`] so that the disk watchdog times its calls.
 //!
-//! Invariant: a call whose time grows with the size of a file counts as bulk work, so that it is not taken for a stall.
+//! Invariant: a call whose duration grows with the size of a file is timed as `Call::Bulk`. A healthy disk may take
+//! long for those calls, so the watchdog does not mistake them for a stall.
 
 use std::{
     io::{self, IoSlice},
@@ -14,7 +15,7 @@ use std::{
 use super::{Call, DiskWatch};
 use crate::disk::{Disk, DiskFile, Entry, Open};
 
-/// A sync of more bytes than this is bulk work.
+/// A sync of more bytes than this is timed as `Call::Bulk`, because it may take long even on a healthy disk.
 const SMALL_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -31,14 +32,15 @@ struct WatchedFile {
 }
 
 impl DiskWatch {
-    /// The same disk, under this watch.
+    /// Wraps `disk`, so that this watchdog times its calls.
     pub fn around(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         Arc::new(WatchedDisk { disk, watch: self.clone() })
     }
 }
 
 impl WatchedDisk {
-    /// Times a call that changes a file by its name, if the precondition allows that.
+    /// Runs and times a call that changes a file by its path. The call fails without running if the watchdog's
+    /// `Precondition` forbids changes to the directory.
     fn change<T>(&self, call: Call, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         self.watch.time(call, || self.watch.check_precondition().and_then(|()| change()))
     }
@@ -72,11 +74,13 @@ impl Disk for WatchedDisk {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.watch.simulate_failure()?;
-        // A directory that has not changed is synced at once on any disk, so this is no sample.
+        // Syncing an unchanged directory is instant even on a slow disk. So this is timed as `Call::File` and not as
+        // `Call::Sync`, which keeps it out of the samples of sync latency.
         self.watch.time(Call::File, || self.disk.sync_directory(path))
     }
 
-    /// An idle node asks this too, which must not wake the watch.
+    /// This call is not timed. Even an idle node checks its free space, and timing that would wake the sleeping
+    /// watchdog.
     fn available(&self, path: &Path) -> io::Result<u64> {
         self.disk.available(path)
     }

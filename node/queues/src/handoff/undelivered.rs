@@ -1,22 +1,26 @@
 //! Remembers the latest hints that ended without delivery, so that the node can say what happened to a certain hint.
 //!
-//! Invariant: ranges ascend and do not overlap. A hint that has ended, is at or above `forgotten`, and is not listed
-//! was delivered. The size is bounded, because the ranges with the lowest sequences are forgotten first.
-//! [`super::accounts`] counts all hints in any case.
+//! The hints are stored as ranges of consecutive sequence numbers that have the same outcome, such as expired or
+//! discarded.
+//!
+//! Invariant: ranges ascend and do not overlap. A hint was delivered if it is no longer pending, its sequence number
+//! is at least `forgotten`, and no range contains it. The size is bounded, because the ranges with the lowest
+//! sequence numbers are forgotten first. [`super::accounts`] counts all hints in any case.
 
 use std::collections::BTreeMap;
 
 use super::outcome::Terminal;
 
-/// The most runs that are kept.
+/// The most ranges of undelivered hints that are remembered.
 const RUNS: usize = 1024;
 
-/// How some hints ended.
+/// The outcomes of the latest hints that left a queue without being delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Exceptions {
-    /// The ends of the sequences below this one are forgotten.
+    /// The outcomes of hints with a lower sequence number than this are no longer known.
     forgotten: u64,
-    /// The runs by their first sequence, each with the sequence after its last and its end.
+    /// Ranges of consecutive hints with the same outcome. The key is the first sequence number of a range. The value
+    /// is the sequence number after the range, and the outcome.
     runs: BTreeMap<u64, (u64, Terminal)>,
 }
 
@@ -27,12 +31,12 @@ impl Default for Exceptions {
 }
 
 impl Exceptions {
-    /// Nothing is known of how sequences below `sequence` ended.
+    /// Creates an empty record, in which the outcomes of all hints below `sequence` are unknown.
     pub(super) const fn forgotten(sequence: u64) -> Self {
         Self { forgotten: sequence, runs: BTreeMap::new() }
     }
 
-    /// Records the end of a pending run.
+    /// Records `terminal` as the outcome of the hints `first..end`, which were pending until now.
     pub(super) fn add(&mut self, first: u64, mut end: u64, terminal: Terminal) {
         let mut first = first.max(self.forgotten);
         if terminal == Terminal::Delivered || first >= end {
@@ -57,7 +61,8 @@ impl Exceptions {
         }
     }
 
-    /// The end of a hint that is not pending. Returns `None` if it is forgotten.
+    /// The outcome of the hint with this sequence number, such as delivered or expired. The hint must no longer be
+    /// pending. Returns `None` if the hint is so old that its outcome is no longer remembered.
     pub(super) fn of(&self, sequence: u64) -> Option<Terminal> {
         if sequence < self.forgotten {
             return None;
@@ -67,7 +72,8 @@ impl Exceptions {
         Some(run.map_or(Terminal::Delivered, |(_, (_, terminal))| *terminal))
     }
 
-    /// The stored form. Returns `None` if there are no exceptions.
+    /// Encodes this record for the disk. Returns `None` if there is nothing to store, because no hint has ended
+    /// undelivered and no outcome was forgotten.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         if *self == Self::default() {
             return None;
@@ -82,7 +88,7 @@ impl Exceptions {
         Some(out)
     }
 
-    /// Reads the stored form; `None` if it contradicts itself.
+    /// Decodes the bytes that `encode` wrote. Returns `None` if they are malformed or inconsistent.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (words, []) = bytes.as_chunks::<8>() else {
             return None;
@@ -121,7 +127,7 @@ mod tests {
     ];
 
     proptest! {
-        /// Against a plain list.
+        /// Compares the ranges with a plain list that has the outcome of each hint.
         #[test]
         fn each_sequence_is_told_as_it_ended(
             ends in prop::collection::vec((1_u64..200, 1_u64..5, 0_usize..4), 0..80),

@@ -1,7 +1,8 @@
-//! Concatenates ranges of rows from several sources, column by column.
+//! Concatenates ranges of rows from several sources, column by column, to build the blocks of a run. A *source* holds
+//! rows in columns, such as a decoded block or the rows of batches.
 //!
-//! Invariant: each resulting column has one slot for each row, also where a source lacks the column. The slot of a row
-//! without a value has no meaning.
+//! Invariant: each resulting column has one *slot*, an element of its vector, for each row. That holds also where a
+//! source lacks the column. The slot of a row without a value has no meaning.
 
 use std::ops::Range;
 
@@ -33,7 +34,7 @@ fn find(heads: &[Head], column: &Column) -> Result<usize, usize> {
     heads.binary_search_by_key(&(column.field, column.kind()), Head::key)
 }
 
-/// Whether the columns of a source are exactly these.
+/// Whether `source` has exactly the columns that `heads` describes, in the same order.
 pub(crate) fn is_layout(heads: &[Head], source: &Source) -> bool {
     let same = |(head, column): (&Head, &Column)| {
         head.key() == (column.field, column.kind()) && head.name == column.name
@@ -62,8 +63,11 @@ pub(crate) fn count(heads: &mut Vec<Head>, source: &Source) {
     }
 }
 
-/// Concatenates parts of some sources. Each part names its source by its index in `sources`. `heads` must have all
-/// their columns, as [`count`] collects them. Columns without values are left out.
+/// Copies ranges of rows from `sources` into one `Rows`. Each entry of `parts` is an index into `sources` and a range
+/// of rows in that source.
+///
+/// `heads` must list every column of the sources, as [`count`] collects them. A column that has no value in the copied
+/// rows is left out.
 pub(crate) fn rows<'a>(
     sources: &[&'a Source],
     parts: Vec<(u32, Range<usize>)>,
@@ -100,15 +104,18 @@ pub(crate) fn rows<'a>(
     rows
 }
 
-/// Staging is worthwhile only with more sources than this.
+/// With more sources than this, it can be faster to first copy the wanted rows of all sources into one contiguous
+/// buffer. That step is called *staging*.
 const MIN_STAGED_SOURCES: usize = 8;
 
 /// A plan for concatenating ranges of rows from several sources.
 pub(crate) struct Splice {
-    /// The ranges. Each names its source by its index in the argument of [`Self::slots`] and similar methods.
+    /// The ranges of rows to copy, in order. Each comes with the index of its source in the `from` argument of
+    /// [`Self::slots`] and similar methods.
     parts: Vec<(u32, Range<usize>)>,
     len: usize,
-    /// The range of each source to stage, if staging is worthwhile.
+    /// For each source, the range of rows that is first copied into one contiguous buffer. It is `None` if copying
+    /// directly from the sources is faster.
     windows: Option<Vec<Range<usize>>>,
 }
 
@@ -164,14 +171,16 @@ impl Splice {
         }
     }
 
-    /// Concatenates slots. If single rows come from many sources in turn, nearly each would be a cache miss. So the
-    /// wanted range of each source is first staged in one contiguous buffer.
+    /// Concatenates the planned ranges of one column, given its slice in each source. If single rows come from many
+    /// sources in turn, nearly each would be a cache miss. In that case, the wanted range of each source is first
+    /// copied into one contiguous buffer.
     pub(crate) fn slots<T: Copy + Default>(&self, from: &[Option<&[T]>]) -> Vec<T> {
         let Some(windows) = &self.windows else {
             return self.copied(from);
         };
         let mut staged: Vec<T> = Vec::with_capacity(2 * self.len);
-        // The offset from a row of each source to its position in the buffer. The arithmetic may wrap around and back.
+        // For each source, the number to add to a row's index to get its position in `staged`. That number may be
+        // negative, so the arithmetic wraps.
         let mut offsets = Vec::with_capacity(from.len());
         for (slots, window) in from.iter().zip(windows) {
             offsets.push(staged.len().wrapping_sub(window.start));

@@ -1,8 +1,9 @@
 //! Spaces out the folds of shards that get little data. A fold writes many pages, however little it stores, and this
 //! write amplification wears out flash storage such as an SD card.
 //!
-//! Invariants: only a shard whose last fold was small waits, so the end of a load is folded soon. Unfolded records keep
-//! all later ones in the journal, so a wait is long only while the whole node gets little data.
+//! Invariants: a fold is delayed only if the shard's last fold was small, so the last rows of a large load are folded
+//! soon. An unfolded record keeps all later records in the journal, so a delay is long only while the whole node gets
+//! little data.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,12 +11,15 @@ use quorate_protocol::id::{Sequence, ShardId};
 
 use crate::store::slot::Slot;
 
-/// Fewer fresh bytes than this are a trickle. Each fold writes about that much.
+/// A shard's fold may be delayed while it has fewer unfolded bytes than this. Even the smallest fold writes about this
+/// much to the disk.
 const TRICKLE_BYTES: u64 = 256 << 10;
-/// The ticks for which a trickle waits. The short wait is for a busy node, and for a shard whose dense pass needs the fold.
+/// For how many ticks of the compaction scheduler a small fold is delayed. `SHORT_TICKS` applies if the node is busy,
+/// or if the shard's time range is over, because its dense pass needs the fold.
 const LONG_TICKS: u32 = 60;
 const SHORT_TICKS: u32 = 6;
-/// A node is busy once it has folded this many bytes during a wait. A start reads them again.
+/// A node counts as busy once it has folded this many bytes, in any shards, while a small fold is delayed. The journal
+/// must keep those bytes until the delayed fold runs, and a restart would read them again.
 const BUSY_BYTES: u64 = 8 << 20;
 
 /// The shards whose last fold was small.
@@ -24,11 +28,12 @@ pub(super) struct Trickles(BTreeMap<ShardId, Wait>);
 
 #[derive(Default)]
 struct Wait {
-    /// The ticks that the oldest fresh batch has seen.
+    /// For how many scheduler ticks the shard's oldest unfolded batch has waited.
     ticks: u32,
-    /// The node's folded bytes at the first of them.
+    /// The total bytes that the node had folded when this wait began.
     folded_before: u64,
-    /// The shard's last record at the last tick.
+    /// The journal sequence number of the shard's newest batch at the previous scheduler tick. If it is the same at the
+    /// next tick, the writes to the shard have paused.
     last: Sequence,
     has_ended: bool,
 }
@@ -36,7 +41,8 @@ struct Wait {
 impl Trickles {
     /// Records a fold of this many bytes.
     pub(super) fn folded(&mut self, shard: ShardId, bytes: u64) {
-        // A trickle that has just outgrown the limit goes on.
+        // The limit is doubled here, because a delayed fold runs when its bytes have just passed `TRICKLE_BYTES`. That
+        // shard still gets little data, so its next fold is delayed too.
         if bytes < 2 * TRICKLE_BYTES {
             self.0.insert(shard, Wait::default());
         } else {
@@ -44,7 +50,8 @@ impl Trickles {
         }
     }
 
-    /// Counts a tick. The slots ascend by id, and the node has `folded` this many bytes since its start.
+    /// Advances the wait of each shard by one scheduler tick. `slots` must be sorted by shard id. `folded` is the total
+    /// bytes that the node has folded since its start.
     pub(super) fn tick(&mut self, slots: &[Arc<Slot>], folded: u64) {
         self.0.retain(|shard, wait| {
             let found = slots.binary_search_by_key(shard, |slot| slot.id);
@@ -52,7 +59,8 @@ impl Trickles {
         });
     }
 
-    /// Whether this many fresh bytes of a shard wait for more, although they are old enough for a fold.
+    /// Whether the fold of a shard with `bytes` unfolded bytes is delayed to collect more data, although its batches
+    /// are old enough for a fold.
     pub(super) fn holds(&self, shard: ShardId, bytes: u64) -> bool {
         bytes < TRICKLE_BYTES && self.0.get(&shard).is_some_and(|wait| !wait.has_ended)
     }

@@ -1,8 +1,10 @@
-//! Receives the file of a shard into a directory beside the shards, verifies it, and moves it into place.
+//! Receives the complete LMDB file of a shard, called an *image*, from another node or from a backup. The file is
+//! written into a directory beside the shards, verified, and moved into place.
 //!
-//! Invariants: the file is untrusted. LMDB maps it only after an audit of its pages, and no piece can be written once its
-//! verification has begun. One rename makes it live, and only in a shard without a run; fresh batches stay and are folded
-//! into the new file. So after a crash the shard has all rows of the image or none. The next start removes leftovers.
+//! Invariants: the file is untrusted. LMDB maps it only after an audit of its pages, and nothing can be written to it
+//! once its verification has begun. One rename makes it live, and only in a shard that has no run yet. So after a crash
+//! the shard has all rows of the received file or none. The shard's fresh batches stay in memory, and are later folded
+//! into the new file. The next start removes leftovers.
 
 use std::{
     collections::BTreeMap,
@@ -51,21 +53,24 @@ use crate::{
 /// The file is synced after this many bytes at the latest, so that the disk works while the next pieces travel.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// Makes the names of directories unique, because a directory may still be there when its shard begins another upload.
+/// A counter that gives each upload its own directory name. The directory of an earlier upload of the same shard may
+/// still exist.
 static RECEIVED: AtomicU64 = AtomicU64::new(0);
 
-/// A file that is being received. Dropping it deletes the file.
+/// A shard file that is being received. Dropping this value deletes the file.
 pub struct Incoming {
     shard: ShardId,
     directory: PathBuf,
     bytes: u64,
-    /// Writers of pieces hold this lock shared. The verification takes the file out.
+    /// Each write to the file holds the read lock. The verification takes the file out, so that no later write can
+    /// change it.
     file: RwLock<Option<File>>,
     executor: Executor,
     config: Config,
 }
 
-/// What the rows of a shard must agree with.
+/// Describes the shard that a received file is meant for, so that the file's series and fields can be checked against
+/// it.
 pub struct ImageHome {
     /// The number of shards in the group.
     pub shards: usize,
@@ -73,7 +78,8 @@ pub struct ImageHome {
     pub index: usize,
     /// The fields of the policy.
     pub fields: BTreeMap<FieldId, Field>,
-    /// A lower id that the policy does not list may be that of a dropped field, whose values the file may still have.
+    /// The file may have values of a field that `fields` does not list, if the field's id is below this one. The field
+    /// may have been dropped since the file was written.
     pub unlisted_below: FieldId,
 }
 
@@ -88,12 +94,13 @@ pub struct VerifiedImage {
 }
 
 impl ShardStore {
-    /// Whether a shard has stored rows, so that it takes no image.
+    /// Whether a shard has rows in its file. A received file cannot be installed in a shard that has any.
     pub fn has_runs(&self, shard: ShardId) -> bool {
         self.inner.slot(shard).is_some_and(|slot| slot.stored().runs > 0)
     }
 
-    /// Reserves disk space for an image of `bytes`.
+    /// Begins to receive a complete file for `shard`: creates a temporary file, and reserves `bytes` of disk space for
+    /// it.
     ///
     /// # Errors
     /// The disk is full, or has failed.
@@ -107,7 +114,8 @@ impl ShardStore {
         self.inner.executor.run(move || inner.receive_image(shard, bytes).map(Arc::new)).await?
     }
 
-    /// Writes a piece of an image. With `sync` it is synced at once, so that no large sync gets in the way of the journal.
+    /// Writes `piece` at `offset` into a shard file that is being received. With `sync`, the piece is synced at once,
+    /// so that no large sync delays the journal later.
     ///
     /// # Errors
     /// The piece lies outside of the file, the upload has ended, or the disk has failed.
@@ -122,7 +130,7 @@ impl ShardStore {
         self.run_repair(move || incoming.write(offset, &piece, sync)).await?
     }
 
-    /// Ends the writing of an image, verifies it, and makes it durable.
+    /// Ends the upload of a shard file, verifies the file, and makes it durable. `expected` is the file's checksum.
     ///
     /// # Errors
     /// [`ShardError::BadImage`] if the file is damaged or does not belong into its shard.
@@ -141,7 +149,8 @@ impl ShardStore {
         self.run_verification(verify).await?
     }
 
-    /// Makes an image the file of its shard. The caller has checked its times and versions against the map.
+    /// Installs a received and verified file as the file of its shard. The caller has checked the file's times and
+    /// versions against the map.
     ///
     /// # Errors
     /// [`ShardError::NotEmpty`], or the shard was dropped or takes no writes.
@@ -205,7 +214,8 @@ impl Inner {
         let times = times.reduce(|all, one| (all.0.min(one.0), all.1.max(one.1)));
         let times = times.ok_or_else(|| incoming.refuse("it has no rows"))?;
         self.probe.at(Step::Commit)?;
-        // The file counts the records of another journal. With that count, the shard would skip some of this node's.
+        // `applied` in the received file is a position in another node's journal. It is reset, because the shard would
+        // otherwise skip records of this node's journal.
         let highest = state.highest_version;
         let record = StateRecord { applied: Sequence(0), ..state }.encode();
         OpenShard::open_draft(directory.clone(), self.config, format)?
@@ -282,7 +292,7 @@ impl ImageHome {
 }
 
 impl Incoming {
-    /// The shard whose file arrives.
+    /// The shard that the file is for.
     pub const fn shard(&self) -> ShardId {
         self.shard
     }
@@ -303,7 +313,8 @@ impl Incoming {
         ShardError::BadImage { shard: self.shard, why: why.into() }
     }
 
-    /// Turns an error that describes damage into a refusal of the image, because no shard of this node is damaged.
+    /// Turns an error about damaged data into a refusal of the received file. The damage is in that file, so it must
+    /// not be reported as damage of one of this node's shards.
     fn blame(&self, error: ShardError) -> ShardError {
         match error {
             ShardError::BadDirectory { why, .. } => self.refuse(why),

@@ -1,10 +1,12 @@
 //! Merges the fresh and the stored rows of a shard, and feeds them to a consumer in the order of series keys.
 //!
+//! The scanner works in short steps. If the fresh rows do not fit into memory at once, it also works in *rounds*. Each
+//! round is a separate read of the next range of series keys.
+//!
 //! Invariants: the scanner collects the fresh rows first, and reads the stored state afterwards, again for every step.
-//! A concurrent fold moves rows from the first to the second, so the scanner misses none, and it merges rows that it
-//! finds twice. It reports a damaged block before any rows that the block may have affected. It keeps in memory only
-//! the wanted fresh rows and a cache of packed blocks. If the fresh rows are too many, the scanner works in rounds, each
-//! of which is a read of its own for the next range of keys. No value that a deletion covers reaches the consumer.
+//! A concurrent fold turns fresh rows into stored rows, so the scanner misses none, and it merges rows that it finds
+//! twice. It reports a damaged block before any rows that the block may have affected. It keeps in memory only the
+//! wanted fresh rows and a cache of compressed blocks. No value that a deletion covers reaches the consumer.
 
 use std::{ops::Range, sync::Arc};
 
@@ -35,23 +37,24 @@ use crate::{
     format::series::SeriesId,
 };
 
-/// The next piece of a series, in the order of the scope. It shares no time with another piece.
+/// Consecutive rows of one series, or their summary. Pieces come in the time order that the read asks for, and no two
+/// of them share a timestamp.
 pub(super) enum Piece {
     /// Merged rows, of which there is at least one.
     Rows(Rows),
-    /// A summary of each field, for some rows within one window of the scope's grid.
+    /// A summary of each field, for some rows that lie within one of the read's aggregation windows.
     Summary(Vec<FieldSummary>),
 }
 
-/// Turns the pieces of one series after another into results.
+/// Receives the rows that a scan reads, series by series, and turns them into the results of the read.
 pub(super) trait Consumer {
     type Item;
 
     /// Begins a series, and returns whether summaries may replace its rows.
     fn begin(&mut self, key: Bytes) -> bool;
 
-    /// Takes the series as a whole, if it is enough to know that the series is stored and has lost no value to a deletion.
-    /// Returns whether that is enough.
+    /// Tells the consumer that the current series is stored and has lost no value to a deletion. Returns true if the
+    /// consumer needs to know nothing more, so that the rows of the series are not read.
     fn take_undeleted(&mut self) -> bool {
         false
     }
@@ -59,12 +62,14 @@ pub(super) trait Consumer {
     /// Takes the next piece of the series, and returns whether it wants more of them.
     fn take(&mut self, piece: Piece, ready: &mut Ready<Self::Item>) -> bool;
 
-    /// Whether the next piece may come as bundles if it is sparse. Otherwise those are joined into whole rows.
+    /// Whether the consumer accepts sparse rows as *bundles*, each of which has some of the fields and only the rows
+    /// that have those fields. Otherwise the scanner joins the bundles into whole rows.
     fn takes_bundles(&self) -> bool {
         false
     }
 
-    /// Like [`Self::take`], for the bundles of a sparse piece.
+    /// Like [`Self::take`], for sparse rows that are split by field. Each bundle has some of the fields, and only the
+    /// rows that have those fields.
     fn take_bundles(&mut self, _bundles: Vec<Rows>, _: &mut Ready<Self::Item>) -> bool {
         true
     }
@@ -74,12 +79,12 @@ pub(super) trait Consumer {
         None
     }
 
-    /// The reducer that takes the rows. There must be one if the scope has a reduction.
+    /// The reducer that aggregates the rows. A consumer must have one if the read asks for aggregates.
     fn reducer(&mut self) -> Option<&mut Reducer> {
         None
     }
 
-    /// Like [`Self::take`], for what the reducer of an earlier read has recorded.
+    /// Like [`Self::take`], for aggregates that an earlier read has computed and cached.
     fn take_recorded(&mut self, _recording: Arc<Recording>) -> bool {
         false
     }
@@ -87,7 +92,7 @@ pub(super) trait Consumer {
     /// Ends the series.
     fn end(&mut self, ready: &mut Ready<Self::Item>);
 
-    /// Follows the last series.
+    /// Called once, after the last series has ended.
     fn finish(&mut self, _ready: &mut Ready<Self::Item>) {}
 
     /// Whether the consumer wants no further series.
@@ -95,16 +100,16 @@ pub(super) trait Consumer {
         false
     }
 
-    /// Whether the consumer has put off some of its work, because the time slice was over.
+    /// Whether the consumer has postponed some of its work, because the current step of the read had used up its time.
     fn is_behind(&self) -> bool {
         false
     }
 
-    /// Continues that work, for as long as the time slice lasts.
+    /// Continues the work that the consumer has postponed, until it is done or the current step has used up its time.
     fn catch_up(&mut self, _ready: &mut Ready<Self::Item>) {}
 }
 
-/// A read before it has looked at stored rows.
+/// A read of a shard that has begun, but has not looked at stored rows yet.
 pub(crate) struct Start {
     access: Access,
     pub(super) scope: Scope,
@@ -147,7 +152,7 @@ impl Start {
         self.access.store.reads()
     }
 
-    /// Continues the read into a consumer.
+    /// Turns this read into a scanner that passes the rows to `consumer`.
     pub(super) fn feed<C: Consumer>(self, consumer: C) -> Paged<Scanner<C>> {
         let Self { access, scope, last, fresh } = self;
         let page_bytes = scope.page_bytes;
@@ -156,7 +161,8 @@ impl Start {
     }
 }
 
-/// Collects the fresh rows of a round. Returns `None` if the time slice is over first.
+/// Continues to collect the unfolded rows for the next range of series keys, and hides their deleted values. Returns
+/// `None` if the current step of the read runs out of time first. The caller then calls this again.
 fn collect(
     collector: &mut Collector,
     access: &Access,
@@ -168,16 +174,17 @@ fn collect(
     Ok(Some(fresh))
 }
 
-/// Reads the rows of a scope.
+/// Reads the wanted fresh and stored rows of one shard, step by step, and passes them to a consumer.
 pub(super) struct Scanner<C> {
-    /// It begins after the series of earlier rounds.
+    /// The series and times to read. After each range of series keys, `scope.after` advances past that range.
     scope: Scope,
     last: Sequence,
-    /// `None` once the merger has the fresh rows of this round.
+    /// Collects the fresh rows for the current range of series keys. It is `None` once `merger` has them.
     collector: Option<Box<Collector>>,
     walk: Walk,
     blocks: Decoded,
-    /// The opening of the shard for which `blocks` is valid.
+    /// Identifies the opening of the shard's file from which `blocks` was filled. Series ids and run ids may differ
+    /// after the file is opened again, so `blocks` is cleared then.
     environment: Option<u64>,
     merger: Merger<C>,
 }
@@ -202,7 +209,8 @@ impl<C: Consumer> Stepped for Scanner<C> {
         if self.walk.at != Position::End
             && access.read(|snapshot| self.read_stored(snapshot, ready))?.is_none()
         {
-            // The shard was never folded, so the fresh rows are all rows that existed when the round began.
+            // The shard was never folded, so it has no stored rows to read. The collected fresh rows are all that it
+            // had when their collection began.
             self.walk.at = Position::End;
         }
         self.merger.damaged.drain(..).try_for_each(|block| access.report(&block))?;
@@ -224,7 +232,8 @@ impl<C: Consumer> Stepped for Scanner<C> {
 }
 
 impl<C: Consumer> Scanner<C> {
-    /// A read of the journal records up to `last`. `fresh` has their rows, if those were collected already.
+    /// Creates a scanner that sees the writes up to the journal record `last`. `fresh` has the unfolded rows, if they
+    /// were collected already.
     pub(super) fn new(
         access: &Access,
         scope: Scope,
@@ -370,14 +379,16 @@ impl<C: Consumer> Merger<C> {
         OpenSeries { key, left: scope.times.clone(), fresh, takes_summaries }
     }
 
-    /// Feeds the series that have only fresh rows, up to the key `before`. Returns false if the step is full first.
+    /// Feeds the series that have only fresh rows to the consumer, up to the key `before`. Returns false if the current
+    /// step reaches its limit first.
     fn feed_fresh(
         &mut self,
         before: Option<&[u8]>,
         scope: &Scope,
         ready: &mut Ready<C::Item>,
     ) -> bool {
-        // A purge has freed the series within which the last step ended, so only its fresh rows are left.
+        // If a series is still open here, the last step ended within it, and a purge has removed it from the file
+        // since. Only its fresh rows are left to feed.
         if let Some(OpenSeries { left, fresh, .. }) = self.open.take() {
             let rows = fresh.map(|fresh| self.fresh.rows(&fresh, &left)).unwrap_or_default();
             self.feed_rows(rows, None, ready);
@@ -385,7 +396,8 @@ impl<C: Consumer> Merger<C> {
         }
         while let Some(series) = self.fresh.pop_if(|first| before.is_none_or(|key| first < key)) {
             self.consumer.begin(series.key.clone());
-            // A last value needs only the last row, of perhaps thousands.
+            // A read of the latest value usually needs only the newest of perhaps thousands of rows. So that row is fed
+            // first, and the others only if the consumer wants more.
             let Range { start, end } = scope.times;
             let cut =
                 if scope.wants_one_row && scope.newest_first { series.times.1 } else { start };
@@ -400,7 +412,8 @@ impl<C: Consumer> Merger<C> {
         true
     }
 
-    /// Feeds a window with its fresh rows. Returns whether the consumer wants more of the series.
+    /// Feeds the stored rows of one time range of a series to the consumer, merged with the fresh rows of that range.
+    /// Returns whether the consumer wants more of the series.
     fn feed_window(
         &mut self,
         series: &OpenSeries,
@@ -436,7 +449,8 @@ impl<C: Consumer> Merger<C> {
                 self.consumer.reducer().into_iter().for_each(Reducer::begin_recording);
                 let wants_more = self.feed_part(part, series, times, cover, ready);
                 let recording = self.consumer.reducer().and_then(Reducer::end_recording);
-                // The recording lacks any rows that have failed, or that the consumer has put off.
+                // Cache the recorded aggregates only if they are complete. They lack any rows that have failed, or that
+                // the consumer has postponed.
                 let is_whole = wants_more && !self.consumer.is_behind();
                 if is_whole && let Some(recording) = recording {
                     self.store.reads().windows.insert(vacancy, recording);

@@ -1,7 +1,7 @@
 //! Syncs a small file, to measure the latency of a disk that may get no other writes.
 //!
-//! Invariants: a probe runs only while this node's disk or another member's is suspected, so an
-//! idle cluster writes nothing. One probe runs at a time.
+//! Invariants: a probe runs only while this node's disk or another member's is suspected of being slow or faulty, so
+//! an idle cluster writes nothing. One probe runs at a time.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,11 +17,12 @@ use tokio::{
 use super::Withdrawal;
 use crate::disk::Open;
 
-/// The file in the data directory. It exists only during a probe.
+/// The name of the file in the data directory that a probe writes and syncs. It exists only during the probe.
 const FILE: &str = "probe";
 /// The least pause between two probes.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Questions of members that follow each other this closely belong to one comparison.
+/// A member that compares its disk with this node's sends `ReadVitals` repeatedly. A request triggers a probe only if
+/// no member has asked for this long, so that a series of requests causes only one probe.
 const COMPARISON: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -35,8 +36,8 @@ impl Probe {
         self.wanted.notify_one();
     }
 
-    /// Probes when a member begins to compare its disk with this one. A disk without writes would otherwise look well,
-    /// although it may be the same store.
+    /// Requests a probe when another member begins to compare its disk's latency with this node's. Without a probe, a
+    /// disk that gets no writes would look healthy, even if both nodes are on the same slow storage.
     pub(super) fn request_for_peer(&self) {
         let mut compared = self.compared.locked();
         if compared.replace(Instant::now()).is_none_or(|last| last.elapsed() >= COMPARISON) {
@@ -57,7 +58,8 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
             let synced = file.write_at(0, b"\n").and_then(|()| file.sync_data());
             disk.remove(&path).and(synced)
         };
-        // The watch has the time. The stores report a disk that is full or fails when they meet it.
+        // The disk watchdog times the sync, so the result is not needed here. An error is only logged, because the
+        // stores report a full or failing disk when they use it.
         if let Ok(Err(error)) = withdrawal.replicas.executor.run(probe).await {
             tracing::debug!(%error, "the disk could not be probed");
         }

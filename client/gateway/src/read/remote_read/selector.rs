@@ -1,8 +1,9 @@
-//! Finds and reads the series of one selector.
+//! Finds and reads the series that match one selector of a Prometheus remote read, such as `up{job="a"}`.
 //!
-//! The cluster map says which fields have a matching name, the index of the nodes says which series have matching labels,
-//! and then each metric that has such series is read. The index knows neither the fields nor the times of a series, so a
-//! reader that wants only labels gets those that a row confirms.
+//! The cluster map says which fields have a matching metric name, and the nodes' index says which series have matching
+//! labels. Each metric that has matching series is then read. The index knows neither the fields nor the times of a
+//! series. So if a reader wants only labels, the gateway still reads rows, to confirm that each series has a value in
+//! the time range.
 //!
 //! Invariant: a stream that ends without an error has every matching sample that was stored at the consistency level
 //! before the read began, with the series in order of their labels.
@@ -44,32 +45,38 @@ use crate::{
 
 /// The most bytes of the conditions that go to the nodes. Further matchers are applied by a [`SeriesFilter`].
 const CONDITION_BYTES: usize = 32 << 10;
-/// The most bytes of the fields that a request for labels names, and what each takes beside its name. With more, it reads all fields.
+/// The most bytes that the list of field names may take in a read for labels only. If the list is longer, all fields
+/// are read. Each field counts as the length of its name plus `FIELD_OVERHEAD`.
 const FIELDS_BYTES: usize = 12 << 10;
 const FIELD_OVERHEAD: usize = 8;
-/// A longer list of names is not compared with each measurement, but searched for each metric.
+/// If a matcher lists at most this many metric names, the list is used to skip whole measurements. A longer list is
+/// only searched for the name of each metric.
 const FEW_NAMES: usize = 16;
-/// What a measurement takes in the tables of a read, and what a metric takes beside its name.
+/// The memory that a read counts for each candidate measurement. `METRIC_BYTES` is the same for each metric, without
+/// its name.
 const MEASUREMENT_BYTES: usize = 256;
 const METRIC_BYTES: usize = 2 * size_of::<Metric>() + 32;
 
 /// The metrics with a matching name, by measurement.
 type Candidates = BTreeMap<Bytes, Vec<Metric>>;
 
-/// What decides how a measurement is narrowed: the positions of the matchers on tags, and the stored keys that they concern.
+/// The inputs from which the filter for a measurement's series is built: the indexes in `Selector::matchers` of the
+/// matchers that test tags, and the stored tag keys that those matchers may refer to. Measurements with equal inputs
+/// share one filter.
 type Tags = (Vec<usize>, BTreeSet<Vec<u8>>);
 
-/// A query without its measurement, and a source that has dropped the series which its condition could not.
+/// A query and a source that together filter series by their tags. The query names no measurement yet, and has the
+/// conditions that the nodes apply. The source applies the matchers that are too large to send to the nodes.
 type Narrowed = Arc<(Query, Arc<dyn Source>)>;
 
-/// One query of a request.
+/// One query of a remote read request: its label matchers and its time range.
 #[derive(Debug)]
 pub(super) struct Selector {
     /// The database, the policy, the level and the time range.
     query: Query,
     matchers: Vec<Matcher>,
     reader: Reader,
-    /// Whether the reader wants no samples.
+    /// Whether the reader wants only the labels of the series, and no samples.
     only_labels: bool,
     totals: Totals,
 }
@@ -94,7 +101,7 @@ impl Selector {
         Self { query, matchers, reader, only_labels: hints.function == b"series", totals }
     }
 
-    /// Lists the matching series, or those that sort `after` one.
+    /// Lists the matching series. If `after` is given, only the series that sort after that key are listed.
     pub(super) async fn read(
         &self,
         source: Arc<dyn Source>,
@@ -162,7 +169,9 @@ impl Selector {
             if unasked > 0 {
                 continue;
             }
-            // Most reads ask for no name that could be ambiguous, and need not look at the names of the whole database.
+            // A metric name is ambiguous if different fields would get it. Finding those names means looking at the
+            // whole database, so that is done only if the read asks for a name that could be ambiguous. Most reads do
+            // not.
             let (mut metrics, is_in_doubt) = {
                 let is_in_doubt = Cell::new(false);
                 let metrics = self.metrics_of(measurement, |_| {
@@ -189,7 +198,8 @@ impl Selector {
         Ok(candidates)
     }
 
-    /// How many of these ascending measurements, from the first on, have none of the names that a matcher lists.
+    /// Counts the measurements at the start of this sorted slice that the read can skip. A measurement can be skipped
+    /// if a matcher lists the wanted metric names, and the measurement cannot have a metric with any of those names.
     fn count_unasked(&self, measurements: &[Arc<Measurement>]) -> usize {
         let on_name = self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
         let lists = on_name.filter_map(Matcher::values).filter(|names| names.len() <= FEW_NAMES);
@@ -215,7 +225,8 @@ impl Selector {
         named.collect()
     }
 
-    /// Finds out what the matchers mean for the tags of the query's measurement, or of all measurements.
+    /// Finds the matchers that test tags, and the stored tag keys that they may refer to. This covers the query's
+    /// measurement, or all measurements if the query names none.
     async fn tags(
         &self,
         source: &dyn Source,
@@ -238,7 +249,8 @@ impl Selector {
         Ok((positions, keys))
     }
 
-    /// Gives a query the conditions that the nodes can apply, and a source the matchers that are too large for that.
+    /// Turns the matchers on tags into a condition of `query`, which the nodes apply. Matchers that are too large to
+    /// send become a filter around `source`.
     fn narrowed(
         &self,
         mut query: Query,
@@ -260,10 +272,12 @@ impl Selector {
                 None => large.push(matcher.clone()),
             }
         }
-        // A short value takes several times its bytes in a condition, and each read has a copy of that.
+        // In a condition, a short value takes several times its length in memory, and each read has a copy of the
+        // condition.
         held.set(held.bytes() + 8 * (CONDITION_BYTES - left))?;
         query.condition = conditions.into_iter().reduce(Condition::and);
-        // Conditions only save work, so those that the nodes would refuse are applied here alone.
+        // The condition only saves work, because the gateway checks all matchers again. So it can be left out if the
+        // nodes would refuse it.
         if query.check().is_err() {
             query.condition = None;
         }
@@ -284,7 +298,8 @@ impl Selector {
         Ok(Arc::new((query, filter.over(Arc::clone(source), budget.clone()))))
     }
 
-    /// The positions of the matchers for labels that come only from tags, and not from the name of a field.
+    /// The indexes in `self.matchers` of the matchers whose labels come only from tags, and not from the name of a
+    /// field.
     fn matchers_on_tags(&self, scope: Option<&Bytes>, candidates: &Candidates) -> Vec<usize> {
         let parts = metrics_in(candidates, scope).filter_map(|metric| metric.part.as_ref());
         let others: BTreeSet<&str> = parts.map(|part| &*part.name).chain([NAME_LABEL]).collect();
@@ -303,7 +318,8 @@ struct Matches<'a> {
 }
 
 impl<'a> Matches<'a> {
-    /// Adds every metric for each series of the index. Those without samples drop out when they are read.
+    /// Adds all candidate metrics for each series that the nodes' index lists. Metrics without samples drop out later,
+    /// when they are read.
     async fn add_indexed(&mut self, source: &dyn Source, query: Query) -> Result<(), Error> {
         let mut keys = source.list(query, Listed::Series);
         while let Some(key) = keys.try_next().await? {
@@ -312,8 +328,9 @@ impl<'a> Matches<'a> {
         Ok(())
     }
 
-    /// Adds the metrics that have a value in the range. The first row of each series mostly shows all of them. The fields that
-    /// it leaves in doubt are then counted, which nodes can do from the summaries of their blocks.
+    /// Adds the metrics that have a value in the time range. The first row of a series usually has all its fields. For
+    /// the fields that a first row lacks, a second read counts the values, which nodes can do from the summaries of
+    /// their blocks.
     async fn add_confirmed(&mut self, source: &dyn Source, query: Query) -> Result<(), Error> {
         let metrics = metrics_in(self.candidates, query.measurement.as_ref());
         let fields = named(metrics.map(|metric| &metric.field).collect());
@@ -345,8 +362,9 @@ impl<'a> Matches<'a> {
         Ok(())
     }
 
-    /// Adds those metrics of a stored series whose labels match and whose field it `has`. If it lacks any metric, this returns
-    /// its measurement and the fields of those metrics.
+    /// Adds the metrics of the stored series `key` to the listing, if their labels match and `has` accepts their field.
+    /// If `has` accepts no field of some metric, this returns the measurement and the fields of all metrics that are
+    /// missing in that way.
     async fn add(
         &mut self,
         key: &[u8],
@@ -385,7 +403,7 @@ impl<'a> Matches<'a> {
     }
 }
 
-/// The metrics of one measurement, or of all.
+/// The candidate metrics of the measurement `scope`, or of all measurements if `scope` is `None`.
 fn metrics_in<'a>(
     candidates: &'a Candidates,
     scope: Option<&Bytes>,
@@ -397,15 +415,18 @@ fn metrics_in<'a>(
     measurements.into_iter().flatten()
 }
 
-/// The fields for a query, or none to read all if their names do not fit into a request.
+/// The list of field names for a query. If the names do not fit into a request, the list is empty, which reads all
+/// fields.
 fn named(fields: BTreeSet<&Bytes>) -> Vec<Bytes> {
     let bytes: usize = fields.iter().map(|field| field.len() + FIELD_OVERHEAD).sum();
     if bytes <= FIELDS_BYTES { fields.into_iter().cloned().collect() } else { Vec::new() }
 }
 
-/// A read whose series have been listed.
+/// The read of one selector after its matching series have been listed. It fetches their samples, and returns the
+/// series in order.
 pub(super) struct Reading {
-    /// How each measurement was listed, or under `None` all of them.
+    /// The query and the source with which the series of each measurement were listed. The key is `None` if all
+    /// measurements were listed together.
     queries: HashMap<Option<Bytes>, Narrowed>,
     sorter: Sorter,
     /// The rows of the present scan, once it has begun.

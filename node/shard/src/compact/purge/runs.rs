@@ -1,9 +1,10 @@
-//! Copies the runs of a shard into a draft, without the values that deletions cover.
+//! Copies the runs of a shard for a purge, without the values that deletions cover. The copy goes into a new file, the
+//! *draft*, which later replaces the shard's file.
 //!
-//! Invariants: each run becomes one run with the same density and version table, or none if nothing remains of it. A
-//! block without covered values is copied as it is, unless it is oversized. The stored digests of a dense run lose
-//! exactly the values that the run loses. The copy takes at most three quarters of the space that was free when it
-//! began, so that writes still find free space.
+//! Invariants: each run becomes one run with the same version table, or none if nothing remains of it. A dense run
+//! stays dense. A block without deleted values is copied as it is, unless it is larger than a new block may be. The
+//! stored digests of a dense run are updated for exactly the values that are removed. The copy takes at most three
+//! quarters of the space that was free when it began, so that writes still find free space.
 
 use std::{collections::BTreeSet, io};
 
@@ -29,19 +30,20 @@ use crate::{
     store::handle::OpenShard,
 };
 
-/// Copies the runs of one shard, in several rounds if folds add new ones.
+/// Copies the runs of one shard into a new file, without their deleted values. It can be called again for the runs that
+/// folds have added meanwhile.
 pub(super) struct RunCopier<'a> {
     source: &'a OpenShard,
     sieve: &'a Sieve<'a>,
     /// The ids of the source's runs that were copied.
     copied: BTreeSet<u32>,
-    /// The runs of the draft.
+    /// The runs that were written to the new file.
     runs: Vec<Run>,
-    /// The series that have rows in the draft.
+    /// The series that have rows in the new file.
     alive: IdSet,
-    /// The record of the stored digests for the draft.
+    /// The encoded digests of the dense run, without the deleted values. They are stored in the new file.
     digests: Option<Vec<u8>>,
-    /// The bytes that blocks may still take on the disk.
+    /// The disk space that the copied blocks may still take, in bytes.
     room: u64,
 }
 
@@ -53,8 +55,8 @@ impl<'a> RunCopier<'a> {
         Self { source, sieve, copied, runs, alive, digests: None, room: free / 4 * 3 }
     }
 
-    /// Copies the runs of a state that were not copied yet, and returns whether there were any. No run of an earlier
-    /// call may have been merged since.
+    /// Copies the runs in `state` that were not copied yet, and returns whether there were any. The runs that earlier
+    /// calls copied must not have been merged since.
     pub(super) fn catch_up(
         &mut self,
         work: Work<'_>,
@@ -73,7 +75,9 @@ impl<'a> RunCopier<'a> {
         let versions = self.source.versions(run.id)?;
         let mut writer = Writer::for_rest(work, self.source, run)?.without_lists();
         let mut lists = BTreeSet::new();
-        // The copy of the pages of versions ends at a damaged one. The places in blocks then mean nothing in the new run.
+        // Blocks refer to their versions by position in the run's version pages. The writer stops copying those pages
+        // at a damaged one. If pages are missing, the positions are invalid in the new run, so the blocks must be
+        // encoded again.
         let has_next =
             |shared: Shared<'_>| shared.entries.get(version_page::slot(writer.pages())).is_some();
         let lacks_pages = self.source.with_shared(run.id, None, has_next)?;
@@ -94,7 +98,8 @@ impl<'a> RunCopier<'a> {
                 let groups = self.source.decode(key, &block.bytes, None)?;
                 writer.put_bundles(groups.ok_or_else(|| damaged(&block))?)?;
             } else {
-                // Only the lists that are still needed come along, because the others may have the times of deleted rows.
+                // Blocks of a run can share lists of times or versions. Only the lists that a copied block uses are
+                // copied, because the others may hold the times of deleted rows.
                 for slot in view.lists().filter(|slot| lists.insert(*slot)) {
                     let copy = |shared: Shared<'_>| shared.entries.get(slot).map(<[u8]>::to_vec);
                     let list = self.source.with_shared(run.id, None, copy)?;
@@ -134,7 +139,8 @@ impl<'a> RunCopier<'a> {
         self.sieve.emptied(&self.alive)
     }
 
-    /// Makes the runs live in the draft. `state` is the source's, with all of its runs copied.
+    /// Makes the copied runs live in the new file. `state` is the state of the old file, and all its runs must have
+    /// been copied.
     pub(super) fn finish(self, work: Work<'_>, state: StateRecord) -> Result<(), ShardError> {
         let record = StateRecord { runs: self.runs, ..state }.encode();
         work.commit(Step::Commit, |txn, [.., states]| {
@@ -147,7 +153,7 @@ impl<'a> RunCopier<'a> {
     }
 }
 
-/// Writes the rows that remain of a block.
+/// Writes the rows of a block that remain after its deleted values are removed.
 fn add_rest(
     work: Work<'_>,
     writer: &mut Writer<'_>,
@@ -156,7 +162,9 @@ fn add_rest(
     let limits = Limits::dense(&work.store.config);
     let mut assembler = Assembler::new(writer.encoder(), limits);
     let mut sources = Sources::default();
-    // Bundles have one series, which has a cut, so any of them gives the series of the block.
+    // The first row group is enough to list the block's series. A block has several groups only if it holds one sparse
+    // series, split by field. That series has deleted values, so its remaining rows come from `cuts`, and the other
+    // groups are not needed.
     let mut block = groups.into_iter().next().unwrap_or_default();
     let spans = std::mem::take(&mut block.spans);
     let whole = sources.add(Source::of_block(block));
@@ -169,7 +177,8 @@ fn add_rest(
         }
     }
     writer.append(assembler.finish(&mut sources)?)?;
-    // The writer does this after each transaction, but deleted rows cause none.
+    // The writer checks for cancellation and yields after each transaction. Deleted rows cause no transaction, so the
+    // same is done here for each block.
     work.check_cancelled()?;
     work.yield_cpu();
     if let Some(busy) = work.long {
@@ -178,7 +187,8 @@ fn add_rest(
     Ok(())
 }
 
-/// Writes the bundles of an oversized block as several blocks.
+/// Splits a block that is larger than a new block may be, and writes it as several blocks. `bundles` holds the decoded
+/// rows of its one series.
 fn cut_anew(
     work: Work<'_>,
     writer: &mut Writer<'_>,
@@ -192,7 +202,7 @@ fn cut_anew(
     writer.append(assembler.finish(&mut sources)?)
 }
 
-/// The digests of a run without the values that a block loses.
+/// Updates the stored digests of a run for the values that are deleted from one block.
 fn without(mut buckets: Buckets, Caught { groups, cuts }: &Caught) -> Option<Buckets> {
     for cut in cuts {
         for (group, rest) in groups.iter().zip(&cut.rest) {

@@ -1,4 +1,5 @@
-//! The counts of one shard by measurement, and how its files are divided among them.
+//! Counts the series, tag values and field values of each measurement in one shard, for `quorate usage`. It also
+//! estimates each measurement's share of the shard's disk space.
 //!
 //! Invariants: the shares of the measurements add up to the files on disk, except for rounding. The tags that are counted
 //! take at most [`MAX_TAG_BYTES`], or less if the node has little memory; further tag keys are left out.
@@ -14,12 +15,14 @@ use quorate_protocol::{
 use super::sets::{SetId, Sets};
 use crate::Unpurged;
 
-/// The most tag keys of one measurement, so that accidental keys leave room for the tags of other measurements.
+/// The most tag keys that are counted for one measurement. A measurement with many accidental keys thus cannot use up
+/// the memory for the tags of other measurements.
 const MAX_TAGS: usize = 256;
-/// The memory for all tag keys, and for one of them apart from its name.
+/// The most memory for all counted tag keys. Each key counts as the length of its name plus `TAG_BYTES`.
 const MAX_TAG_BYTES: usize = 16 << 20;
 const TAG_BYTES: usize = 128;
-/// A series takes a share of the index in proportion to the length of its key plus this.
+/// The size of the index is divided among the series by weight. The weight of a series is the length of its key plus
+/// this constant.
 const SERIES_WEIGHT: u64 = 32;
 
 /// What is known about the blocks of a measurement.
@@ -38,7 +41,8 @@ impl BlockCounts {
         self.read_bytes + self.unread_bytes
     }
 
-    /// The rows in the other blocks, if those are as dense as the ones that were read.
+    /// Estimates the rows in the blocks that were not read, assuming as many rows per byte as in the blocks that were
+    /// read.
     fn unread_rows(&self) -> u64 {
         scale(self.rows, self.unread_bytes, self.read_bytes)
     }
@@ -57,7 +61,7 @@ pub(super) struct Files {
 
 struct Measurement {
     series: SetId,
-    /// By escaped key.
+    /// The set of distinct values of each tag, by escaped tag key.
     tags: BTreeMap<Vec<u8>, SetId>,
     blocks: BlockCounts,
     index_weight: u64,
@@ -78,12 +82,12 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// The memory of the sets and the tag keys.
+    /// The memory in use, in bytes, for the tag keys and for the sets that count distinct series and tag values.
     pub(super) const fn bytes(&self) -> usize {
         self.sets.bytes() + self.tag_bytes
     }
 
-    /// Limits that memory.
+    /// Limits the memory for counting to `bytes`. The tag keys get at most half of it.
     pub(super) fn allow(&mut self, bytes: usize) {
         self.allowed = Some(MAX_TAG_BYTES.min(bytes / 2));
         self.sets.allow(bytes - self.tag_bytes.min(bytes / 2));
@@ -121,14 +125,14 @@ impl Tally {
         measurement.fresh_bytes += bytes;
     }
 
-    /// Counts a series that the index has. Each may be added once.
+    /// Counts a series from the shard's index. Call this only once for each series.
     pub(super) fn add_stored_series(&mut self, key: &[u8]) {
         self.stored_series += 1;
         self.measurement(measurement_of(key)).index_weight += key.len() as u64 + SERIES_WEIGHT;
         self.add_series(key);
     }
 
-    /// Counts a series and the values of its tags, unless they are known.
+    /// Counts a series and the values of its tags, unless they were counted before.
     pub(super) fn add_series(&mut self, key: &[u8]) {
         let at = self.position(measurement_of(key));
         let Measurement { series, tags, .. } = &mut self.measurements[at];
@@ -150,7 +154,8 @@ impl Tally {
         }
     }
 
-    /// Divides the files, with their free pages, in proportion to the blocks and the index of each measurement.
+    /// Builds the usage report. The size of the shard's files, including free pages, is divided among the measurements
+    /// in proportion to the bytes of their blocks and index entries.
     pub(super) fn into_footprint(mut self, files: &Files) -> Footprint {
         let sum = |of: fn(&Measurement) -> u64| self.measurements.iter().map(of).sum::<u64>();
         let index_weight = sum(|measurement| measurement.index_weight);
@@ -160,7 +165,8 @@ impl Tally {
             let index = scale(files.index_bytes, series, all_series);
             scale(files.disk_bytes, (blocks + index).min(used), used)
         };
-        // Density varies much more than the values per row, so the known number of rows corrects the guesses.
+        // Rows per byte vary much more than values per row, so the estimates of unread rows are the weak part. They are
+        // scaled to add up to the shard's known number of unread rows.
         let unread_rows = files.rows.saturating_sub(sum(|measurement| measurement.blocks.rows));
         let guessed_rows = sum(|measurement| measurement.blocks.unread_rows());
         let mut measurements = Vec::with_capacity(self.names.len());
@@ -184,7 +190,8 @@ impl Tally {
 }
 
 impl Measurement {
-    /// `unread_rows` is `None` if all blocks of the shard were read.
+    /// Builds the usage report of this measurement. `unread_rows` is the estimated number of its rows in the blocks
+    /// that were not read, or `None` if all blocks of the shard were read.
     fn footprint(
         &self,
         name: &[u8],
@@ -200,7 +207,9 @@ impl Measurement {
         let mut tags: Vec<TagFootprint> = self.tags.iter().map(tag).collect();
         tags.cold_sort_by(|a, b| a.key.cmp(&b.key));
         let counted = self.blocks.values + self.fresh_values;
-        // The sample misses a tiny measurement that lies within the blocks of others, but each series has a value.
+        // If only a sample of the blocks was read, it may have missed all values of a tiny measurement that shares its
+        // blocks with others. Every series has at least one value, so the estimate is never less than the number of
+        // series.
         let estimate =
             |rows| series.count().max(counted + scale(self.blocks.values, rows, self.blocks.rows));
         MeasurementFootprint {
