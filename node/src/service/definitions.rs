@@ -153,8 +153,8 @@ fn visible(
             return Some(Arc::new(Definition::User(shared_part(map, user, who)?)));
         }
         other if other.is_for_nodes() => false,
-        // This definition says how long the policy's shard groups are. A client that may only write needs it too, to
-        // plan the groups of a bulk load.
+        // This definition says that a policy allows shard groups of several weeks. A client that may only write needs
+        // it too, to plan the groups of a bulk load.
         Definition::Growth { database, .. }
             if who.permits(Role::Write) && allows(map, who, *database, Access::WRITE) =>
         {
