@@ -74,7 +74,8 @@ pub enum Definition {
     },
 }
 
-/// Identifies a definition.
+/// Identifies a *definition*: a record that the cluster stores beside its map, such as a user or a
+/// continuous query.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum DefinitionKey {

@@ -59,7 +59,8 @@ impl FuturePoints {
     }
 }
 
-/// Finds the [`FuturePoints`] of the series that has the latest point of a scan.
+/// Searches the rows of a scan for the point that lies furthest in the future. The result, a
+/// [`FuturePoints`], names that point's series and the time range of its last points.
 #[derive(Debug, Default)]
 pub struct Finder {
     /// The series that is being read.

@@ -25,7 +25,7 @@ pub struct PeerUsage {
 /// The resources that a client uses at one moment.
 #[derive(Clone, Debug)]
 pub struct Usage {
-    /// Bytes of `budget_bytes` that writes in progress take.
+    /// The bytes that writes in progress take of the client's memory budget, which is the setting `budget_bytes`.
     pub budget_bytes: usize,
     /// The number of background tasks. They send writes to owners, send the batches of writers, and follow the map.
     pub tasks: usize,

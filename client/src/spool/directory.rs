@@ -358,7 +358,8 @@ impl Directory {
                 }
                 quorate_segment::disk::replace(&*self.disk, &path, text.as_bytes())
                     .map_err(failed)?;
-                // The directory itself may be new. If its parent cannot be opened, the directory existed before.
+                // The spool may just have created its directory, so sync the parent too. A failure is ignored: a parent
+                // that this process may not open usually means that somebody else has created the directory.
                 let _ = self.disk.sync_directory(directory_of(&self.path));
                 return Ok(());
             }

@@ -2,12 +2,12 @@
 //!
 //! Invariants:
 //!
-//! - Only the failed rows are sent, with the write's final version in their shard. A row that a deletion covers keeps
-//!   the first version.
+//! - Only the failed rows are sent, with the version that the write finally had in their shard. A row that a deletion
+//!   covers keeps the version with which the write began.
 //! - A failed row that the batch lacks causes an error, and is never skipped silently.
-//! - A row that was refused permanently stays refused if another row of its series and time may be stored. Both rows
-//!   have the same version, and a tie between versions goes to the larger value. So resending one row separately could
-//!   let the earlier row win.
+//! - A row that was refused permanently stays refused if the batch has a second row of the same series and time, and
+//!   a node may have stored that one. Within a batch, the later row must win. But both rows have the same version, so if
+//!   they arrived separately, the larger value would win instead.
 //! - A resend never reports a definite failure for rows that an earlier attempt may have stored. If other rows of the
 //!   write have already reached their level, its error still reports a partial write.
 

@@ -190,8 +190,9 @@ impl ClusterMap {
             .is_some_and(|definition| matches!(**definition, Definition::Recovered(_)))
     }
 
-    /// The passwords and rights that a client, token or user was given after the cluster was
-    /// recovered from a lost Raft majority.
+    /// Lists which parts of a client's, token's or user's access, such as the password, were set
+    /// after the cluster was recovered from a lost Raft majority. Each entry names one part, and
+    /// says when it was set.
     #[must_use]
     pub fn marks(&self, holder: &Holder) -> &[(Part, SetAt)] {
         match self.definition(&DefinitionKey::Marks(holder.clone())) {

@@ -150,7 +150,7 @@ impl Condition {
         Self::TagMatches { key: copy(key), pattern: pattern.into() }
     }
 
-    /// The field relates to a constant in this way.
+    /// A condition that compares the field `name` with a constant, such as `value < 25000`.
     pub fn field(name: impl AsRef<[u8]>, comparison: Comparison, value: impl Into<Value>) -> Self {
         Self::Field { name: copy(name), comparison, value: value.into() }
     }

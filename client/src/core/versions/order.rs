@@ -230,9 +230,10 @@ impl Order {
         self.raise(self.first_unsent, above, wall);
     }
 
-    /// Returns the final version of a write in a shard, given that the shard's owners have reported an earlier write
-    /// with the version `earlier`. All unfinished writes are first raised above `earlier`. That must happen now,
-    /// because once this write is final in the shard, the writes before it can no longer be raised there.
+    /// Decides the version that a write finally has in a shard, after the shard's owners have reported a previous write
+    /// with the version `earlier`. This client's unfinished writes all get versions above `earlier` now, and not only
+    /// this one. A write that began before this one cannot get a higher version later, because it would then win over
+    /// this one.
     pub(super) fn settle(
         &mut self,
         ticket: u64,
