@@ -95,12 +95,14 @@ pub(crate) struct Dev {
 
 impl Dev {
     fn gateway_config(&self) -> Result<GatewayConfig, Fail> {
-        let mut config = GatewayConfig::default();
-        config.create_databases = true;
-        config.open = self.open;
-        config.plain = self.open;
-        // Grafana's proxy on this machine names the browser's address.
-        config.trusts_local_proxies = true;
+        let mut config = GatewayConfig {
+            create_databases: true,
+            open: self.open,
+            plain: self.open,
+            // Grafana's proxy on this machine names the browser's address.
+            trusts_local_proxies: true,
+            ..GatewayConfig::default()
+        };
         files::limit_connections(&mut config);
         Gateway::check(self.listen, &config).map_err(explain)?;
         Ok(config)
