@@ -46,6 +46,8 @@ services:
             until [ -e $$QUORATE_DIR/cluster.json ]; do sleep 1; done
             # If n1 has lost the CA, which shows only once it has returned, the members run without their invitations.
             [ -e $$QUORATE_DIR/pki/ca.key ] || break
+            # n1 opens its port only after it has created the users. A node that joined sooner would refuse their passwords.
+            until bash -c ': < /dev/tcp/n1/8086' 2> /dev/null; do sleep 1; done
             quorate invite $$name --advertise $$name > /invitations/.new && mv /invitations/.new /invitations/$$name || sleep 1
           done
         done

@@ -61,6 +61,11 @@ class Cluster:
     def wait_for_copies(self) -> None:
         wait_until("all copies", lambda: self.machine.attempt(f"docker exec {self.container('n2')} {WAIT}").returncode == 0)
 
+    def logged_at(self, service: str, words: str) -> str:
+        """The time of a service's first log line with these words, in a form that sorts by time."""
+        lines = self.machine.run(f"docker logs --timestamps {self.container(service)} 2>&1").splitlines()
+        return min(line.split()[0] for line in lines if words in line)
+
     def lose(self, service: str) -> None:
         self.machine.run(f"docker rm --force {self.container(service)} {self.container('invite')}")
         self.machine.run(f"docker volume rm {self.machine.name}_{service}")
@@ -128,6 +133,20 @@ def faults(machine: Machine) -> str:
         cluster.compose("down")
         cluster.compose("up --detach")
     return f"{len(load.promised())} acknowledged points are on every node"
+
+
+def slow_first_start(machine: Machine) -> str:
+    """A node that joined during the first start of n1 would refuse the users that n1 has yet to create."""
+    cluster = Cluster(machine)
+    script = machine.home / "users.iql"
+    script.write_text("".join(f"CREATE USER u{number} WITH PASSWORD 'secret';\n" for number in range(40)))
+    script.chmod(0o644)
+    mount = f'"{script}:/docker-entrypoint-initdb.d/users.iql:ro"'
+    cluster.file.write_text(cluster.file.read_text().replace('volumes: ["n1:', f'volumes: [{mount}, "n1:', 1))
+    with cluster.loaded():
+        # Only the node that follows the first start logs its memory.
+        assert cluster.logged_at("n1", "quorate::memory") < cluster.logged_at("invite", "is only for n1")
+    return "no node is invited before the first start is over"
 
 
 def lost_volumes(machine: Machine) -> str:
