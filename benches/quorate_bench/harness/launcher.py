@@ -182,4 +182,6 @@ class Cluster(System):
         self.command("status", "--wait", "healthy", "--members", len(self.nodes), "--timeout", timeout, host=host)
 
     def wait_finished(self) -> None:
+        # A shard has no file before its first fold, so a node would count as finished until then.
+        wait_until("the folds", self.is_folded, pause=0.5)
         wait_until("the dense passes", lambda: all(node.is_finished() for node in self.nodes))
