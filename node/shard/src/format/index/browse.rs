@@ -86,8 +86,8 @@ pub(crate) enum Next {
 
 /// A pass over the index.
 pub(crate) struct Browser {
-    /// The prefix of all keys to visit.
-    within: Vec<u8>,
+    /// The prefix of all keys to visit, or `None` for the whole index.
+    within: Option<Vec<u8>>,
     /// The first key that was not visited yet.
     from: Vec<u8>,
 }
@@ -96,10 +96,14 @@ impl Browser {
     /// A pass over one escaped measurement, or over all. It skips those that sort before `least`, which must have no zero,
     /// and be too short to be truncated.
     pub(crate) fn new(measurement: Option<&[u8]>, least: &[u8]) -> Self {
-        let mut within = Vec::new();
-        measurement.into_iter().for_each(|name| put_name(&mut within, name));
+        let within = measurement.map(|name| {
+            let mut prefix = Vec::new();
+            put_name(&mut prefix, name);
+            prefix
+        });
         // LMDB does not accept an empty key.
-        Self { from: within.as_slice().max(least).max(&[0]).to_vec(), within }
+        let from = within.as_deref().unwrap_or(&[0]).max(least).to_vec();
+        Self { within, from }
     }
 
     /// Visits some more chunks, or fewer if `should_pause` says so, and returns whether the pass is over.
@@ -116,7 +120,7 @@ impl Browser {
             let mut entries = AllEntries::new(txn, index, Bound::Included(&self.from))?;
             while let Some(entry) = entries.next() {
                 let (key, rest) = &entry?;
-                if !key.starts_with(&self.within) {
+                if self.within.as_ref().is_some_and(|prefix| !key.starts_with(prefix)) {
                     break;
                 }
                 let (list, first) = key.split_last_chunk().ok_or(MdbError::Corrupted)?;

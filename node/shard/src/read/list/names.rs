@@ -29,6 +29,12 @@ impl Names {
         &self.after
     }
 
+    /// Whether this name belongs to an earlier round.
+    pub(super) fn is_behind(&self, name: &[u8]) -> bool {
+        // An empty slice has no valid address. On processors with AVX-512, that makes glibc's `memcmp` many times slower.
+        if self.after.is_empty() { name.is_empty() } else { name <= &self.after[..] }
+    }
+
     /// Whether this name and all later ones belong to later rounds.
     pub(super) fn is_beyond(&self, name: &[u8]) -> bool {
         self.ceiling.as_ref().is_some_and(|ceiling| name >= &ceiling[..])
@@ -36,7 +42,7 @@ impl Names {
 
     pub(super) fn add(&mut self, name: &[u8]) {
         let is_repeated = self.names.last().is_some_and(|last| last == name);
-        if name <= &self.after[..] || self.is_beyond(name) || is_repeated {
+        if self.is_behind(name) || self.is_beyond(name) || is_repeated {
             return;
         }
         self.names.push(Bytes::copy_from_slice(name));

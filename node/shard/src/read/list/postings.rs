@@ -123,7 +123,7 @@ fn judge(
     }
     name.truncate(start);
     escape_tag(&mut name, value);
-    if name[..] <= names.after()[..] {
+    if names.is_behind(&name) {
         let after = names.after().strip_prefix(&name[..start]);
         return Some((None, after.map_or(Next::Tag, |after| skip(value, after))));
     }

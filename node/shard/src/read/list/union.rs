@@ -167,13 +167,13 @@ impl Stepped for Merger {
     type Item = Bytes;
 
     fn step(&mut self, _: &mut Access, ready: &mut Ready<Bytes>) -> Result<bool, ShardError> {
-        let cursors = self.cursors.iter().enumerate();
-        let Some((index, least)) = cursors.min_by_key(|(_, cursor)| &cursor.frontier) else {
-            return Ok(self.deliver(Frontier::End, ready));
+        // No frontier is less than the delivered name, so the search for the least one can stop at the first that equals it.
+        let delivered = Frontier::Through(self.delivered.clone());
+        let Some(index) = self.cursors.iter().position(|cursor| cursor.frontier == delivered)
+        else {
+            let least = self.cursors.iter().map(|cursor| &cursor.frontier).min();
+            return Ok(self.deliver(least.cloned().unwrap_or(Frontier::End), ready));
         };
-        if least.frontier > Frontier::Through(self.delivered.clone()) {
-            return Ok(self.deliver(least.frontier.clone(), ready));
-        }
         let visit = match self.visit.take() {
             Some(visit) => visit,
             None => self.begin_round(index)?,
