@@ -8,7 +8,7 @@
 //! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
 //! Those of ad405003 and 2d010386 add users, a continuous query, a subscription, and a field with another type in each policy.
 //! Those of 5bd61798 and b73c4803 have the same contents, with all their shards in format 2. That of ed3c11fa adds a
-//! saved rewrite.
+//! saved rewrite, and that of 8443fb9b the place at which each directory has served.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -219,19 +219,29 @@ fn the_data_of_b73c4803_opens_whole_with_its_users_queries_and_types() {
     real(async { check_with_definitions(reopen("b73c4803").await).await });
 }
 
+/// Undoes the rewrite that a release has saved, and then checks the rest of its data.
+async fn check_with_rewrite(cluster: Processes) {
+    let saved = cluster.root().join("mends/mend-1");
+    let rewritten = cluster.quorate(&["export", "mended"]).await;
+    assert!(rewritten.stdout.contains("kWh,id=1 "), "{}", rewritten.stderr);
+
+    let ended = cluster.quorate(&["rewrite", "--undo", saved.to_str().unwrap(), "--yes"]).await;
+    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    check_export(&cluster, &["mended"], "mended.lp").await;
+
+    check_with_definitions(cluster).await;
+}
+
 #[test]
 #[ignore = "slow"]
 fn the_data_of_ed3c11fa_opens_whole_and_its_rewrite_is_undone() {
-    real(async {
-        let cluster = reopen("ed3c11fa").await;
-        let saved = cluster.root().join("mends/mend-1");
-        let rewritten = cluster.quorate(&["export", "mended"]).await;
-        assert!(rewritten.stdout.contains("kWh,id=1 "), "{}", rewritten.stderr);
-        let ended = cluster.quorate(&["rewrite", "--undo", saved.to_str().unwrap(), "--yes"]).await;
-        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-        check_export(&cluster, &["mended"], "mended.lp").await;
-        check_with_definitions(cluster).await;
-    });
+    real(async { check_with_rewrite(reopen("ed3c11fa").await).await });
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_data_of_8443fb9b_opens_whole_at_another_place() {
+    real(async { check_with_rewrite(reopen("8443fb9b").await).await });
 }
 
 #[test]
