@@ -165,7 +165,7 @@ fn small_files(cluster: &Cluster, node: NodeId) -> Vec<PathBuf> {
     files.retain(|path| quorate_node::segment::name::parse(&name_of(path)).is_none());
     // A stop removes the file `running`.
     files.retain(|path| !path.starts_with(data.join("journal")) && !path.ends_with("running"));
-    files.extend(["LOCK", "reset.key", META, "meta/lock.mdb"].map(|name| data.join(name)));
+    files.extend(["LOCK", "reset.key", META].map(|name| data.join(name)));
     files.push(cluster_file(data));
     files
 }

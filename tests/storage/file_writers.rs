@@ -48,7 +48,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "a note with a checksum, which proves nothing if it is torn",
     ),
     ("node/queues/src/journal/spare.rs", "reused segments"),
-    ("node/queues/src/lmdb/files.rs", "a lock"),
+    ("node/queues/src/lmdb/lock.rs", "a lock"),
     ("node/cli/src/bench/", "scratch files"),
     ("node/cli/src/children.rs", "a log"),
     ("node/cli/src/dev/directory.rs", "a lock"),

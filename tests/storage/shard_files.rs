@@ -126,7 +126,7 @@ fn bytes_changed_anywhere_in_the_file_are_never_served_as_values() {
     });
 }
 
-/// LMDB writes `lock.mdb` through a memory map, which raises SIGBUS on a full disk. A first write of `data.mdb` that
+/// LMDB writes its lock file through a memory map, which raises SIGBUS if that lacks space. A first write of `data.mdb` that
 /// was cut short must not block the shard for ever either.
 #[test]
 fn a_disk_with_any_little_room_left_never_ends_the_process() {

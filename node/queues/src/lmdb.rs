@@ -2,7 +2,7 @@
 //! repository.
 //!
 //! Invariants: write transactions run only with default flags, so that every commit is synced (no writable map, no `NO_SYNC`).
-//! heed refuses to open a path twice in one process. The map is resized only while this process has no transaction,
+//! A `Claim` keeps a process from opening a path twice. The map is resized only while this process has no transaction,
 //! because every transaction holds a shared lock in [`Environment`]. If a map cannot grow, the environment is closed,
 //! and the next transaction opens it again. LMDB maps only files that have passed an [`Audit`]. An environment that
 //! is open for reading only has no lock file, so it is closed and opened again, without any transaction, before a write.
@@ -11,6 +11,7 @@
 mod audit;
 mod error;
 mod files;
+mod lock;
 mod page;
 
 use std::{
@@ -28,9 +29,11 @@ use heed::{
 use quorate_memory::ignore_poison;
 
 pub use self::error::EnvError;
+use self::lock::{Claim, SHARED_MEMORY};
 pub use self::{
     audit::{Audit, last_commits},
-    files::{allocate, is_uninitialized, lock_bytes, move_lock, read_through, remove_lock},
+    files::{allocate, is_uninitialized, read_through},
+    lock::{lock_bytes, move_lock, remove_lock},
 };
 use crate::disk::is_full;
 
@@ -73,6 +76,8 @@ enum WriteFailure {
 struct Opened<const N: usize> {
     env: Env<WithoutTls>,
     tables: [Table; N],
+    /// This field comes last, so that it is dropped after the environment is closed.
+    _claim: Claim,
 }
 
 /// An open environment with `N` tables, whose map grows on demand.
@@ -98,11 +103,15 @@ impl<const N: usize> Opened<N> {
     fn open(path: &Path, limits: EnvLimits, names: [&str; N]) -> Result<Self, EnvError> {
         let wrap = |source| open_error(path, source);
         let dbs = u32::try_from(N).unwrap_or(u32::MAX);
+        let claim = Claim::take(path).map_err(wrap)?;
         let is_new = files::create_data(path, write_meta_pages).map_err(wrap)?;
-        files::renew_lock(path, limits.readers).map_err(|error| wrap(error.into()))?;
+
         let mut map = round_up(limits.map_bytes);
         loop {
-            let env = open(path, map, dbs, limits.readers).map_err(wrap)?;
+            let open_in = |directory: &Path| open(directory, map, dbs, limits.readers);
+            let env = claim.with_lock_file(Path::new(SHARED_MEMORY), limits.readers, open_in);
+            let env = env.map_err(wrap)?;
+
             // A table that is missing from a used file has a damaged name. Creating it would hide its entries.
             let tables = match env.info().last_txn_id {
                 0 if is_new => create_tables(&env, names),
@@ -113,7 +122,7 @@ impl<const N: usize> Opened<N> {
             };
             match tables {
                 Ok(tables) => {
-                    let opened = Self { env, tables };
+                    let opened = Self { env, tables, _claim: claim };
                     opened.lengthen().map_err(wrap)?;
                     return Ok(opened);
                 }
@@ -127,6 +136,7 @@ impl<const N: usize> Opened<N> {
 
     fn open_read_only(path: &Path, names: [&str; N]) -> Result<ReadOnly<Self>, EnvError> {
         let wrap = |source| open_error(path, source);
+        let claim = Claim::take(path).map_err(wrap)?;
         let file = path.join(files::DATA).metadata().map_err(|e| wrap(e.into()))?;
         let map = round_up(usize::try_from(file.len()).unwrap_or(usize::MAX));
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
@@ -141,8 +151,10 @@ impl<const N: usize> Opened<N> {
         if env.info().last_txn_id == 0 {
             return Ok(ReadOnly::Unwritten);
         }
-        let tables = open_tables(&env, names).map_err(wrap)?;
-        Ok(tables.map_or(ReadOnly::Incomplete, |tables| ReadOnly::Whole(Self { env, tables })))
+        let Some(tables) = open_tables(&env, names).map_err(wrap)? else {
+            return Ok(ReadOnly::Incomplete);
+        };
+        Ok(ReadOnly::Whole(Self { env, tables, _claim: claim }))
     }
 
     /// Extends a file that ends before its last page. The audit has shown that the missing pages are free.
@@ -169,7 +181,7 @@ pub fn open(path: &Path, map: usize, dbs: u32, readers: u32) -> heed::Result<Env
     options.map_size(map).max_dbs(dbs).max_readers(readers);
     // SAFETY: a map is undefined behaviour only if something other than LMDB writes to the file
     // while it is open. The file lies in the node's data directory, which one node locks for
-    // itself, and heed refuses a second opening in this process.
+    // itself, and a `Claim` or heed refuses a second opening in this process.
     unsafe { options.open(path) }
 }
 
@@ -383,7 +395,7 @@ impl<const N: usize> Environment<N> {
     /// The part of [`Self::read`] that is compiled once, and not for each caller.
     #[inline(never)]
     fn snapshot(&self, body: &mut dyn FnMut(&RoTxn<'_>, &[Table; N])) -> Result<(), EnvError> {
-        self.with(|Opened { env, tables }| {
+        self.with(|Opened { env, tables, .. }| {
             let txn = match env.read_txn() {
                 Err(heed::Error::Mdb(MdbError::ReadersFull)) => {
                     env.clear_stale_readers().map_err(|e| self.wrap(e))?;
@@ -518,7 +530,7 @@ impl<const N: usize> Environment<N> {
 }
 
 fn try_write<const N: usize>(
-    Opened { env, tables }: &Opened<N>,
+    Opened { env, tables, .. }: &Opened<N>,
     body: &mut Change<'_, N>,
 ) -> Result<(), WriteFailure> {
     let mut txn = env.write_txn().map_err(WriteFailure::Body)?;

@@ -1,26 +1,22 @@
 //! Creates and replaces the files of an LMDB environment, in the cases that LMDB does not handle safely.
 //!
-//! Invariants: `lock.mdb` is a new file at each opening, and has its disk space before LMDB maps it. LMDB writes that
-//! file through memory, where a full disk or a bad sector would kill the process. A `data.mdb` gets its name only when
-//! its meta pages are durable. A file that an older version has left without meta pages is replaced, because LMDB would
-//! refuse it for ever.
+//! Invariants: a `data.mdb` gets its name only when its meta pages are durable. A file that an older version has left
+//! without meta pages is replaced, because LMDB would refuse it for ever.
 
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{FileExt, MetadataExt},
+    os::unix::fs::FileExt,
     path::Path,
 };
 
 use rustix::{fs::FallocateFlags, io::Errno};
 
 use super::{EnvError, page};
-use crate::disk::{self, Disk, SystemDisk, is_full};
+use crate::disk::{self, Disk, SystemDisk};
 
 /// The file that has all committed data.
 pub(super) const DATA: &str = "data.mdb";
-const LOCK: &str = "lock.mdb";
-const LOCK_DRAFT: &str = "lock.new";
 
 /// The minimum size of LMDB's two meta pages.
 const META_BYTES: u64 = 2 * 4096;
@@ -64,49 +60,6 @@ pub(super) fn create_data(
 /// Makes the name of an existing `data.mdb` durable.
 pub(super) fn sync_name(path: &Path) -> heed::Result<()> {
     Ok(SystemDisk.sync_directory(path)?)
-}
-
-/// The disk space that a lock file needs.
-#[doc(hidden)]
-pub fn lock_bytes(readers: u32) -> u64 {
-    // Each reader slot takes 64 bytes. Add room for the header, and round up to whole pages.
-    (u64::from(readers) * 64 + 1024).next_multiple_of(4096)
-}
-
-/// Moves the lock file of one closed environment to another that has none. If that fails, the other needs free space to open.
-#[doc(hidden)]
-pub fn move_lock(from: &Path, to: &Path) {
-    if !to.join(LOCK).exists() {
-        let _ = fs::rename(from.join(LOCK), to.join(LOCK));
-    }
-}
-
-/// Replaces the lock file, in which readers register. If the disk is full, the old file is used if it has its disk
-/// space. LMDB then initialises it again, because no other process has it open.
-pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
-    let bytes = lock_bytes(readers);
-    let lock = path.join(LOCK);
-    let draft = path.join(LOCK_DRAFT);
-    let renewed = (|| {
-        let file = File::create(&draft)?;
-        // The file's length stays 0, because LMDB derives the number of slots from it.
-        allocate(&file, 0, bytes)?;
-        fs::rename(&draft, &lock)
-    })();
-    match renewed {
-        Err(error) if is_full(&error) => {
-            // A failed removal is harmless, because the new file has no disk space.
-            let _ = fs::remove_file(&draft);
-            let has_room = fs::metadata(&lock).is_ok_and(|meta| meta.blocks() * 512 >= bytes);
-            if has_room { Ok(()) } else { Err(error) }
-        }
-        other => other,
-    }
-}
-
-/// Removes the lock file of an environment that nobody has open. If that fails, the file only takes some room.
-pub fn remove_lock(path: &Path) {
-    let _ = fs::remove_file(path.join(LOCK));
 }
 
 /// Allocates disk space for a range of a file, also after its end, without changing its length or content. It does

@@ -143,7 +143,7 @@ fn what_is_in_reserve_can_be_written_while_the_disk_is_full() {
 }
 
 #[test]
-fn a_file_to_which_nothing_was_committed_and_a_damaged_lock_file_are_recreated() {
+fn a_file_to_which_nothing_was_committed_is_recreated_and_a_damaged_lock_file_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("data.mdb"), [0; 4096]).unwrap();
     fs::write(dir.path().join("lock.mdb"), [0x5a; 9000]).unwrap();

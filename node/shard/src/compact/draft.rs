@@ -118,7 +118,7 @@ pub(super) fn install(
         store.probe.at(Step::Replace)?;
         // The link keeps the old file alive. Otherwise the rename would free all of it while no shard can be opened.
         let _ = fs::hard_link(path.join(DATA), draft.join(OLD));
-        // A finished shard has no lock file. The new file needs one to be opened, also while the disk is full.
+        // A finished shard has no lock file. Without shared memory, the new file needs one, also while the disk is full.
         lmdb::move_lock(&draft, &path);
         move_file(store, &draft, &path)?;
         store.open.marks.set(slot.id, mark);

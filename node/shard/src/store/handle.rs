@@ -153,7 +153,7 @@ impl OpenShard {
             self.env.is_writable() && self.state().ok()?.runs.iter().any(|run| run.dense);
         let Self { env, path, stamp, .. } = self;
         drop(env);
-        // The lock file takes as much room as the rows of a small shard. Others keep it, so that they open on a full disk.
+        // A lock file on disk takes as much room as the rows of a small shard. Others keep it, so that they open on a full disk.
         if is_finished {
             remove_lock(&path);
         }

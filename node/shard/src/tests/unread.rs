@@ -9,23 +9,23 @@ use std::{
 use quorate_protocol::id::{Sequence, ShardId, Version};
 
 use super::support::*;
-use crate::{AdmitError, EnvError, ScanFilter, ShardError, ShardStore};
+use crate::{
+    AdmitError, EnvError, ScanFilter, ShardError, ShardStore,
+    lmdb::{Environment, ReadOnly},
+};
 
 const OTHER: ShardId = ShardId(8);
 
-/// Keeps a shard from being opened, without damaging it.
-struct Obstacle(PathBuf);
+/// Keeps a shard from being opened, without damaging it. A process cannot open an environment twice.
+struct Obstacle(ReadOnly<Environment<0>>);
 
 impl Obstacle {
     fn put(root: &Path) -> Self {
-        let at = root.join(SHARD.to_string()).join("lock.mdb");
-        fs::remove_file(&at).unwrap();
-        fs::create_dir(&at).unwrap();
-        Self(at)
+        Self(Environment::open_read_only(&root.join(SHARD.to_string()), []).unwrap())
     }
 
     fn clear(self) {
-        fs::remove_dir(self.0).unwrap();
+        drop(self.0);
     }
 }
 
