@@ -45,6 +45,8 @@ const PAYLOAD: usize = 32;
 /// A rewrite numbers its records so that the last one has this sequence. A file that ends earlier was cut. Released
 /// versions begin at 1, and their files promise nothing.
 const LAST_REWRITTEN: u64 = 1 << 32;
+/// Each widening of a mark appends a record. After this many, or as many as there are marks, the file is rewritten.
+const MAX_APPENDED: u64 = 4096;
 const LIMITS: Limits = Limits { group_bytes: 1 << 20, queue_bytes: 1 << 20 };
 
 /// Why an owner may lack data.
@@ -52,7 +54,7 @@ const LIMITS: Limits = Limits { group_bytes: 1 << 20, queue_bytes: 1 << 20 };
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MarkReason {
-    /// The owner's hint reached the age limit.
+    /// The owner's hint reached the age limit, or its disk space was needed.
     HintExpired,
     /// The owner's hint was refused, because a queue or a disk was full.
     HintRefused,
@@ -454,9 +456,12 @@ impl MarksLog {
         // A cut that takes appended records looks like a crash before their sync. Comparisons find what those marks stood
         // for, but they do not find damage, so a mark of damage goes into a rewrite.
         let has_damage = group.iter().any(|mark| mark.reason == MarkReason::Damaged);
-        let Some(writer) = self.writer.as_mut().filter(|_| !has_damage) else {
+        let appended = self.next_record.saturating_sub(LAST_REWRITTEN);
+        let is_long = appended > MAX_APPENDED.max(self.live.locked().marks.len() as u64);
+        let Some(writer) = self.writer.as_mut().filter(|_| !has_damage && !is_long) else {
             return self.rewrite(group);
         };
+
         let mut next_record = self.next_record;
         for mark in group {
             push(writer, &mut next_record, mark);

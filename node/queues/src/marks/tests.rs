@@ -64,6 +64,25 @@ fn marks_are_stored_as_specified() {
 }
 
 #[tokio::test]
+async fn a_mark_that_widens_with_every_write_does_not_grow_the_file() {
+    let disk = MemoryDisk::new();
+    let marks = open(disk.clone());
+    let length = || disk.content(&Path::new("/handoff").join(FILE)).unwrap().len();
+    let period = MAX_APPENDED.cast_signed();
+
+    for time in 0..period {
+        marks.add(mark(1, time, time)).await.unwrap();
+    }
+    let longest = length();
+    for time in period..period * 5 / 2 {
+        marks.add(mark(1, time, time)).await.unwrap();
+    }
+
+    assert!(length() < longest, "{} bytes after {longest}", length());
+    assert_eq!(open(disk.crash(Keep::Synced)).list(), [mark(1, 0, period * 5 / 2 - 1)]);
+}
+
+#[tokio::test]
 async fn a_covered_mark_writes_nothing() {
     let disk = FaultDisk::new(Arc::new(MemoryDisk::new()));
     let marks = open(disk.clone());
