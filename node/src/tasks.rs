@@ -11,6 +11,7 @@ pub(crate) mod directory;
 pub(crate) mod forgetting;
 pub(crate) mod grown_groups;
 mod held_groups;
+pub(crate) mod hint_space;
 pub(crate) mod large_groups;
 pub(crate) mod lifecycle;
 pub(crate) mod moves;
@@ -169,15 +170,11 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
 /// Expires old hints, and counts those in quarantine. It has its own timer, so that no delivery can delay it.
 pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
     let mut timer = cx.ticks().every(cx.config.expiry());
-    let range_of = |bytes: &[u8]| {
-        let batch = EncodedBatch::parse(Bytes::copy_from_slice(bytes)).ok()?;
-        Some((batch.header().min_time, batch.header().max_time))
-    };
     loop {
         handoff.count_quarantines().await;
         timer.tick().await;
         let Some(now) = cx.clocks.trusted() else { continue };
-        match handoff.expire(now, &marks, range_of).await {
+        match handoff.expire(now, &marks, time_range).await {
             Ok(given_up) if given_up.expired + given_up.quarantined > 0 => {
                 tracing::warn!(given_up.expired, given_up.quarantined, "hints were too old");
             }
@@ -185,6 +182,12 @@ pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks:
             Err(error) => tracing::warn!(%error, "old hints could not be given up"),
         }
     }
+}
+
+/// The first and last point time of a hint.
+fn time_range(bytes: &[u8]) -> Option<(i64, i64)> {
+    let batch = EncodedBatch::parse(Bytes::copy_from_slice(bytes)).ok()?;
+    Some((batch.header().min_time, batch.header().max_time))
 }
 
 /// Drops the shards that the map has known and no longer has.

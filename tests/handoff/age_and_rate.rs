@@ -19,7 +19,7 @@ use quorate_tests::harness::{
         wait_until,
     },
     process::Processes,
-    raw::{Raw, encode, send},
+    raw::{Raw, encode, hint_only_copy, send},
 };
 use tokio::time::{Instant, sleep};
 
@@ -111,6 +111,12 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
             write(&client, "broken", &[sample(1, n)], options, &ledger).await.unwrap();
         }
         assert!(client.settle(TIME_LIMIT).await);
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let holder = raw.connect(&map, ONE).await;
+        for n in 1..=3 {
+            let write = encode(&map, "broken", &[sample(1, n)], Version(1));
+            hint_only_copy(&holder, THREE, write).await;
+        }
         // Nearly all on one node.
         let held = total(&queues(&client, &[ONE, TWO]).await.unwrap());
         assert!(held.pending >= 803, "{held:?}");
@@ -125,7 +131,8 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
         sleep(Duration::from_secs(120)).await;
         let sum = total(&queues(&client, &[ONE, TWO]).await.unwrap());
         assert_eq!((sum.pending, sum.expired + sum.quarantined), (0, held.pending), "{sum:?}");
-        assert!(sum.quarantined >= 3 && sum.expired >= 797, "{sum:?}");
+        // A hint beside a stored copy is not the only one, whatever the level of its write.
+        assert!(sum.quarantined == 3 && sum.expired >= 803, "{sum:?}");
         // Repair brings the points of the expired hints.
         wait_for("equal replicas", TIME_LIMIT, async || {
             let replicas = exports(&client, "broken", &cluster.ids()).await;

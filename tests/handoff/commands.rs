@@ -124,13 +124,14 @@ fn operators_see_check_export_retry_and_drop_hints() {
             let options = WriteOptions::default();
             write(&client, "db", &[sample(1, n)], &options, &ledger).await.unwrap();
         }
-        for n in 1..=ANY {
-            let any = WriteOptions::at(Level::Any);
-            write(&client, "db", &[sample(2, n)], &any, &ledger).await.unwrap();
-        }
         assert!(client.settle(TIME_LIMIT).await);
         let raw = Raw::new(Env::system(), cluster.client_credentials());
         let connection = raw.connect(&client.map(), ONE).await;
+        for n in 1..=ANY {
+            let version = Version(EPOCH.cast_unsigned() + n);
+            let write = raw::encode(&client.map(), "db", &[sample(2, n)], version);
+            raw::hint_only_copy(&connection, THREE, write).await;
+        }
         for n in 1..=2 {
             let (request, bytes) = refused(&client, n);
             let written = raw::send(&connection, &request, &bytes).await;

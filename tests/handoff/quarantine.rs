@@ -11,7 +11,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{sample, write},
-    observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, wait_drained, wait_for, wait_healthy},
 };
 
 const ONE: NodeId = NodeId(1);
@@ -41,15 +41,13 @@ fn the_status_and_the_notice_end_with_the_retry_of_the_last_hint() {
         let mut cluster = Cluster::simulated_with(plan, 10_803).await;
         let client = cluster.client().await;
         let ledger = Ledger::new();
-        create_database(&client, "db", 3).await;
-        write(&client, "db", &[sample(0, 0)], &WriteOptions::at(Level::All), &ledger)
-            .await
-            .unwrap();
+        // Each point has one owner, so those of node three rest on hints alone.
+        create_database(&client, "db", 1).await;
+        let points = |time| (0..30).map(|writer| sample(writer, time)).collect::<Vec<_>>();
+        write(&client, "db", &points(0), &WriteOptions::at(Level::All), &ledger).await.unwrap();
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
-        write(&client, "db", &[sample(0, 1)], &WriteOptions::at(Level::Any), &ledger)
-            .await
-            .unwrap();
+        write(&client, "db", &points(1), &WriteOptions::at(Level::Any), &ledger).await.unwrap();
         let on_both = ["n1, n2: 1 quarantined hint for node n3 may be the only", "2 hints are in"];
         wait_for_problems(&client, &on_both).await;
 
@@ -71,7 +69,7 @@ fn the_status_and_the_notice_end_with_the_retry_of_the_last_hint() {
         let json = describe(&status);
         assert_eq!(json["hints"]["quarantined"], 2, "the released key is a total");
         assert_eq!(json["queues"][0]["in_quarantine"], 0, "{json}");
-        ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
+        ledger.check(&[(NodeId(0), export(&client, "db", None).await.unwrap())]).assert_whole();
         cluster.finish().await;
     });
 }

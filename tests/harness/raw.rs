@@ -195,3 +195,11 @@ pub async fn remove_node(connection: &Arc<Connection>, node: NodeId) {
     let reply = connection.exchange(&request, change, deadline, 1 << 20).await;
     assert_eq!(reply.unwrap().0.outcome, Outcome::Done);
 }
+
+/// Gives a node a hint that is the only copy of a point, as a write at level `any` does while all owners are down.
+pub async fn hint_only_copy(holder: &Arc<Connection>, target: NodeId, write: (Write, Bytes)) {
+    let (request, batch) = write;
+    let request = Write { store: false, any: true, hint_for: vec![target], ..request };
+    let written = send(holder, &request, &batch).await;
+    assert_eq!(written.hints[0].answer.error, None);
+}

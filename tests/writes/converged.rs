@@ -134,13 +134,19 @@ fn a_hint_that_has_grown_too_old_is_no_copy() {
         let ledger = Ledger::new();
         let plan = Plan::of(3).configured(|_, config| config.handoff.max_age_seconds = 60);
         let (mut cluster, client) = start(plan, 702, &ledger).await;
+        create_database(&client, "single", 1).await;
+        let points: Vec<_> = (0..30).map(|writer| sample(writer, 0)).collect();
+        write(&client, "single", &points, &WriteOptions::at(Level::All), &Ledger::new())
+            .await
+            .unwrap();
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let (quorum, holder) = missed(&client, 1, Level::Quorum, &ledger).await;
-        let (any, _) = missed(&client, 2, Level::Any, &ledger).await;
+        let any = WriteOptions::at(Level::Any);
+        let any = write(&client, "single", &points, &any, &Ledger::new()).await.unwrap();
         sleep(Duration::from_secs(150)).await;
         lacks(&client, &quorum, Lacking::Expired { holder }).await;
-        // Both of its holders have set it aside.
+        // The points of node three rest on hints alone, which both holders have set aside.
         let said = ask(&client, &any, 3_600).await.0.unwrap_err();
         assert!(matches!(said.reason, Lacking::Quarantined { .. }), "{said}");
         cluster.finish().await;

@@ -130,6 +130,7 @@ impl Call<'_> {
                     from,
                     to,
                     renewed: false,
+                    is_stored: false.into(),
                     gate: Gate::default(),
                     coverage: Coverage::default(),
                     refusals: Refusals::default(),

@@ -25,7 +25,7 @@ mod after_answers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use bytes::Bytes;
@@ -81,6 +81,8 @@ pub(crate) struct Part {
     /// Whether an earlier attempt may have stored this part. Such an attempt went to the shard's previous owners, or
     /// had a lower version.
     pub(crate) renewed: bool,
+    /// Set once an owner has stored the part. From then on, no hint is its only copy.
+    pub(crate) is_stored: AtomicBool,
     /// Whether hints may still be placed.
     pub(crate) gate: Gate,
     /// The rows that nodes have so far reported as covered by a deletion.
@@ -100,6 +102,7 @@ impl Part {
             owners: self.owners.clone(),
             bytes: self.bytes.clone(),
             renewed: true,
+            is_stored: AtomicBool::new(false),
             gate: Gate::default(),
             coverage: Coverage::default(),
             refusals: Refusals::default(),

@@ -74,6 +74,7 @@ mod tests {
             from: 0,
             to: 0,
             renewed: false,
+            is_stored: false.into(),
             gate: Gate::default(),
             coverage: Coverage::default(),
             refusals: Refusals::default(),

@@ -7,7 +7,7 @@
 //!
 //! Where to start reading: `queue.rs` has the state that readers share, `reading.rs` and `pick.rs` hand hints out, and
 //! `log.rs` appends them. `record_outcome.rs` records how hints end, in `accounts.rs` and `undelivered.rs`, which
-//! `ledger.rs` stores. `open.rs` opens everything at the start, and `space.rs` has the limits. The operator's commands
+//! `ledger.rs` stores. `open.rs` opens everything at the start. `space.rs` has the limits, and `shed.rs` gives space back. The operator's commands
 //! are in `inspect.rs`, `tally.rs`, `census.rs`, `verify.rs`, `retry.rs` and `discard.rs`, and in `stopped.rs` for a
 //! stopped node.
 
@@ -29,6 +29,7 @@ mod reading;
 mod record_outcome;
 mod remaining;
 mod retry;
+mod shed;
 mod space;
 mod stats;
 mod stopped;
@@ -41,7 +42,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -124,8 +125,7 @@ impl Handoff {
         executor: Executor,
         losses: Losses,
     ) -> Result<(Self, OpenReport), HandoffError> {
-        let (changed, _) = watch::channel(0);
-        let shared = Arc::new(Shared { queues: Mutex::default(), changed });
+        let shared = Arc::new(Shared::new());
         let limits = Limits { group_bytes: config.group_bytes, queue_bytes: config.queue_bytes };
         let mut log = HandoffLog {
             config: config.clone(),
@@ -356,6 +356,23 @@ impl Handoff {
     #[must_use]
     pub fn pending(&self, target: NodeId) -> u64 {
         self.shared.queue(target).map_or(0, |queue| queue.state().accounts.pending())
+    }
+
+    /// Each target, with the sequence that its next hint will get.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_sequences(&self) -> Vec<(NodeId, Sequence)> {
+        let next = |queue: &Arc<Queue>| (queue.target, Sequence(queue.state().accounts.next()));
+        self.shared.all().iter().map(next).collect()
+    }
+
+    /// As [`pending`](Self::pending), of the hints before the sequence `end`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pending_before(&self, target: NodeId, end: Sequence) -> u64 {
+        let Some(queue) = self.shared.queue(target) else { return 0 };
+        let ranges = queue.state().accounts.pending_in(0..end.0);
+        ranges.iter().map(|range| range.end - range.start).sum()
     }
 
     /// The figures of every queue.

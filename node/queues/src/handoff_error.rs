@@ -64,6 +64,14 @@ pub enum HandoffError {
     /// The sender went away while its hint waited for room; nothing was stored.
     #[error("the sender of a hint went away while the hint waited for the disk")]
     Unwanted,
+    /// The queues take their share of the disk, and the rest is for the node's own copies; nothing was stored.
+    #[error("the hint queues of this node take their share of the disk ({bytes} of {share} bytes)")]
+    ShareFull {
+        /// Bytes the queues occupy.
+        bytes: u64,
+        /// The bytes that the free space of the disk allows.
+        share: u64,
+    },
 }
 
 impl HandoffError {
@@ -77,7 +85,9 @@ impl HandoffError {
     #[doc(hidden)]
     pub const fn code(&self) -> Code {
         match self {
-            Self::QueueFull { .. } | Self::TotalFull { .. } => Code::QueueFull,
+            Self::QueueFull { .. } | Self::TotalFull { .. } | Self::ShareFull { .. } => {
+                Code::QueueFull
+            }
             Self::DiskFull => Code::DiskFull,
             Self::TooLarge { .. } => Code::TooLarge,
             Self::Closed => Code::ShuttingDown,

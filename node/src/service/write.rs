@@ -202,13 +202,16 @@ impl Core {
             let buffered = stored.as_ref().is_ok_and(|appended| appended.buffered);
             (Some(answer(COPIES, stored.map(|appended| appended.sequence))), buffered)
         };
+
+        // A hint beside this node's own copy is not the only copy, so it may give way to a repair mark.
+        let is_only_copy = request.any && !request.store;
         let hints = async {
             let mut answers = Vec::with_capacity(request.hint_for.len());
             for target in &request.hint_for {
                 let result = match refused {
                     // A batch that this owner refuses must not reach another owner as a hint.
                     Some(code) => Err(code.into()),
-                    None => self.hint(snapshot, *target, &batch, request.any, gone).await,
+                    None => self.hint(snapshot, *target, &batch, is_only_copy, gone).await,
                 };
                 answers.push(HintAnswer { target: *target, answer: answer(HINTS, result) });
             }
@@ -218,13 +221,36 @@ impl Core {
             }
             answers
         };
+
         // The hints go first, because they only queue their work, while the copy may be committed on this thread.
-        let (hints, (copy, buffered)) = tokio::join!(hints, copy);
+        let (mut hints, (copy, buffered)) = tokio::join!(hints, copy);
         if copy.as_ref().is_some_and(|copy| copy.error.is_none()) {
             // A comparison may have ended the mark before the copy was stored. Otherwise this writes nothing.
             self.mark_refused(&batch, &hints).await;
+        } else if request.any && request.store && refused.is_none() {
+            self.hint_as_only_copies(snapshot, &batch, &mut hints, gone).await;
         }
         self.written(copy, hints, buffered)
+    }
+
+    /// Keeps the hints of a write at level `any` again, because this node's own copy has failed. The acknowledgement may
+    /// now rest on a hint alone, and the earlier ones may expire.
+    async fn hint_as_only_copies(
+        &self,
+        snapshot: &Snapshot,
+        batch: &CheckedPart,
+        hints: &mut [HintAnswer],
+        gone: &CancellationToken,
+    ) {
+        for hint in hints {
+            let may_be_on_disk = matches!(hint.answer.error, None | Some(Code::Io));
+            let mut result = self.hint(snapshot, hint.target, batch, true, gone).await;
+            if result.is_err() && may_be_on_disk {
+                // The client must not call the failure definite, because the earlier hint can still be delivered.
+                result = Err(Code::Io.into());
+            }
+            hint.answer = answer(HINTS, result);
+        }
     }
 
     /// The answer to a write of which nothing is stored.
@@ -347,7 +373,7 @@ impl Core {
         snapshot: &Snapshot,
         target: NodeId,
         batch: &CheckedPart,
-        any: bool,
+        is_only_copy: bool,
         gone: &CancellationToken,
     ) -> Result<Sequence, Refusal> {
         let shard = batch.header().part.shard;
@@ -364,7 +390,8 @@ impl Core {
         let now = self.cx.clocks.now();
         self.cx.disk.simulate_sync().await;
         let bytes = batch.bytes().clone();
-        let appended = self.handoff.append_unless(target, shard, bytes, any, now, gone.cancelled());
+        let appended =
+            self.handoff.append_unless(target, shard, bytes, is_only_copy, now, gone.cancelled());
         let appended = appended.await.map_err(|error| error.code());
         if matches!(appended, Ok(_) | Err(Code::QueueFull | Code::DiskFull | Code::TooLarge)) {
             note.end();

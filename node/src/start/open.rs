@@ -149,6 +149,7 @@ pub(super) async fn open(
         executor,
         losses.clone(),
     )?;
+    handoff.limit_to_share(config.low_space_bytes);
     pending_hints::check(&data, identity.cluster(), &handoff, &losses);
     for (target, reason) in &report.failed {
         tracing::error!(%target, reason, "a hint queue cannot be used; it refuses hints");

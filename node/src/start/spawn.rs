@@ -35,6 +35,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(tasks::follow_subscriptions(Arc::clone(replicas)));
     cx.spawn(tasks::housekeeping(Arc::clone(replicas)));
     cx.spawn(tasks::expire_hints(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
+    cx.spawn(tasks::hint_space::run(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
     cx.spawn(repair::oversized::task(Arc::clone(repairs), &core.data));
     cx.spawn(repair::damage::keep_marks(Arc::clone(repairs)));
     cx.spawn(repair::marks::work_off(Arc::clone(repairs)));

@@ -4,10 +4,14 @@
 //! Invariant: if a hint may be on a node's disk, even though its answer was lost, the part's `Gate` records that before
 //! any task learns the hint's result. The gate then keeps the write from being reported as definitely failed.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use quorate_protocol::{
     code::Code,
+    consistency::Level,
     id::{MetaIndex, NodeId},
     message::{HintAnswer, Mark, OrderedWrite, Write, Written},
 };
@@ -137,7 +141,7 @@ pub(super) async fn write(
         meta_index: part.meta_index,
         deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
         store,
-        any: goal.level == quorate_protocol::consistency::Level::Any,
+        any: goal.level == Level::Any && !part.is_stored.load(Ordering::Relaxed),
         hint_for: carry.iter().map(|carry| carry.target).collect(),
     };
     core.note_request();
@@ -171,6 +175,7 @@ pub(super) async fn write(
     part.reported.add(written.highest_version, ahead);
     part.note_rows(node, &written, &covered);
     let has_stored = written.copy.is_some_and(|copy| copy.error.is_none());
+    part.is_stored.fetch_or(has_stored, Ordering::Relaxed);
     for HintAnswer { target, answer } in &written.hints {
         let Some(at) = carry.iter().position(|carry| carry.target == *target) else { continue };
         match answer.error {

@@ -13,8 +13,9 @@ pub struct HandoffConfig {
     /// Bytes of one segment file, preallocated. Default 10 MiB.
     pub segment_bytes: u64,
     /// Bytes of disk for the hints of one target, which are writes that this node keeps for another node that is
-    /// down. Default 10 GiB. When they are used up, the node keeps repair marks instead, and the target gets
-    /// those writes by repair. A write at level `any` fails then if none of its owners is up.
+    /// down. Default 10 GiB, and less on a disk with little free space. When they are used up, the node keeps
+    /// repair marks instead, and the target gets those writes by repair. A write at level `any` fails at this
+    /// limit if none of its owners is up.
     pub max_bytes: u64,
     /// Bytes of disk for the hints of all targets together. Default 20 GiB. Hints that move to the new owners of
     /// their shard may exceed it by one segment for each owner.

@@ -11,7 +11,7 @@ use quorate_protocol::{
 
 use super::log::Item;
 use super::retry::{Choice, Taken};
-use super::{Handoff, HandoffError};
+use super::{DiscardReason, Handoff, HandoffError, Terminal};
 
 impl Handoff {
     /// Drops the chosen hints for `target` that are pending now. Unreadable hints stay for the delivery, which quarantines
@@ -47,7 +47,8 @@ impl Handoff {
                 }
             }
             if !hints.is_empty() {
-                let outcome = self.submit(Item::Discard { target, hints }, 0).await?;
+                let terminal = Terminal::Discarded(DiscardReason::Dropped);
+                let outcome = self.submit(Item::Discard { target, hints, terminal }, 0).await?;
                 taken.done += outcome.taken.done;
             }
         }

@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -33,6 +34,9 @@ use crate::segment::record::RecordMeta;
 use crate::segment::writer::{FlushError, capacity_for};
 use crate::segment::{Writer, name, proof};
 
+/// A small share of the disk is divided into at least this many segments, so that several queues can use it.
+const SEGMENTS_IN_SHARE: u64 = 4;
+
 /// A request to the committer.
 pub(super) enum Item {
     Append {
@@ -52,10 +56,11 @@ pub(super) enum Item {
     Lost {
         target: NodeId,
     },
-    /// End hints that an operator gives up.
+    /// End hints, whether they were handed out or not.
     Discard {
         target: NodeId,
         hints: Vec<(Sequence, ShardId)>,
+        terminal: Terminal,
     },
     /// Take hints out of a quarantine file.
     Take {
@@ -85,9 +90,22 @@ pub(super) struct Shared {
     pub(super) queues: Mutex<BTreeMap<NodeId, Arc<Queue>>>,
     /// Counts up whenever something can be handed out.
     pub(super) changed: watch::Sender<u64>,
+    /// The bytes that the queues may take of the disk; see `space.rs`.
+    pub(super) share: AtomicU64,
+    /// The bytes that the node wants to keep free. Without them, there is no share.
+    pub(super) low_space_bytes: OnceLock<u64>,
 }
 
 impl Shared {
+    pub(super) fn new() -> Self {
+        Self {
+            queues: Mutex::default(),
+            changed: watch::Sender::new(0),
+            share: AtomicU64::new(u64::MAX),
+            low_space_bytes: OnceLock::new(),
+        }
+    }
+
     pub(super) fn queue(&self, target: NodeId) -> Option<Arc<Queue>> {
         self.queues.locked().get(&target).cloned()
     }
@@ -144,10 +162,12 @@ impl Log for HandoffLog {
                 Item::Append { target, shard, batch, any_ack, now_ns, is_moved } => {
                     let flags = if any_ack { ANY_ACK } else { 0 };
                     let meta = RecordMeta { sequence: 0, shard: shard.0, stamp: now_ns, flags };
-                    let ready =
-                        if is_moved { self.admit_moved(target, batch.len()) } else { Ok(()) };
-                    match ready.and_then(|()| self.push(target, meta, &batch, index, &mut outputs))
-                    {
+                    let pushed = if is_moved {
+                        self.push_moved(target, meta, &batch, index, &mut outputs)
+                    } else {
+                        self.push(target, meta, &batch, index, &mut outputs)
+                    };
+                    match pushed {
                         Ok(()) => drop(touched.insert(target)),
                         Err(error) => answer(&mut outputs, index, Err(error)),
                     }
@@ -173,9 +193,9 @@ impl Log for HandoffLog {
                     touched.insert(target);
                     self.quarantine_lost(target).map(|()| Taken::default())
                 }
-                Item::Discard { target, hints } => {
+                Item::Discard { target, hints, terminal } => {
                     touched.insert(target);
-                    let done = self.discard(target, &hints);
+                    let done = self.discard(target, &hints, terminal);
                     done.map(|done| Taken { done, ..Taken::default() })
                 }
                 Item::Take { target, number, choice, take } => {
@@ -227,32 +247,57 @@ pub(super) fn answer(outputs: &mut [Output], index: usize, output: Output) {
 }
 
 impl HandoffLog {
+    /// Adds a hint to the next flush of its queue, within the limits.
     pub(super) fn push(
         &mut self,
         target: NodeId,
-        mut meta: RecordMeta,
+        meta: RecordMeta,
         batch: &[u8],
         index: usize,
         outputs: &mut [Output],
     ) -> Result<(), HandoffError> {
         self.create(target)?;
-        let Some(tail) = self.tails.get_mut(&target) else {
-            return Err(HandoffError::NoQueue(target));
-        };
-        if !tail.writer.as_ref().is_some_and(|writer| writer.fits(batch.len())) {
+        let is_only_copy = meta.flags & ANY_ACK != 0;
+
+        let tail = self.tail(target)?;
+        if tail.fits(batch.len()) {
+            self.admit(target, 0, is_only_copy)?;
+        } else {
             tail.flush(outputs);
-            self.rotate(target, batch.len())?;
+            self.shared.measure_share(&*self.disk, &self.directory);
+            let capacity = self.segment_bytes_for(batch.len(), is_only_copy);
+            self.admit(target, capacity, is_only_copy)?;
+            self.open_segment(target, capacity)?;
         }
-        let Some(tail) = self.tails.get_mut(&target) else {
-            return Err(HandoffError::NoQueue(target));
-        };
-        meta.sequence = tail.next_sequence;
-        if let Some(writer) = tail.writer.as_mut() {
-            tail.next_sequence += 1;
-            writer.push(&meta, batch);
-            tail.pushed.push(index);
-            tail.queue.state().last_hints.note(ShardId(meta.shard), meta.sequence);
+
+        self.tail(target)?.push(meta, batch, index);
+        Ok(())
+    }
+
+    /// As [`Self::push`], for a hint that moves here. An empty queue takes it whatever the limits say. The hints that have to
+    /// move may be the ones that fill the total, and could then never free it.
+    fn push_moved(
+        &mut self,
+        target: NodeId,
+        meta: RecordMeta,
+        batch: &[u8],
+        index: usize,
+        outputs: &mut [Output],
+    ) -> Result<(), HandoffError> {
+        self.create(target)?;
+        let tail = self.tail(target)?;
+        if tail.fits(batch.len()) {
+            tail.push(meta, batch, index);
+            return Ok(());
         }
+
+        let is_empty = tail.pushed.is_empty() && tail.queue.state().accounts.pending() == 0;
+        if !is_empty {
+            return self.push(target, meta, batch, index, outputs);
+        }
+
+        self.open_segment(target, self.segment_bytes_for(batch.len(), false))?;
+        self.tail(target)?.push(meta, batch, index);
         Ok(())
     }
 
@@ -317,35 +362,40 @@ impl HandoffLog {
         self.tails.insert(target, tail);
     }
 
-    /// Gives an empty queue a segment for a hint that moves here, whatever the limits say. The hints that have to move may
-    /// be the ones that fill the total, and could then never free it.
-    fn admit_moved(&mut self, target: NodeId, length: usize) -> Result<(), HandoffError> {
-        self.create(target)?;
-        let tail = self.tail(target)?;
-        let is_empty = tail.pushed.is_empty() && tail.queue.state().accounts.pending() == 0;
-        if is_empty && !tail.writer.as_ref().is_some_and(|writer| writer.fits(length)) {
-            self.open_segment(target, self.segment_bytes_for(length))?;
-        }
-        Ok(())
-    }
-
-    fn segment_bytes_for(&self, length: usize) -> u64 {
+    /// The size of a new segment for a hint of this length.
+    fn segment_bytes_for(&self, length: usize, is_only_copy: bool) -> u64 {
         let config = &self.config;
-        capacity_for(config.segment_bytes.min(config.max_bytes).min(config.max_total_bytes), length)
+        let mut usual = config.segment_bytes.min(config.max_bytes).min(config.max_total_bytes);
+        if !is_only_copy {
+            usual = usual.min(self.shared.share() / SEGMENTS_IN_SHARE);
+        }
+        capacity_for(usual, length)
     }
 
-    /// Opens the next segment of a queue, within the limits.
-    fn rotate(&mut self, target: NodeId, length: usize) -> Result<(), HandoffError> {
-        let capacity = self.segment_bytes_for(length);
-        let mut space = self.shared.check_space(&self.config, target, capacity);
+    /// Checks the limits for a hint that needs a new segment of `segment_bytes`, or none if that is 0.
+    fn admit(
+        &mut self,
+        target: NodeId,
+        segment_bytes: u64,
+        is_only_copy: bool,
+    ) -> Result<(), HandoffError> {
+        let check =
+            |log: &Self| log.shared.check_space(&log.config, target, segment_bytes, is_only_copy);
+        let mut space = check(self);
         if space.is_err() {
-            // Queues without pending hints free their space before a hint is refused.
+            // Queues without pending hints free their space before a hint is refused. That may close the segment into
+            // which this hint would fit, so only a hint that brings its own gets a second chance.
             self.tidy()?;
-            space = self.shared.check_space(&self.config, target, capacity);
+            if segment_bytes > 0 {
+                space = check(self);
+            }
         }
-        self.tail(target)?.queue.state().refused_segment = space.is_err().then_some(capacity);
-        space?;
-        self.open_segment(target, capacity)
+
+        if space.is_err() || segment_bytes > 0 {
+            let refused = space.is_err().then_some(segment_bytes);
+            self.tail(target)?.queue.state().refused_segment = refused;
+        }
+        space
     }
 
     fn open_segment(&mut self, target: NodeId, capacity: u64) -> Result<(), HandoffError> {
@@ -361,6 +411,21 @@ impl HandoffLog {
 }
 
 impl Tail {
+    /// Whether the open segment has room for a hint of this length.
+    fn fits(&self, length: usize) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.fits(length))
+    }
+
+    /// Adds a hint to the next flush. `index` is its position in the group.
+    fn push(&mut self, mut meta: RecordMeta, batch: &[u8], index: usize) {
+        let Some(writer) = self.writer.as_mut() else { return };
+        meta.sequence = self.next_sequence;
+        self.next_sequence += 1;
+        writer.push(&meta, batch);
+        self.pushed.push(index);
+        self.queue.state().last_hints.note(ShardId(meta.shard), meta.sequence);
+    }
+
     fn open_segment(&mut self, disk: &dyn Disk, capacity: u64, salt: u64) -> io::Result<()> {
         // A number is used up even if the attempt fails, because the file that it left must not be reused.
         let number = self.next_number;

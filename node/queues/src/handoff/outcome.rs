@@ -14,7 +14,7 @@ pub enum Terminal {
     Delivered,
     /// In the queue's `quarantine/`, with the reason.
     Quarantined(QuarantineReason),
-    /// Given up at the age limit; a repair mark stands for it.
+    /// Given up at the age limit, or for disk space; a repair mark stands for it.
     Expired,
     /// Not needed any more.
     Discarded(DiscardReason),

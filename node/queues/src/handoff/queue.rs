@@ -97,7 +97,7 @@ pub(super) struct QueueState {
     /// Reads that failed in a row at the cursor.
     pub(super) read_failures: u32,
     pub(super) last_hints: LastHints,
-    /// The bytes of the next segment, if a limit has refused it.
+    /// Set if a limit has refused a hint: the bytes of the segment that it needed, or 0.
     pub(super) refused_segment: Option<u64>,
     pub(super) census: Census,
 }

@@ -13,7 +13,7 @@ use quorate_protocol::id::{NodeId, Sequence, ShardId};
 use super::HandoffError;
 use super::accounts::Ended;
 use super::log::{HandoffLog, Tail};
-use super::outcome::{DiscardReason, QuarantineReason, Terminal};
+use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, Quarantined};
 use super::queue::{RecordLocation, Segment};
 use crate::disk::{self, Disk};
@@ -63,11 +63,12 @@ impl HandoffLog {
         stranger.map_or(Ok(()), |sequence| Err(HandoffError::NotPending { target, sequence }))
     }
 
-    /// Ends the pending hints that an operator drops, whether they were handed out or not. Returns their number.
+    /// Ends those of these hints that are pending, whether they were handed out or not. Returns their number.
     pub(super) fn discard(
         &mut self,
         target: NodeId,
         hints: &[(Sequence, ShardId)],
+        terminal: Terminal,
     ) -> Result<u64, HandoffError> {
         let disk = Arc::clone(&self.disk);
         let tail = self.tail(target)?;
@@ -76,7 +77,6 @@ impl HandoffLog {
             let state = tail.queue.state();
             let pending = |(sequence, _): &&(Sequence, _)| state.accounts.is_pending(sequence.0);
             for (sequence, shard) in hints.iter().filter(pending) {
-                let terminal = Terminal::Discarded(DiscardReason::Dropped);
                 add(&mut entries, sequence.0, terminal, shard.0);
             }
         }

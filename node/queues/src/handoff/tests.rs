@@ -9,6 +9,7 @@ mod outage;
 mod power_cuts;
 mod purge;
 mod room;
+mod share;
 mod tally;
 mod torn;
 

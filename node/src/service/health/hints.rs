@@ -15,7 +15,8 @@ impl Core {
             |target: NodeId| self.handoff.pending(target) > 0 || !self.cx.is_up(target);
         full.retain(|(target, _)| needs_hints(*target) && !self.cx.has_left(*target));
         let (_, error) = full.first()?;
-        let setting = match error {
+        let limit = match error {
+            HandoffError::ShareFull { .. } => "their share of the disk",
             HandoffError::TotalFull { .. } => "handoff.max_total_bytes",
             _ => "handoff.max_bytes",
         };
@@ -23,7 +24,7 @@ impl Core {
         let names: Vec<String> = full.iter().map(|(target, _)| map.name_of(*target)).collect();
         let names = names.join(" and ");
         let detail = format!(
-            "the hints for {names} have reached {setting}, so further writes leave repair marks instead. Writes continue \
+            "the hints for {names} have reached {limit}, so further writes leave repair marks instead. Writes continue \
              while enough owners are up, and a node that returns gets the rest by repair. Bring {names} back into service, \
              or replace a node that is gone for good"
         );

@@ -94,8 +94,7 @@ async fn a_full_queue_takes_the_next_hint_once_all_of_its_own_have_ended() {
 fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
     let second = NodeId(8);
     let third = NodeId(9);
-    let (changed, _) = watch::channel(0);
-    let shared = Arc::new(Shared { queues: Mutex::default(), changed });
+    let shared = Arc::new(Shared::new());
     let mut log = HandoffLog {
         config: HandoffConfig { max_total_bytes: 1024, ..config() },
         directory: "/handoff".into(),
@@ -116,7 +115,8 @@ fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
         now_ns: SECOND,
         is_moved: false,
     };
-    let dropped = Item::Discard { target: second, hints: vec![(Sequence(1), shard)] };
+    let terminal = Terminal::Discarded(DiscardReason::Dropped);
+    let dropped = Item::Discard { target: second, hints: vec![(Sequence(1), shard)], terminal };
     assert!(log.commit(vec![to(second), dropped]).iter().all(Result::is_ok));
     // The first is not synced yet when the second needs a segment.
     let outputs = log.commit(vec![to(second), to(third)]);

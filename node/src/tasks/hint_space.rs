@@ -1,0 +1,69 @@
+//! Keeps the hint queues within their share of the disk, so that they leave room for the node's own copies.
+//!
+//! Invariant: a hint is given up for space only while an intact owner of its shard is up, from which repair can bring the
+//! points instead.
+
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
+
+use quorate_protocol::{
+    cold::ColdSort,
+    id::{NodeId, ShardId},
+};
+use quorate_transport::backoff::Backoff;
+use tokio::time::Instant;
+
+use super::time_range;
+use crate::{context::Context, handoff::Handoff, marks::Marks};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// An attempt to free space may read all hints. After one that fails, the pause doubles from the first value to the second.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
+    let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+    let mut next_attempt = Instant::now();
+    loop {
+        cx.ticks().next(POLL_INTERVAL).await;
+        handoff.measure_share().await;
+
+        if handoff.exceeds_share() && Instant::now() >= next_attempt {
+            shed(&cx, &handoff, &marks).await;
+            next_attempt = Instant::now() + pauses.step();
+        }
+        if !handoff.exceeds_share() {
+            pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+            next_attempt = Instant::now();
+        }
+    }
+}
+
+/// Replaces old hints with repair marks, beginning with the longest queue.
+async fn shed(cx: &Context, handoff: &Handoff, marks: &Marks) {
+    let mut targets = handoff.targets();
+    targets.cold_sort_by_key(|target| Reverse(handoff.pending(*target)));
+
+    for target in targets {
+        let repairable = repairable_shards(cx, target);
+        let name = cx.name_of(target);
+        match handoff.shed(target, &repairable, marks, time_range).await {
+            Ok(0) => {}
+            Ok(hints) => tracing::warn!(
+                hints,
+                "the disk is short of space, so repair marks have replaced the oldest hints for {name}"
+            ),
+            Err(error) => tracing::warn!(%error, "the hints for {name} could not give space back"),
+        }
+    }
+}
+
+/// The shards of `target` that have another owner which is intact and up.
+fn repairable_shards(cx: &Context, target: NodeId) -> BTreeSet<ShardId> {
+    let snapshot = cx.routing.current();
+    let is_source = |owner: NodeId| owner != target && cx.is_up(owner);
+
+    let shards = snapshot.map.shards().map(|place| place.shard);
+    let owned = shards.filter(|shard| shard.owners.contains(&target));
+    owned.filter(|shard| snapshot.map.trusted(shard).any(is_source)).map(|shard| shard.id).collect()
+}
