@@ -79,6 +79,13 @@ impl Admin<'_> {
         self.core.trusted_time(deadline_in(timeout)).await
     }
 
+    /// Returns the median of the members' clocks as one node knows it, in ns. Every role may call this.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn median_clock(self, node: NodeId, timeout: Duration) -> Result<u64, Error> {
+        Ok(self.request(node, &ReadClock {}, timeout).await?.median_ns)
+    }
+
     /// Lets later writes and deletions win over the values that a node has accepted while its clock was wrong, by
     /// raising the versions of the whole cluster. Returns the highest version of those values, or `None` if the node
     /// has none.

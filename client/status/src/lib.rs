@@ -17,6 +17,7 @@
 mod continuous;
 mod describe;
 mod directions;
+mod marks;
 mod moves;
 mod problems;
 mod replicas;
@@ -29,6 +30,8 @@ pub mod words;
 pub use self::continuous::continuous_queries;
 pub use describe::{accounting, describe};
 pub use directions::cannot_reach;
+#[doc(hidden)]
+pub use marks::AwaitedMarks;
 pub use moves::describe_moves;
 pub use problems::{Severity, problems};
 pub use replicas::{Behind, Health, Replicas};

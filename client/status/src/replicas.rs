@@ -86,12 +86,21 @@ impl Behind {
     }
 }
 
+/// The repair marks that one node keeps for one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct HeldMark {
+    pub(crate) holder: NodeId,
+    pub(crate) shard: ShardId,
+    pub(crate) owner: NodeId,
+}
+
 /// The replicas of all nodes that answered.
 #[derive(Clone, Debug, Default)]
 pub struct Replicas {
     kept: BTreeMap<NodeId, BTreeMap<ShardId, ShardState>>,
     /// Hints whose shard is unknown are listed under shard 0.
     behind: BTreeMap<(ShardId, NodeId), Behind>,
+    marks: BTreeSet<HeldMark>,
     /// The replicas that their own nodes report as incomplete.
     incomplete: BTreeSet<(ShardId, NodeId)>,
     /// How far each node has compared its replicas. Nodes of earlier versions do not compare.
@@ -107,6 +116,9 @@ impl Replicas {
             let behind = self.behind.entry((lack.shard, lack.owner)).or_default();
             behind.hints += lack.hints;
             behind.marks += lack.marks;
+            if lack.marks > 0 {
+                self.marks.insert(HeldMark { holder: node, shard: lack.shard, owner: lack.owner });
+            }
             if lack.owner == node {
                 self.incomplete.insert((lack.shard, node));
             }
@@ -116,6 +128,10 @@ impl Replicas {
     /// Adds how far a node has compared its replicas.
     pub fn add_comparisons(&mut self, node: NodeId, comparisons: Comparisons) {
         self.comparisons.insert(node, comparisons);
+    }
+
+    pub(crate) fn marks(&self) -> impl Iterator<Item = HeldMark> {
+        self.marks.iter().copied()
     }
 
     fn proof(&self, node: NodeId, shard: ShardId) -> Option<&ShardProof> {

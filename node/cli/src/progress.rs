@@ -10,8 +10,12 @@ use std::{
 use indicatif::{HumanCount, ProgressBar, ProgressState, ProgressStyle};
 use quorate_memory::MutexExt;
 
+use crate::tell;
+
 /// How often a bar is redrawn without progress, so that a stall does not look like a dead process.
 const TICK: Duration = Duration::from_millis(200);
+/// A wait says this often what it waits for, if that has changed.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The style of a template of `indicatif`, in which `{rate}` is the number of steps in a second.
 pub(crate) fn style(template: &str) -> ProgressStyle {
@@ -52,6 +56,51 @@ impl Throttle {
             *next = now + self.gap;
         }
         is_due
+    }
+}
+
+/// Says now and then what a command waits for.
+pub(crate) struct Reminder {
+    throttle: Throttle,
+    told: String,
+}
+
+impl Reminder {
+    pub(crate) fn new() -> Self {
+        Self { throttle: Throttle::new(REMINDER_INTERVAL, REMINDER_INTERVAL), told: String::new() }
+    }
+
+    pub(crate) fn waits_for(&mut self, reason: &str) {
+        if self.told != reason && self.throttle.allows() {
+            tell(&format!("note: still waiting: {reason}"));
+            reason.clone_into(&mut self.told);
+        }
+    }
+}
+
+/// Shows what a command waits for, in one line on a terminal and otherwise as a [`Reminder`]. Dropping it clears the line.
+pub(crate) struct Spinner {
+    bar: ProgressBar,
+    reminder: Reminder,
+}
+
+impl Spinner {
+    pub(crate) fn new() -> Self {
+        Self { bar: ProgressBar::new_spinner(), reminder: Reminder::new() }
+    }
+
+    pub(crate) fn waits_for(&mut self, reason: &str) {
+        if self.bar.is_hidden() {
+            self.reminder.waits_for(reason);
+        } else {
+            self.bar.set_message(reason.to_owned());
+        }
+    }
+}
+
+impl Drop for Spinner {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
     }
 }
 

@@ -55,8 +55,9 @@ with 1 and says what was missing.
               gateways reach every node. Replicas may be behind or missing.
               A node that has not reached any member is unknown: --members waits for it.
   replicated  The cluster is healthy, and each shard has the copies that its policy wants.
-  drained     No hint is pending, and each node of 'quorate node-ctl drain' is empty, or
-              has left if it was to leave.";
+  drained     No hint is pending, and the running owners have repaired what their repair
+              marks named at that moment. Each node of 'quorate node-ctl drain' is empty,
+              or has left if it was to leave.";
 
 /// The meaning of the keys of `--json`. A test checks that it covers every key of the output.
 const KEYS: &str = "\

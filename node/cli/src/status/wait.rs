@@ -1,17 +1,19 @@
 //! `--wait`: asks until the cluster reaches a state or the time is up.
 //!
 //! Invariant: it succeeds only if one snapshot, taken after the start of the command, found the state on every
-//! member.
+//! member. Of the repair marks, `drained` needs only those to end that were open when the rest of it first held.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 use quorate_client::{Client, Env, Error, admin::MovePlan, error::Code};
-use quorate_status::STATUS_TIMEOUT;
+use quorate_status::{AwaitedMarks, STATUS_TIMEOUT};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Snapshot, Status, show};
-use crate::{fail::Fail, output::Output, table::first_few, tell, time::format_duration};
+use crate::{
+    fail::Fail, output::Output, progress::Reminder, table::first_few, time::format_duration,
+};
 
 /// Time between two snapshots.
 const POLL: Duration = Duration::from_millis(200);
@@ -19,8 +21,6 @@ const POLL: Duration = Duration::from_millis(200);
 const DEV_GRACE: Duration = Duration::from_secs(3);
 /// Maximum number of unmet conditions that an error lists.
 const MAX_LISTED: usize = 5;
-/// A wait says this often what it waits for, if that has changed.
-const TELL_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Wait {
@@ -98,23 +98,39 @@ async fn reach(
     };
     // A snapshot must finish even within a short --timeout, so that the error can name the node that did not answer.
     let timeout = STATUS_TIMEOUT.min(Duration::from_nanos(args.timeout) / 4);
-    let mut told = String::new();
-    let mut told_at = Instant::now();
+    let mut reminder = Reminder::new();
+    let mut marks = None;
     loop {
         let (status, mut unmet) = wait.look(&client, timeout).await;
         let up = status.survey.answers().count();
         if let Some(members) = args.members.filter(|members| up < *members) {
             unmet.insert(0, format!("{up} of {members} members answer"));
         }
+
+        if wait == Wait::Drained {
+            // Hints can still turn into marks, so the marks are chosen only when the hints are gone.
+            if marks.is_none() && unmet.is_empty() {
+                marks = Some(open_marks(&client, &status, timeout).await);
+            }
+            if let Some(marks) = &mut marks {
+                marks.update(&status);
+                unmet.extend(marks.unrepaired(&status));
+            }
+        }
         if unmet.is_empty() {
             return Ok((client, status));
         }
+
         *missing = first_few(&unmet, MAX_LISTED);
-        if told_at.elapsed() >= TELL_EVERY && told != *missing {
-            tell(&format!("note: still waiting: {missing}"));
-            told = missing.clone();
-            told_at = Instant::now();
-        }
+        reminder.waits_for(missing);
         sleep(POLL).await;
     }
+}
+
+async fn open_marks(client: &Client, status: &Snapshot, timeout: Duration) -> AwaitedMarks {
+    let now_ns = match status.survey.asked {
+        Some(node) => client.admin().median_clock(node, timeout).await.ok(),
+        None => None,
+    };
+    AwaitedMarks::of(status, now_ns)
 }
