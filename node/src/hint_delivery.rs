@@ -91,6 +91,10 @@ impl Deliveries {
         self.config.borrow().rate_limit
     }
 
+    pub(crate) fn has_pending_hints(&self) -> bool {
+        self.handoff.all_pending() > 0
+    }
+
     /// Applies new settings to all deliveries.
     pub(crate) fn reconfigure(&self, new: &DrainConfig) {
         self.config.send_if_modified(|config| std::mem::replace(config, new.clone()) != *new);

@@ -104,7 +104,10 @@ pub(crate) async fn run(departure: Arc<Departure>) {
     }
     loop {
         let handed = departure.deliveries.hand_on(HandOn { deadline_ms: config.hand_on_ms }).await;
-        if handed.pending == 0 && marks::hand_on(&departure.repairs).await {
+        if handed.pending == 0
+            && !departure.deliveries.has_pending_hints()
+            && marks::hand_on(&departure.repairs).await
+        {
             break;
         }
         tracing::warn!(

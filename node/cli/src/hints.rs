@@ -4,7 +4,7 @@
 
 mod drop;
 mod export;
-mod hand_on;
+pub(crate) mod hand_on;
 mod holders;
 mod ls;
 mod retry;

@@ -1,16 +1,25 @@
 //! Hands this node's queued hints over to other nodes before it leaves the cluster.
 //!
+//! A hint goes to another holder. If the holders have no space, its points go to another owner of the
+//! shard instead, together with a repair mark for the target.
+//!
 //! Invariant: a hint is removed here only once another node has confirmed that it has synced the
-//! hint, or that the hint's shard is gone. Hints that no node accepts stay. The deliveries continue
-//! meanwhile, and the outcome that is recorded first for a hint counts.
+//! hint, or its points and the mark, or that the hint's shard is gone. Hints that no node accepts
+//! stay. The deliveries continue meanwhile, and the outcome that is recorded first for a hint counts.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
+use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
     id::{NodeId, Sequence},
-    message::{HandOn, HandedOn, Write},
+    message::{Deliver, HandOn, HandedOn, HintItem, Mark, Request, Write},
 };
 use quorate_transport::connection::{Connection, RequestError};
 use tokio::{
@@ -30,108 +39,241 @@ const MAX_RECORDS_IN_FLIGHT: usize = 256;
 const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
 /// The pause while the deliveries have all hints in flight, or no node accepts any.
 const PAUSE: Duration = Duration::from_millis(100);
+/// A pass may move hints to the queues of new owners, so a second one follows.
+const PASSES: usize = 2;
 
 impl Deliveries {
-    /// Gives this node's hints to other nodes until none is left or the time is over.
+    /// Gives the hints that this node has now to other nodes, until none of them is left or the time is over. Later
+    /// hints do not count, because a steady load would never let the queues be empty.
     pub(crate) async fn hand_on(self: &Arc<Self>, request: HandOn) -> HandedOn {
-        let deadline = Instant::now() + Duration::from_millis(request.deadline_ms.into());
+        let handover = Arc::new(Handover {
+            deliveries: Arc::clone(self),
+            deadline: Instant::now() + Duration::from_millis(request.deadline_ms.into()),
+            full: Mutex::default(),
+        });
+
+        let mut moved = 0;
+        for _ in 0..PASSES {
+            let pass = handover.pass().await;
+            moved += pass.moved;
+            if pass.pending > 0 {
+                return HandedOn { moved, pending: pass.pending };
+            }
+        }
+        HandedOn { moved, pending: 0 }
+    }
+}
+
+/// The work of one request.
+struct Handover {
+    deliveries: Arc<Deliveries>,
+    deadline: Instant,
+    /// The queues of other nodes that have had no space, by holder and target. They get no further uploads.
+    full: Mutex<BTreeSet<(NodeId, NodeId)>>,
+}
+
+/// A holder's answer to a hint.
+enum Offer {
+    /// The hint ends on this node.
+    Ended(Terminal),
+    NoSpace,
+    NotTaken,
+}
+
+impl Handover {
+    fn cx(&self) -> &Context {
+        &self.deliveries.cx
+    }
+
+    fn time_left_ms(&self) -> u32 {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        u32::try_from(left.as_millis()).unwrap_or(u32::MAX)
+    }
+
+    /// Hands on the hints that are pending at the start.
+    async fn pass(self: &Arc<Self>) -> HandedOn {
+        let handoff = &self.deliveries.handoff;
+        let backlog = handoff.next_sequences();
         let mut moved = 0;
         loop {
             let mut some = 0;
-            for target in self.handoff.targets() {
-                some += hand_on(self, target, deadline).await;
+            for (target, _) in &backlog {
+                some += self.step(*target).await;
             }
             moved += some;
-            let pending = self.handoff.all_pending();
-            if pending == 0 || Instant::now() >= deadline || self.cx.cancel.is_cancelled() {
+
+            let left = backlog.iter().map(|(target, end)| handoff.pending_before(*target, *end));
+            let pending = left.sum();
+            if pending == 0 || Instant::now() >= self.deadline || self.cx().cancel.is_cancelled() {
                 return HandedOn { moved, pending };
             }
+
             if some == 0 {
+                // An operator may free some space meanwhile.
+                self.full.locked().clear();
                 sleep(PAUSE).await;
             }
         }
     }
-}
 
-/// Gives some hints for one target to other holders. Returns their number.
-async fn hand_on(deliveries: &Arc<Deliveries>, target: NodeId, deadline: Instant) -> u64 {
-    let records =
-        match deliveries.handoff.peek(target, MAX_RECORDS_IN_FLIGHT, MAX_BYTES_IN_FLIGHT).await {
+    /// Gives some hints for one target to other nodes. Returns their number.
+    async fn step(self: &Arc<Self>, target: NodeId) -> u64 {
+        let deliveries = &self.deliveries;
+        let next = deliveries.handoff.peek(target, MAX_RECORDS_IN_FLIGHT, MAX_BYTES_IN_FLIGHT);
+        let records = match next.await {
             Ok(records) => records,
             Err(error) => {
                 tracing::warn!(%target, %error, "hints cannot be read");
                 return 0;
             }
         };
-    let all: Vec<Sequence> = records.iter().map(|record| record.sequence).collect();
-    if all.is_empty() {
-        return 0;
-    }
-    let mut moved = 0;
-    if let Some(sorted) = retarget::sort(deliveries, target, records).await {
-        let mut under_way = JoinSet::new();
-        for record in sorted.left {
-            let deliveries = Arc::clone(deliveries);
-            under_way.spawn(async move { give(&deliveries.cx, target, record, deadline).await });
+        let all: Vec<Sequence> = records.iter().map(|record| record.sequence).collect();
+        if all.is_empty() {
+            return 0;
         }
-        let ends: Vec<_> = under_way.join_all().await.into_iter().flatten().collect();
-        let count = ends.len() as u64;
-        if finish(deliveries, target, ends).await {
-            moved = count;
-        }
-    }
-    // The hints that have ended are not put back.
-    deliveries.handoff.put_back(target, &all);
-    moved
-}
 
-/// Gives one hint to the first holder that accepts it. Returns how the hint ends on this node.
-async fn give(
-    cx: &Context,
-    target: NodeId,
-    record: HintRecord,
-    deadline: Instant,
-) -> Option<(Sequence, Terminal)> {
-    let batch = EncodedBatch::parse(record.bytes.clone()).ok()?;
-    let part = batch.header().part;
-    for holder in holders(cx, target, &record) {
-        let left = deadline.saturating_duration_since(Instant::now());
+        let mut moved = 0;
+        if let Some(sorted) = retarget::sort(deliveries, target, records).await {
+            let mut under_way = JoinSet::new();
+            for record in sorted.left {
+                let handover = Arc::clone(self);
+                under_way.spawn(async move {
+                    let end = handover.give(target, &record).await?;
+                    Some((record.sequence, end))
+                });
+            }
+            let ends: Vec<_> = under_way.join_all().await.into_iter().flatten().collect();
+            let count = ends.len() as u64;
+            if finish(deliveries, target, ends).await {
+                moved = count;
+            }
+        }
+
+        // The hints that have ended are not put back.
+        deliveries.handoff.put_back(target, &all);
+        moved
+    }
+
+    /// Gives one hint to the first holder that accepts it, or else to an owner. Returns how the hint ends on this node.
+    async fn give(&self, target: NodeId, record: &HintRecord) -> Option<Terminal> {
+        let batch = EncodedBatch::parse(record.bytes.clone()).ok()?;
+        let holders = holders(self.cx(), target, record);
+
+        let mut lacks_space = false;
+        for holder in &holders {
+            match self.offer(holder, target, record, &batch).await {
+                Offer::Ended(end) => return Some(end),
+                Offer::NoSpace => lacks_space = true,
+                Offer::NotTaken => {}
+            }
+        }
+        if !lacks_space {
+            return None;
+        }
+
+        // A mark alone would not do, because this node may have the only copy of the points.
+        let snapshot = self.cx().routing.current();
+        let owners = &snapshot.shard(record.shard)?.owners;
+        for owner in holders.iter().filter(|holder| owners.contains(&holder.node())) {
+            if self.store_and_mark(owner, target, &batch).await {
+                return Some(Terminal::Discarded(DiscardReason::Retargeted));
+            }
+        }
+        None
+    }
+
+    /// Asks a node to keep a hint.
+    async fn offer(
+        &self,
+        holder: &Connection,
+        target: NodeId,
+        record: &HintRecord,
+        batch: &EncodedBatch,
+    ) -> Offer {
+        // An only copy may find space where other hints do not.
+        let queue = (holder.node(), target);
+        if !record.any_ack && self.full.locked().contains(&queue) {
+            return Offer::NoSpace;
+        }
+
+        let part = batch.header().part;
         let request = Write {
             shard: record.shard,
             epoch: part.epoch,
-            meta_index: cx.routing.index().max(part.meta_index),
-            deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+            meta_index: self.cx().routing.index().max(part.meta_index),
+            deadline_ms: self.time_left_ms(),
             store: false,
             any: record.any_ack,
             hint_for: vec![target],
         };
-        let answer = holder.request(&request, record.bytes.clone(), deadline);
-        let answer = cx.unless_peer_is(Condition::Withdrawn, holder.node(), answer).await;
-        let Some(answer) = answer else { continue };
-        let written = match answer {
-            Ok((written, _)) => written,
+        let written = match self.ask(holder, &request, record.bytes.clone()).await {
+            Some(Ok(written)) => written,
             // The hint breaks a rule that an earlier release did not check, so no owner will ever accept it.
-            Err(RequestError::Failure(failure))
+            Some(Err(RequestError::Failure(failure)))
                 if matches!(failure.code, Code::Corrupt | Code::TypeConflict) =>
             {
-                let end = QuarantineReason::Refused(failure.code.number());
-                return Some((record.sequence, Terminal::Quarantined(end)));
+                return Offer::Ended(quarantined(failure.code));
             }
-            Err(_) => continue,
+            Some(Err(_)) | None => return Offer::NotTaken,
         };
-        let end = match written.hints.first().map(|hint| hint.answer.error) {
-            Some(None) => DiscardReason::Retargeted,
-            Some(Some(Code::ShardGone)) => DiscardReason::ShardGone,
+
+        let Some(hint) = written.hints.first() else { return Offer::NotTaken };
+        match hint.answer.error {
+            None => Offer::Ended(Terminal::Discarded(DiscardReason::Retargeted)),
+            Some(Code::ShardGone) => Offer::Ended(Terminal::Discarded(DiscardReason::ShardGone)),
             // No owner will ever accept the hint, so it is kept for an operator.
-            Some(Some(code @ Code::OutOfGroup)) => {
-                let end = Terminal::Quarantined(QuarantineReason::Refused(code.number()));
-                return Some((record.sequence, end));
+            Some(code @ Code::OutOfGroup) => Offer::Ended(quarantined(code)),
+            Some(Code::QueueFull | Code::DiskFull) => {
+                self.full.locked().insert(queue);
+                Offer::NoSpace
             }
-            _ => continue,
-        };
-        return Some((record.sequence, Terminal::Discarded(end)));
+            Some(Code::TooLarge) => Offer::NoSpace,
+            Some(_) => Offer::NotTaken,
+        }
     }
-    None
+
+    /// Has an owner store the points of a hint, and then note that the target lacks them. Returns whether it did both.
+    async fn store_and_mark(
+        &self,
+        owner: &Connection,
+        target: NodeId,
+        batch: &EncodedBatch,
+    ) -> bool {
+        let header = batch.header();
+        let shard = header.part.shard;
+        let deliver = Deliver {
+            meta_index: self.cx().routing.index(),
+            deadline_ms: self.time_left_ms(),
+            // A record is below the size of a frame.
+            items: vec![HintItem { shard, length: batch.bytes().len() as u32 }],
+        };
+        let Some(Ok(delivered)) = self.ask(owner, &deliver, batch.bytes().clone()).await else {
+            return false;
+        };
+        if delivered.answers.first().is_none_or(|answer| answer.error.is_some()) {
+            return false;
+        }
+
+        let mark = Mark { shard, owner: target, from: header.min_time, to: header.max_time };
+        let marked = self.ask(owner, &mark, Bytes::new()).await;
+        matches!(marked, Some(Ok(marked)) if marked.answer.error.is_none())
+    }
+
+    /// Sends a request. Returns `None` if the node withdraws before it answers.
+    async fn ask<R: Request>(
+        &self,
+        node: &Connection,
+        request: &R,
+        payload: Bytes,
+    ) -> Option<Result<R::Reply, RequestError>> {
+        let answer = node.request(request, payload, self.deadline);
+        let answer = self.cx().unless_peer_is(Condition::Withdrawn, node.node(), answer).await?;
+        Some(answer.map(|(reply, _)| reply))
+    }
+}
+
+const fn quarantined(code: Code) -> Terminal {
+    Terminal::Quarantined(QuarantineReason::Refused(code.number()))
 }
 
 /// The connections to the nodes that may hold a hint. The owners of its shard come first, because they have its data.

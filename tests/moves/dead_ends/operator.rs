@@ -10,7 +10,7 @@ use quorate_certs::{Existing, Role, UnixTime};
 use quorate_client::{Client, Env, Level, Point, WriteError, WriteOptions, admin::MovePlan};
 use quorate_protocol::{id::NodeId, restore::Unfinished};
 use quorate_tests::harness::{
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     history::Ledger,
     load::{EPOCH, write},
     observe::{TIME_LIMIT, create_database, wait_for},
@@ -43,7 +43,11 @@ pub fn commands(message: &str) -> Vec<String> {
 
 impl Operator {
     pub async fn start(nodes: u64, seed: u64) -> Self {
-        let mut cluster = Cluster::simulated(nodes, seed).await;
+        Self::start_with(Plan::of(nodes), seed).await
+    }
+
+    pub async fn start_with(plan: Plan, seed: u64) -> Self {
+        let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         let dir = TempDir::new().unwrap();
         let roles = [Role::Admin].into_iter().collect();

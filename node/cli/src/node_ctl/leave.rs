@@ -10,7 +10,6 @@ mod released;
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
-use indicatif::ProgressBar;
 use quorate_client::{Client, Env, admin::Wish};
 use quorate_protocol::{
     change::Change,
@@ -30,7 +29,9 @@ use crate::{
     connect::Connect,
     export::node_id,
     fail::Fail,
+    hints::hand_on,
     output::Output,
+    progress::Spinner,
     table::{count, counted},
     tell,
 };
@@ -111,14 +112,8 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
         )));
     }
     let compare = !args.yes && !spread_on_released_nodes(client, node, &args.node).await?;
-    let handed = client.admin().transfer_hints(node, args.timeout).await.map_err(down)?;
-    if handed.pending > 0 {
-        return Err(Fail::failed(format!(
-            "{} still on {}; start more nodes and run this command again",
-            count(handed.pending as usize, "hint is", "hints are"),
-            args.node
-        )));
-    }
+    let handed = hand_on::transfer(client, node, args.timeout).await.map_err(down)?;
+    hand_on::check_none_left(handed, &args.node)?;
     take_out(client, node, compare).await?;
     Ok((node, handed.moved))
 }
@@ -136,7 +131,7 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
     }
     let wish = Wish::Drain { node, leave: false };
     let mut plan = client.admin().wish(wish).await.map_err(|error| error.to_string())?;
-    let bar = ProgressBar::new_spinner();
+    let mut spinner = Spinner::new();
     let left = loop {
         let owns = client.map().shards().any(|place| place.shard.owners.contains(&node));
         let is_moving = plan.moves.iter().any(|planned| planned.from == Some(node));
@@ -152,12 +147,11 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
         if begun.elapsed() >= timeout {
             break Some(format!("--timeout has passed, and there are still {state}"));
         }
-        bar.set_message(format!("draining: {state}"));
+        spinner.waits_for(&format!("the drain goes on until --timeout, with {state}"));
         sleep(POLL).await;
         // A node that fails to answer does not stop the moves.
         plan = client.admin().moves(PLAN_TIMEOUT).await.unwrap_or(plan);
     };
-    bar.finish_and_clear();
     let stop =
         format!("'quorate node-ctl drain {}'", shell::arguments(&[&map.name_of(node)], "--stop"));
     left.map_or(Ok(()), |why| Err(format!("{why}; if it stays, its drain goes on until {stop}")))
@@ -177,22 +171,20 @@ async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> 
 
 /// Removes a node once other owners have its points.
 async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Fail> {
-    let bar = ProgressBar::new_spinner();
-    let result = loop {
+    let mut spinner = Spinner::new();
+    loop {
         match client.admin().change_metadata(Change::LeaveNode { node }).await {
             // The cluster would take a node that has died meanwhile for one that is being removed.
             Err(error)
                 if error.code() == Code::NotReady
                     && client.admin().node_status(node, STATUS_TIMEOUT).await.is_ok() =>
             {
-                bar.set_message(error.to_string());
+                spinner.waits_for(&error.to_string());
             }
-            result => break result,
+            result => return Ok(result.map(drop)?),
         }
         sleep(RETRY_PAUSE).await;
-    };
-    bar.finish_and_clear();
-    Ok(result.map(drop)?)
+    }
 }
 
 /// Removes a node without a comparison.
