@@ -34,6 +34,8 @@
 //! [`Client::close`] does, so points that were pushed are still written. The drop waits for at most
 //! [`close_timeout`](crate::config::ClientConfig::close_timeout). Call `close` yourself to learn whether anything was lost.
 //!
+//! Dropping the last clone of a writer that has a spool closes that writer, as [`Writer::close`] does.
+//!
 //! # Inside an async runtime
 //!
 //! Every call also works inside an async runtime, and neither panics nor deadlocks there. Like any blocking I/O, it

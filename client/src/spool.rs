@@ -123,8 +123,8 @@ impl Spool {
         Self { cluster_timeout: timeout.min(FOREVER), ..self }
     }
 
-    /// Sets how long [`Writer::close`](crate::Writer::close) keeps sending spooled points. Default 5 s. It returns
-    /// sooner if the spool is empty, or if the cluster accepts nothing.
+    /// Sets how long [`Writer::close`](crate::Writer::close) may take to connect and to send spooled points.
+    /// Default 5 s. It returns sooner if the spool is empty, if every seed is down, or if the cluster accepts nothing.
     pub fn close_timeout(self, timeout: Duration) -> Self {
         Self { close_timeout: timeout, ..self }
     }

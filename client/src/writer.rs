@@ -101,10 +101,14 @@ const OVERHEAD: usize = 256;
 /// ```
 ///
 /// If the last clone is dropped, pushed points are still written, and they keep the client alive until then.
-/// [`Client::close`](crate::Client::close) also waits for them.
+/// [`Client::close`](crate::Client::close) also waits for them. A [spool](crate::spool) is then no longer sent, so keep
+/// a spooled writer until you close it or its client.
 #[derive(Clone)]
 pub struct Writer {
     shared: Arc<Shared>,
+    /// Counts the clones. The count of `shared` cannot, because it includes the batches in flight.
+    #[cfg(feature = "blocking")]
+    clones: Arc<()>,
 }
 
 /// The result of a successful push.
@@ -208,11 +212,25 @@ impl Writers {
             runtime: Handle::current(),
         });
         self.add(&shared);
-        Writer { shared }
+        Writer::new(shared)
     }
 }
 
 impl Writer {
+    fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            shared,
+            #[cfg(feature = "blocking")]
+            clones: Arc::default(),
+        }
+    }
+
+    /// Whether dropping this handle would stop the sending of a spool.
+    #[cfg(feature = "blocking")]
+    pub(crate) fn is_last_of_spool(&self) -> bool {
+        self.shared.store.is_some() && Arc::strong_count(&self.clones) == 1
+    }
+
     /// Queues a point, or a value that converts into one, and returns a [`Pending`] for its result. Waits only if the
     /// memory budget is full.
     ///

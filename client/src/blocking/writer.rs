@@ -104,6 +104,15 @@ impl Writer {
     }
 }
 
+impl Drop for Writer {
+    /// Dropping a blocking client closes it, but that would come too late for the spool of a writer that was dropped first.
+    fn drop(&mut self) {
+        if self.writer.is_last_of_spool() {
+            self.close();
+        }
+    }
+}
+
 /// The future result of a pushed point. Dropping it does not cancel the write; [`Writer::finish`] still reports a
 /// failure.
 #[derive(Debug)]

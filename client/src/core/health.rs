@@ -192,6 +192,26 @@ impl Core {
         !self.topology.is_known() && self.pool.seeds().iter().all(is_down)
     }
 
+    /// Waits until the client has its first map, and returns true. Returns false as soon as it [is
+    /// unreachable](Self::is_unreachable) instead.
+    pub(crate) async fn finds_cluster(&self) -> bool {
+        let mut maps = self.topology.watch();
+        let mut peers = self.pool.changes();
+        while !self.topology.is_known() {
+            if self.is_unreachable() {
+                return false;
+            }
+
+            // Neither channel closes, because this state owns both senders.
+            tokio::select! {
+                biased;
+                _ = maps.changed() => {}
+                _ = peers.changed() => {}
+            }
+        }
+        true
+    }
+
     /// Returns when every seed has refused this client, or was refused by it, for a reason that another dial cannot
     /// change.
     pub(crate) async fn refused_by_all(&self) {

@@ -244,16 +244,26 @@ impl Store {
         self.stopped.cancel();
         self.drained.cancelled().await;
         self.committer.close().await;
-        let SpoolStats { points, .. } = self.stats();
-        if points > 0 && is_first {
-            let directory = self.directory.path.display();
-            tracing::warn!(points, %directory, "points stay in the spool; the next writer that opens it sends them");
+
+        if is_first {
+            self.warn_of_rest("");
         }
     }
 
-    /// Stops sending. Points that are appended from now on stay in the spool.
+    /// Stops sending, because the writer was dropped.
     pub(crate) fn stop(&self) {
-        self.stopped.cancel();
+        if !self.stopped.is_cancelled() {
+            self.stopped.cancel();
+            self.warn_of_rest(" of a writer that was dropped without 'close'");
+        }
+    }
+
+    fn warn_of_rest(&self, cause: &str) {
+        let SpoolStats { points, .. } = self.stats();
+        if points > 0 {
+            let directory = self.directory.path.display();
+            tracing::warn!(points, %directory, "points stay in the spool{cause}; the next writer that opens it sends them");
+        }
     }
 
     pub(crate) fn stats(&self) -> SpoolStats {

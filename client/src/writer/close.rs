@@ -97,7 +97,7 @@ impl Writers {
     /// Makes every writer refuse further points and send its queued points.
     pub(crate) fn close(&self) -> Closing {
         let alive = self.all.locked().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
-        let writers: Vec<Writer> = alive.into_iter().map(|shared| Writer { shared }).collect();
+        let writers: Vec<Writer> = alive.into_iter().map(Writer::new).collect();
         for writer in &writers {
             writer.shared.state.locked().closed_with_client = true;
             writer.refuse_pushes();

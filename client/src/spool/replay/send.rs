@@ -109,16 +109,17 @@ impl Sender {
         self.target.write(batch, only, &options, None).await
     }
 
-    /// Completes when the writer is closing and no node was ever reached. No write can be in flight then.
+    /// Completes when the writer is closing, no node was ever reached, and every seed is down. No write can be in flight
+    /// then.
     async fn closed_without_cluster(&self) {
         self.store.closing.cancelled().await;
-        if self.core().topology.is_known() {
+        if self.core().finds_cluster().await {
             std::future::pending::<()>().await;
         }
     }
 
     /// Waits until this record may retry. `successes` is the value that `self.successes` had before this record's
-    /// failed attempt. Returns `None` if the writer is closing, which ends all retries.
+    /// failed attempt. Returns `None` if the writer is closing, which ends the waiting.
     async fn permit(&self, successes: u64, why: &FailedRows) -> Option<MutexGuard<'_, Backoff>> {
         let wait = async {
             let mut permit = self.permit.lock().await;
@@ -171,6 +172,7 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
     let mut permit: Option<MutexGuard<'_, Backoff>> = None;
     loop {
         let successes = sender.successes.load(Ordering::Relaxed);
+        let was_connecting = !sender.core().topology.is_known();
         let result = tokio::select! {
             biased;
             result = sender.write(&stored, &batch, only.as_ref()) => result,
@@ -203,7 +205,14 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
         only = Some(selection(&batch, again.iter().flat_map(|failed| &failed.rows)));
         drop(permit.take());
         permit = sender.permit(successes, why).await;
-        if permit.is_none() {
+        if permit.is_some() {
+            continue;
+        }
+
+        // The writer is closing. An attempt that began before the first map may never have reached the cluster, so it
+        // does not count as the last one.
+        let gets_last_attempt = was_connecting && sender.core().finds_cluster().await;
+        if !gets_last_attempt {
             sent.has_ended = false;
             return sent;
         }
