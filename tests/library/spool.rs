@@ -448,6 +448,7 @@ fn one_writer_at_a_time_has_a_directory() {
         let own = std::process::id();
         assert!(matches!(refused, SpoolError::InUse { process: Some(id), .. } if id == own));
         assert!(refused.to_string().contains(&format!("a/spool is in use by process {own};")));
+        assert!(refused.to_string().contains("await 'close' of the earlier writer"), "{refused}");
         writer.write(&sample(0, 0)).await.unwrap();
         writer.close().await;
         let refused = client.spooled_writer("other", Spool::at(&directory)).unwrap_err();

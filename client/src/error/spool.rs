@@ -10,10 +10,7 @@ use std::{io, path::PathBuf};
 #[non_exhaustive]
 pub enum SpoolError {
     /// Another writer is using the directory.
-    #[error(
-        "spool {folder} is in use by {}; give each writer a directory of its own",
-        .process.map_or_else(|| "another process".to_owned(), |id| format!("process {id}"))
-    )]
+    #[error("spool {folder} is in use by {}", holder_and_advice(*.process))]
     InUse {
         /// The directory.
         folder: PathBuf,
@@ -61,4 +58,17 @@ pub enum SpoolError {
         // it from `source()`. Otherwise a program that prints the chain of causes would print it twice.
         r#source: io::Error,
     },
+}
+
+/// Names the process that holds a spool, and says how to get the spool.
+fn holder_and_advice(process: Option<u32>) -> String {
+    let advice = "give each writer a directory of its own";
+    match process {
+        Some(id) if id == std::process::id() => format!(
+            "process {id}; that is this process, so await 'close' of the earlier writer, because a dropped \
+             writer frees its directory only later, or {advice}"
+        ),
+        Some(id) => format!("process {id}; {advice}"),
+        None => format!("another process; {advice}"),
+    }
 }
