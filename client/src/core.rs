@@ -19,6 +19,7 @@ mod patience;
 mod probes;
 mod ranking;
 mod refusals;
+mod runtime;
 mod silence;
 mod subscribers;
 mod trusted_time;
@@ -98,6 +99,8 @@ pub(crate) struct Core {
     pub(crate) subscribers: Subscribers,
     /// Set when a point or a copy was lost and the application may not know of it.
     pub(crate) gave_up: AtomicBool,
+    /// Set when the runtime has dropped the client's tasks while the client was open.
+    has_lost_runtime: AtomicBool,
     /// Wakes the task that reloads the certificates.
     pub(crate) certificates: Notify,
     pub(crate) tasks: TaskTracker,
@@ -151,6 +154,7 @@ impl Core {
             clock_check: ClockCheck::default(),
             trusted_time: TrustedTime::default(),
             gave_up: AtomicBool::new(false),
+            has_lost_runtime: AtomicBool::new(false),
             certificates: Notify::new(),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
@@ -162,8 +166,8 @@ impl Core {
     /// the process was suspended, waits for a new connection.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] if no seed answered; it lists the seeds and why one of them failed. [`Error::Closed`] if
-    /// the client was closed. [`Error::Refused`] if the cluster has since locked the client out.
+    /// [`Error::Unreachable`] if no seed answered; it lists the seeds and why one of them failed. [`Self::closed`] if
+    /// the client is closed. [`Error::Refused`] if the cluster has since locked the client out.
     pub(crate) fn reached(&self, deadline: Instant) -> impl Future<Output = Result<(), Error>> {
         self.pool.wake();
         self.reached_idly(deadline)
@@ -172,9 +176,7 @@ impl Core {
     /// Waits until the client has reached its cluster, as [`Self::reached`] does. This call does not count as activity,
     /// so an idle connection pool stays idle.
     async fn reached_idly(&self, deadline: Instant) -> Result<(), Error> {
-        if self.cancel.is_cancelled() {
-            return Err(Error::Closed);
-        }
+        self.check_open()?;
         self.pool.awake().await;
         if self.topology.is_known() {
             self.redialled(deadline).await;
@@ -187,7 +189,7 @@ impl Core {
         let known = tokio::select! {
             biased;
             known = timeout_at(deadline, first) => known.unwrap_or(false),
-            () = self.cancel.cancelled() => return Err(Error::Closed),
+            () = self.cancel.cancelled() => return Err(self.closed()),
             () = self.refused_by_all() => false,
         };
         if known { Ok(()) } else { Err(self.unreached()) }

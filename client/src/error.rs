@@ -38,7 +38,7 @@ use quorate_protocol::{code::Class, id::ShardId};
 #[doc(inline)]
 pub use quorate_transport::translation::TranslationError;
 
-use self::blocked::Reason;
+use self::blocked::{CLIENT_CLOSED, Reason};
 pub use self::{
     blocked::Blocked,
     converged::{Lacking, NotConverged},
@@ -51,7 +51,7 @@ pub use self::{
     writer::{GivenUp, PushError},
 };
 pub(crate) use self::{
-    blocked::{CLIENT_CLOSED, locked_out},
+    blocked::{RUNTIME_STOPPED, locked_out},
     query::MAX_QUERY_BYTES,
 };
 pub use crate::certainty::Certainty;
@@ -172,6 +172,10 @@ debug_is_display!(SetupError, QueryError, RowError, SpoolError, NotConverged, Gi
 impl Error {
     pub(crate) fn refused(code: Code, detail: impl Into<String>) -> Self {
         Self::Refused { code, detail: detail.into() }
+    }
+
+    pub(crate) fn runtime_stopped() -> Self {
+        Self::refused(Code::ShuttingDown, RUNTIME_STOPPED)
     }
 
     /// Splits the error into its code and its reason, for callers that print both and must not repeat the code.

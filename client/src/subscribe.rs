@@ -244,6 +244,7 @@ impl Subscription {
     /// # Errors
     /// [`Error::Refused`] with [`Code::DatabaseNotFound`] or [`Code::PolicyNotFound`] if the database or policy was
     /// dropped, or with a code such as [`Code::Unauthorised`] if all owners of a shard refuse permanently.
+    /// [`Code::ShuttingDown`] if the runtime of the subscription or its client has stopped.
     ///
     /// # Cancel safety
     /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
@@ -301,6 +302,10 @@ impl Subscription {
     /// and reports a gap if it has missed anything meanwhile.
     #[must_use]
     pub fn interruption(&self) -> Option<Error> {
+        if self.shared.core.has_lost_runtime() {
+            return Some(Error::runtime_stopped());
+        }
+
         self.shared.shards.locked().waits(|node| self.shared.core.is_live(node))?.refused()
     }
 }
@@ -372,9 +377,6 @@ async fn start(
 ) -> Result<Subscription, Error> {
     let core = &group.client.core;
     let options = group.options.clone();
-    if core.cancel.is_cancelled() {
-        return Err(Error::Closed);
-    }
     let deadline = Instant::now() + options.start_timeout;
     core.reached(deadline).await?;
     refresh(core, deadline).await;
@@ -417,7 +419,7 @@ async fn start(
         _alive: Arc::clone(&group.client.alive),
         _ends: stop.clone().drop_guard(),
     };
-    core.spawn_cold(run(Arc::clone(&shared), stop));
+    core.spawn_cold(run(Running(Arc::clone(&shared)), stop));
     begun(&shared, deadline).await?;
     shared.shards.locked().begun();
     Ok(subscription)
@@ -428,16 +430,29 @@ async fn refresh(core: &Core, deadline: Instant) {
     core.subscribers.coalesced(Box::pin(cluster::refresh(core, deadline)), deadline).await;
 }
 
-async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+/// Ends a subscription with an error if a stopping runtime drops its task. It has no effect after any other end.
+struct Running(Arc<Shared>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let Self(shared) = self;
+        let is_closed = shared.core.cancel.is_cancelled() && !shared.core.has_lost_runtime();
+        shared.end((!is_closed).then(Error::runtime_stopped));
+    }
+}
+
+async fn run(running: Running, stop: CancellationToken) {
+    let Running(shared) = &running;
     let _pings = shared.core.keep_pinging(shared.options.silence);
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
-        () = assign::run(&shared, &stop) => {}
-        () = forwarding::run(&shared), if shared.is_forwarding => {}
+        () = assign::run(shared, &stop) => {}
+        () = forwarding::run(shared), if shared.is_forwarding => {}
     }
+
     // If the subscription has already ended with an error, this call does not overwrite that error.
-    shared.end(None);
+    shared.end(shared.core.has_lost_runtime().then(Error::runtime_stopped));
     stop.cancel();
 }
 

@@ -26,7 +26,10 @@ use std::{
     borrow::Cow,
     fmt,
     pin::Pin,
-    sync::{Arc, Mutex, OnceLock, atomic::Ordering},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -54,7 +57,7 @@ pub use writable::Writable;
 
 use self::{
     key::Key,
-    open::{Opening, linger, open},
+    open::{Delay, linger, open},
     send::{Points, Push},
     shard_queue::ShardQueue,
     spooled::Stall,
@@ -158,6 +161,8 @@ struct Shared {
     store: Option<Arc<Store>>,
     stall: Stall,
     runtime: Handle,
+    /// Set when `runtime` has dropped a task of this writer. That runtime need not be the client's.
+    has_lost_runtime: AtomicBool,
 }
 
 impl Writers {
@@ -210,6 +215,7 @@ impl Writers {
             store,
             stall: Stall::new(),
             runtime: Handle::current(),
+            has_lost_runtime: AtomicBool::new(false),
         });
         self.add(&shared);
         Writer::new(shared)
@@ -236,7 +242,7 @@ impl Writer {
     ///
     /// # Errors
     /// [`Code::Invalid`] if the value is not a valid point. [`Code::Busy`] if the budget stays full for the write
-    /// `timeout`. [`Code::ShuttingDown`] after [`Self::close`].
+    /// `timeout`. [`Code::ShuttingDown`] after [`Self::close`], or if the runtime of the writer or its client has stopped.
     ///
     /// # Cancel safety
     /// Cancel safe. If the call is cancelled, the point is not written.
@@ -247,7 +253,7 @@ impl Writer {
         let budget = Arc::clone(&self.shared.budget);
         match timeout_at(deadline, budget.acquire_many_owned(self.shared.cost(point))).await {
             Ok(Ok(share)) => self.shared.add(point, begun, share),
-            Ok(Err(_)) => Err(PushError::closed()),
+            Ok(Err(_)) => Err(self.shared.closed()),
             Err(_) => Err(full()),
         }
     }
@@ -263,7 +269,7 @@ impl Writer {
         let budget = Arc::clone(&self.shared.budget);
         match budget.try_acquire_many_owned(self.shared.cost(point)) {
             Ok(share) => self.shared.add(point, Instant::now(), share),
-            Err(TryAcquireError::Closed) => Err(PushError::closed()),
+            Err(TryAcquireError::Closed) => Err(self.shared.closed()),
             Err(TryAcquireError::NoPermits) => Err(full()),
         }
     }
@@ -375,8 +381,8 @@ impl Shared {
         let policy = self.config.options.retention_policy.as_deref();
         let (done, outcome) = oneshot::channel();
         let mut state = self.state.locked();
-        if state.closed {
-            return Err(PushError::closed());
+        if state.closed || self.core.has_lost_runtime() {
+            return Err(self.closed());
         }
         // Read the map under the lock, so that a later push never uses an older map than an earlier push.
         let key = state.key(&self.core.topology.map(), &self.target.database, policy, point, hash);
@@ -413,17 +419,26 @@ impl Shared {
     fn finish_adding(self: &Arc<Self>, Added { count, jobs, must_open, waiting }: Added) {
         self.start(jobs);
         if must_open {
-            self.spawn(open(Opening(Arc::clone(self))));
+            self.spawn(open(Delay::new(self)));
         }
         if let Some((key, number, end)) = waiting {
-            self.spawn(linger(Arc::clone(self), key, number, end));
+            self.spawn(linger(Delay::new(self), key, number, end));
         }
         Counters::add(&self.counters.pushed, "quorate_client_writer_points_total", count as u64);
+    }
+
+    /// The error for a push into a writer that takes no more points.
+    fn closed(&self) -> PushError {
+        if self.has_lost_runtime.load(Ordering::Acquire) || self.core.has_lost_runtime() {
+            return PushError::without_runtime();
+        }
+        PushError::closed()
     }
 
     /// Closes the writer and gives up all waiting points, because no batch can be sent any more. `lost` is the number
     /// of further points to count as given up, from a batch that the caller was sending.
     fn give_up(&self, lost: usize) {
+        self.has_lost_runtime.store(true, Ordering::Release);
         self.budget.close();
         let mut shard_queues = self.state.locked().give_up();
         let waiting = shard_queues

@@ -46,12 +46,15 @@ impl<'a> Admin<'a> {
             state: peer.state(),
             connection: peer.connection().map(|connection| connection.usage()),
         };
+
+        // Without its runtime, the pool keeps showing the last state of each peer.
+        let peers = if core.has_lost_runtime() { Vec::new() } else { core.pool.peers() };
         Usage {
             budget_bytes: core.config.budget_bytes.saturating_sub(core.budget.available_permits())
                 + (core.config.spare_bytes() as usize - core.spare.available_permits()),
             tasks: core.tasks.len(),
             connections: core.pool.dialer().endpoint().open_connections(),
-            peers: core.pool.peers().iter().map(used).collect(),
+            peers: peers.iter().map(used).collect(),
         }
     }
 

@@ -308,6 +308,7 @@ fn open(
     let config = config.transport(dialer.config().clone());
     let core =
         Core::new(dialer.with_translation(translation).with_local_node(local_node), seeds, config);
+    core.watch_runtime();
     core.spawn_cold(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))
 }

@@ -19,6 +19,10 @@ use crate::error::Error;
 impl Core {
     /// The nodes with a connection, by id.
     pub(crate) fn live(&self) -> Vec<NodeId> {
+        if self.has_lost_runtime() {
+            return Vec::new();
+        }
+
         let peers = self.pool.peers();
         peers.iter().filter(|peer| peer.connection().is_some()).map(PeerHandle::node).collect()
     }

@@ -10,7 +10,8 @@ use quorate_protocol::code::{Class, Code};
 
 pub(crate) const CLIENT_CLOSED: &str = "the client is closed";
 pub(crate) const WRITER_CLOSED: &str = "the writer is closed";
-pub(crate) const RUNTIME_STOPPED: &str = "the runtime was stopped";
+pub(crate) const RUNTIME_STOPPED: &str = "the runtime was stopped that ran this client or writer; create a new \
+    one in a Tokio runtime that lives as long as it does";
 const LOCKED_OUT: &str = "the client is locked out: ";
 
 /// Why a client or a writer can make no call at all. Such an error is not retryable, but nothing is wrong with the call

@@ -36,7 +36,7 @@ pub enum Lacking {
     },
     /// The owner has permanently refused the copy, or the copy was never sent because the level was out of reach.
     Refused,
-    /// The client gave the copy up, or was closed before it knew the result.
+    /// The client gave the copy up, or was closed or lost its runtime before it knew the result.
     Abandoned,
     /// The holder of the last hint has left the cluster. If it gave the hint to another node, the copy may
     /// still arrive, but the client cannot find that out.
@@ -110,7 +110,10 @@ impl Lacking {
                 format!("node {}, which keeps its hint, does not answer", name(holder))
             }
             Self::Refused => "it was refused there, or never sent".to_owned(),
-            Self::Abandoned => "the client gave it up; send the batch again".to_owned(),
+            Self::Abandoned => {
+                "the client gave it up, or was closed or lost its runtime; send the batch again"
+                    .to_owned()
+            }
             Self::UnderWay => "it is still under way".to_owned(),
             Self::NewOwner => "it became an owner after the write".to_owned(),
         }

@@ -46,9 +46,14 @@ impl PushError {
         Self::definite(Code::ShuttingDown, WRITER_CLOSED)
     }
 
+    /// The error of a push that comes after the runtime has stopped.
+    pub(crate) fn without_runtime() -> Self {
+        Self::definite(Code::ShuttingDown, RUNTIME_STOPPED)
+    }
+
+    /// The error of a point that had no result when the runtime stopped.
     pub(crate) fn runtime_stopped() -> Self {
-        let error = Self::definite(Code::ShuttingDown, RUNTIME_STOPPED);
-        Self { certainty: Certainty::Indefinite, ..error }
+        Self { certainty: Certainty::Indefinite, ..Self::without_runtime() }
     }
 
     /// Whether pushing the point again may succeed.

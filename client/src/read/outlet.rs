@@ -10,7 +10,7 @@ use std::{
     future::poll_fn,
     mem::take,
     pin::{Pin, pin},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     task::{Context, Poll, Waker, ready},
     time::Duration,
     vec,
@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::{query::Query, run::Run};
-use crate::error::Error;
+use crate::{core::Core, error::Error};
 
 /// Merged series are passed to the application in batches. A batch is sent once its series take this many bytes of
 /// memory.
@@ -82,6 +82,8 @@ pub(crate) struct Items<T> {
     /// When the application resumed after its last yield; `None` until the next poll.
     running_since: Option<Instant>,
     run: Run,
+    /// The client, which knows why a merge has ended without a result.
+    core: Weak<Core>,
 }
 
 impl<T> Items<T> {
@@ -94,12 +96,20 @@ impl<T> Items<T> {
             ended: false,
             running_since: None,
             run: Run::default(),
+            core: Weak::new(),
         }
     }
 
-    /// Makes this stream record its outcome in the tracing span of `run` when it ends.
-    pub(super) fn report_to(&mut self, run: Run) {
+    /// Ties this stream to its client and its read. When it ends, it records its outcome in the tracing span of `run`.
+    pub(super) fn belong_to(&mut self, core: &Arc<Core>, run: Run) {
+        self.core = Arc::downgrade(core);
         self.run = run;
+    }
+
+    /// The error of a stream whose merge was dropped. If the client is open, the runtime of the read has done that.
+    fn interrupted(&self) -> Error {
+        let Some(core) = self.core.upgrade() else { return Error::Closed };
+        core.check_open().err().unwrap_or_else(Error::runtime_stopped)
     }
 
     /// Makes this stream poll `merge`, the future that produces its series, whenever no series is buffered. `merge` is
@@ -148,7 +158,7 @@ impl<T> Items<T> {
                 Some(Ok(Some((batch, _)))) => self.batch = batch.into_iter(),
                 Some(Ok(None)) => break None,
                 Some(Err(error)) => break Some(Err(error)),
-                None => break Some(Err(Error::Closed)),
+                None => break Some(Err(self.interrupted())),
             }
         };
         self.ended = true;

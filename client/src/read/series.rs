@@ -129,7 +129,7 @@ pub(super) fn merged<J: Join>(
     let own = shards.first().and_then(|shard| shard.budget.read_ahead());
     let read_ahead = own.map_or(core.config.read_ahead_bytes, |bytes| bytes.min(BATCH_BYTES));
     let (mut outlet, mut items) = Outlet::new(join, query, read_ahead);
-    items.report_to(run.clone());
+    items.belong_to(core, run.clone());
     if unconfirmed.is_some() {
         outlet.close();
     }

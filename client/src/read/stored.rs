@@ -27,6 +27,7 @@ const PAGE_BYTES: usize = 8 << 20;
 /// The versioned rows of a shard, one series at a time; see [`Client::stored_rows`](crate::Client::stored_rows).
 pub struct StoredRows {
     shard: ShardId,
+    core: Arc<Core>,
     run: Run,
     /// The scan, while no read of a series is in progress.
     idle: Option<Scanned>,
@@ -50,6 +51,8 @@ impl StoredRows {
         times: Range<i64>,
         time: &TimeLimit,
     ) -> Result<Self, Error> {
+        core.check_open()?;
+
         let map = core.topology.map();
         let gone = || Error::refused(Code::ShardGone, format!("shard {id}"));
         let place = core.topology.shards.find(&map, id).ok_or_else(gone)?;
@@ -76,7 +79,13 @@ impl StoredRows {
             has_equal_copies: false,
         };
         let idle = Some(Scanned::versioned(of_query(shard, &query)));
-        Ok(Self { shard: id, run, idle, step: ReusableBoxFuture::new(pending()) })
+        Ok(Self {
+            shard: id,
+            core: Arc::clone(core),
+            run,
+            idle,
+            step: ReusableBoxFuture::new(pending()),
+        })
     }
 
     /// Allows the read to split a series by fields if most of its rows lack most fields. The resulting pieces may
@@ -98,6 +107,8 @@ impl StoredRows {
     /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
+        self.core.check_open()?;
+
         if let Some(scanned) = self.idle.take() {
             self.step.set(step(scanned));
         }

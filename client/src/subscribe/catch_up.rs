@@ -33,6 +33,8 @@ pub(super) async fn run(shared: Arc<Shared>, deadline: Instant) -> Result<(), Er
 }
 
 async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
+    shared.core.check_open()?;
+
     refresh(&shared.core, deadline).await;
     let map = shared.core.topology.map();
     let mut asked = BTreeMap::<_, Vec<_>>::new();

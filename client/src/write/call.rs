@@ -67,13 +67,14 @@ pub(crate) async fn write(
 
 /// The error of a write that was dropped because its client was closed.
 pub(crate) fn interrupted(
+    core: &Core,
     batch: &Batch,
     only: Option<&Selection>,
     options: &WriteOptions,
     certainty: Certainty,
 ) -> WriteError {
     let rows = only.map_or_else(|| all_rows(batch), row_ids);
-    let (code, detail) = Error::Closed.into_reason();
+    let (code, detail) = core.closed().into_reason();
     let receipt = Receipt {
         version: options.version.unwrap_or(Version(0)),
         meta_index: MetaIndex(0),

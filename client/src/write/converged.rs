@@ -71,6 +71,9 @@ pub(crate) async fn converged(
         }
         still.cold_sort_by_key(|(at, _)| *at);
         let Some((_, last)) = still.first() else { return Ok(()) };
+        if core.cancel.is_cancelled() {
+            return Err(NotConverged { reason: Lacking::Abandoned, ..*last });
+        }
         if Instant::now() >= deadline {
             return Err(*last);
         }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     core::versions::{ResendVersions, Resends, Ticket},
-    error::{CLIENT_CLOSED, Certainty, FailedRows, RowId, WriteError},
+    error::{Certainty, FailedRows, RUNTIME_STOPPED, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
 };
@@ -78,7 +78,7 @@ impl Outcomes {
         let mut moved = Vec::new();
         let mut newest = None;
         for Started { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
-            // If the part's task has ended without a result, the client was closed.
+            // A part's task always sends its result, unless its runtime drops it.
             let Ok(PartResult { receipt, failure, covered, version, needs_version }) = result.await
             else {
                 self.failed.push(FailedRows {
@@ -86,7 +86,7 @@ impl Outcomes {
                     shard: Some(shard),
                     code: Code::ShuttingDown,
                     certainty: Certainty::Indefinite,
-                    detail: CLIENT_CLOSED.to_owned(),
+                    detail: RUNTIME_STOPPED.to_owned(),
                 });
                 continue;
             };

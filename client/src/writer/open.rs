@@ -11,22 +11,35 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Shared, key::Key, state::Opened};
 
-/// A guard for the task that waits for the nodes before a new writer sends its first batches. If it is dropped before
-/// that wait is over, the runtime has stopped. No batch could ever be sent then, so the writer gives up all points.
-pub(super) struct Opening(pub(super) Arc<Shared>);
+/// A guard for a task that holds batches back. If it is dropped before the delay is over, the runtime has stopped. No
+/// batch could ever be sent then, so the writer gives up all points.
+pub(super) struct Delay {
+    shared: Arc<Shared>,
+    is_over: bool,
+}
 
-impl Drop for Opening {
+impl Delay {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        Self { shared: Arc::clone(shared), is_over: false }
+    }
+
+    fn end(mut self) {
+        self.is_over = true;
+    }
+}
+
+impl Drop for Delay {
     fn drop(&mut self) {
-        if self.0.state.locked().opened != Opened::Yes {
-            self.0.give_up(0);
+        if !self.is_over {
+            self.shared.give_up(0);
         }
     }
 }
 
 /// Releases the first batches once the nodes have reported the highest versions that they accepted. A client that is
 /// already connected has these versions, and does not wait.
-pub(super) async fn open(opening: Opening) {
-    let shared = &opening.0;
+pub(super) async fn open(delay: Delay) {
+    let shared = &delay.shared;
     let core = &shared.core;
     let timeout = shared.config.options.timeout / 2;
     let timeout = shared.store.as_ref().map_or(timeout, |store| timeout.min(store.cluster_timeout));
@@ -54,20 +67,23 @@ pub(super) async fn open(opening: Opening) {
         state.send_ready(shared)
     };
     shared.start(jobs);
+    delay.end();
 }
 
 /// Sends a batch when its linger time is over or the client closes, unless the batch has already finished.
-pub(super) async fn linger(shared: Arc<Shared>, key: Key, number: u64, end: CancellationToken) {
+pub(super) async fn linger(delay: Delay, key: Key, number: u64, end: CancellationToken) {
+    let shared = &delay.shared;
     tokio::select! {
         biased;
-        () = end.cancelled() => return,
+        () = end.cancelled() => return delay.end(),
         () = shared.core.cancel.cancelled() => {}
         () = sleep(shared.config.linger) => {}
     }
     let jobs = {
         let mut state = shared.state.locked();
         state.due(key, number);
-        state.send(&shared, key)
+        state.send(shared, key)
     };
     shared.start(jobs);
+    delay.end();
 }

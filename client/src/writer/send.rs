@@ -154,7 +154,7 @@ pub(super) async fn attempt(
         if core.cancel.is_cancelled() { Certainty::Definite } else { Certainty::Indefinite };
     let write = shared.target.write(batch, only, options, Some(ticket));
     let result = core.cancel.run_until_cancelled(write).await;
-    result.unwrap_or_else(|| Err(interrupted(batch, only, options, certainty)))
+    result.unwrap_or_else(|| Err(interrupted(core, batch, only, options, certainty)))
 }
 
 /// Finalises the version of a batch that was sent with `version`, and returns the version to report for its failed

@@ -27,11 +27,11 @@ impl Writer {
         let cost = cost.min(u32::try_from(all).unwrap_or(u32::MAX));
         let wanted = Arc::clone(&shared.budget).acquire_many_owned(cost);
         let shares = timeout_at(begun + shared.config.options.timeout, wanted).await;
-        let mut shares = shares.map_err(|_| full())?.map_err(|_| PushError::closed())?;
+        let mut shares = shares.map_err(|_| full())?.map_err(|_| shared.closed())?;
 
         let mut state = shared.state.locked();
-        if state.closed {
-            return Err(PushError::closed());
+        if state.closed || shared.core.has_lost_runtime() {
+            return Err(shared.closed());
         }
         // Read the map under the lock, so that a later push never uses an older map than an earlier push.
         let map = shared.core.topology.map();

@@ -14,6 +14,10 @@ use crate::core::Core;
 
 /// Returns the reason why writes at this level would fail now, if there is one.
 pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
+    if let Err(closed) = core.check_open() {
+        return Some(closed.to_string());
+    }
+
     let map = core.topology.map();
     let mut able = core.live();
     if able.is_empty() {
