@@ -21,6 +21,7 @@ mod ranking;
 mod refusals;
 mod runtime;
 mod silence;
+mod stamps;
 mod subscribers;
 mod trusted_time;
 pub(crate) mod versions;
@@ -53,6 +54,7 @@ use self::{
     metadata_requests::MetadataRequests,
     probes::Probes,
     refusals::Refusals,
+    stamps::Stamps,
     subscribers::Subscribers,
     trusted_time::TrustedTime,
     versions::Versions,
@@ -82,6 +84,7 @@ pub(crate) struct Core {
     /// The types that pending writes want for new fields. If they disagree, the earliest write decides the type.
     pub(crate) field_claims: FieldClaims,
     pub(crate) versions: Arc<Versions>,
+    stamps: Stamps,
     pub(crate) digest_seed: DigestSeed,
     clock_check: ClockCheck,
     trusted_time: TrustedTime,
@@ -150,6 +153,7 @@ impl Core {
             probes: Probes::default(),
             subscribers: Subscribers::default(),
             versions,
+            stamps: Stamps::default(),
             digest_seed: DigestSeed::default(),
             clock_check: ClockCheck::default(),
             trusted_time: TrustedTime::default(),
@@ -236,6 +240,11 @@ impl Core {
     /// type of future, so these tasks are boxed to share one type.
     pub(crate) fn spawn_cold(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(task.boxed());
+    }
+
+    /// The timestamp for a point that has none: the present time, but different from this client's earlier stamps.
+    pub(crate) fn stamp(&self) -> i64 {
+        self.stamps.next(&*self.env.clock)
     }
 
     pub(crate) fn next_batch_id(&self) -> BatchId {

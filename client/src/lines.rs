@@ -74,9 +74,7 @@ pub(crate) async fn write_lines(
     text: &[u8],
     options: &LineOptions,
 ) -> Result<LinesReceipt, LinesError> {
-    let default_time = options
-        .default_time
-        .unwrap_or_else(|| i64::try_from(core.env.clock.wall_ns()).unwrap_or(i64::MAX));
+    let default_time = options.default_time.unwrap_or_else(|| core.stamp());
     let read = line::Options { precision: options.precision, default_time };
     let mut batch = Batch::new();
     let line::Outcome { lines, errors: rejected, .. } = line::parse_into(&mut batch, text, read);

@@ -167,7 +167,7 @@ impl Recorder {
         let registry = Arc::clone(&self.0);
         // Collect all points first, and push them to the writer after the registry is unlocked. A push records the
         // client's own metrics, which needs the registry's lock too.
-        let points = registry.take_points(writer.now());
+        let points = registry.take_points(writer.stamp());
         let pushes: Vec<_> = points.into_iter().map(|point| writer.try_push(&point?)).collect();
         async move {
             let mut lost = 0;

@@ -289,16 +289,16 @@ impl Writer {
         &self,
         value: &'a impl Writable<Via>,
     ) -> Result<Cow<'a, Point>, PushError> {
-        let point = value.writable_point(|| self.now());
+        let point = value.writable_point(|| self.stamp());
         if point.is_err() {
             self.shared.counters.invalid.fetch_add(1, Ordering::Relaxed);
         }
         point.map_err(|error| PushError::definite(Code::Invalid, &error.to_string()))
     }
 
-    /// The client's wall clock, in nanoseconds since the Unix epoch.
-    pub(crate) fn now(&self) -> i64 {
-        i64::try_from(self.shared.core.env.clock.wall_ns()).unwrap_or(i64::MAX)
+    /// The timestamp for a point that has none, in nanoseconds since the Unix epoch.
+    pub(crate) fn stamp(&self) -> i64 {
+        self.shared.core.stamp()
     }
 
     /// Sends all queued points, and waits until every point pushed so far has a result.

@@ -12,7 +12,8 @@ use crate::to_point::{PointTime, ToPoint, Untimed};
 ///
 /// - a [`Point`];
 /// - a [`trait@ToPoint`] type with a `#[point(time)]` field, which is written at that time;
-/// - a [`trait@ToPoint`] type without a time, which is written at the time of the call;
+/// - a [`trait@ToPoint`] type without a time, which is written at the time of the call. Calls within one step of the
+///   clock get times that differ by a nanosecond, so that their points do not overwrite each other;
 /// - a reference or smart pointer to any of these.
 ///
 /// The compiler infers `Via`; it only keeps these implementations from overlapping. To make your own type writable,
