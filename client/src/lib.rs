@@ -66,7 +66,7 @@
 //   write
 //   admin
 //   core, lookup
-//   error, config, receipt, history
+//   error, config, receipt, history, spans
 
 pub mod admin;
 #[cfg(feature = "blocking")]
@@ -91,6 +91,8 @@ pub mod receipt;
 pub mod recorder;
 #[doc(hidden)]
 mod released;
+#[doc(hidden)]
+pub mod spans;
 pub mod spool;
 pub mod subscribe;
 mod to_point;

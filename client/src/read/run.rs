@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Level, Span, field::Empty};
 
 use super::query::Query;
-use crate::{config::deadline_in, core::Core, error::Error};
+use crate::{config::deadline_in, core::Core, error::Error, spans::if_traced};
 
 /// Descriptions of what a read waits for while it brings the map up to date. A timeout error quotes them.
 pub(crate) const WAIT_FOR_CONNECTION: &str = "a connection to the cluster";
@@ -76,7 +76,11 @@ impl TimeLimit {
                 )
             };
         }
-        let span = if bytes.is_some() { read_span!(Level::DEBUG) } else { read_span!(Level::INFO) };
+        let span = if bytes.is_some() {
+            read_span!(Level::DEBUG)
+        } else {
+            if_traced(|| read_span!(Level::INFO))
+        };
         Run::new(span, self.deadline())
     }
 

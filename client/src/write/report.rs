@@ -7,6 +7,7 @@ use tracing::{Span, field::Empty};
 use crate::{
     error::{Certainty, FailedRows, WriteError},
     receipt::Receipt,
+    spans::if_traced,
 };
 
 pub(super) struct Report {
@@ -18,15 +19,17 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn begin(database: &str, rows: usize, level: Level) -> Self {
         let level = level.name();
-        let span = tracing::info_span!(
-            "write",
-            db = database,
-            rows,
-            level,
-            parts = Empty,
-            outcome = Empty,
-            duration_us = Empty,
-        );
+        let span = if_traced(|| {
+            tracing::info_span!(
+                "write",
+                db = database,
+                rows,
+                level,
+                parts = Empty,
+                outcome = Empty,
+                duration_us = Empty,
+            )
+        });
         Self { span, level, started: Instant::now() }
     }
 

@@ -7,7 +7,7 @@
 use std::task::{Poll, ready};
 
 use futures_util::{FutureExt, StreamExt, stream};
-use quorate_client::read::Deadline;
+use quorate_client::{read::Deadline, spans::if_traced};
 use tokio::time::Instant;
 use tracing::{Span, field::Empty};
 
@@ -15,13 +15,15 @@ use crate::{Chunk, Chunks, Context, Error, WriteCounter};
 
 /// The span of a query that begins now.
 pub(super) fn span(context: &Context) -> Span {
-    tracing::info_span!(
-        "query",
-        db = context.database.as_deref(),
-        level = context.level.name(),
-        outcome = Empty,
-        duration_us = Empty
-    )
+    if_traced(|| {
+        tracing::info_span!(
+            "query",
+            db = context.database.as_deref(),
+            level = context.level.name(),
+            outcome = Empty,
+            duration_us = Empty
+        )
+    })
 }
 
 /// Records the end of a query when it is dropped.
