@@ -218,7 +218,8 @@ impl Core {
 
     fn unreached(&self) -> Error {
         let silent = || format!("no answer; {}", self.advice_for_all());
-        let reason = self.lockout().or_else(|| self.last_failure()).unwrap_or_else(silent);
+        let failure = || self.with_expiry(self.last_failure().unwrap_or_else(silent));
+        let reason = self.lockout().unwrap_or_else(failure);
         let seeds =
             self.seeds.iter().map(|seed| self.with_local(seed)).collect::<Vec<_>>().join(",");
         Error::Unreachable { seeds, reason }

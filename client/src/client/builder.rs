@@ -4,12 +4,15 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use quorate_certs::{Credentials, Folder, Invitation, UnixTime};
+use quorate_certs::{Credentials, Folder, Invitation};
 use quorate_protocol::boxed;
 use quorate_transport::{certificates, connection::Dialer, env::Env, local_node::LocalNode};
 use tokio::{runtime::Handle, time::Instant};
 
-use super::{Client, early_clock};
+use super::{
+    Client,
+    early_clock::{self, LoadedAt},
+};
 use crate::{
     config::{ClientConfig, Translation, TransportConfig, WriteOptions},
     core::{Core, cluster},
@@ -220,8 +223,9 @@ impl ClientBuilder {
     /// [`Error::Unreachable`]; a write fails with the same text. [`Client::connected`] waits for the first connection.
     /// Must be called within a Tokio runtime.
     ///
-    /// This machine's clock may be earlier than the start of the certificate's validity. The client then connects once
-    /// the clock has been corrected.
+    /// The certificate may have expired, or may not be valid yet by this machine's clock. The client then logs a
+    /// warning, and connects once the certificate has been renewed or the clock corrected. A [spool](crate::spool) takes
+    /// points meanwhile.
     ///
     /// ```no_run
     /// # async fn example(batch: quorate_client::Batch) -> Result<(), Box<dyn std::error::Error>> {
@@ -240,7 +244,7 @@ impl ClientBuilder {
         self.start(true)
     }
 
-    /// Creates the client. With `may_wait`, certificates that are not valid yet are accepted.
+    /// Creates the client. With `may_wait`, certificates that have expired or are not valid yet are accepted.
     fn start(self, may_wait: bool) -> Result<Client, Error> {
         let Self { seeds, identity, config, translation, local_node, env } = self;
         let env = env.unwrap_or_else(Env::system);
@@ -261,8 +265,8 @@ impl ClientBuilder {
                 let (credentials, _) = early_clock::load(env.unix_time(), may_wait, load)
                     .map_err(SetupError::Invitation)?;
                 let credentials = credentials.with_time(env.certificate_time());
-                // The credentials may not be valid yet. The task that reloads the invitation file needs no start time
-                // for that case, so pass `None`. It simply polls the file until the credentials are valid.
+                // The credentials may be out of date. The task that reloads the invitation file needs no time for that
+                // case, so pass `None`. It simply polls the file until the credentials are valid.
                 let follow = |file| (Folder::of_invitation(file, credentials.clone()), None);
                 let followed = invitation.file().map(follow);
                 (credentials, followed)
@@ -278,8 +282,9 @@ impl ClientBuilder {
             return Err(SetupError::NoRuntime.into());
         }
         let client = open(seeds, credentials, config.bounded(), translation, local_node, env)?;
-        if let Some((directory, start)) = loaded {
-            client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), directory, start));
+        if let Some((directory, loaded_at)) = loaded {
+            let core = Arc::clone(&client.core);
+            client.core.spawn_cold(reload_certificates(core, directory, loaded_at));
         }
         Ok(client)
     }
@@ -313,20 +318,27 @@ fn open(
     Ok(Client::new(core))
 }
 
-/// Reloads the certificates from their directory until the client is closed. Invalid files never stop the client. If
-/// the certificates are not valid yet, `start` is the time at which they become valid.
-async fn reload_certificates(core: Arc<Core>, mut directory: Folder, start: Option<UnixTime>) {
-    if let Some(start) = start {
-        let reopened = early_clock::reopen(&core, directory.dir(), start);
-        directory = core.cancel.run_until_cancelled(reopened).await.flatten().unwrap_or(directory);
-    }
+/// Reloads the certificates from their directory until the client is closed. Invalid files never stop the client.
+/// `loaded_at` is set if the certificates were out of date at the start.
+async fn reload_certificates(core: Arc<Core>, mut directory: Folder, loaded_at: Option<LoadedAt>) {
     let apply = |new| core.pool.dialer().set_credentials(new);
     let config = &core.config.certificates;
-    tokio::select! {
-        biased;
-        () = core.cancel.cancelled() => {}
-        () = certificates::follow(directory, config, &core.env, &core.certificates, apply) => {}
-    }
+    let follow =
+        |folder| certificates::follow(folder, config, &core.env, &core.certificates, apply);
+
+    let reload = async {
+        if let Some(loaded_at) = loaded_at {
+            // Either a renewal or a correction of the clock may come first.
+            let path = directory.dir().to_owned();
+            directory = tokio::select! {
+                biased;
+                Some(reopened) = early_clock::reopen(&core, &path, loaded_at) => reopened,
+                () = follow(directory) => return,
+            };
+        }
+        follow(directory).await;
+    };
+    core.cancel.run_until_cancelled(reload).await;
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
-//! Lets a client start while this machine's clock is earlier than the start of its certificates' validity, as on a
-//! device without a real-time clock.
+//! Lets a lazy client start while this machine's clock lies outside the validity of its certificates. The clock may be
+//! wrong, as on a device without a real-time clock, or the certificate may have expired. Either way, the application
+//! must be able to spool its points until the cause is fixed.
 //!
 //! Invariant: this relaxes only the check of the client's own files. TLS handshakes still check certificates against
 //! the clock.
 
-use std::{error::Error, path::Path, time::Duration};
+use std::{cmp::Ordering, error::Error, path::Path, time::Duration};
 
-use quorate_certs::{Folder, InvitationError, LoadError, UnixTime};
-use rustls::CertificateError::NotValidYetContext;
+use quorate_certs::{Folder, InvitationError, LoadError, UnixTime, validity::Moment};
+use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::core::Core;
@@ -15,66 +16,112 @@ use crate::core::Core;
 /// The interval at which the clock is checked.
 const POLL: Duration = Duration::from_secs(1);
 
-/// An error that may say that a certificate is not valid yet.
-pub(super) trait Early: Error {
-    /// The time from which the certificate is valid, if this error says that it is not valid yet.
-    fn start(&self) -> Option<UnixTime>;
+/// An error that may say that a certificate has expired, or is not valid yet.
+pub(super) trait OutOfDate: Error {
+    /// The nearest time at which the certificate is valid, if this error is about its dates.
+    fn valid_at(&self) -> Option<UnixTime>;
 }
 
-impl Early for LoadError {
-    fn start(&self) -> Option<UnixTime> {
-        let Self::NotYetValid { not_before, .. } = self else { return None };
-        Some(UnixTime::since_unix_epoch(Duration::from_secs(not_before.0.try_into().ok()?)))
-    }
-}
-
-impl Early for InvitationError {
-    fn start(&self) -> Option<UnixTime> {
+impl OutOfDate for LoadError {
+    fn valid_at(&self) -> Option<UnixTime> {
         match self {
-            Self::NotAccepted(rustls::Error::InvalidCertificate(NotValidYetContext {
-                not_before,
-                ..
-            })) => Some(*not_before),
+            Self::NotYetValid { not_before: Moment(seconds), .. }
+            | Self::Expired { not_after: Moment(seconds), .. } => {
+                let seconds = u64::try_from(*seconds).ok()?;
+                Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
+            }
+            // TLS checks the dates of intermediate certificates.
+            Self::NotAccepted { source, .. } => source.valid_at(),
             _ => None,
         }
     }
 }
 
-/// Loads credentials as of `now`. If they are not valid yet and `may_wait` is set, loads them as of the start of their
-/// validity instead, and returns that time too.
-pub(super) fn load<T, E: Early>(
-    now: UnixTime,
-    may_wait: bool,
-    load: impl Fn(UnixTime) -> Result<T, E>,
-) -> Result<(T, Option<UnixTime>), E> {
-    let mut start = None;
-    // Loop, because the certificate and its authority may become valid at different times.
-    loop {
-        let time = start.unwrap_or(now);
-        let error = match load(time) {
-            Ok(loaded) => return Ok((loaded, start)),
-            Err(error) => error,
-        };
-        let Some(later) = error.start().filter(|later| may_wait && *later > time) else {
-            return Err(error);
-        };
-        if start.replace(later).is_none() {
-            tracing::warn!("the client connects once the clock is right: {error}");
+impl OutOfDate for InvitationError {
+    fn valid_at(&self) -> Option<UnixTime> {
+        let Self::NotAccepted(source) = self else { return None };
+        source.valid_at()
+    }
+}
+
+impl OutOfDate for rustls::Error {
+    fn valid_at(&self) -> Option<UnixTime> {
+        match self {
+            Self::InvalidCertificate(NotValidYetContext { not_before, .. }) => Some(*not_before),
+            Self::InvalidCertificate(ExpiredContext { not_after, .. }) => Some(*not_after),
+            _ => None,
         }
     }
 }
 
-/// Waits until the clock has reached `start`, and then reads the certificate directory again. The directory may have
-/// another CA certificate that has become valid in the meantime.
-pub(super) async fn reopen(core: &Core, directory: &Path, start: UnixTime) -> Option<Folder> {
-    while core.env.unix_time() < start {
-        sleep(POLL).await;
+/// The time as of which credentials were loaded, because they were not valid at the clock's time.
+#[derive(Clone, Copy)]
+pub(super) enum LoadedAt {
+    /// The start of their validity.
+    Start(UnixTime),
+    /// The end of their validity.
+    End(UnixTime),
+}
+
+/// Loads credentials as of `now`. If they are out of date and `may_wait` is set, loads them as of the nearest time at
+/// which they are valid instead, and returns that time too.
+pub(super) fn load<T, E: OutOfDate>(
+    now: UnixTime,
+    may_wait: bool,
+    load: impl Fn(UnixTime) -> Result<T, E>,
+) -> Result<(T, Option<LoadedAt>), E> {
+    let out_of_date = match load(now) {
+        Ok(loaded) => return Ok((loaded, None)),
+        Err(error) => error,
+    };
+    let Some(mut time) = out_of_date.valid_at().filter(|time| may_wait && *time != now) else {
+        return Err(out_of_date);
+    };
+
+    // The certificate and its authority may have different dates. The time only moves away from `now`, so the loop ends.
+    let direction = time.cmp(&now);
+    let loaded = loop {
+        let error = match load(time) {
+            Ok(loaded) => break loaded,
+            Err(error) => error,
+        };
+        match error.valid_at() {
+            Some(further) if further.cmp(&time) == direction => time = further,
+            Some(_) => return Err(out_of_date),
+            None => return Err(error),
+        }
+    };
+
+    if direction == Ordering::Greater {
+        tracing::warn!("the client connects once the clock is right: {out_of_date}");
+        return Ok((loaded, Some(LoadedAt::Start(time))));
     }
+    tracing::warn!("the client connects once its certificate is renewed: {out_of_date}");
+    Ok((loaded, Some(LoadedAt::End(time))))
+}
+
+/// Waits until the clock is within the validity of the credentials, and then reads the certificate directory again. The
+/// directory may have another CA certificate, which is valid now but was not when the credentials were loaded. Returns
+/// `None` if the credentials are replaced first.
+pub(super) async fn reopen(core: &Core, directory: &Path, loaded_at: LoadedAt) -> Option<Folder> {
+    let dialer = core.pool.dialer();
+    let first = dialer.credentials();
+    let is_out_of_date = || match loaded_at {
+        LoadedAt::Start(start) => core.env.unix_time() < start,
+        LoadedAt::End(end) => core.env.unix_time() > end,
+    };
+    while is_out_of_date() {
+        sleep(POLL).await;
+        if dialer.credentials().chain() != first.chain() {
+            return None;
+        }
+    }
+
     let directory = directory.to_owned();
     let now = core.env.unix_time();
     let time = Some(core.env.certificate_time());
     let folder = spawn_blocking(move || Folder::open(&directory, now, time)).await.ok()?.ok()?;
-    let dialer = core.pool.dialer();
+
     // Ignore files that are unusable or belong to another identity. The regular reload reports them.
     (*folder.credentials().identity() == dialer.identity()).then_some(())?;
     dialer.set_credentials(folder.credentials().clone()).ok()?;

@@ -6,6 +6,7 @@
 
 use std::{sync::Mutex, time::Duration};
 
+use quorate_certs::validity::Moment;
 use quorate_memory::MutexExt;
 use quorate_protocol::code::Close;
 use quorate_transport::{
@@ -47,7 +48,20 @@ impl Core {
         }
         let reasons: Vec<_> = peers.iter().filter_map(lasting_refusal).collect();
         let reason = reasons.first().filter(|_| 2 * reasons.len() >= peers.len())?;
-        (!self.is_renewed()).then(|| locked_out(reason))
+        (!self.is_renewed()).then(|| locked_out(&self.with_expiry(reason.clone())))
+    }
+
+    /// Appends to the reason for having no connection that the client's certificate has expired, if it has. That alone
+    /// is no lockout, because this machine's clock may be wrong.
+    pub(super) fn with_expiry(&self, reason: String) -> String {
+        let not_after = self.pool.dialer().credentials().not_after();
+        if Moment::from(self.env.unix_time()) <= not_after {
+            return reason;
+        }
+
+        format!(
+            "{reason}; by this machine's clock, the client's certificate expired on {not_after}, so renew it"
+        )
     }
 
     /// Whether the client's certificate has changed so recently that the refusals may be about the old one. On a

@@ -21,7 +21,11 @@ pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
     let map = core.topology.map();
     let mut able = core.live();
     if able.is_empty() {
-        return Some("no node of the cluster is reachable".to_owned());
+        let unreachable = "no node of the cluster is reachable";
+        return Some(match core.lockout() {
+            Some(lockout) => format!("{unreachable}; {lockout}"),
+            None => core.with_expiry(unreachable.to_owned()),
+        });
     }
     able.retain(|node| !core.refusals.has(*node));
     let now = i64::try_from(core.env.clock.wall_ns()).unwrap_or(i64::MAX);
