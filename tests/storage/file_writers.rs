@@ -39,7 +39,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("client/loader/src/state/lock.rs", "a lock"),
     (
         "client/src/spool/directory.rs",
-        "an advisory note with a checksum, and the name of a damaged file",
+        "an advisory note with a checksum, the name of a damaged file, and a synced draft with a name of its own",
     ),
     ("node/queues/src/disk_watch/files.rs", "passes calls on"),
     ("node/queues/src/handoff/ledger.rs", "two slots that are written in turn, to need no room"),

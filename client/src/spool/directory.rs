@@ -3,7 +3,7 @@
 //!
 //! Invariants: a spool of another cluster, another database or a newer format is never modified. Records found on
 //! opening are made as durable as records appended later. A write that a crash left unfinished does not count as
-//! damage, and its intact records move to a new segment. Unknown files are left alone.
+//! damage, and its intact records move to a new segment. Unknown entries are never opened, removed or counted.
 
 use std::{
     io,
@@ -14,7 +14,7 @@ use std::{
 use quorate_protocol::{cold::ColdSort, id::Version};
 use quorate_segment::{
     FlushError, Found, Header, Kind, Reader, Record, RecordMeta, Writer,
-    disk::{Disk, DiskFile, Open, directory_of, is_full},
+    disk::{self, Disk, DiskFile, Open, directory_of, is_full},
     executor::Executor,
     header::Parsed,
     lock::{Lock, LockError},
@@ -40,6 +40,11 @@ const DAMAGED: &str = "damaged-";
 const UNFINISHED_PARTS: u64 = 16;
 /// The subdirectory in which refused points are saved.
 const REFUSED: &str = "refused";
+/// The ending of the files in `refused/`, after their number.
+const REFUSED_ENDING: &str = ".lp";
+/// The file in `refused/` in which the next one is prepared. An operator corrects files there, and may well save a copy
+/// under the usual name of a draft, which ends in `.new`.
+const REFUSED_DRAFT: &str = ".quorate-draft";
 /// The file that records how the versions of records were replaced after a clock correction.
 const RENEWED: &str = "renewed";
 /// The maximum number of bytes read from the `renewed` file. That is enough for half a million clock corrections.
@@ -130,16 +135,10 @@ impl Directory {
         };
         for entry in self.disk.read_directory(&self.path).map_err(failed)? {
             let path = self.path.join(&entry.name);
-            if entry.directory {
-                if entry.name == REFUSED {
-                    self.count_refused(&path, &mut opened).map_err(failed)?;
-                }
-                continue;
-            }
             let kept = entry.name.strip_prefix(DAMAGED);
             let Some(number) = name::parse(kept.unwrap_or(&entry.name)) else { continue };
             opened.next_number = opened.next_number.max(number.saturating_add(1));
-            if kept.is_none() {
+            if kept.is_none() && !entry.directory {
                 self.add(number, &path, &mut opened)?;
             }
         }
@@ -147,6 +146,7 @@ impl Directory {
         opened.floor = self.floor(&opened.segments);
         self.settle(&mut opened, max_bytes / UNFINISHED_PARTS).map_err(failed)?;
         self.find_last(&mut opened).map_err(failed)?;
+        opened.next_refused = self.open_refused().map_err(failed)?;
         opened.aside = self.aside().map_err(failed)?;
         opened.renewals = self.renewals(opened.sum.points > 0).map_err(failed)?;
         Ok(opened)
@@ -175,7 +175,7 @@ impl Directory {
     /// Durably replaces the file `renewed`, which says how the versions of records were replaced after clock
     /// corrections.
     pub(super) fn save_renewals(&self, renewals: &Renewals) -> io::Result<()> {
-        quorate_segment::disk::replace(&*self.disk, &self.path.join(RENEWED), &renewals.encode())
+        disk::replace(&*self.disk, &self.path.join(RENEWED), &renewals.encode())
     }
 
     /// The free bytes of the disk. Unknown free space counts as enough.
@@ -183,40 +183,51 @@ impl Directory {
         self.disk.available(&self.path).unwrap_or(u64::MAX)
     }
 
-    fn length(&self, path: &Path) -> io::Result<u64> {
-        self.disk.open(path, Open::Read)?.length()
-    }
-
-    /// Measures the current size of damaged segments, unfinished writes and refused points.
+    /// Measures the current size of damaged segments, unfinished writes and refused points. An operator may move,
+    /// replace or protect these files at any time, so a file that cannot be opened counts as empty.
     pub(super) fn aside(&self) -> io::Result<u64> {
-        let mut bytes = 0;
+        let mut files = Vec::new();
         for entry in self.disk.read_directory(&self.path)? {
-            let path = self.path.join(&entry.name);
-            if entry.directory && entry.name == REFUSED {
-                for refused in self.disk.read_directory(&path)? {
-                    bytes += self.length(&path.join(&refused.name))?;
-                }
-            } else if entry.name.strip_prefix(DAMAGED).and_then(name::parse).is_some()
-                || tail::number_of_copy(&entry.name).is_some()
-            {
-                bytes += self.length(&path)?;
+            let is_damaged = entry.name.strip_prefix(DAMAGED).and_then(name::parse).is_some();
+            let is_unfinished = tail::number_of_copy(&entry.name).is_some();
+            if !entry.directory && (is_damaged || is_unfinished) {
+                files.push(self.path.join(&entry.name));
             }
         }
-        Ok(bytes)
+
+        for entry in self.refused_entries()? {
+            let is_ours = entry.name.strip_suffix(REFUSED_ENDING).and_then(name::parse).is_some();
+            if !entry.directory && is_ours {
+                files.push(self.path.join(REFUSED).join(&entry.name));
+            }
+        }
+
+        let length = |path: &PathBuf| self.disk.open(path, Open::Read)?.length();
+        Ok(files.iter().flat_map(length).sum())
     }
 
-    fn count_refused(&self, path: &Path, opened: &mut Opened) -> io::Result<()> {
-        for entry in self.disk.read_directory(path)? {
-            let path = path.join(&entry.name);
-            if entry.name.ends_with(".new") {
-                self.disk.remove(&path)?;
-                continue;
-            }
-            let number = entry.name.split_once('.').and_then(|(number, _)| name::parse(number));
-            let next = number.map_or(0, |number| number.saturating_add(1));
-            opened.next_refused = opened.next_refused.max(next);
+    /// Lists `refused/`, which may be missing, or may be a link to a directory elsewhere.
+    fn refused_entries(&self) -> io::Result<Vec<disk::Entry>> {
+        use io::ErrorKind::{NotADirectory, NotFound};
+
+        match self.disk.read_directory(&self.path.join(REFUSED)) {
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(Vec::new()),
+            entries => entries,
         }
-        Ok(())
+    }
+
+    /// Removes the draft that a crash may have left in `refused/`, and returns the number of the next file there.
+    fn open_refused(&self) -> io::Result<u64> {
+        let entries = self.refused_entries()?;
+        if entries.iter().any(|entry| entry.name == REFUSED_DRAFT) {
+            // A draft that stays is overwritten by the next one.
+            let _ = self.disk.remove(&self.path.join(REFUSED).join(REFUSED_DRAFT));
+        }
+
+        // A file that an operator has given another ending keeps its number, so that the names stay in order.
+        let numbers = entries.iter().filter_map(|entry| name::parse(entry.name.split_once('.')?.0));
+        let highest = numbers.filter(|number| *number < u64::MAX / 2).max();
+        Ok(highest.unwrap_or(0) + 1)
     }
 
     /// Adds a segment if its header is valid. Removes a blank segment, and sets a damaged segment aside.
@@ -338,8 +349,15 @@ impl Directory {
         let refused = self.path.join(REFUSED);
         self.disk.create_directory(&refused)?;
         self.disk.sync_directory(&self.path)?;
-        let path = refused.join(format!("{}.lp", name::of(number)));
-        quorate_segment::disk::replace(&*self.disk, &path, text)?;
+
+        let draft = refused.join(REFUSED_DRAFT);
+        let file = self.disk.open(&draft, Open::Create)?;
+        let written = file.set_length(0).and_then(|()| file.write_at(0, text));
+        // A partial draft would waste space on a disk that may be full.
+        written.and_then(|()| file.sync_data()).inspect_err(|_| drop(self.disk.remove(&draft)))?;
+
+        let path = refused.join(format!("{}{REFUSED_ENDING}", name::of(number)));
+        disk::install(&*self.disk, &draft, &path)?;
         Ok(path)
     }
 
@@ -353,11 +371,11 @@ impl Directory {
             Ok(file) => read_all(&*file).map_err(failed)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let entries = self.disk.read_directory(&self.path).map_err(failed)?;
-                if entries.iter().any(|entry| name::parse(&entry.name).is_some()) {
+                let mut files = entries.iter().filter(|entry| !entry.directory);
+                if files.any(|file| name::parse(&file.name).is_some()) {
                     return Err(SpoolError::NoIdentity(self.path.clone()));
                 }
-                quorate_segment::disk::replace(&*self.disk, &path, text.as_bytes())
-                    .map_err(failed)?;
+                disk::replace(&*self.disk, &path, text.as_bytes()).map_err(failed)?;
                 // The spool may just have created its directory, so sync the parent too. A failure is ignored: a parent
                 // that this process may not open usually means that somebody else has created the directory.
                 let _ = self.disk.sync_directory(directory_of(&self.path));
