@@ -26,7 +26,8 @@
 //!
 //! Points that the cluster refuses permanently, for example because a field has another type, do not hold up other
 //! points. The spool saves them in its subdirectory `refused/` as line protocol, together with the reason, and the log says
-//! what to do. Their push fails too, unless it has already returned `Spooled`.
+//! what to do. Their push fails too, unless it has already returned `Spooled`. The refusal is synced before the push fails,
+//! so the spool never sends such a point, also after a restart.
 //!
 //! Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
 //! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster. `refusal` decides which points
@@ -42,6 +43,7 @@ mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
 mod log;
+mod reasons;
 mod refusal;
 mod renewals;
 mod replay;
@@ -60,7 +62,6 @@ use quorate_segment::{
 };
 
 pub(crate) use self::{
-    catalog::Direct,
     directory::Owner,
     entry::Entry,
     refusal::is_permanent_refusal,

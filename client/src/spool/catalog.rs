@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    sync::{Arc, Mutex},
+    sync::Mutex,
 };
 
 use quorate_memory::MutexExt;
@@ -37,18 +37,9 @@ pub(super) struct Segment {
     pub(super) damaged: bool,
 }
 
-/// The result of a direct write. A writer may spool points while its own attempt to send them to the cluster is still
-/// in flight. This type tells the spool how that attempt ended.
-#[derive(Debug)]
-pub(crate) enum Direct {
-    Stored,
-    /// The points were refused permanently, with one reason for each line.
-    Refused(Vec<Arc<str>>),
-}
-
-/// Receives the result of the writer's own attempt to send the points of a spooled record. If the channel closes
-/// without a result, the spool must send the points itself.
-pub(crate) type Written = oneshot::Receiver<Direct>;
+/// Learns that the cluster has stored the points of a record. A writer may spool points while its own attempt to send
+/// them is still in flight. If the channel closes without a message, the spool must send the points itself.
+pub(crate) type Written = oneshot::Receiver<()>;
 
 /// The spool's segments and counters. `SpoolLog` updates them as it appends records. The task that sends records to the
 /// cluster reads them through this type.
@@ -250,7 +241,7 @@ impl Catalog {
                 };
                 let read = file.and_then(|file| {
                     self.read_segment(&*file, &segment, end, cursor, |next| {
-                        bytes += next.entry.lines.len();
+                        bytes += next.entry.encoded_len();
                         stored.push(next);
                         bytes < limit
                     })

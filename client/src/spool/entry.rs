@@ -5,6 +5,8 @@
 //! earlier records, so the last record alone gives the highest version and the number of points. `docs/spec/spools.md` describes
 //! the format. This module does no I/O.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_protocol::{
     batch::{Batch, FieldColumn},
@@ -14,6 +16,7 @@ use quorate_protocol::{
 };
 use quorate_segment::RecordMeta;
 
+use super::reasons;
 use crate::write::route::Selection;
 
 /// The size of the fixed fields before the name of the policy, in bytes.
@@ -27,6 +30,8 @@ pub(crate) struct Entry {
     /// `None` means the database's default policy.
     pub(super) policy: Option<String>,
     pub(super) points: u32,
+    /// The encoded note that says why the cluster has refused the points. It is empty if they are to be sent.
+    pub(super) refusal: Bytes,
     /// Canonical lines, each with its newline.
     pub(super) lines: Bytes,
 }
@@ -65,7 +70,19 @@ impl Entry {
     ) -> Self {
         let mut lines = Vec::new();
         let points = write_rows(&mut lines, batch, rows);
-        Self { version, policy: policy.map(str::to_owned), points, lines: lines.into() }
+        let policy = policy.map(str::to_owned);
+        Self { version, policy, points, refusal: Bytes::new(), lines: lines.into() }
+    }
+
+    /// Marks the points as refused, with one reason for each line. No process sends such an entry.
+    pub(crate) fn refused(self, reasons: &[String]) -> Self {
+        Self { refusal: reasons::encode(reasons, self.lines.len()).into(), ..self }
+    }
+
+    /// The reason for each line, if the points are marked as refused.
+    pub(super) fn reasons(&self) -> Option<Vec<Arc<str>>> {
+        let (reasons, _) = reasons::decode(&self.refusal)?;
+        (!reasons.is_empty()).then_some(reasons)
     }
 
     /// Parses the lines into a batch. Only a defect can cause parse errors here.
@@ -77,7 +94,8 @@ impl Entry {
 
     /// The length of the encoded entry, in bytes.
     pub(super) fn encoded_len(&self) -> usize {
-        HEAD_BYTES + self.policy.as_ref().map_or(0, String::len) + self.lines.len()
+        let policy = self.policy.as_ref().map_or(0, String::len);
+        HEAD_BYTES + policy + self.refusal.len() + self.lines.len()
     }
 
     /// Encodes the payload of the record. `before` holds the totals of all earlier records.
@@ -92,6 +110,7 @@ impl Entry {
         let length = u16::try_from(policy.len()).unwrap_or(u16::MAX);
         out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(policy.get(..usize::from(length)).unwrap_or_default());
+        out.extend_from_slice(&self.refusal);
         out.extend_from_slice(&self.lines);
         out
     }
@@ -104,11 +123,18 @@ impl Entry {
         let before = Totals { highest, points: u64::from_le_bytes(take(&mut rest)?) };
         let points = u32::from_le_bytes(take(&mut rest)?);
         let length = usize::from(u16::from_le_bytes(take(&mut rest)?));
-        let (policy, lines) = rest.split_at_checked(length)?;
+        let (policy, text) = rest.split_at_checked(length)?;
         let policy = (!policy.is_empty()).then(|| str::from_utf8(policy).map(str::to_owned));
         let policy = policy.transpose().ok()?;
-        let lines = payload.slice_ref(lines);
-        Some((Self { version, policy, points, lines }, before))
+
+        let (reasons, note_bytes) = reasons::decode(text)?;
+        if note_bytes > 0 && reasons.len() != points as usize {
+            return None;
+        }
+
+        let mut lines = payload.slice_ref(text);
+        let refusal = lines.split_to(note_bytes);
+        Some((Self { version, policy, points, refusal, lines }, before))
     }
 }
 
@@ -189,6 +215,34 @@ mod tests {
         for length in 0..HEAD_BYTES + "weekly".len() {
             assert_eq!(Entry::decode(&payload.slice(..length)), None, "{length}");
         }
+    }
+
+    #[test]
+    fn a_refused_entry_keeps_its_reasons_and_is_no_valid_text_for_an_earlier_release() {
+        let mut batch = Batch::new();
+        for n in 0..3 {
+            batch.push(&Point::builder("refused").field("v", "a\n# b").at(n).unwrap());
+        }
+        let plain = Entry::new(&batch, &all(&batch), Version(7), None);
+        let (decoded, _) = Entry::decode(&plain.encode(Totals::default()).into()).unwrap();
+        assert_eq!(decoded.reasons(), None);
+
+        let entry = plain.refused(&["one \"\nline", "", "one \"\nline"].map(str::to_owned));
+        let payload = Bytes::from(entry.encode(Totals::default()));
+        assert_eq!(payload.len(), entry.encoded_len());
+        assert_eq!(entry.refusal, "refused\n# 0 1 0\n# one ' line\n# \n");
+
+        let (decoded, _) = Entry::decode(&payload).unwrap();
+        assert_eq!(decoded, entry);
+        assert_eq!(
+            decoded.reasons().unwrap(),
+            ["one ' line", "", "one ' line"].map(Arc::<str>::from)
+        );
+
+        // An earlier release takes everything behind the policy for lines, and sends no record that has an invalid one.
+        let misread = Entry { lines: payload.slice(HEAD_BYTES..), ..entry };
+        let (_, errors) = misread.batch();
+        assert!(!errors.is_empty());
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(crate) enum KeepError {
     /// The file system has too little free space.
     #[error("too little space on the disk of the spool {}; free some, for example in 'refused'", .0.display())]
     DiskFull(PathBuf),
-    /// The disk has failed.
+    /// The disk has failed. Unlike after the other errors, the record may be on disk, and the next process may send it.
     #[error("the spool {} cannot be written: {}", .0.display(), .1)]
     Io(PathBuf, Arc<io::Error>),
     /// The spool is closed.
@@ -162,10 +162,14 @@ impl SpoolLog {
     }
 
     fn failed(&self, error: io::Error) -> KeepError {
-        let directory = self.directory.path.clone();
         if is_full(&error) {
-            return KeepError::DiskFull(directory);
+            return KeepError::DiskFull(self.directory.path.clone());
         }
+        self.broken(error)
+    }
+
+    fn broken(&self, error: io::Error) -> KeepError {
+        let directory = self.directory.path.clone();
         tracing::error!(%error, directory = %directory.display(), "a spool cannot be written");
         KeepError::Io(directory, Arc::new(error))
     }
@@ -260,17 +264,17 @@ impl SpoolLog {
                 self.catalog.synced(writer.position(), self.next_sequence, self.sum, in_flight);
                 return;
             }
-            Err(FlushError::Full) => io::ErrorKind::StorageFull.into(),
+            Err(FlushError::Full) => KeepError::DiskFull(self.directory.path.clone()),
+            // Even if a lack of space was the cause, the records were not taken back.
             Err(FlushError::Failed(error)) => {
                 self.writer = None;
-                error
+                self.broken(error)
             }
         };
         // The flush has failed, so none of these records counts. Reset the sequence number and the totals, so that the
         // next records reuse the numbers. After an I/O error, those records go into a new file.
         self.next_sequence = sequence;
         self.sum = before;
-        let error = self.failed(error);
         for Pushed { index, .. } in pushed.drain(..) {
             if let Some(output) = outputs.get_mut(index) {
                 *output = Err(error.clone());

@@ -149,7 +149,12 @@ impl Replay {
     /// Handles the result of sending one record.
     async fn note(&mut self, sent: Delivery) {
         let key = (sent.place, sent.sequence);
-        self.sending.remove(&key);
+        // A record that was given up stays in the spool, and so do the later ones. The next writer saves their refused
+        // points, so they must keep waiting here, or they would be saved once by every writer.
+        if sent.has_ended {
+            self.sending.remove(&key);
+        }
+
         if sent.refused.points > 0 {
             self.early.insert(key, sent);
         } else {

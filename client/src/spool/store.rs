@@ -5,6 +5,7 @@
 //! spool. The directory is unlocked once [`Store::finish`] has returned.
 
 use std::{
+    io,
     ops::{Range, RangeInclusive},
     sync::{Arc, Mutex},
     time::Duration,
@@ -12,7 +13,7 @@ use std::{
 
 use quorate_memory::MutexExt;
 use quorate_protocol::id::Version;
-use quorate_segment::commit::{Committer, Limits};
+use quorate_segment::commit::{Committer, Limits, SubmitError};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -189,7 +190,7 @@ impl Store {
     }
 
     /// Appends the points of the write with this ticket, and returns when they are synced. The spool does not send them
-    /// if `in_flight` reports that the writer's own attempt has stored them, or was refused permanently.
+    /// if `in_flight` reports that the writer's own attempt has stored them, or if the entry is marked as refused.
     pub(crate) async fn keep(
         &self,
         entry: Entry,
@@ -215,7 +216,15 @@ impl Store {
     async fn submit(&self, item: Item, bytes: usize) -> Result<(), KeepError> {
         let done = self.committer.submit(item, bytes).await;
         self.publish();
-        done.unwrap_or(Err(KeepError::Closed))
+
+        match done {
+            Ok(output) => output,
+            Err(SubmitError::Closed) => Err(KeepError::Closed),
+            // The item may have reached the disk.
+            Err(died) => {
+                Err(KeepError::Io(self.directory.path.clone(), Arc::new(io::Error::other(died))))
+            }
+        }
     }
 
     /// Reads the next records. The result is empty if none are available yet.

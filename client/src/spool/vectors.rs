@@ -38,6 +38,7 @@ fn record_of(about: &str, lines: &[&str]) -> (u64, Entry, Totals) {
         version: Version(version),
         policy: (policy != "-").then(|| policy.to_owned()),
         points: u32::try_from(points).unwrap(),
+        refusal: bytes::Bytes::new(),
         lines: lines.iter().map(|line| format!("{line}\n")).collect::<String>().into(),
     };
     (sequence, entry, Totals { highest: Version(highest), points: before })

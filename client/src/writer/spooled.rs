@@ -4,14 +4,11 @@
 //! Invariants: those of the module `send`, for writers without a spool, apply here too. In addition, a point gets its
 //! result as soon as it is spooled. An attempt that is still in flight then only decides whether the spool must send
 //! the point. The point holds its share of the budget until that attempt ends. A point that the cluster refuses
-//! permanently goes to the spool too, which saves it in `refused/`.
+//! permanently goes to the spool too, marked as refused. Its failure is definite only once that mark is synced.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
 use quorate_protocol::{batch::Batch, code::Code, cold::ColdSort, id::Version};
@@ -27,7 +24,7 @@ use super::{
 };
 use crate::{
     error::Certainty,
-    spool::{Direct, Entry, Store, is_permanent_refusal},
+    spool::{Entry, Store, is_permanent_refusal},
     write::{route::Selection, selection},
 };
 
@@ -100,7 +97,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                 if attempt.await.is_ok() {
                     // Tell the spool that it need not send these points. If its task has stopped, the next writer that
                     // opens the spool sends them again, which is harmless.
-                    let _ = written.send(Direct::Stored);
+                    let _ = written.send(());
                 }
                 drop(shares);
                 return;
@@ -152,8 +149,8 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     slot.end();
 }
 
-/// Writes permanently refused points to the spool, and fails their pushes once they are synced. The spool does not send
-/// them, but saves them in `refused/` together with other refused points.
+/// Writes permanently refused points to the spool with their reasons, and fails their pushes once that is synced. Neither
+/// this process nor a later one sends them. The spool moves them to `refused/` together with other refused points.
 async fn set_aside(
     shared: &Shared,
     store: &Store,
@@ -165,21 +162,13 @@ async fn set_aside(
     let policy = shared.config.options.retention_policy.as_deref();
     // Sort by row, so that the reasons have the same order as the lines of the record.
     refused.cold_sort_by_key(|(push, _)| push.row);
-    let mut known = BTreeMap::<String, Arc<str>>::new();
-    let reasons: Vec<_> = refused
-        .iter()
-        .map(|(_, error)| {
-            Arc::clone(
-                known.entry(error.to_string()).or_insert_with_key(|text| text.as_str().into()),
-            )
-        })
-        .collect();
+    let reasons: Vec<String> = refused.iter().map(|(_, error)| error.to_string()).collect();
     let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
-    let (ended, in_flight) = oneshot::channel();
-    let _ = ended.send(Direct::Refused(reasons));
-    let entry = Entry::new(batch, &rows, version, policy);
-    if let Err(why) = store.keep(entry, ticket, Some(in_flight)).await {
+    let entry = Entry::new(batch, &rows, version, policy).refused(&reasons);
+
+    if let Err(why) = store.keep(entry, ticket, None).await {
         for (_, error) in &mut refused {
+            error.certainty = Certainty::Indefinite;
             error.detail = format!("{}; the point is not saved: {why}", error.detail).into();
         }
     }

@@ -20,7 +20,10 @@ use quorate_segment::record;
 use tokio::time::Instant;
 
 use super::send::Delivery;
-use crate::{error::RowId, spool::entry::Entry};
+use crate::{
+    error::RowId,
+    spool::{entry::Entry, reasons::comment},
+};
 
 /// How long refused lines wait for more lines to share their file.
 const LINGER: Duration = Duration::from_secs(1);
@@ -95,12 +98,6 @@ impl Refused {
     }
 }
 
-/// Truncates a text to at most `limit` bytes, at a character boundary.
-fn cut(text: &str, limit: usize) -> &str {
-    let end = (0..=limit.min(text.len())).rfind(|end| text.is_char_boundary(*end));
-    text.get(..end.unwrap_or(0)).unwrap_or_default()
-}
-
 /// Records whose refused points have not been saved in a file yet.
 #[derive(Default)]
 pub(super) struct Refusals {
@@ -163,11 +160,7 @@ impl Refusals {
         let limit = (room / sections.len().max(1)).saturating_sub("# \n".len());
         let mut text = Vec::with_capacity(self.bytes);
         for ((policy, _, reason), lines) in sections {
-            // Replace quotes and line breaks in the reason. An unbalanced quote could turn the following lines into
-            // part of a string.
-            let reason =
-                [policy, reason].concat().replace('"', "'").replace(['\n', '\r', '\\'], " ");
-            text.extend_from_slice(format!("# {}\n", cut(&reason, limit)).as_bytes());
+            text.extend_from_slice(comment(&[policy, reason].concat(), limit).as_bytes());
             lines.iter().for_each(|line| text.extend_from_slice(line));
         }
         text

@@ -26,11 +26,7 @@ use crate::{
     core::Core,
     error::{FailedRows, RowId, WriteError},
     receipt::Receipt,
-    spool::{
-        catalog::{Direct, StoredEntry},
-        is_permanent_refusal,
-        store::Store,
-    },
+    spool::{catalog::StoredEntry, is_permanent_refusal, store::Store},
     write::{route::Selection, selection, target::Target},
 };
 
@@ -151,22 +147,23 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
     let bytes = entry.lines.len();
     let mut sent =
         Delivery { sequence, place, points, bytes, has_ended: true, refused: Refused::default() };
-    let mut known_reasons = None;
     if let Some(in_flight) = sender.store.catalog.in_flight(sequence)
-        && let Ok(direct) = in_flight.await
+        && in_flight.await.is_ok()
     {
-        let Direct::Refused(reasons) = direct else { return sent };
-        known_reasons = Some(reasons.into_iter());
+        return sent;
     }
+
     let (batch, errors) = entry.batch();
     if let Some(error) = errors.first() {
         sent.refused = Refused::whole(entry, &error.to_string());
         return sent;
     }
-    if let Some(mut reasons) = known_reasons {
+    if let Some(reasons) = entry.reasons() {
+        let mut reasons = reasons.into_iter();
         sent.refused = Refused::rows(entry, &batch, |_| reasons.next());
         return sent;
     }
+
     let mut reasons = BTreeMap::<RowId, Arc<str>>::new();
     let mut only: Option<Selection> = None;
     let mut permit: Option<MutexGuard<'_, Backoff>> = None;
