@@ -51,7 +51,7 @@ use futures_core::Stream;
 use self::runtime::Runtime;
 pub use self::writer::{Pending, Writer};
 use crate::{
-    Batch, ClientBuilder, Error, Query, WriteOptions,
+    Batch, ClientBuilder, Error, Level, Query, WriteOptions,
     admin::PolicyOptions,
     error::{LinesError, NotConverged, SpoolError, WriteError},
     read::{FromRow, RowStream, TypedStream, WindowStream},
@@ -155,6 +155,42 @@ impl Client {
         options: &LineOptions,
     ) -> Result<LinesReceipt, LinesError> {
         self.block_on(self.as_async().write_lines(database, text.as_ref(), options))
+    }
+
+    /// Sends only the failed rows of a write again, with the version of the first attempt.
+    ///
+    /// ```no_run
+    /// # fn example(client: quorate_client::blocking::Client, batch: quorate_client::Batch) -> Result<(), quorate_client::Error> {
+    /// let mut written = client.write("metrics", &batch, client.options());
+    /// while let Err(error) = &written {
+    ///     if !error.retryable() {
+    ///         break;
+    ///     }
+    ///     std::thread::sleep(std::time::Duration::from_secs(1));
+    ///     written = client.resend("metrics", &batch, error, client.options());
+    /// }
+    /// written?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`crate::Client::resend`].
+    pub fn resend(
+        &self,
+        database: &str,
+        batch: &Batch,
+        failed: &WriteError,
+        options: &WriteOptions,
+    ) -> Result<Receipt, WriteError> {
+        self.block_on(self.as_async().resend(database, batch, failed, options))
+    }
+
+    /// Returns the reason why this client cannot write at this level now, if there is one. It asks no node and does not
+    /// block; see [`crate::Client::cannot_write`].
+    #[must_use]
+    pub fn cannot_write(&self, level: Level) -> Option<String> {
+        self.0.runtime.enter(|| self.as_async().cannot_write(level))
     }
 
     /// Waits until every owner has stored a write, for at most `timeout`.
