@@ -61,7 +61,8 @@ use crate::{
     writer::WriterConfig,
 };
 
-/// A blocking handle to a cluster. Clones are cheap, and share the connections and the background thread.
+/// A blocking handle to a cluster. Clones are cheap, and share the connections and the background thread. Needs the
+/// feature `blocking`.
 ///
 /// Each method has the guarantees of the method with the same name on [`crate::Client`].
 #[derive(Clone)]
@@ -322,7 +323,7 @@ impl fmt::Debug for Client {
 
 /// The results of a query or a subscription. The iterator yields the items of the stream `S`. It continues after a row
 /// that cannot be converted to the requested Rust type, and ends after any other error. Dropping it cancels the rest of
-/// the request.
+/// the request. Needs the feature `blocking`.
 #[derive(Debug)]
 #[must_use = "errors of the request arrive through the iterator"]
 pub struct Iter<S> {

@@ -58,6 +58,9 @@
 //! - `blocking`: `blocking::Client`, for programs without an async runtime.
 //! - `recorder`: `recorder::Recorder`, which writes the metrics of the `metrics` crate into a database.
 
+// On docs.rs, rustdoc adds a badge to each item that needs a feature. A stable rustdoc cannot, so the comments say it too.
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 // Modules depend one way, from top to bottom:
 //
 //   blocking, recorder
@@ -99,6 +102,8 @@ mod to_point;
 pub mod write;
 pub mod writer;
 
+/// Needs the feature `derive`, which is on by default.
+///
 #[cfg(feature = "derive")]
 pub use quorate_derive::{FromRow, ToPoint};
 #[doc(inline)]

@@ -66,11 +66,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use self::registry::Registry;
 use crate::{Writer, config::FOREVER, error::PushError};
 
-/// Aggregates metrics in memory, and writes them through a [`Writer`]. Clones share their metrics.
+/// Aggregates metrics in memory, and writes them through a [`Writer`]. Clones share their metrics. Needs the feature
+/// `recorder`.
 #[derive(Clone)]
 pub struct Recorder(Arc<Registry>);
 
-/// Collects the settings of a [`Recorder`].
+/// Collects the settings of a [`Recorder`]. Needs the feature `recorder`.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is recorded before install or build"]
 pub struct RecorderBuilder {

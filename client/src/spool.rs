@@ -29,13 +29,13 @@
 //! what to do. Their push fails too, unless it has already returned `Spooled`. The refusal is synced before the push fails,
 //! so the spool never sends such a point, also after a restart.
 //!
-//! Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
-//! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster. `refusal` decides which points
-//! wait, `renewals` has their new versions after a clock correction, and `room` decides how much of the disk the spool
-//! may use.
-//!
 //! [`Pushed::Written`]: crate::Pushed::Written
 //! [`Pushed::Spooled`]: crate::Pushed::Spooled
+
+// Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
+// `log` appends records, `catalog` reads them, and `replay` sends them to the cluster. `refusal` decides which points
+// wait, `renewals` has their new versions after a clock correction, and `room` decides how much of the disk the spool
+// may use.
 
 mod catalog;
 mod directory;

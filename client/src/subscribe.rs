@@ -71,11 +71,11 @@
 //! A client may have thousands of subscriptions. They share one stream to each node, and do not count against the
 //! limits on concurrent writes or queries. Each one gets its own copy of a batch, so tasks that follow the same policy
 //! should share a subscription.
-//!
-//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one call per node, and `assign` reacts to
-//! changes of the map and the connections. `catch_up` waits until all batches that the owners have stored have arrived.
-//! These modules never wait for the consumer. The only exception is a subscription through which a gateway forwards
-//! writes, which the module `forwarding` describes.
+
+// Reading order: `shards` makes all decisions and does no I/O, `stream` runs one call per node, and `assign` reacts to
+// changes of the map and the connections. `catch_up` waits until all batches that the owners have stored have arrived.
+// These modules never wait for the consumer. The only exception is a subscription through which a gateway forwards
+// writes, which the module `forwarding` describes.
 
 mod assign;
 mod batch;

@@ -3,10 +3,10 @@
 //! Invariants: every push gets exactly one result. Until then, the point takes a share of the writer's memory budget.
 //! If one task pushes two points with the same series and time, the later point wins. Nothing is awaited while the
 //! writer's state is locked.
-//!
-//! Reading order: `key` groups points, `shard_queue` decides when a batch is sent, and `state` keeps the order between shard
-//! queues. `open` holds batches back, `send` writes them, and `spooled` does so with a [spool](crate::spool). `close` ends a
-//! writer.
+
+// Reading order: `key` groups points, `shard_queue` decides when a batch is sent, and `state` keeps the order between shard
+// queues. `open` holds batches back, `send` writes them, and `spooled` does so with a spool. `close` ends a
+// writer.
 
 #[cfg(feature = "recorder")]
 mod background;

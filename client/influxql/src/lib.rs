@@ -54,6 +54,8 @@
 //! [`parse_commands`] and [`Engine::execute`] also take the statements about the cluster, such as `CREATE USER` and
 //! `CREATE CONTINUOUS QUERY`. A gateway runs continuous queries by their [`Schedule`].
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 mod administer;
 #[doc(hidden)]
 pub mod annotations;

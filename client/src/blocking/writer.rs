@@ -11,6 +11,7 @@ use crate::{
 };
 
 /// Collects single points from any number of threads into batches. Clones share the batches and the memory budget.
+/// Needs the feature `blocking`.
 ///
 /// [`Self::write`] waits for each point. A single thread is much faster if it pushes all points and checks once:
 ///
@@ -114,7 +115,7 @@ impl Drop for Writer {
 }
 
 /// The future result of a pushed point. Dropping it does not cancel the write; [`Writer::finish`] still reports a
-/// failure.
+/// failure. Needs the feature `blocking`.
 #[derive(Debug)]
 pub struct Pending {
     pending: crate::Pending,

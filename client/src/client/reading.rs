@@ -25,6 +25,20 @@ impl Client {
     /// At quorum and all, the result includes every write that was acknowledged at quorum before this call. Without a
     /// majority of the voting nodes, such a read fails unless all its times lie in shard groups that the client knows.
     ///
+    /// ```no_run
+    /// use quorate_client::Query;
+    ///
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let query = Query::builder("metrics").measurement("cpu").tag("host", "a").build()?;
+    /// let mut results = client.query(query).await?;
+    /// while let Some(series) = results.next().await {
+    ///     let (key, rows) = series?;
+    ///     println!("{}: {} rows", String::from_utf8_lossy(&key), rows.len());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// [`Error::Query`] if the query is invalid; nothing is sent then. [`Error::Refused`] if the database, policy or
     /// node does not exist. Failures to read come through the stream.
@@ -50,6 +64,20 @@ impl Client {
     /// Reads rows as values of your own type; see [`FromRow`]. If the query names no measurement, the type's
     /// measurement is read. With [`Row`](read::Row) as the type, tags and fields are looked up by name instead.
     ///
+    /// ```no_run
+    /// use quorate_client::{Query, read::Row};
+    ///
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let query = Query::builder("metrics").measurement("cpu").build()?;
+    /// let mut rows = client.query_as::<Row>(query).await?;
+    /// while let Some(row) = rows.next().await {
+    ///     let row = row?;
+    ///     println!("{:?}: {}", row.tag("host"), row.get::<f64>("usage")?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// As [`Self::query`]. A row that does not fit the type comes through the stream as [`Error::Row`].
     ///
@@ -64,6 +92,25 @@ impl Client {
 
     /// Aggregates the rows of a query over windows of length `every`, which are aligned like shard groups. A length of
     /// zero gives one window over all times. The time of a window is its start, even if the query begins within it.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// use quorate_client::Query;
+    ///
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let query = Query::builder("metrics").measurement("cpu").field("usage").build()?;
+    /// let mut results = client.aggregate_every(query, Duration::from_secs(60)).await?;
+    /// while let Some(series) = results.next().await {
+    ///     for field in series?.fields {
+    ///         for (start, window) in field.windows {
+    ///             println!("{start}: {} values", window.count);
+    ///         }
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
@@ -258,6 +305,22 @@ impl Client {
 
     /// Follows the writes to a policy; `None` is the database's default policy. From now on, every batch that an owner
     /// has synced arrives at least once, or a gap is reported. See [`subscribe`].
+    ///
+    /// ```no_run
+    /// use quorate_client::subscribe::Event;
+    ///
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let mut subscription = client.subscribe("metrics", None).await?;
+    /// while let Some(event) = subscription.next().await {
+    ///     if let Event::Batch(batch) = event? {
+    ///         for (key, rows) in batch.series()? {
+    ///             println!("{}: {} new rows", String::from_utf8_lossy(&key), rows.len());
+    ///         }
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// [`Error::Refused`] if the database or policy does not exist, if the nodes are too old (`Unsupported`) or have

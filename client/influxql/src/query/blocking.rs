@@ -31,7 +31,7 @@ impl InfluxQl for Client {
     }
 }
 
-/// The blocking form of [`crate::Query`], whose methods it has.
+/// The blocking form of [`crate::Query`], whose methods it has. Needs the feature `blocking`.
 #[derive(Clone, Debug)]
 #[must_use = "a query runs only when it is fetched or executed"]
 pub struct Query {
