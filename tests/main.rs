@@ -94,11 +94,14 @@ mod library {
     mod first_write;
     mod invitation_file;
     mod loader;
+    mod log_crate;
     mod long_pause;
     mod metrics;
     mod serialized;
+    mod short_jobs;
     mod slow_links;
     mod spool;
+    mod stopped_runtime;
     mod translation;
     mod typed_influxql;
     mod typed_reads;

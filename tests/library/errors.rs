@@ -28,7 +28,7 @@ async fn read(client: &Client) -> Result<(), Error> {
 }
 
 /// Makes each kind of call, all of which must fail.
-async fn failures(client: &Client) -> Vec<Error> {
+pub(super) async fn failures(client: &Client) -> Vec<Error> {
     let point = sample(0, 1);
     let once = WriterConfig::default().attempts(1);
     let batch = batch_of(std::slice::from_ref(&point));
@@ -48,7 +48,7 @@ async fn failures(client: &Client) -> Vec<Error> {
 }
 
 #[track_caller]
-fn assert_blocked(errors: &[Error], blocked: Blocked, words: &str) {
+pub(super) fn assert_blocked(errors: &[Error], blocked: Blocked, words: &str) {
     for (call, error) in errors.iter().enumerate() {
         let text = error.to_string();
         assert_eq!((error.retryable(), error.blocked()), (false, Some(blocked)), "{call}: {text}");

@@ -1,22 +1,24 @@
-//! A spooled writer on a device: the cluster refuses its points, its clock starts in the past, or its disk is small.
+//! A spooled writer on a device: the cluster refuses its points, its certificate is out of date, or its disk is small.
 
-use std::{path::Path, sync::Arc};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
-use quorate_certs::{Bearer, Existing, Role, Roles, UnixTime};
+use quorate_certs::{Authority, Bearer, Config, Existing, Invitation, Role, Roles, UnixTime};
 use quorate_client::{
-    Client, ClientConfig, Env, Point, Pushed, Spool, SpoolError, Writer, admin::PolicyOptions,
+    Client, ClientConfig, Env, Level, Point, Pushed, Spool, SpoolError, Writer,
+    admin::PolicyOptions,
+    error::{Blocked, Certainty},
     writer::WriterConfig,
 };
 use quorate_node::{
-    disk::{Disk, FaultDisk, MemoryDisk},
+    disk::{Disk, FaultDisk, Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::{change::Change, code::Code, grant::Access};
+use quorate_protocol::{change::Change, code::Code, grant::Access, id::NodeId};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{real, simulated},
     load::{EPOCH, large, sample},
-    observe::{create_database, export, wait_until},
+    observe::{TIME_LIMIT, create_database, export, wait_until},
     seams::Skewed,
 };
 
@@ -93,6 +95,44 @@ fn a_point_that_is_refused_at_once_is_saved_too() {
 }
 
 #[test]
+fn a_point_that_was_definitely_refused_is_not_sent_after_a_power_cut() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 12_003).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let memory = MemoryDisk::new();
+        let disk = FaultDisk::new(Arc::new(memory.clone()));
+        let writer = client.spooled_writer("db", spool(disk.clone())).unwrap();
+        writer.write(&Point::builder("m").field("v", 0.5).at(EPOCH).unwrap()).await.unwrap();
+
+        let conflicting = |n: i64| Point::builder("m").field("v", n).at(EPOCH + n).unwrap();
+        let refused = writer.write(&conflicting(1)).await.unwrap_err();
+        assert_eq!((refused.code, refused.certainty), (Code::TypeConflict, Certainty::Definite));
+        let after_cut = memory.crash(Keep::Synced);
+
+        disk.fail_sync(1);
+        let unsaved = writer.write(&conflicting(2)).await.unwrap_err();
+        assert_eq!((unsaved.code, unsaved.certainty), (Code::TypeConflict, Certainty::Indefinite));
+        assert!(unsaved.detail.contains("the point is not saved"), "{unsaved}");
+        cluster.finish().await;
+
+        // This cluster would take the point.
+        let mut cluster = Cluster::simulated(1, 12_003).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let writer = client.spooled_writer("db", spool(after_cut.clone())).unwrap();
+        wait_sent(&writer).await;
+        assert_eq!(export(&client, "db", None).await.unwrap(), "");
+
+        let file = after_cut.content(Path::new("/spool/refused/00000000000000000001.lp"));
+        let text = String::from_utf8(file.unwrap()).unwrap();
+        assert!(text.starts_with("# field type conflict: "), "{text}");
+        assert!(text.ends_with(&format!("\nm v=1i {}\n", EPOCH + 1)), "{text}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_small_disk_holds_a_small_spool_and_a_full_one_is_reported_at_the_start() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6613).await;
@@ -150,6 +190,74 @@ fn a_device_that_starts_before_its_certificate_spools_and_connects_when_its_cloc
             client.close().await;
         }
         assert_eq!(export(&admin, "db", None).await.unwrap().lines().count(), 2);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_device_that_starts_with_an_expired_certificate_spools_and_delivers_after_the_renewal() {
+    real(async {
+        let mut cluster = Cluster::real(1).await;
+        let admin = cluster.client().await;
+        create_database(&admin, "db", 1).await;
+        admin.close().await;
+
+        // The cluster's own CA is too young to have issued a certificate that has expired.
+        let now = UnixTime::now();
+        let long_ago =
+            UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() - 400 * 86_400));
+        let authority =
+            Authority::ephemeral(cluster.authority().cluster(), Config::default(), long_ago)
+                .unwrap();
+        let node = authority.issue_node_in_memory("n1", &["127.0.0.1".to_owned()], now).unwrap();
+        cluster.node(NodeId(1)).set_credentials(node).unwrap();
+
+        let root = tempfile::tempdir().unwrap();
+        let invitation_file = root.path().join("two.invite");
+        let roles = Roles::default();
+        let issue = |now| {
+            authority.issue_client(root.path(), "one", roles, now, Existing::Replace).unwrap();
+
+            let directory = tempfile::tempdir().unwrap();
+            let invitation =
+                authority.invite(directory.path(), "two", (Bearer::Client(roles), &[]), now);
+            fs::write(&invitation_file, invitation.unwrap().reveal()).unwrap();
+        };
+
+        issue(long_ago);
+        let builders = [
+            Client::builder().certificates(root.path().join("one")),
+            Client::builder().invitation(Invitation::read(&invitation_file).unwrap()),
+        ];
+        let mut devices = Vec::new();
+        for (series, builder) in (0..).zip(builders) {
+            let mut config = ClientConfig::default();
+            config.certificates.poll = Duration::from_millis(100);
+            config.transport.backoff_max = Duration::from_millis(200);
+            let builder = builder.seeds(cluster.seeds()).config(config);
+            let error = builder.clone().connect().await.unwrap_err().to_string();
+            assert!(error.contains("expired"), "{error}");
+
+            let client = builder.connect_lazy().unwrap();
+            let writer = client.spooled_writer("db", spool(MemoryDisk::new())).unwrap();
+            push_spooled(&writer, &sample(series, 0)).await;
+
+            let error = client.connected(TIME_LIMIT).await.unwrap_err();
+            assert_eq!(error.blocked(), Some(Blocked::LockedOut), "{error}");
+            for text in [error.to_string(), client.cannot_write(Level::Quorum).unwrap()] {
+                assert!(text.contains("certificate expired on"), "{text}");
+            }
+            devices.push((client, writer));
+        }
+
+        issue(now);
+        for (_, writer) in &devices {
+            wait_sent(writer).await;
+        }
+        for (client, _) in devices {
+            assert_eq!(export(&client, "db", None).await.unwrap().lines().count(), 2);
+            client.close().await;
+        }
         cluster.finish().await;
     });
 }

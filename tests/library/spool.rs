@@ -462,3 +462,49 @@ fn one_writer_at_a_time_has_a_directory() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_spool_leaves_unknown_entries_alone() {
+    real(async {
+        let mut cluster = Cluster::real(1).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        client
+            .write_lines("db", format!("m v=0.5 {EPOCH}"), &client.options().into())
+            .await
+            .unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("spool");
+        let elsewhere = root.path().join("elsewhere");
+
+        // An operator keeps `refused/` on another disk, and works in both directories.
+        let first = "00000000000000000001";
+        let mut strays = Vec::new();
+        for parent in [&directory, &elsewhere] {
+            for name in ["done", first] {
+                std::fs::create_dir_all(parent.join(name)).unwrap();
+            }
+            for name in ["mended.new", &format!("{first}.lp.new")] {
+                std::fs::write(parent.join(name), vec![b'#'; 1 << 20]).unwrap();
+            }
+            for name in [".#lock", "00000000000000000007.lp"] {
+                std::os::unix::fs::symlink("nowhere", parent.join(name)).unwrap();
+            }
+            strays.extend(std::fs::read_dir(parent).unwrap().map(|entry| entry.unwrap().path()));
+        }
+        std::os::unix::fs::symlink(&elsewhere, directory.join("refused")).unwrap();
+
+        for number in [8, 9] {
+            let spool = Spool::at(&directory).patience(TIME_LIMIT).close_timeout(TIME_LIMIT);
+            let writer = client.spooled_writer("db", spool.max_bytes(1 << 20)).unwrap();
+            let point = Point::builder("m").field("v", "text").at(EPOCH).unwrap();
+            writer.write(&point).await.unwrap_err();
+            writer.close().await;
+            assert!(elsewhere.join(format!("{number:020}.lp")).exists());
+        }
+
+        strays.retain(|path| path.symlink_metadata().is_err());
+        assert!(strays.is_empty(), "these are gone: {strays:?}");
+        cluster.finish().await;
+    });
+}

@@ -16,7 +16,7 @@ use quorate_node::testing;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{real, simulated},
-    load::EPOCH,
+    load::{EPOCH, batch_of, sample},
     observe::{create_database, export},
 };
 use tokio::time::sleep;
@@ -248,7 +248,15 @@ fn use_blocking_client(builder: &ClientBuilder, database: &str) {
     let mut windows = client.aggregate_every(query(), Duration::ZERO).unwrap();
     assert_eq!(windows.next().unwrap().unwrap().fields[0].windows[0].1.count, 500);
 
+    let other = format!("{database}-later");
+    let batch = batch_of(&[sample(0, 0)]);
+    let failed = client.write(&other, &batch, client.options()).unwrap_err();
+    client.create_database(&other).unwrap();
+    assert_eq!(client.resend(&other, &batch, &failed, client.options()).unwrap().rows(), 1);
+    assert_eq!(client.cannot_write(Level::Quorum), None);
+
     assert!(client.close());
+    assert_eq!(client.cannot_write(Level::Quorum).as_deref(), Some("the client is closed"));
     assert!(events.all(|event| event.is_ok()), "the subscription ends with the client");
     assert!(client.query(query()).and_then(|mut rows| rows.next().transpose()).is_err());
 }
@@ -270,5 +278,31 @@ fn a_blocking_client_works_without_a_runtime_and_inside_any() {
             let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
             scope.spawn(move || runtime().block_on(single).unwrap());
         });
+    });
+}
+
+#[test]
+fn values_without_a_time_do_not_overwrite_each_other_within_one_step_of_the_clock() {
+    #[derive(ToPoint)]
+    struct Request {
+        number: i64,
+    }
+
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 12_004).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+
+        // The simulated clock stands still until this task waits.
+        let writers = [(); 2].map(|()| client.writer("db", client.writer_config()));
+        for (number, writer) in (0..100).zip(writers.iter().cycle()) {
+            drop(writer.try_push(&Request { number }).unwrap());
+        }
+        for writer in writers {
+            writer.finish().await.unwrap();
+        }
+
+        assert_eq!(export(&client, "db", None).await.unwrap().lines().count(), 100);
+        cluster.finish().await;
     });
 }

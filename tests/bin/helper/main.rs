@@ -5,6 +5,7 @@
 mod abuser;
 mod delay_relay;
 mod loading_client;
+mod logging_client;
 mod narrow_gateway;
 mod shard_store;
 mod spooling_service;
@@ -15,6 +16,7 @@ fn main() {
     match name.as_str() {
         "abuser" => abuser::run(args),
         "loader" => loading_client::run(args),
+        "logger" => logging_client::run(args),
         "narrow-gateway" => narrow_gateway::run(args),
         "relay" => delay_relay::run(args),
         "service" => spooling_service::run(args),
