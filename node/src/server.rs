@@ -250,7 +250,11 @@ async fn serve(
     };
     let limit = stretch(limit, quic.rtt());
     let session = shared.last_session.fetch_add(1, Ordering::Relaxed) + 1;
-    match timeout(limit, session::handshake(&quic, &shared, remote, session)).await {
+
+    // The stream outlives the close of a refused connection, so that the peer gets the reason first.
+    let mut stream = None;
+    let greeting = session::handshake(&quic, &shared, remote, session, &mut stream);
+    match timeout(limit, greeting).await {
         Ok(Ok(greeted)) => {
             drop(handshake);
             session::run(quic, greeted, credentials, Arc::clone(&shared)).await;

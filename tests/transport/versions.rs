@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quinn::{ConnectionError, crypto::rustls::QuicServerConfig};
 use quorate_client::{
     config::TransportConfig,
-    connection::{ConnectError, Local, alert},
+    connection::{ConnectError, Local, alert, close_code},
     lane::framed::{FrameReader, FrameWriter},
 };
 use quorate_protocol::{
@@ -122,5 +122,27 @@ fn a_minor_version_above_the_one_that_was_offered_is_refused_and_both_ends_say_w
         assert_eq!(Close::from_number(close.error_code.into_inner()), Close::Protocol);
         let reason = String::from_utf8_lossy(&close.reason);
         assert!(reason.contains(&expected), "{reason}");
+    });
+}
+
+#[test]
+fn the_reason_of_a_release_that_ends_the_stream_before_it_refuses_arrives() {
+    simulate(50, async |net| {
+        let there = listener(&net, ALPN);
+        let refusing = tokio::spawn(async move {
+            let quic = there.accept().await.unwrap().await.unwrap();
+            drop(quic.accept_bi().await.unwrap());
+            sleep(Duration::from_millis(50)).await;
+
+            quic.close(close_code(Close::WrongCluster), b"the reason");
+            there.wait_idle().await;
+        });
+
+        let error = sim_dialer(&net).dial(&on(2).to_string(), NodeId(0)).await.unwrap_err();
+        assert!(
+            matches!(&error, ConnectError::WrongCluster { detail, .. } if detail == "the reason"),
+            "{error:?}"
+        );
+        refusing.await.unwrap();
     });
 }

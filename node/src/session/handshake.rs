@@ -1,9 +1,9 @@
 //! The first exchange of a session: certificate, `Hello`, `Welcome`.
 //!
 //! Invariants: a peer of another cluster, a peer that expects another node, and a peer that claims
-//! a node id without the certificate of that node each get a close code of their own. The stream of
-//! `Hello` continues as the peer's first lane, unless the connection is direct. [`crate::server`]
-//! limits how long the handshake may take.
+//! a node id without the certificate of that node each get a close code of their own. A refused peer
+//! gets that code before its stream ends. The stream of `Hello` continues as the peer's first lane,
+//! unless the connection is direct. [`crate::server`] limits how long the handshake may take.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -120,19 +120,23 @@ impl Refused {
 }
 
 /// Checks the peer and welcomes it.
+///
+/// The stream of `Hello` stays in `stream` if the handshake fails or is cancelled. The caller must close the connection
+/// before it drops that stream, or the peer may see the end of the stream instead of the reason.
 pub(crate) async fn handshake(
     quic: &quinn::Connection,
     shared: &Shared,
     addr: SocketAddr,
     session: u64,
+    stream: &mut Option<(FrameWriter, FrameReader)>,
 ) -> Result<Greeted, Refused> {
     let credentials = Arc::clone(&shared.credentials.borrow());
     let identity = credentials.verify_peer(&peer_chain(quic))?;
     let share = shared.limits.share(&identity);
     let share = share.ok_or_else(|| Refused::Enough(identity.to_string()))?;
+
     let (send, recv) = quic.accept_bi().await.map_err(StreamError::from)?;
-    let mut writer = FrameWriter::new(send);
-    let mut reader = FrameReader::new(recv);
+    let (writer, reader) = stream.insert((FrameWriter::new(send), FrameReader::new(recv)));
     let first = reader.next().await?.ok_or(StreamError::Ended)?;
     let hello: Hello = first.message()?;
     shared.service.knock(&identity, &hello, addr).await.map_err(Refused::Closed)?;
@@ -182,6 +186,8 @@ pub(crate) async fn handshake(
         quic.closed().await;
         check(&hello, &ours, &peer)?;
     }
+
+    let (writer, reader) = stream.take().ok_or(StreamError::Ended)?;
     shared.service.seen(&peer);
     Ok(Greeted { peer, share, writer, reader, acceptor })
 }
