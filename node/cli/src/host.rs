@@ -288,7 +288,7 @@ impl Host {
     pub(crate) fn cluster(&self) -> Result<Option<Reached>, Fail> {
         let reached = self.addresses_and_certificate()?;
         if reached.is_some() {
-            self.check_serves_here()?;
+            self.check_directory(own_node::Purpose::Use)?;
         }
         Ok(reached)
     }
@@ -311,7 +311,6 @@ impl Host {
             );
             return if self.is_named { Err(Fail::usage(absent)) } else { Ok(None) };
         };
-        self.check_no_twin()?;
         let mut others = self.members();
         if others.is_empty() {
             others = record.seeds;
@@ -335,6 +334,8 @@ impl Host {
 
     /// A client that acts as the node itself, and connects in the background.
     fn client(&self, env: &Env) -> Result<Client, Fail> {
+        self.check_directory(own_node::Purpose::Start)?;
+
         Ok(Client::builder()
             .local_node(self.node())
             .seeds(self.addresses_and_certificate()?.unwrap_or_default().seeds)

@@ -1,6 +1,8 @@
 //! Makes sure that a command for a directory does not reach another process of that directory's node.
 //!
-//! A copy has the addresses and the certificates of its original, so both lead to the original and its cluster.
+//! A copy has the addresses and the certificates of its original, so both lead to the original and its cluster. One check
+//! looks at this machine before a command dials, and one at the process that has answered. Neither replaces the other: a twin may
+//! run on another machine, and a copy may reach other members while its original is down.
 //!
 //! Invariant: only evidence refuses a command. A directory at its place whose node is down still reaches the other members.
 
@@ -10,30 +12,48 @@ use quorate_client::Client;
 use quorate_node::tools::copies;
 use tokio::time::timeout;
 
-use super::Host;
+use super::{DIR_VARIABLE, Host};
 use crate::fail::Fail;
 
 /// How long a command waits for its own node, once another member has answered.
 const OWN_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
-const NAME_CLUSTER: &str = "To reach that cluster on purpose, name it with --connect and --certs";
+/// What a command wants with the node of a directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The command starts the node, which finds out for itself whether it is a copy.
+    Start,
+    /// The command acts on the node's cluster.
+    Use,
+}
 
 impl Host {
-    /// Refuses a directory that is a copy, unless its node has served here.
-    pub(super) fn check_serves_here(&self) -> Result<(), Fail> {
+    /// Refuses a directory whose commands would reach a twin of its node, as far as this machine's files and processes show.
+    pub(super) fn check_directory(&self, purpose: Purpose) -> Result<(), Fail> {
+        let own = self.dir.display();
+        if let Some(other) = self.stand_in() {
+            let other = other.display();
+            return self.refuse(format!(
+                "the node of {own} is not running, and this command would reach that of {other}, which has the same address and \
+                 other data; stop that node and start this one, or set {DIR_VARIABLE}={other}"
+            ));
+        }
+        if purpose == Purpose::Start {
+            return Ok(());
+        }
+
         self.check_namespace()?;
         let data = self.data();
-        let copied = || {
-            let original = copies::copied_from(&data).or_else(|| self.original())?;
-            Some(format!(
-                "{} is a copy of {original}, and its node has not served here, so this command could reach the original's \
-                 cluster; start the node of this directory, and see its log. {NAME_CLUSTER}",
-                self.dir.display()
-            ))
-        };
-        match copies::held_back(&data).or_else(copied) {
-            Some(why) if !self.runs_without(&data) => Err(Fail::failed(why)),
-            _ => Ok(()),
+        if let Some(why) = copies::held_back(&data) {
+            return self.refuse(why);
+        }
+
+        match copies::copied_from(&data).or_else(|| self.original()) {
+            Some(original) => self.refuse(format!(
+                "{own} is a copy of {original}, and its node has not served here, so this command could reach the original's \
+                 cluster; start the node of this directory, and see its log"
+            )),
+            None => Ok(()),
         }
     }
 
@@ -47,14 +67,26 @@ impl Host {
         };
         // The node may have started meanwhile, so its start id is read again.
         let both = connection.introduction().zip(copies::last_process(&data));
-        if both.is_none_or(|(theirs, own)| theirs.start == own.start) || self.runs_without(&data) {
+        if both.is_none_or(|(theirs, own)| theirs.start == own.start) {
             return Ok(());
         }
-        Err(Fail::failed(format!(
+
+        self.refuse(format!(
             "the process at {} is not that of {}, but has the same identity, so one directory is a copy of the other; nothing \
-             was changed. Stop one of the two nodes, and start the other. {NAME_CLUSTER}",
+             was changed. Stop one of the two nodes, and start the other",
             peer.addr(),
             self.dir.display()
+        ))
+    }
+
+    /// Refuses the command, unless the node runs with other data than that which has given the reason.
+    fn refuse(&self, why: String) -> Result<(), Fail> {
+        if self.runs_without(&self.data()) {
+            return Ok(());
+        }
+
+        Err(Fail::failed(format!(
+            "{why}. To reach that cluster on purpose, name it with --connect and --certs"
         )))
     }
 }

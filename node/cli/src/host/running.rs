@@ -11,8 +11,8 @@ use std::{
 
 use quorate_certs::files::CA_CERT;
 
-use super::{DIR_VARIABLE, Host, moved::is_same};
-use crate::{fail::Fail, node::directories::has_identity};
+use super::{Host, moved::is_same};
+use crate::node::directories::has_identity;
 
 struct Running {
     /// Its directory in `/proc`.
@@ -100,19 +100,12 @@ impl Host {
         })
     }
 
-    /// Refuses a command that is meant for a copy and would reach the original, or the other way round.
-    pub(super) fn check_no_twin(&self) -> Result<(), Fail> {
+    /// The directory of a running node that has this host's address and other data, while this host's own node is down.
+    pub(super) fn stand_in(&self) -> Option<PathBuf> {
         if !self.is_named || self.has_process() {
-            return Ok(());
+            return None;
         }
-        let Some(twin) = Running::all().find(|node| node.stands_in_for(self)) else {
-            return Ok(());
-        };
-        let own = self.dir.display();
-        let other = twin.dir.display();
-        Err(Fail::failed(format!(
-            "the node of {own} is not running, and this command would reach that of {other}, which has the same address and \
-             other data; stop that node and start this one, or set {DIR_VARIABLE}={other}"
-        )))
+
+        Running::all().find(|node| node.stands_in_for(self)).map(|node| node.dir)
     }
 }

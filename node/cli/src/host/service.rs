@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     Host, Record,
     addresses::Advertised,
+    own_node::Purpose,
     script::{self, quoted},
     unusable, write,
 };
@@ -126,7 +127,7 @@ impl Host {
             ))
         })?;
         // The process that has answered may be the original of this directory.
-        self.check_serves_here()?;
+        self.check_directory(Purpose::Use)?;
         self.check_reached(client).await
     }
 
