@@ -6,7 +6,7 @@
 //! - `directions` deals with links that work in one direction, and `probes` finds out which nodes
 //!   can reach each other.
 //! - `duplicates` detects two processes of one node, and `second_cluster` detects a cluster that
-//!   was founded twice.
+//!   was founded twice. `peer_map` reads the map of a node that refuses this one.
 //! - `stale_directory` detects a data directory that was restored from an old copy, and `new_id`
 //!   gets that node a new id.
 //! - `catch_up` restores lost metadata, and `cluster_file` records the membership outside the data
@@ -27,6 +27,7 @@ pub(crate) mod joiners;
 mod log_order;
 pub(crate) mod lost_revocations;
 pub(crate) mod new_id;
+mod peer_map;
 mod probes;
 pub(crate) mod recovery;
 pub(crate) mod refused_recovery;

@@ -150,6 +150,15 @@ impl Service for NodeService {
         Box::pin(async move { core.membership.duplicates.dismissed(start).await })
     }
 
+    fn stepped_back(&self, peer: &Peer) -> BoxFuture<'static, String> {
+        if peer.node == NodeId(0) {
+            return Box::pin(std::future::pending());
+        }
+
+        let core = Arc::clone(&self.core);
+        Box::pin(async move { core.membership.duplicates.until_taken().await })
+    }
+
     fn met(&self, cluster: ClusterId) {
         self.core.cx.pool.dialer().met(cluster);
     }
@@ -160,6 +169,13 @@ impl Service for NodeService {
         hello: &'a Hello,
         addr: SocketAddr,
     ) -> BoxFuture<'a, Result<(), String>> {
+        // A member must not take a waiting process for the node.
+        if let Some(why) = self.core.membership.duplicates.taken()
+            && hello.node != NodeId(0)
+        {
+            return Box::pin(std::future::ready(Err(why)));
+        }
+
         self.core.membership.sought(identity, hello, addr);
         let mut verdict = Ok(());
         if identity.is_node() {
@@ -319,8 +335,10 @@ async fn refusal_for(core: &Core, peer: &Peer, request: &Frame) -> Option<Failur
     if let Some(refused) = refused.or_else(|| core.refused_by_types(peer, request)) {
         return Some(refused);
     }
+    // A waiting process tells clients about itself. To a member, its answer to a ping would prove that it serves.
     if core.membership.duplicates.is_taken()
-        && !matches!(request.op, Ping::OP | Status::OP | Survey::OP | Probe::OP)
+        && (peer.node != NodeId(0)
+            || !matches!(request.op, Ping::OP | Status::OP | Survey::OP | Probe::OP))
     {
         let why = core.membership.duplicates.taken().unwrap_or_default();
         return Some(core.cx.failure(Code::NotReady, why));

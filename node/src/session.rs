@@ -196,6 +196,10 @@ pub(crate) async fn run(
             session.violated(Close::Superseded, "two_processes", &why);
             false
         }
+        why = session.shared.service.stepped_back(&session.peer) => {
+            session.quic.close(close_code(Close::Done), why.as_bytes());
+            false
+        }
         () = session.report_address() => false,
         why = refused(&session, credentials) => {
             metrics::counter!("quorate_tls_sessions_revoked_total").increment(1);

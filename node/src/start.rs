@@ -3,7 +3,7 @@
 //! A start has these steps:
 //! 1. It locks the data directory, checks its owner, and moves damaged files away.
 //! 2. It binds the port, waits while another process serves as this node, and joins or founds a
-//!    cluster if the node is no member yet.
+//!    cluster if the node is no member yet. After a wait, it begins again with step 1.
 //! 3. It opens the shards, replays the journal into them, and opens the hint queues.
 //! 4. It starts the metadata, where a founder creates the cluster, and begins to answer requests.
 //!
@@ -61,8 +61,8 @@ use crate::{
     members::{
         addresses,
         duplicates::{
-            probe,
-            waiting::{self, Newcomer, Verdict},
+            self, probe,
+            waiting::{self, Newcomer, Obstacle, Verdict},
         },
         rewrite_lost_shards::Writers,
     },
@@ -136,8 +136,8 @@ pub struct Node {
 
 impl Node {
     /// Starts a node and returns when it answers requests. The calling thread opens the files, and waits for the disk
-    /// meanwhile. The start also waits while another process serves as this node. A copied directory that has met such a
-    /// process waits until `quorate take-over` is run for it.
+    /// meanwhile. The start also waits while another process serves as this node. A directory that has given way to such
+    /// a process, as a copy or because the node has moved, waits until `quorate take-over` is run for it.
     ///
     /// # Errors
     /// See [`StartError`]; each says what to do.
@@ -148,21 +148,43 @@ impl Node {
         world: NodeEnv,
         mode: StartMode,
     ) -> Result<Self, StartError> {
+        Self::start_reporting(config, credentials, world, mode, Obstacle::default()).await
+    }
+
+    /// Like [`Self::start`], and tells `obstacle` why the start waits for another process.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn start_reporting(
+        config: NodeConfig,
+        credentials: Credentials,
+        world: NodeEnv,
+        mode: StartMode,
+        obstacle: Obstacle,
+    ) -> Result<Self, StartError> {
         loop {
-            let attempt =
-                Self::try_start(config.clone(), credentials.clone(), world.clone(), mode.clone());
+            let attempt = Self::try_start(
+                config.clone(),
+                credentials.clone(),
+                world.clone(),
+                mode.clone(),
+                &obstacle,
+            );
             if let Some(node) = attempt.await? {
                 return Ok(node);
             }
         }
     }
 
-    /// Returns `None` if the directory has turned out to be a copy after its stores were opened. It is closed again then.
+    /// Returns `None` if the start has met another process of the node, and must begin again. All is closed then.
     async fn try_start(
         mut config: NodeConfig,
         credentials: Credentials,
         world: NodeEnv,
         mode: StartMode,
+        obstacle: &Obstacle,
     ) -> Result<Option<Self>, StartError> {
         config.transport = config.transport.bounded();
         let owner = credentials.identity();
@@ -259,14 +281,17 @@ impl Node {
         // advertised address must be able to answer itself.
         let early = (outside || is_elsewhere).then(&serve);
         let opened = async {
-            waiting::before_opening(Newcomer {
+            let newcomer = Newcomer {
                 data: &config.data,
                 dialer: &dialer,
                 ids: Local { minor, cluster: identity.cluster(), node: identity.node },
                 elsewhere: is_elsewhere.then_some(advertise.as_str()),
                 is_away,
-            })
-            .await?;
+            };
+            if waiting::before_opening(newcomer, obstacle).await? == Verdict::StartAgain {
+                return Ok(None);
+            }
+
             if outside {
                 // The identity is saved before any peer hears of it, so that a second attempt is the same node.
                 data.save_identity(&identity)?;
@@ -276,16 +301,16 @@ impl Node {
             let has_forgotten = salvage::metadata(&config, &data, &identity, &dialer).await?;
             dialer.set_local(Local { minor, cluster: identity.cluster(), node: identity.node });
             let pool = Arc::new(Pool::new(Arc::clone(&dialer)));
-            open(config, world, data, &identity, pool, has_forgotten).await
+            open(config, world, data, &identity, pool, has_forgotten).await.map(Some)
         };
         let core = match opened.await {
-            Ok(core) => core,
-            Err(error) => {
+            Ok(Some(core)) => core,
+            unopened => {
                 if let Some(server) = early {
                     server.shutdown().await;
                 }
                 port.release(endpoint).await;
-                return Err(error);
+                return unopened.map(|_| None);
             }
         };
         // This ends the tasks if the start is cancelled. Otherwise they would hold the directory and the port for ever.
@@ -294,10 +319,10 @@ impl Node {
         addresses::look_at(&core.membership, further, &identity.members);
         core.membership.hold_elections();
         core.membership.duplicates.set_away(is_away);
-        let verdict = waiting::before_serving(&core.membership, &advertise).await;
+        let verdict = waiting::before_serving(&core.membership, &advertise, obstacle).await;
         let server = early.unwrap_or_else(serve);
         let node = Self { core, server, name, addr, port, certificates_changed: Arc::default() };
-        if !matches!(verdict, Ok(Verdict::Serve)) {
+        if !matches!(verdict, Ok(Verdict::Continue)) {
             // A stop would otherwise tell the members how far this directory reaches.
             node.core.cx.pool.shutdown().await;
             node.shutdown().await;
@@ -352,8 +377,9 @@ impl Node {
     }
 
     /// Waits until this node must restart: its cluster has a successor, or its data directory was an old copy and it has a
-    /// new id, or that directory is the copy of a running node, or was gone and has come back. Then shut the node down, and
-    /// start it again as a member on the same files and at the same address. It answers nothing until then.
+    /// new id, or that directory was gone and has come back, or members have refused this process for another one of the
+    /// node. Then shut the node down, and start it again as a member on the same files and at the same address. It answers
+    /// nothing until then.
     #[boxed]
     pub async fn outlived(&self) {
         let mut outlived = self.core.membership.outlived.subscribe();
@@ -361,19 +387,12 @@ impl Node {
         let _ = outlived.wait_for(|outlived| *outlived).await;
     }
 
-    /// Waits until the members refuse this process, because an older one serves as its node. A gateway in this process
-    /// must stop then.
+    /// Waits until the members refuse this process, because another one serves as its node. A gateway in this process
+    /// must stop then. [`Self::outlived`] says when to start again.
     #[doc(hidden)]
     #[boxed]
     pub async fn superseded(&self) {
-        self.core.membership.duplicates.wait_until_taken(true).await;
-    }
-
-    /// Waits until no member refuses this process any more.
-    #[doc(hidden)]
-    #[boxed]
-    pub async fn reinstated(&self) {
-        self.core.membership.duplicates.wait_until_taken(false).await;
+        self.core.membership.duplicates.until_taken().await;
     }
 
     /// Waits until this process has failed in a way that a restart may cure, and returns the reason. Then shut the node
@@ -512,6 +531,7 @@ async fn become_member(
     } else if let Err(error) = core.data.run(DataDir::protect_identity).await {
         tracing::warn!(%error, "identity.json has no checksum yet");
     }
-    core.cx.spawn(addresses::announce(Arc::clone(&core.cx), advertise.to_owned()));
+    let membership = Arc::clone(&core.membership);
+    core.cx.spawn(duplicates::announce_until_taken(membership, advertise.to_owned()));
     Ok(())
 }

@@ -17,7 +17,7 @@ pub use crate::{
         DataDir, DataError,
         place::{is_same_file, shared_store},
     },
-    members::cluster_file::NAME as CLUSTER_FILE,
+    members::{cluster_file::NAME as CLUSTER_FILE, duplicates::waiting::Obstacle},
     planner::{Loads, Plan},
     service::{
         health::{Health, View},

@@ -84,6 +84,7 @@ class Copies(unittest.TestCase):
         wait_until("the twin's end", lambda: "quorate take-over" in twin.log())
         twin.refuses("curl -sS 127.0.0.1:8086/query -d 'q=DROP DATABASE d'", "connect")
         twin.refuses(DROP, "is a copy")
+        self.assertIn("quorate take-over", twin.run("curl -sS 127.0.0.1:7180/ready"))
 
         # Once the copy has taken over, the original is the younger process. It serves again when the copy has ended.
         stop(process)

@@ -1,7 +1,8 @@
-//! Two processes of one node. The younger serves nothing, and a copy stays back until an operator lets it take over. Nothing but
-//! the other process holds a node back.
+//! Two processes of one node. One of them serves nothing, and a copy or a displaced original stays back until an operator lets it
+//! take over. Nothing but the other process holds a node back.
 
 use std::{
+    fs,
     net::Ipv4Addr,
     path::PathBuf,
     sync::{
@@ -12,7 +13,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_node::tools::copies;
+use quorate_node::{Node, tools::copies};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
@@ -24,6 +25,7 @@ use quorate_tests::harness::{
 use tokio::time::{Instant, sleep, timeout};
 
 const ONE: NodeId = NodeId(1);
+const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 /// The host of the copy.
 const AWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 4, 1);
@@ -83,8 +85,15 @@ async fn a_copy_stays_back(nodes: u64, keeps_address: bool) {
     cluster.stop(node).await;
     assert!(timeout(WHILE, &mut copy).await.is_err(), "it takes over by itself");
     assert!(copies::held_back(&data).unwrap().contains("quorate take-over"));
-    assert!(copies::forget_twin(&data).unwrap());
+
+    // A last `rsync --delete` removes the record before it has copied everything, and replaces the lock file.
+    fs::remove_file(data.join("twin.json")).unwrap();
+    fs::remove_file(data.join("LOCK")).unwrap();
+    assert!(timeout(WHILE, &mut copy).await.is_err(), "it opens a half-copied directory");
+
+    copies::forget_twin(&data).unwrap();
     let copy = timeout(WHILE, copy).await.unwrap().unwrap().unwrap();
+    assert!(data.join("LOCK").exists(), "it has not taken the lock again");
     assert_eq!(copy.id(), node);
     assert_eq!(copies::copied_from(&data), None);
     copy.shutdown().await;
@@ -122,6 +131,110 @@ fn a_copy_that_only_the_members_expose_steps_back() {
         assert!(copies::held_back(&data_of_copy(&cluster, THREE)).is_some());
         copy.shutdown().await;
         wait_healthy(&client, &cluster.ids()).await;
+        cluster.finish().await;
+    });
+}
+
+/// Moves the third node to another host, and returns its process there. The directory on the old host stays.
+async fn move_away(cluster: &mut Cluster) -> Node {
+    cluster.stop(THREE).await;
+    let moved = cluster.duplicate(THREE, AWAY).await.unwrap().unwrap();
+    wait_for("the new address in the map", TIME_LIMIT, async || {
+        let addr = moved.map().node(THREE).unwrap().addr.clone();
+        if addr == moved.addr().to_string() { Ok(()) } else { Err(addr) }
+    })
+    .await;
+
+    moved
+}
+
+#[test]
+fn a_forgotten_old_host_stays_back_whatever_its_clock_says() {
+    for skew_ms in [0, -600_000] {
+        simulated(async {
+            let mut cluster = Cluster::simulated(3, 921).await;
+            let moved = move_away(&mut cluster).await;
+            sleep(Duration::from_secs(1)).await;
+
+            cluster.set_clock(THREE, skew_ms);
+            cluster.restart(THREE).await;
+            timeout(WHILE, cluster.node(THREE).outlived()).await.unwrap();
+            let advice = copies::held_back(cluster.data(THREE)).unwrap();
+            assert!(advice.contains(&format!("has moved to {}", moved.addr())), "{advice}");
+            assert!(timeout(WHILE, moved.superseded()).await.is_err(), "the moved node gives way");
+
+            // The old host does not use a restart of the moved node, but an operator can move the node back.
+            cluster.stop(THREE).await;
+            moved.shutdown().await;
+            assert!(
+                timeout(WHILE, cluster.restart(THREE)).await.is_err(),
+                "it takes over by itself"
+            );
+            assert!(copies::forget_twin(cluster.data(THREE)).unwrap());
+            cluster.restart(THREE).await;
+            cluster.finish().await;
+        });
+    }
+}
+
+/// The second node has missed the move. It prefers the old host, while the majority prefers the new one.
+#[test]
+fn a_member_with_a_stale_map_does_not_hold_the_moved_node_back() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(5, 922).await;
+        cluster.stop(TWO).await;
+        let moved = move_away(&mut cluster).await;
+
+        // The second node meets the old host first, and cannot catch up.
+        cluster.net().partition(host(TWO), AWAY);
+        for other in [ONE, NodeId(4), NodeId(5)] {
+            cluster.net().partition(host(TWO), host(other));
+            cluster.net().partition(host(THREE), host(other));
+        }
+        cluster.restart(TWO).await;
+        cluster.restart(THREE).await;
+        sleep(Duration::from_secs(2)).await;
+        cluster.net().heal(host(TWO), AWAY);
+
+        // Its map names the old host, but the moved node has a newer one.
+        timeout(WHILE, moved.superseded()).await.unwrap();
+        sleep(WHILE).await;
+        assert_eq!(copies::held_back(&data_of_copy(&cluster, THREE)), None);
+
+        cluster.stop(THREE).await;
+        timeout(WHILE, moved.outlived()).await.unwrap();
+        assert_eq!(copies::held_back(&data_of_copy(&cluster, THREE)), None);
+        moved.shutdown().await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_node_that_has_served_at_its_new_place_is_no_copy_any_more() {
+    simulated(async {
+        let mut cluster = with_a_name(3, host(THREE)).await;
+        cluster.stop(THREE).await;
+        cluster.net().set_name("db", AWAY);
+        let moved = cluster.duplicate(THREE, AWAY).await.unwrap().unwrap();
+        sleep(WHILE).await;
+
+        // Both advertise the map's address, so the clocks decide, and that of the old host is behind.
+        cluster.net().set_name("db", host(THREE));
+        cluster.set_clock(THREE, -600_000);
+        cluster.restart(THREE).await;
+        timeout(WHILE, moved.superseded()).await.unwrap();
+        assert!(timeout(WHILE, moved.outlived()).await.is_err(), "it starts again too early");
+
+        // A member that is down says nothing about the other process.
+        cluster.stop(ONE).await;
+        cluster.stop(TWO).await;
+        assert!(timeout(WHILE, moved.outlived()).await.is_err(), "silence ends the refusal");
+
+        cluster.stop(THREE).await;
+        cluster.restart(ONE).await;
+        timeout(WHILE * 2, moved.outlived()).await.unwrap();
+        assert_eq!(copies::held_back(&data_of_copy(&cluster, THREE)), None);
+        moved.shutdown().await;
         cluster.finish().await;
     });
 }

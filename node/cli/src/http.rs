@@ -54,7 +54,7 @@ struct Source {
     metrics: PrometheusHandle,
     transient: Transient,
     config: HttpConfig,
-    /// The node or gateway whose health is reported. It is set once that serves, and again after each restart.
+    /// The node or gateway whose health is reported. It changes at each start, and once that has finished.
     subject: ArcSwapOption<Subject>,
 }
 

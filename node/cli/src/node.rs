@@ -34,7 +34,10 @@ use crate::{
 };
 use quorate_gateway::{Gateway, ListenAddress};
 use quorate_memory::Machine;
-use quorate_node::{Node, NodeEnv, StartMode, tools::CLUSTER_FILE};
+use quorate_node::{
+    Node, NodeEnv, StartMode,
+    tools::{CLUSTER_FILE, Obstacle, copies},
+};
 use settings::Settings;
 
 /// The time for a stop, beside the two settings that say how long requests may take. Their defaults make it 25 s.
@@ -262,7 +265,13 @@ async fn run_once(
     let time = Some(world.env.certificate_time());
     let watched = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::failed)?;
     let credentials = watched.credentials().clone();
-    let start = Node::start(settings.node.clone(), credentials, world, args.mode());
+
+    let obstacle = Obstacle::default();
+    if let Some(http) = http {
+        http.watch(Subject::Starting(obstacle.clone()));
+    }
+    let config = settings.node.clone();
+    let start = Node::start_reporting(config, credentials, world, args.mode(), obstacle);
     let node = tokio::select! {
         biased;
         () = stop.wanted() => return Ok(None),
@@ -314,10 +323,11 @@ async fn run_once(
         tokio::select! {
             () = stop.wanted() => {}
             () = node.outlived() => again = true,
-            () = node.reinstated() => again = true,
         }
     }
-    if again {
+    if again && copies::held_back(&settings.node.data).is_some() {
+        tracing::info!("closing the stores, because this directory is held back");
+    } else if again {
         tracing::info!("starting again");
     } else {
         stop.begin();

@@ -1,8 +1,9 @@
 //! Records the location at which a data directory was in use, so that a copy of the directory can
 //! be recognised as a copy.
 //!
-//! `place.json` holds that location. A copy that finds another process running as the same node, its *twin*, writes
-//! `twin.json`, and serves nothing while that file exists. `LOCK` names the last process that used the directory.
+//! `place.json` holds that location. A directory that must give way to another process of the same node, its *twin*,
+//! writes `twin.json`, and serves nothing while that file exists. `taken-over` tells a waiting process that an operator
+//! has released the directory. `LOCK` names the last process that used the directory.
 //!
 //! Invariants: the node records the location only after it has checked that no other process runs
 //! as the same node. A directory at another location was copied or moved, which alone does not stop
@@ -24,6 +25,7 @@ use crate::disk::{self, SystemDisk};
 
 pub(crate) const PLACE_FILE: &str = "place.json";
 pub(crate) const TWIN_FILE: &str = "twin.json";
+pub(crate) const RELEASE_FILE: &str = "taken-over";
 /// The prefix of the line in `LOCK` that holds the start id, which identifies one process of the node. Every release
 /// empties that file when it takes the lock.
 const START: &str = "start ";
@@ -96,18 +98,20 @@ impl Place {
     }
 }
 
-/// Another process that runs as the same node. A copied data directory records it in `twin.json` when it finds that
-/// process running.
+/// Another process that runs as the same node. A data directory records it in `twin.json` when it gives way to that
+/// process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Twin {
     /// The address at which that process is expected.
     pub(crate) addr: String,
+    /// Whether this directory has served at its place, and the node has moved away from it since.
+    pub(crate) is_displaced: bool,
 }
 
 impl Twin {
-    /// Reads `twin.json`, which exists if this data directory is a copy that has found another process running as the
-    /// same node. A damaged file still returns `Some`, with an empty address, so that the copy keeps serving nothing.
+    /// Reads `twin.json`, which exists if this data directory has given way to another process of the same node. A
+    /// damaged file still returns `Some`, with an empty address, so that the directory keeps serving nothing.
     pub(crate) fn remembered(data: &Path) -> Option<Self> {
         let file = data.join(TWIN_FILE);
         file.exists().then(|| read(&file).unwrap_or_default())
@@ -117,22 +121,61 @@ impl Twin {
         write(&data.join(TWIN_FILE), self)
     }
 
-    /// Deletes `twin.json`, so that a copied data directory may serve again. Returns whether the file existed.
-    pub(crate) fn forget(data: &Path) -> io::Result<bool> {
+    /// Deletes `twin.json`, for a directory that was emptied.
+    pub(crate) fn forget(data: &Path) -> io::Result<()> {
         match fs::remove_file(data.join(TWIN_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            removed => removed.map(|()| true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
         }
     }
 
-    /// The message for an operator that says why a copied data directory serves nothing, and what to do.
-    pub(crate) fn advice(data: &Path) -> String {
+    /// Lets the directory serve again, and tells a process that waits. Returns whether `twin.json` existed.
+    pub(crate) fn release(data: &Path) -> io::Result<bool> {
+        let release = data.join(RELEASE_FILE);
+        match fs::rename(data.join(TWIN_FILE), &release) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                // A process may wait although the file is gone. Without the signal, it only needs a restart.
+                let _ = fs::write(&release, "");
+                Ok(false)
+            }
+            renamed => renamed.map(|()| true),
+        }
+    }
+
+    /// Whether an operator has released the directory since [`Self::clear_release`].
+    ///
+    /// A missing `twin.json` does not prove that: `rsync --delete` removes it while the directory is half copied.
+    pub(crate) fn is_released(data: &Path) -> bool {
+        data.join(RELEASE_FILE).exists()
+    }
+
+    /// Deletes the signal of an earlier release. If it stays, a waiting process only begins its start again in vain.
+    pub(crate) fn clear_release(data: &Path) {
+        let _ = fs::remove_file(data.join(RELEASE_FILE));
+    }
+
+    /// The message for an operator that says why a data directory serves nothing, and what to do.
+    pub(crate) fn advice(&self, data: &Path) -> String {
         let path = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
         let path = path.to_string_lossy();
+
+        let cause = if self.is_displaced {
+            format!(
+                "the node of {path} has moved to {}, where another process has served with a copy of this directory. So this \
+                 one serves nothing, even after that process has ended. If the move was meant, stop this process, and \
+                 disable its service",
+                self.addr
+            )
+        } else {
+            format!(
+                "{path} is a copy of a node that was running elsewhere, so it serves nothing, even after that process has \
+                 ended. To try something, stop this copy, and follow \"Trying something on a copy\" in the manual"
+            )
+        };
+
         format!(
-            "{path} is a copy of a node that was running elsewhere, so it serves nothing, even after that process has ended. To \
-             try something, stop this copy, and follow \"Trying something on a copy\" in the manual. If this directory is to \
-             replace the other one for good, stop the other process, and run 'quorate take-over {}'",
+            "{cause}. If this directory is to replace the other one for good, stop the other process, and run 'quorate \
+             take-over {}'",
             shell::option("--data", &path)
         )
     }

@@ -1,21 +1,23 @@
 //! Ensures that only one process runs as a given node, even if a copy of its data directory is
 //! started beside it.
 //!
-//! Each process draws a random id at its start, which peers see. Peers decide between two processes
-//! ([`admit`], before `Welcome`). The younger process accepts their decision: in [`waiting`] before
-//! it serves, and in [`watch`] afterwards. [`probe`] lets it ask the older one directly.
+//! Each process draws a random id at its start, which peers see. Members decide between two processes
+//! ([`admit`], before `Welcome`). The refused process accepts their decision: in [`waiting`] before
+//! it serves, and in [`watch`] afterwards. [`refused`] decides whether its directory remembers that,
+//! and [`probe`] lets it ask the other process directly.
 //!
-//! Invariants: of two processes that answer, the older continues. The younger learns the older's
-//! address, waits, and asks again. If its directory is not at its recorded location, it keeps
-//! waiting until an operator lets it take over. A process that has ended never blocks its
-//! successor: at the same address the successor is admitted at once, and elsewhere after the
-//! timeout of one ping.
+//! Invariants: of two processes that serve, the one at the map's address continues, and otherwise the
+//! older one. A refused process answers no member again, and serves only after a new start. A process
+//! that has ended never blocks its successor: at the same address the successor is admitted at once,
+//! and elsewhere after the timeout of one ping.
 
 pub(crate) mod probe;
+mod refused;
 pub(crate) mod waiting;
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -37,36 +39,33 @@ use quorate_transport::{
 };
 use tokio::{
     sync::watch,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
-use super::Membership;
-use crate::{
-    context::Context,
-    data::{DataError, place::Twin},
-    notice::notice,
-    peer::Peer,
-};
+use super::{Membership, addresses};
+use crate::{context::Context, notice::notice, peer::Peer};
 
-/// How long the older process may take to answer before the younger one is admitted. If it answers later, the younger
-/// one is dismissed.
+/// How long the known process may take to answer before another one is admitted. If it answers later, the other one
+/// is dismissed.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time of its start that a process announces while it waits.
 const WAITING: u64 = u64::MAX;
-/// How long a younger process counts as running after its last dial. It dials every few seconds.
+/// How long a refused process counts as running after its last dial. It dials every few seconds.
 const RECENT: Duration = Duration::from_secs(20);
+/// How long a majority must have admitted a process before it has served at its place. A dismissal may come late.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// This node's knowledge of processes that claim to be the same node.
 #[derive(Debug, Default)]
 pub(crate) struct Duplicates {
-    /// The ids of processes that were admitted and then dismissed, with the reasons.
-    dismissed: watch::Sender<BTreeMap<u128, String>>,
-    /// The last refusal of a younger process, for each node.
+    /// The ids of processes that were admitted and then dismissed, with the reasons and the times.
+    dismissed: watch::Sender<BTreeMap<u128, (String, Instant)>>,
+    /// The last refusal of a process, for each node.
     seen: Mutex<BTreeMap<NodeId, (String, Instant)>>,
     /// Why this process has to wait for another process of this node.
     taken: watch::Sender<Option<String>>,
     is_taken: AtomicBool,
-    /// Whether the directory was away from its recorded place when this process started.
+    /// Whether the directory was away from its recorded place at the start, and has not served here yet.
     is_away: AtomicBool,
 }
 
@@ -80,10 +79,12 @@ impl Duplicates {
         self.taken.borrow().clone()
     }
 
-    /// Waits until [`Self::is_taken`] has this value.
-    pub(crate) async fn wait_until_taken(&self, is_taken: bool) {
+    /// Waits until another process acts as this node, and returns the reason.
+    pub(crate) async fn until_taken(&self) -> String {
+        let mut taken = self.taken.subscribe();
         // `self` holds the sender, so the channel cannot close.
-        let _ = self.taken.subscribe().wait_for(|why| why.is_some() == is_taken).await;
+        let why = taken.wait_for(Option::is_some).await;
+        why.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 
     pub(crate) fn set_away(&self, is_away: bool) {
@@ -94,10 +95,9 @@ impl Duplicates {
         self.is_away.load(Ordering::Relaxed)
     }
 
-    fn set_taken(&self, why: Option<String>) -> bool {
-        let changed = self.is_taken.swap(why.is_some(), Ordering::Relaxed) != why.is_some();
-        self.taken.send_replace(why);
-        changed
+    fn set_taken(&self, why: &str) {
+        self.is_taken.store(true, Ordering::SeqCst);
+        self.taken.send_replace(Some(why.to_owned()));
     }
 
     /// Waits until the process with this id is dismissed, and returns the reason.
@@ -105,7 +105,7 @@ impl Duplicates {
         let mut dismissed = self.dismissed.subscribe();
         loop {
             let why = dismissed.borrow_and_update().get(&start).cloned();
-            if let Some(why) = why {
+            if let Some((why, _)) = why {
                 return why;
             }
             if dismissed.changed().await.is_err() {
@@ -116,7 +116,9 @@ impl Duplicates {
 
     fn dismiss(&self, start: u128, why: &str) {
         self.dismissed.send_modify(|all| {
-            all.insert(start, why.to_owned());
+            // A waiting process asks with ever new ids.
+            all.retain(|_, (_, at)| at.elapsed() < RECENT);
+            all.insert(start, (why.to_owned(), Instant::now()));
         });
     }
 
@@ -126,9 +128,17 @@ impl Duplicates {
     }
 }
 
-/// Whether the first of two processes has served for longer. A waiting process has not begun to serve.
-fn is_older(one: &Introduction, other: &Introduction) -> bool {
-    (one.since_ms, one.start) < (other.since_ms, other.start)
+/// Whether the first of two processes of a node continues. `mapped` is the node's address in the map.
+///
+/// A waiting process never displaces one that serves. The address counts before the clocks, which may be wrong.
+fn prevails(one: &Introduction, other: &Introduction, mapped: Option<&str>) -> bool {
+    let rank = |process: &Introduction| {
+        let is_waiting = process.since_ms == WAITING;
+        let is_elsewhere = mapped != Some(process.addr.as_str());
+        (is_waiting, is_elsewhere, process.since_ms, process.start)
+    };
+
+    rank(one) < rank(other)
 }
 
 /// Announces in future introductions that this process serves, or that it waits.
@@ -138,29 +148,40 @@ fn begin(dialer: &Dialer, serves: bool) {
     dialer.set_introduction(own);
 }
 
-/// The message for both processes and for operators.
-fn text(name: &str, older: &str, younger: &str) -> String {
+/// The message for both processes and for operators. [`serving_addr`] reads it, also in other releases.
+fn text(name: &str, serving: &str, waiting: &str) -> String {
     format!(
-        "two processes are node {name}: the one at {older} answers, the one at {younger} waits and serves nothing; stop one \
+        "two processes are node {name}: the one at {serving} answers, the one at {waiting} waits and serves nothing; stop one \
          of them (a copied directory makes no further node: that takes an empty --data, a certificate of a new name and --join)"
     )
 }
 
-/// Admits a node, unless an older process of the same node answers. The error is the reason.
+/// The address of the process that serves, from the reason of a refusal.
+fn serving_addr(why: &str) -> Option<&str> {
+    let (_, rest) = why.split_once(": the one at ")?;
+    let (addr, _) = rest.split_once(" answers")?;
+    Some(addr)
+}
+
+/// Admits a node, unless another process of the same node answers and prevails. The error is the reason.
 pub(crate) async fn admit(membership: &Arc<Membership>, peer: &Peer) -> Result<(), String> {
     let Some(theirs) = peer.introduction.as_ref().filter(|_| peer.node != NodeId(0)) else {
         return Ok(());
     };
     let name = peer.identity.name();
+    let map = membership.cx.meta.map();
+    let mapped = map.node(peer.node).map(|node| node.addr.as_str());
+
     if peer.node == membership.cx.node {
         let own = membership.cx.pool.dialer().introduction();
-        if own.start == theirs.start || !is_older(&own, theirs) {
+        if own.start == theirs.start || !prevails(&own, theirs, mapped) {
             return Ok(());
         }
         let why = text(name, &own.addr, &theirs.addr);
         membership.duplicates.note(peer.node, why.clone());
         return Err(why);
     }
+
     let Some(handle) = membership.cx.pool.peer(peer.node) else { return Ok(()) };
     let Some(connection) = handle.connection() else { return Ok(()) };
     let Some(known) = connection.introduction().cloned() else { return Ok(()) };
@@ -172,16 +193,19 @@ pub(crate) async fn admit(membership: &Arc<Membership>, peer: &Peer) -> Result<(
         handle.evict(&connection);
         return Ok(());
     }
+
+    // The map counts as it is now. A process that is admitted for lack of a quick answer will change it.
+    let known_prevails = prevails(&known, theirs, mapped);
     let why = text(name, &known.addr, &theirs.addr);
     let answers = tokio::spawn(answers(Arc::clone(&connection)));
     tokio::pin!(answers);
     match timeout(ANSWER_TIMEOUT, &mut answers).await {
-        Ok(Ok(true)) if is_older(&known, theirs) => {
+        Ok(Ok(true)) if known_prevails => {
             membership.duplicates.note(peer.node, why.clone());
             Err(why)
         }
         Ok(Ok(true)) => {
-            // The younger process connected first, while this node knew neither.
+            // The process that must wait has connected first, while this node knew neither.
             membership.duplicates.dismiss(known.start, &text(name, &theirs.addr, &known.addr));
             handle.evict(&connection);
             Ok(())
@@ -193,7 +217,7 @@ pub(crate) async fn admit(membership: &Arc<Membership>, peer: &Peer) -> Result<(
             let node = peer.node;
             let membership = Arc::clone(membership);
             cx.spawn(async move {
-                if is_older(&known, &theirs) && answers_late(connection).await {
+                if known_prevails && answers_late(connection).await {
                     membership.duplicates.note(node, why.clone());
                     membership.duplicates.dismiss(theirs.start, &why);
                 }
@@ -229,51 +253,83 @@ pub(crate) fn is_other(cx: &Context, peer: &Peer) -> bool {
 /// The reason for which a peer has refused this process as a duplicate, if any.
 fn said(peers: &[PeerHandle]) -> Option<String> {
     peers.iter().find_map(|peer| match peer.state() {
-        PeerState::Down { reason: DownReason::Connect(error), .. } => match &*error {
-            ConnectError::Taken { detail, .. } => Some(detail.clone()),
-            _ => None,
-        },
-        PeerState::Down {
-            reason: DownReason::Lost(Lost::Closed { code: Close::Superseded, reason }),
-            ..
-        } => Some(reason),
+        PeerState::Down { reason: DownReason::Connect(error), .. } => refusal_in(&error),
+        PeerState::Down { reason: DownReason::Lost(lost), .. } => dismissal_in(lost),
         _ => None,
     })
 }
 
-/// Makes the directory remember that another process serves as its node.
-async fn remember(membership: &Membership) -> Result<(), DataError> {
-    let cx = &membership.cx;
-    let addr = cx.meta.map().node(cx.node).map(|own| own.addr.clone()).unwrap_or_default();
-    let path = cx.config.data.clone();
-    membership
-        .data
-        .run(move |data| Twin { addr }.save(&path).map_err(|error| data.failed(error)))
-        .await
+/// The reason, if a dial has failed because this process is a duplicate.
+fn refusal_in(error: &ConnectError) -> Option<String> {
+    match error {
+        ConnectError::Taken { detail, .. } => Some(detail.clone()),
+        _ => None,
+    }
 }
 
-/// Tracks whether peers refuse this process as a duplicate while it serves. A copy then starts again, to stay back.
+/// The reason, if a connection was closed because this process is a duplicate.
+fn dismissal_in(lost: Lost) -> Option<String> {
+    match lost {
+        Lost::Closed { code: Close::Superseded, reason } => Some(reason),
+        _ => None,
+    }
+}
+
+/// Stops this process from acting as the node once a member refuses it. The node starts again when the refusal has
+/// ended, or when its directory remembers the other process.
 pub(crate) async fn watch(membership: Arc<Membership>) {
+    let why = tokio::select! {
+        biased;
+        why = first_refusal(&membership.cx) => why,
+        never = settle(&membership) => match never {},
+    };
+
     let duplicates = &membership.duplicates;
-    let mut changes = membership.cx.pool.changes();
+    duplicates.set_taken(&why);
+    membership.hold_elections();
+
+    let report = |why: &str| duplicates.set_taken(why);
+    refused::wait(&membership, why, None, &report).await;
+    membership.outlived.send_replace(true);
+}
+
+async fn first_refusal(cx: &Context) -> String {
+    let mut changes = cx.pool.changes();
     loop {
-        if duplicates.set_taken(said(&membership.cx.pool.peers())) {
-            begin(membership.cx.pool.dialer(), !duplicates.is_taken());
-            membership.hold_elections();
-        }
-        if let Some(why) = duplicates.taken().filter(|_| duplicates.is_away()) {
-            tracing::error!("{why}");
-            match remember(&membership).await {
-                Ok(()) => {
-                    membership.outlived.send_replace(true);
-                }
-                Err(error) => tracing::error!(%error, "the twin was not written down"),
-            }
-            return;
+        if let Some(why) = said(&cx.pool.peers()) {
+            return why;
         }
         if changes.changed().await.is_err() {
-            return;
+            return std::future::pending().await;
         }
+    }
+}
+
+/// Notes when the node has served at its new place, so that its directory is no longer away.
+async fn settle(membership: &Membership) -> Infallible {
+    let cx = &membership.cx;
+    let has_majority = || cx.pool.up().len() + 1 > cx.meta.map().active_nodes().count() / 2;
+
+    let mut changes = cx.pool.changes();
+    while membership.duplicates.is_away() {
+        if has_majority() {
+            sleep(SETTLE_TIME).await;
+            membership.duplicates.set_away(!has_majority());
+        } else if changes.changed().await.is_err() {
+            break;
+        }
+    }
+
+    std::future::pending().await
+}
+
+/// Keeps the node's address in the map until a member refuses this process. A refused process that went on would take
+/// the address from the one that serves.
+pub(crate) async fn announce_until_taken(membership: Arc<Membership>, addr: String) {
+    tokio::select! {
+        biased;
+        _ = membership.duplicates.until_taken() => {}
+        () = addresses::announce(Arc::clone(&membership.cx), addr) => {}
     }
 }
 
@@ -293,5 +349,34 @@ impl Membership {
         let seen = self.duplicates.seen.locked();
         let why = seen.values().find(|(_, at)| at.elapsed() < RECENT).map(|(why, _)| why.clone());
         Some(notice("two_processes", false, why?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn process(addr: &str, since_ms: u64) -> Introduction {
+        Introduction { addr: addr.to_owned(), start: 1, since_ms }
+    }
+
+    #[test]
+    fn the_address_counts_before_the_clocks_unless_its_process_waits() {
+        let older = process("a:1", 1);
+        let younger = process("b:1", 2);
+
+        assert!(prevails(&younger, &older, Some("b:1")));
+        assert!(prevails(&older, &younger, Some("c:1")));
+        assert!(prevails(&older, &process("a:1", 2), Some("a:1")));
+        assert!(prevails(&older, &process("b:1", WAITING), Some("b:1")));
+    }
+
+    #[test]
+    fn a_refusal_names_the_process_that_serves() {
+        assert_eq!(serving_addr(&text("n3", "[::1]:7100", "b:1")), Some("[::1]:7100"));
+
+        let released = "two processes are node n3: the one at a:1 answers, the one at b:1 waits and serves nothing";
+        assert_eq!(serving_addr(released), Some("a:1"));
+        assert_eq!(serving_addr("this node is starting"), None);
     }
 }

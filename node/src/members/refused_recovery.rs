@@ -14,19 +14,16 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     hello::Hello,
-    id::{MetaIndex, NodeId},
-    map::{ClusterMap, NextIds, Node, apply_updates},
-    message::{MetaGet, Notice},
+    map::{NextIds, Node},
+    message::Notice,
     succession::Kin,
 };
-use quorate_transport::connection::Dialer;
 use tokio::time::Instant;
 
-use super::Membership;
+use super::{Membership, peer_map};
 use crate::{context::Context, notice::notice};
 
 /// How long a refused node counts as running after its last dial. It dials every few seconds.
@@ -72,7 +69,8 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
     while !membership.is_outlived() {
         membership.cx.ticks().next(ASK_INTERVAL).await;
         let Some(addr) = membership.relatives.predecessor.locked().take() else { continue };
-        let Some(map) = map_at(&membership.cx, addr).await else { continue };
+        let map = peer_map::newer_at(&membership.cx, &addr.to_string(), &Arc::default()).await;
+        let Some(map) = map else { continue };
         let is_known = map.node(membership.cx.node).is_some();
         if map.former_founder(membership.cx.cluster).is_none()
             || !is_known
@@ -93,24 +91,4 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
 fn has_created_something(cx: &Context) -> bool {
     let next = cx.meta.map().next;
     cx.meta.gaps().last().is_some_and(|gap| gap.to != NextIds { node: gap.to.node, ..next })
-}
-
-/// The map of a node of another cluster, which answers only dials that name no cluster.
-async fn map_at(cx: &Context, addr: SocketAddr) -> Option<Arc<ClusterMap>> {
-    let own = cx.pool.dialer();
-    let config = cx.config.transport.clone();
-    let most = config.max_message as usize;
-    let dialer =
-        Dialer::new(cx.env.clone(), own.endpoint().clone(), own.credentials(), config).ok()?;
-    let dialer = Arc::new(dialer);
-    let ask = async {
-        let connection = dialer.dial(&addr.to_string(), NodeId(0)).await.ok()?;
-        let request = MetaGet { after: MetaIndex(0) };
-        let answer =
-            connection.exchange(&request, Bytes::new(), Instant::now() + ASK_INTERVAL, most).await;
-        apply_updates(&Arc::default(), &answer.ok()?.1).ok()?
-    };
-    let map = ask.await;
-    dialer.shutdown().await;
-    map
 }

@@ -84,6 +84,12 @@ impl Health {
         Self::of(vec![Trouble::new("starting", detail)])
     }
 
+    /// The health of a node whose start waits because of another process of that node.
+    #[doc(hidden)]
+    pub fn held_back(why: String) -> Self {
+        Self::of(vec![Trouble::new("two_processes", why)])
+    }
+
     /// The health of a node that no longer serves.
     pub fn stopping() -> Self {
         Self::of(vec![Trouble::new("stopping", "the node is stopping")])

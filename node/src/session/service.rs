@@ -99,6 +99,13 @@ pub trait Service: Send + Sync + 'static {
         Box::pin(std::future::pending())
     }
 
+    /// Resolves when this process no longer answers an admitted peer, and returns the reason. Unlike [`Self::dismissed`],
+    /// this does not blame the peer.
+    #[doc(hidden)]
+    fn stepped_back(&self, _peer: &Peer) -> BoxFuture<'static, String> {
+        Box::pin(std::future::pending())
+    }
+
     /// Called when another node connects, with the cluster id from its `Hello`. That may be the id of a different
     /// cluster. Must not wait for anything.
     fn met(&self, _cluster: ClusterId) {}

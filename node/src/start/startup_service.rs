@@ -167,6 +167,13 @@ impl Service for StartupService {
         }
     }
 
+    fn stepped_back(&self, peer: &Peer) -> BoxFuture<'static, String> {
+        match self.node.get() {
+            Some(node) => node.stepped_back(peer),
+            None => Box::pin(std::future::pending()),
+        }
+    }
+
     fn met(&self, cluster: ClusterId) {
         self.dialer.met(cluster);
     }

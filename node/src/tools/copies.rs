@@ -60,12 +60,12 @@ pub fn note_original(data: &Path, original: &Path) -> io::Result<()> {
 /// Why the node of a directory serves nothing and what to do, if it remembers a twin.
 #[must_use]
 pub fn held_back(data: &Path) -> Option<String> {
-    Twin::remembered(data).map(|_| Twin::advice(data))
+    Twin::remembered(data).map(|twin| twin.advice(data))
 }
 
-/// Lets a directory forget its twin. Returns whether it had one.
+/// Lets a directory forget its twin, and a process that waits there start again. Returns whether it had one.
 pub fn forget_twin(data: &Path) -> io::Result<bool> {
-    Twin::forget(data)
+    Twin::release(data)
 }
 
 /// Whether `other` is a directory of the same node whose journal has gone further than that of `data`.

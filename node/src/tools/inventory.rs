@@ -17,7 +17,7 @@ use super::files::{Files, Owner, entries, final_name};
 use crate::{
     data::{
         DataError, Identity, checksummed_json,
-        place::{PLACE_FILE, TWIN_FILE},
+        place::{PLACE_FILE, RELEASE_FILE, TWIN_FILE},
     },
     disk::{Disk, Open, SystemDisk},
     handoff::{Stopped, is_slot},
@@ -116,7 +116,7 @@ fn owner(path: &Path) -> Owner {
     match final_name(path) {
         LOCK | IDENTITY | "version" | "reset.key" | "running" | "restarted" | "compared"
         | "members.json" | "time" | "bounds" | "queues.json" | "handover" | PLACE_FILE
-        | TWIN_FILE => Owner::Quorate,
+        | RELEASE_FILE | TWIN_FILE => Owner::Quorate,
         "meta" | "meta.damaged" => Owner::Mixed(of_environment),
         "former" => Owner::Mixed(|path| match final_name(path).split_once('-') {
             Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {

@@ -1,6 +1,6 @@
-//! `quorate take-over`: lets a copy of a directory serve in the place of its original.
+//! `quorate take-over`: lets a directory that is held back serve in the place of its twin.
 //!
-//! Invariant: the command deletes no data, and overrides no living process. A copy whose original still answers steps back again.
+//! Invariant: the command deletes no data, and overrides no living process. A directory whose twin still answers steps back again.
 
 use std::path::PathBuf;
 
@@ -19,10 +19,13 @@ A copy that has met the running original serves nothing, even after the original
 the copy is to replace the original for good, and stop the original first. A waiting copy then starts by itself.
 It acts for the cluster from then on, and a single node lacks what was written since the copy was made.
 
+An original is held back in the same way once it has met its copy serving at another address. To move the node
+back, stop the copy, and run this for the original.
+
 With --dir, the command also chooses the own data of a copy that has refused to start because its original has
 later writes.";
 
-/// Let a copied directory serve in the place of its original
+/// Let a copied or displaced directory serve as its node
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct TakeOver {
@@ -50,7 +53,7 @@ pub(crate) fn run(args: &TakeOver) -> Result<(), Fail> {
     let mut out = Output::new();
     let data = data.display();
     out.line(&if had_twin {
-        format!("{data} may take over now. Its node serves unless the original still answers, so keep that one stopped.")
+        format!("{data} may take over now. Its node serves unless the other process still answers, so keep that one stopped.")
     } else {
         format!("Nothing holds {data} back. Its node serves unless another process of it answers.")
     })?;

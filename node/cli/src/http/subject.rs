@@ -3,11 +3,13 @@
 //! Invariant: the answer comes from memory at once. It has the same form for both, so that a monitor can read either.
 
 use quorate_client::{Client, Level};
-use quorate_node::tools::{Health, View};
+use quorate_node::tools::{Health, Obstacle, View};
 use serde_json::{Value, json};
 
 /// The node or gateway whose health is reported.
 pub(crate) enum Subject {
+    /// A node that does not serve yet.
+    Starting(Obstacle),
     Node(View),
     /// A gateway is healthy while its client can write at the gateway's level.
     Gateway(Client, Level),
@@ -17,6 +19,9 @@ impl Subject {
     /// Whether the subject can do its work, and the details as JSON.
     pub(super) fn health(&self) -> (bool, String) {
         match self {
+            Self::Starting(obstacle) => {
+                told(&obstacle.reason().map_or_else(Health::starting, Health::held_back))
+            }
             Self::Node(node) => told(&node.health()),
             Self::Gateway(client, level) => {
                 let health = of_client(client, *level);
@@ -28,6 +33,7 @@ impl Subject {
     /// Whether the subject is worth sending requests to, and its health as JSON. A node with a full disk still answers queries.
     pub(super) fn readiness(&self) -> (bool, String) {
         match self {
+            Self::Starting(_) => self.health(),
             Self::Node(node) => {
                 let health = node.health();
                 (health.can_serve(), health.to_json())

@@ -20,6 +20,7 @@ use quorate_transport::{
 use tokio::time::timeout;
 
 use super::{WAITING, text};
+use crate::context::Context;
 
 /// How long a name may take to resolve, and an address to send its first answer.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -74,6 +75,15 @@ pub(super) async fn other_process(own: &Dialer, ids: Local, addr: &str) -> Optio
     }
     dialer.shutdown().await;
     welcome.map(|welcome| Found { node: welcome.node, why })
+}
+
+/// The message that names both processes, if another one serves under this node's id at an address that the node had.
+pub(super) async fn at_former_address(cx: &Context, addr: &str) -> Option<String> {
+    let dialer = cx.pool.dialer();
+    let found = other_process(dialer, dialer.local(), addr).await?;
+
+    // A later id at the old address is a matter for `new_id`.
+    (found.node == cx.node).then_some(found.why)
 }
 
 /// The answer of another process that serves at `addr` under the dialler's name.

@@ -4,33 +4,71 @@
 //! the address in the map.
 //!
 //! Invariants: a node that listens on its advertised address, which is also that of the map, dials
-//! nothing here. A directory that is not at its recorded location remembers the other process, and
-//! then opens no store until an operator clears that record.
+//! nothing here. A directory that remembers another process opens no store until an operator
+//! releases it. A process that has waited begins its start again, because the files and the lock
+//! may have been replaced meanwhile.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{hello::INTRODUCED, id::NodeId};
 use quorate_transport::{
     connection::{Dialer, Local},
     pool::PeerHandle,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     begin,
-    probe::{PROBE_TIMEOUT, other_process},
-    remember, said,
+    probe::{PROBE_TIMEOUT, at_former_address, other_process},
+    refused, said,
 };
 use crate::{
+    context::Context,
     data::{DataError, place::Twin},
     members::Membership,
 };
 
 /// How often a waiting process checks again, and how often it logs.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Tells health checks why the start of a node waits for another process. Clones share the reason.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct Obstacle(Arc<Mutex<Option<String>>>);
+
+impl Obstacle {
+    /// The reason and the remedy, while the start waits.
+    #[must_use]
+    pub fn reason(&self) -> Option<String> {
+        self.0.locked().clone()
+    }
+
+    fn set(&self, why: &str) {
+        *self.0.locked() = Some(why.to_owned());
+    }
+
+    fn clear(&self) {
+        *self.0.locked() = None;
+    }
+}
+
+/// How a start continues after a check for another process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Continue,
+    /// The process has waited, or its directory remembers a twin now. It must close everything and start again.
+    StartAgain,
+}
+
 /// A process that has not opened its stores yet.
+#[derive(Clone, Copy)]
 pub(crate) struct Newcomer<'a> {
     pub(crate) data: &'a Path,
     pub(crate) dialer: &'a Dialer,
@@ -44,10 +82,10 @@ pub(crate) struct Newcomer<'a> {
 
 /// Paces the repetition of a message.
 #[derive(Default)]
-struct Reminder(Option<Instant>);
+pub(super) struct Reminder(Option<Instant>);
 
 impl Reminder {
-    fn is_due(&mut self) -> bool {
+    pub(super) fn is_due(&mut self) -> bool {
         let is_due = self.0.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.0 = Some(Instant::now());
@@ -56,106 +94,139 @@ impl Reminder {
     }
 }
 
-/// Waits until the directory remembers no twin, and no other process of the node answers at its advertised address.
-pub(crate) async fn before_opening(newcomer: Newcomer<'_>) -> Result<(), DataError> {
+/// Waits while the directory remembers a twin, or another process of the node answers at its advertised address.
+pub(crate) async fn before_opening(
+    newcomer: Newcomer<'_>,
+    obstacle: &Obstacle,
+) -> Result<Verdict, DataError> {
     let Newcomer { data, dialer, ids, elsewhere, is_away } = newcomer;
     let failed = |source| DataError::Io { path: data.to_owned(), source };
+
     if ids.node == NodeId(0) {
         // The directory was emptied, and is no copy any more.
         Twin::forget(data).map_err(failed)?;
     }
+
+    // In this order, a release at any moment either removes the twin or leaves its signal.
+    Twin::clear_release(data);
+    if let Some(twin) = Twin::remembered(data) {
+        until_released(&newcomer, &twin, obstacle).await;
+        return Ok(Verdict::StartAgain);
+    }
+
+    let mut verdict = Verdict::Continue;
+    let mut reminder = Reminder::default();
+    while let Some(addr) = elsewhere
+        && let Some(found) = other_process(dialer, ids, addr).await
+    {
+        obstacle.set(&found.why);
+        if reminder.is_due() {
+            tracing::error!("{}", found.why);
+        }
+
+        if is_away {
+            Twin { addr: addr.to_owned(), is_displaced: false }.save(data).map_err(failed)?;
+            return Ok(Verdict::StartAgain);
+        }
+
+        verdict = Verdict::StartAgain;
+        sleep(POLL_INTERVAL).await;
+    }
+
+    obstacle.clear();
+    Ok(verdict)
+}
+
+/// Waits until an operator lets the directory take over.
+async fn until_released(newcomer: &Newcomer<'_>, twin: &Twin, obstacle: &Obstacle) {
+    let advice = twin.advice(newcomer.data);
+    obstacle.set(&advice);
+
     let mut reminder = Reminder::default();
     loop {
-        if let Some(twin) = Twin::remembered(data) {
-            if reminder.is_due() {
-                tracing::error!("{}", Twin::advice(data));
-                // This keeps the notice of the other process alive.
-                other_process(dialer, ids, &twin.addr).await;
-            }
-        } else {
-            let Some(addr) = elsewhere else { return Ok(()) };
-            let Some(found) = other_process(dialer, ids, addr).await else { return Ok(()) };
-            if is_away || reminder.is_due() {
-                tracing::error!("{}", found.why);
-            }
-            if is_away {
-                Twin { addr: addr.to_owned() }.save(data).map_err(failed)?;
-                reminder = Reminder::default();
-                continue;
-            }
+        if reminder.is_due() {
+            tracing::error!("{advice}");
+            // This keeps the notice of the other process alive.
+            other_process(newcomer.dialer, newcomer.ids, &twin.addr).await;
         }
+
         sleep(POLL_INTERVAL).await;
-        // The wait must not make this process older than an original that restarts meanwhile.
-        begin(dialer, true);
+        if Twin::is_released(newcomer.data) {
+            return obstacle.clear();
+        }
     }
 }
 
-/// How the wait of a node with open stores has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Serve,
-    /// The directory remembers a twin now, so the node must close its stores and start again.
-    StepBack,
+/// The first sign of another process of this node, with the message that names both.
+enum Sign {
+    /// It has answered at the address in this node's map.
+    Answer(String),
+    /// A member has refused this process.
+    Refusal(String),
 }
 
-/// Waits, before the node serves, until no older process of it answers. A node that returns at its old address does not
-/// wait, because [`before_opening`] has asked there.
+/// Waits, before the node serves at a new address, while another process of it serves. A node that returns at its old
+/// address does not wait, because [`before_opening`] has asked there.
 pub(crate) async fn before_serving(
     membership: &Membership,
     addr: &str,
+    obstacle: &Obstacle,
 ) -> Result<Verdict, DataError> {
     let cx = &membership.cx;
     let map = cx.meta.map();
     let Some(own) = map.node(cx.node).filter(|own| own.addr != addr) else {
-        return Ok(Verdict::Serve);
+        return Ok(Verdict::Continue);
     };
+
     begin(cx.pool.dialer(), false);
     cx.install(Arc::clone(&map));
-    let mut changes = cx.pool.changes();
-    let mut begun = Instant::now();
-    let mut reminder = Reminder::default();
-    let probe = async || {
-        let dialer = cx.pool.dialer();
-        let found = other_process(dialer, dialer.local(), &own.addr).await;
-        // A later id at the old address is a matter for `new_id`.
-        found.filter(|found| found.node == cx.node).map(|found| found.why)
+    let (why, former) = match first_sign(cx, &own.addr).await {
+        None => {
+            begin(cx.pool.dialer(), true);
+            return Ok(Verdict::Continue);
+        }
+        Some(Sign::Answer(why)) => (why, Some(own.addr.as_str())),
+        Some(Sign::Refusal(why)) => (why, None),
     };
-    let mut probing = Box::pin(probe());
+
+    obstacle.set(&why);
+    if former.is_some() && membership.duplicates.is_away() {
+        tracing::error!("{why}");
+        refused::remember(membership, &own.addr).await?;
+    } else {
+        refused::wait(membership, why, former, &|why| obstacle.set(why)).await;
+    }
+
+    Ok(Verdict::StartAgain)
+}
+
+/// Asks the members and the node's `former` address. Returns `None` once a member admits this process, or all are silent.
+async fn first_sign(cx: &Context, former: &str) -> Option<Sign> {
+    let is_introduced = |peer: &PeerHandle| {
+        peer.connection().is_some_and(|connection| connection.welcome().minor >= INTRODUCED)
+    };
+
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let mut changes = cx.pool.changes();
+    let mut probe = pin!(at_former_address(cx, former));
     let mut is_probing = true;
-    let mut at_old_address = None;
     loop {
         let peers = cx.pool.peers();
-        let taken = at_old_address.clone().or_else(|| said(&peers));
-        let introduced = |peer: &PeerHandle| {
-            peer.connection().is_some_and(|connection| connection.welcome().minor >= INTRODUCED)
-        };
-        if let Some(why) = &taken {
-            if reminder.is_due() {
-                tracing::error!("{why}");
-            }
-            if membership.duplicates.is_away() {
-                return remember(membership).await.map(|()| Verdict::StepBack);
-            }
-            begun = Instant::now();
-        } else if peers.iter().any(introduced) || !is_probing && begun.elapsed() >= PROBE_TIMEOUT {
-            break;
+        if let Some(why) = said(&peers) {
+            return Some(Sign::Refusal(why));
         }
+        if peers.iter().any(is_introduced) {
+            return None;
+        }
+
         tokio::select! {
             biased;
-            found = &mut probing, if is_probing => {
-                at_old_address = found;
-                is_probing = false;
-            }
-            _ = changes.changed() => {}
-            () = sleep(if taken.is_some() { POLL_INTERVAL } else { PROBE_TIMEOUT / 10 }) => if taken.is_some() {
-                cx.pool.nudge_all();
-                if !is_probing {
-                    probing.set(probe());
-                    is_probing = true;
-                }
+            found = &mut probe, if is_probing => match found {
+                Some(why) => return Some(Sign::Answer(why)),
+                None => is_probing = false,
             },
+            Ok(()) = changes.changed() => {}
+            () = sleep_until(deadline), if !is_probing => return None,
         }
     }
-    begin(cx.pool.dialer(), true);
-    Ok(Verdict::Serve)
 }
