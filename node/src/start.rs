@@ -14,6 +14,7 @@
 
 mod bootstrap;
 mod certificates;
+mod contacts;
 mod error;
 mod exit_history;
 mod join;
@@ -87,7 +88,8 @@ pub enum StartMode {
     /// The node founds a cluster. It joins a running cluster instead if `cluster_file` says that it belongs to one, or
     /// if the nodes in `members` do. A member also looks for the others at the addresses in `members`.
     Bootstrap,
-    /// The node asks one of these members, `HOST:PORT` each. A member also looks for the others at these addresses.
+    /// The node asks one of these members, `HOST:PORT` each, or those of its `cluster_file`. A member also looks for the
+    /// others at these addresses.
     Join(Vec<String>),
 }
 

@@ -1,6 +1,8 @@
 //! The founding of a cluster. Nodes that start in any order, and are killed at any moment, end as one cluster. A node
 //! that has lost its disk does not found a second one.
 
+mod returning;
+
 use std::{
     fs,
     future::Future,

@@ -49,8 +49,8 @@ The first node creates the cluster, the others join it:
   quorate node --data d2 --listen 127.0.0.1:7101 --certs pki/n2 --join 127.0.0.1:7100
 
 Use the same command line to start a node again. Once its data directory belongs to a cluster, the node
-stays in that cluster and looks for the others at the addresses of --join too. When it is ready, it
-prints one line to standard output:
+stays in that cluster and looks for the others at the addresses of --join too. After a lost disk, it also
+asks the members that it knew last. When it is ready, it prints one line to standard output:
   {\"ready\":true,\"id\":1,\"name\":\"n1\",\"addr\":\"127.0.0.1:7100\"}
 
 All limits are settings of a TOML file. Variables such as QUORATE__HANDOFF__MAX_BYTES override the file,

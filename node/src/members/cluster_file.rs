@@ -1,18 +1,19 @@
 //! A small file that outlives the data directory and records which cluster this node belongs to.
 //!
-//! A node whose disk is lost restarts with its old command line. If that has `--bootstrap`, this file names the members
-//! to ask first, so that the node founds no second cluster. The file also has the node's last id, so that the node
-//! recognises a data directory of an earlier id even while no member answers. It lies beside the certificates unless
-//! `cluster_file` is set.
+//! A node whose disk is lost restarts with its old command line. This file names the members to ask, so that a node with
+//! `--bootstrap` founds no second cluster, and a node with `--join` does not depend on the members of its first day. The
+//! file also has the node's last id, so that the node recognises a data directory of an earlier id even while no member
+//! answers. It lies beside the certificates unless `cluster_file` is set.
 //!
 //! Invariants: the file follows the map for as long as the node runs. A crash leaves the old file or the new one. A
 //! node never fails because of this file.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc, time::Duration};
 
 use quorate_protocol::{
     id::{ClusterId, NodeId},
     map::ClusterMap,
+    succession::Kin,
 };
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
@@ -47,6 +48,12 @@ pub(crate) struct ClusterFile {
     ids: Vec<NodeId>,
     /// The other members of the node's present cluster.
     pub(crate) members: Vec<Member>,
+    /// Which of `clusters` is the present one. Releases up to 0.1.8 have not recorded it.
+    #[serde(default)]
+    present: Option<String>,
+    /// The last addresses of the nodes that have left that cluster, or were removed or replaced.
+    #[serde(default)]
+    former_addresses: BTreeSet<String>,
 }
 
 /// Another node of the cluster.
@@ -103,6 +110,7 @@ impl ClusterFile {
         }
         let others = map.nodes.iter().filter(|other| other.id != node && other.is_member());
         let members = others.map(|o| Member { name: o.name.clone(), addr: o.addr.clone() });
+        let former = map.nodes.iter().filter(|other| !other.is_member());
         Some(Self {
             about: ABOUT.to_owned(),
             format: FORMAT,
@@ -111,7 +119,22 @@ impl ClusterFile {
             clusters,
             ids,
             members: members.collect(),
+            present: Some(cluster),
+            former_addresses: former.map(|other| other.addr.clone()).collect(),
         })
+    }
+
+    /// Whether this is the node's present cluster, or is related to that one by a recovery.
+    pub(crate) fn records(&self, cluster: ClusterId) -> bool {
+        let recorded = self.present.as_ref().map_or(&self.clusters[..], std::slice::from_ref);
+        let mut recorded = recorded.iter().filter_map(|id| u128::from_str_radix(id, 16).ok());
+        recorded.any(|id| ClusterId(id).kin(cluster) != Kin::Stranger)
+    }
+
+    /// Whether this is the address of a present or a former member.
+    pub(crate) fn knows(&self, address: &str) -> bool {
+        self.members.iter().any(|member| member.addr == address)
+            || self.former_addresses.contains(address)
     }
 
     /// Whether a later id has replaced `node` in this cluster.
@@ -200,6 +223,25 @@ mod tests {
         let nodes = nodes.collect();
         let name = "prod".to_owned();
         ClusterMap { cluster: ClusterId(cluster), name, nodes, ..ClusterMap::default() }
+    }
+
+    #[test]
+    fn it_records_the_present_cluster_through_recoveries_and_knows_former_members() {
+        let [first, second] = [7 << 64, 3 << 64].map(ClusterId);
+        let states = [NodeState::Active, NodeState::Active, NodeState::Removed];
+        let mut file = None;
+        for cluster in [first, second, first] {
+            file = ClusterFile::of(&map(cluster.0, &states), NodeId(1), file.as_ref());
+        }
+
+        let mut file = file.unwrap();
+        assert!(file.records(first) && file.records(first.successor(1, 1)));
+        assert!(!file.records(second) && !file.records(ClusterId(0)));
+        assert!(file.knows("h2:1") && file.knows("h3:1") && !file.knows("h4:1"));
+
+        // The file of an earlier release may mean any of its clusters.
+        file.present = None;
+        assert!(file.records(first) && file.records(second) && !file.records(ClusterId(5 << 64)));
     }
 
     #[test]

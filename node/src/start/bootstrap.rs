@@ -24,6 +24,7 @@ use tokio::{
 
 use super::{
     StartError, StartMode,
+    contacts::Contacts,
     join::{Unjoined, join, join_until},
     startup_service::StartupService,
 };
@@ -100,7 +101,8 @@ pub(super) async fn enter(
             look_for_cluster(config, dialer, startup, identity, advertise).await?
         }
         StartMode::Join(addresses) => {
-            Some(join(config, dialer, identity, advertise, &addresses).await?)
+            let contacts = Contacts::new(config, identity, addresses, Some(startup));
+            Some(join(config, dialer, identity, advertise, &contacts).await?)
         }
         StartMode::Restart => return Err(StartError::NoCluster),
     };
@@ -125,15 +127,17 @@ async fn rejoin(
     mode: StartMode,
 ) -> Result<Joined, StartError> {
     let mut through = Members::of(config, identity).addresses;
+    let mut named = config.member_addresses();
     if let StartMode::Join(addresses) = mode {
-        through.extend(addresses);
+        through.extend_from_slice(&addresses);
+        named.extend(addresses);
     }
+
     let until = Instant::now() + config.join_timeout();
     while Instant::now() < until {
         if let Found::Member(living) = search(dialer, startup, &through, config.found_after()).await
         {
-            through.insert(0, living);
-            return come_back(config, dialer, identity, advertise, &through).await;
+            return come_back(config, dialer, startup, identity, advertise, named, living).await;
         }
         sleep(DIAL_PAUSE).await;
     }
@@ -184,10 +188,8 @@ async fn look_for_cluster(
         timeout = REMIND_EVERY;
     };
     tracing::warn!("a cluster lives, {living} answers: this node makes no other one");
-    let mut through = members.addresses;
-    through.retain(|address| *address != living);
-    through.insert(0, living);
-    come_back(config, dialer, identity, advertise, &through).await.map(Some)
+    let named = config.member_addresses();
+    come_back(config, dialer, startup, identity, advertise, named, living).await.map(Some)
 }
 
 /// Asks the nodes at `addresses` whether they are in a cluster, and also listens for members that dial this node.
@@ -235,32 +237,37 @@ pub(super) async fn ask(dialer: Arc<Dialer>, address: String) -> Arc<Connection>
     }
 }
 
-/// Joins the running cluster. If the cluster knows this node's name, the node takes the place of its lost disk. If the
+/// Joins the cluster that runs at `member`. If it knows this node's name, the node takes the place of its lost disk. If the
 /// cluster refuses the name, the node logs that at once, but keeps asking until the join times out. The node thus exits
 /// rarely enough that a service manager does not restart it in a tight loop. It does exit in the end, so that a restart
 /// can find a disk that was mounted meanwhile.
 async fn come_back(
     config: &NodeConfig,
     dialer: &Dialer,
+    startup: &StartupService,
     identity: &Identity,
     advertise: &str,
-    through: &[String],
+    mut named: Vec<String>,
+    member: String,
 ) -> Result<Joined, StartError> {
+    // The address that has answered goes first.
+    named.sort_by_key(|address| *address != member);
+    let contacts = Contacts::new(config, identity, named, Some(startup));
+
     let deadline = Instant::now() + config.join_timeout();
     let mut is_logged = false;
     loop {
-        let joined = join_until(config, dialer, identity, advertise, through, deadline).await;
+        let joined = join_until(config, dialer, identity, advertise, &contacts, deadline).await;
         let Unjoined { reason, refused } = match joined {
             Ok(joined) => return Ok(joined),
             Err(unjoined) => unjoined,
         };
-        let member = through.first().cloned().unwrap_or_default();
         if refused != Some(Code::AlreadyExists) {
             return Err(StartError::Join { addresses: member, reason });
         }
         let name = identity.name.clone();
         let data = config.data.clone();
-        let known = StartError::DataLost { name, data, member, reason };
+        let known = StartError::DataLost { name, data, member: member.clone(), reason };
         if Instant::now() + REFUSED_PAUSE >= deadline {
             return Err(known);
         }

@@ -1,20 +1,29 @@
-//! Joins an existing cluster by asking its members.
+//! Joins an existing cluster by asking its members, at the addresses of [`super::contacts`].
 //!
-//! Invariant: the node retries a temporary refusal until the deadline. A permanent refusal ends the attempt, and says
-//! what to do. Asking again is harmless, because the same name and disk get the same id.
+//! Invariants: the node retries a temporary refusal until the deadline. It gives up earlier only if the cluster refuses it
+//! for good, or if no address leads to the cluster, and then says what to do. Asking again is harmless, because the same
+//! name and disk get the same id.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    path::{self, Path},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_protocol::{
     code::{Class, Code},
-    id::NodeId,
+    id::{ClusterId, NodeId},
     message::{Join, Joined},
 };
-use quorate_transport::connection::{ConnectError, Dialer, RequestError};
+use quorate_transport::connection::{ConnectError, Connection, Dialer, RequestError};
 use tokio::time::{Instant, sleep};
 
-use super::StartError;
+use super::{
+    StartError,
+    contacts::{Contacts, Standing},
+};
 use crate::{config::NodeConfig, data::Identity, service::Core};
 
 /// Pause between attempts to join.
@@ -22,6 +31,9 @@ const JOIN_PAUSE: Duration = Duration::from_millis(300);
 
 /// The pause after a permanent refusal, before a node that the map does not have asks again.
 const AGAIN_PAUSE: Duration = Duration::from_secs(5);
+
+/// The most addresses whose reasons one message gives.
+const MAX_REASONS: usize = 5;
 
 /// Why no member has let this node in.
 pub(super) struct Unjoined {
@@ -36,13 +48,18 @@ pub(super) async fn join(
     dialer: &Dialer,
     identity: &Identity,
     advertise: &str,
-    addresses: &[String],
+    contacts: &Contacts<'_>,
 ) -> Result<Joined, StartError> {
     let deadline = Instant::now() + config.join_timeout();
-    let joined = join_until(config, dialer, identity, advertise, addresses, deadline).await;
-    joined.map_err(|Unjoined { reason, .. }| StartError::Join {
-        addresses: addresses.join(","),
-        reason,
+    let joined = join_until(config, dialer, identity, advertise, contacts, deadline).await;
+    joined.map_err(|Unjoined { mut reason, refused }| {
+        if refused.is_none() {
+            reason.push_str(
+                "; if these nodes have left the cluster, name a present member with --join HOST:PORT, or after \
+                 'quorate join', repeat that command",
+            );
+        }
+        StartError::Join { addresses: contacts.all().join(","), reason }
     })
 }
 
@@ -52,22 +69,22 @@ pub(super) async fn join_until(
     dialer: &Dialer,
     identity: &Identity,
     advertise: &str,
-    addresses: &[String],
+    contacts: &Contacts<'_>,
     deadline: Instant,
 ) -> Result<Joined, Unjoined> {
     loop {
-        let mut reason = "no address given".to_owned();
-        for address in addresses {
-            match join_through(dialer, identity, advertise, address, config, deadline).await {
-                Ok(joined) => return Ok(joined),
-                Err(Attempt::Final(unjoined)) => return Err(unjoined),
-                Err(Attempt::Again(why)) => reason = why,
-            }
+        let mut round =
+            Round { config, dialer, identity, advertise, contacts, deadline, misses: Vec::new() };
+        if let Some(joined) = round.ask_all().await {
+            return Ok(joined);
         }
-        if Instant::now() + JOIN_PAUSE >= deadline {
-            return Err(Unjoined { reason, refused: None });
+
+        let unjoined = round.unjoined();
+        if round.is_final() || Instant::now() + JOIN_PAUSE >= deadline {
+            return Err(unjoined);
         }
-        tracing::info!(%reason, "waiting to join");
+
+        tracing::info!(reason = %unjoined.reason, "waiting to join");
         sleep(JOIN_PAUSE).await;
     }
 }
@@ -81,6 +98,7 @@ pub(super) async fn join_again(
     addr: String,
     through: Vec<String>,
 ) {
+    let contacts = Contacts::new(&core.cx.config, &identity, through, None);
     let mut watch = core.cx.meta.watch();
     loop {
         let config = &core.cx.config;
@@ -90,7 +108,7 @@ pub(super) async fn join_again(
             biased;
             () = core.cx.cancel.cancelled() => return,
             found = watch.wait_for(|map| map.node(core.cx.node).is_some()) => return drop(found),
-            joined = join_until(config, dialer, &identity, &addr, &through, deadline) => joined,
+            joined = join_until(config, dialer, &identity, &addr, &contacts, deadline) => joined,
         };
         match joined {
             Ok(joined) if joined.node == core.cx.node => return,
@@ -102,9 +120,9 @@ pub(super) async fn join_again(
             }
             Err(Unjoined { reason, refused }) => {
                 if refused == Some(Code::AlreadyExists) {
-                    core.membership.note_refused_join(&through);
+                    core.membership.note_refused_join(&contacts.all());
                 }
-                let error = StartError::Join { addresses: through.join(","), reason };
+                let error = StartError::Join { addresses: contacts.all().join(","), reason };
                 tracing::warn!(%error, "waiting for the others to find this node");
             }
         }
@@ -116,47 +134,205 @@ pub(super) async fn join_again(
     }
 }
 
-enum Attempt {
-    Again(String),
-    Final(Unjoined),
+/// Why one address has not let this node in.
+struct Miss {
+    address: String,
+    kind: MissKind,
+    reason: String,
 }
 
-impl From<ConnectError> for Attempt {
-    fn from(error: ConnectError) -> Self {
-        if error.retryable() {
-            Self::Again(error.to_string())
-        } else {
-            Self::Final(Unjoined { reason: error.to_string(), refused: None })
-        }
-    }
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MissKind {
+    /// A later attempt may succeed.
+    Temporary,
+    /// The process there is no way into the cluster, but another address may be one.
+    Unusable,
+    /// The cluster refuses this node for good.
+    Refused(Code),
 }
 
-async fn join_through(
-    dialer: &Dialer,
-    identity: &Identity,
-    advertise: &str,
-    address: &str,
-    config: &NodeConfig,
+/// One pass over all addresses.
+struct Round<'a> {
+    config: &'a NodeConfig,
+    dialer: &'a Dialer,
+    identity: &'a Identity,
+    advertise: &'a str,
+    contacts: &'a Contacts<'a>,
     deadline: Instant,
-) -> Result<Joined, Attempt> {
-    let connection = dialer.dial(address, NodeId(0)).await?;
-    let left = deadline.saturating_duration_since(Instant::now());
-    let request = Join {
-        addr: advertise.to_owned(),
-        zone: config.zone.clone(),
-        instance: identity.instance(),
-        forwarded_for: None,
-        deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-    };
-    let joined = connection.request(&request, Bytes::new(), deadline).await;
-    connection.close(quorate_protocol::code::Close::Done, "");
-    match joined {
-        Ok((joined, _)) => Ok(joined),
-        Err(RequestError::Failure(failure)) if failure.code.class() == Class::Never => {
-            let code: Code = failure.code;
-            let reason = format!("{code}: {}", failure.detail);
-            Err(Attempt::Final(Unjoined { reason, refused: Some(code) }))
+    misses: Vec<Miss>,
+}
+
+impl Round<'_> {
+    /// Asks the addresses that the operator has chosen, then the node's own cluster, and then another one.
+    async fn ask_all(&mut self) -> Option<Joined> {
+        let mut chosen_cluster = None;
+        for address in self.contacts.chosen() {
+            let connection = match self.dialer.dial(&address, NodeId(0)).await {
+                Ok(connection) => connection,
+                Err(error) => {
+                    self.note_failed_dial(&address, &error);
+                    continue;
+                }
+            };
+
+            match self.ask(&address, &connection).await {
+                Ok(joined) => return Some(joined),
+                Err(MissKind::Refused(_)) => return None,
+                Err(_) => {}
+            }
+            if connection.welcome().cluster != ClusterId(0) {
+                chosen_cluster = Some(connection.welcome().cluster);
+            }
         }
-        Err(error) => Err(Attempt::Again(error.to_string())),
+
+        let Answers { own, fallbacks } = self.dial_known(chosen_cluster).await;
+        if let Some(joined) = self.ask_cluster(&own).await {
+            return Some(joined);
+        }
+        if own.is_empty() || self.refusal().is_some() {
+            return self.ask_cluster(&fallbacks).await;
+        }
+
+        for (address, _) in fallbacks {
+            let reason = format!(
+                "{address} is in another cluster than this node's, which still runs; to join the other one, delete {}",
+                self.file()
+            );
+            self.note(&address, MissKind::Unusable, reason);
+        }
+        None
     }
+
+    /// Dials the known addresses all at once, because most members of a large cluster may be down. If a cluster has answered
+    /// at a chosen address, only its members count.
+    async fn dial_known(&mut self, chosen_cluster: Option<ClusterId>) -> Answers {
+        let addresses = self.contacts.known();
+        let dialer = self.dialer;
+        let dials = join_all(addresses.iter().map(|address| dialer.dial(address, NodeId(0)))).await;
+
+        let mut answers = Answers::default();
+        for (address, dialled) in addresses.into_iter().zip(dials) {
+            let connection = match dialled {
+                Ok(connection) => connection,
+                Err(error) => {
+                    self.note_failed_dial(&address, &error);
+                    continue;
+                }
+            };
+
+            let cluster = connection.welcome().cluster;
+            if cluster == ClusterId(0) {
+                self.note(&address, MissKind::Temporary, format!("{address} is in no cluster yet"));
+                continue;
+            }
+            if chosen_cluster.is_some_and(|chosen| chosen != cluster) {
+                continue;
+            }
+
+            match self.contacts.standing(&address, cluster) {
+                Standing::Own => answers.own.push((address, connection)),
+                Standing::Fallback => answers.fallbacks.push((address, connection)),
+                Standing::Foreign => {
+                    let reason = format!(
+                        "{address} is in another cluster than {} records; to join that one, name it with --join",
+                        self.file()
+                    );
+                    self.note(&address, MissKind::Unusable, reason);
+                }
+            }
+        }
+        answers
+    }
+
+    /// Asks the members of one cluster in turn, until one lets this node in or refuses it for good.
+    async fn ask_cluster(&mut self, members: &[(String, Arc<Connection>)]) -> Option<Joined> {
+        for (address, connection) in members {
+            match self.ask(address, connection).await {
+                Ok(joined) => return Some(joined),
+                Err(MissKind::Refused(_)) => break,
+                Err(_) => {}
+            }
+        }
+        None
+    }
+
+    /// Asks one node to let this node in, and notes a refusal.
+    async fn ask(&mut self, address: &str, connection: &Connection) -> Result<Joined, MissKind> {
+        // The dials of silent addresses may have used the time up.
+        let deadline = self.deadline.max(Instant::now() + self.config.transport.connect_timeout);
+        let left = deadline.saturating_duration_since(Instant::now());
+        let request = Join {
+            addr: self.advertise.to_owned(),
+            zone: self.config.zone.clone(),
+            instance: self.identity.instance(),
+            forwarded_for: None,
+            deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+        };
+
+        let (kind, reason) = match connection.request(&request, Bytes::new(), deadline).await {
+            Ok((joined, _)) => return Ok(joined),
+            Err(RequestError::Failure(failure)) if failure.code.class() == Class::Never => {
+                (MissKind::Refused(failure.code), format!("{}: {}", failure.code, failure.detail))
+            }
+            Err(error) => (MissKind::Temporary, error.to_string()),
+        };
+        self.note(address, kind, reason);
+        Err(kind)
+    }
+
+    fn note_failed_dial(&mut self, address: &str, error: &ConnectError) {
+        let kind = if error.retryable() { MissKind::Temporary } else { MissKind::Unusable };
+        self.note(address, kind, error.to_string());
+    }
+
+    fn note(&mut self, address: &str, kind: MissKind, reason: String) {
+        self.misses.push(Miss { address: address.to_owned(), kind, reason });
+    }
+
+    /// The path of the cluster file, for messages.
+    fn file(&self) -> path::Display<'_> {
+        self.config.cluster_file.as_deref().unwrap_or(Path::new("")).display()
+    }
+
+    /// The last permanent refusal by a cluster.
+    fn refusal(&self) -> Option<(&Miss, Code)> {
+        self.misses.iter().rev().find_map(|miss| match miss.kind {
+            MissKind::Refused(code) => Some((miss, code)),
+            MissKind::Temporary | MissKind::Unusable => None,
+        })
+    }
+
+    /// Whether a further round would be in vain.
+    fn is_final(&self) -> bool {
+        let is_named = |miss: &Miss| self.contacts.is_named(&miss.address);
+        let mut pending = self.misses.iter().filter(|miss| miss.kind == MissKind::Temporary);
+        match self.refusal() {
+            // A node that has left its old cluster may be meant for a new one, which is not up yet.
+            Some((refusal, _)) => is_named(refusal) || !pending.any(is_named),
+            None => !self.misses.is_empty() && pending.next().is_none(),
+        }
+    }
+
+    fn unjoined(&self) -> Unjoined {
+        if let Some((refusal, code)) = self.refusal() {
+            return Unjoined { reason: refusal.reason.clone(), refused: Some(code) };
+        }
+        if self.misses.is_empty() {
+            return Unjoined { reason: "no address given".to_owned(), refused: None };
+        }
+
+        // The answers of members are noted after the failed dials, and say more.
+        let mut reasons: Vec<&str> =
+            self.misses.iter().rev().map(|miss| &miss.reason[..]).collect();
+        reasons.dedup();
+        reasons.truncate(MAX_REASONS);
+        Unjoined { reason: reasons.join("; "), refused: None }
+    }
+}
+
+/// The connections to the known addresses at which a cluster has answered, by its [`Standing`].
+#[derive(Default)]
+struct Answers {
+    own: Vec<(String, Arc<Connection>)>,
+    fallbacks: Vec<(String, Arc<Connection>)>,
 }

@@ -23,6 +23,7 @@ pub struct StandIn {
     endpoint: quinn::Endpoint,
     port: Port,
     start: u128,
+    service: Arc<StartupService>,
 }
 
 impl StandIn {
@@ -42,8 +43,9 @@ impl StandIn {
         let start = env.next_u128();
         dialer.set_introduction(Introduction { start, ..Introduction::default() });
         let service = Arc::new(StartupService::new(Arc::new(dialer), true));
-        let server = Server::start(endpoint.clone(), credentials, config, service);
-        Ok(Self { server, endpoint, port, start })
+        let served = Arc::clone(&service);
+        let server = Server::start(endpoint.clone(), credentials, config, served);
+        Ok(Self { server, endpoint, port, start, service })
     }
 
     /// The start id in its introduction, by which a dialler tells it from other processes of the same name.
@@ -51,6 +53,13 @@ impl StandIn {
     #[must_use]
     pub const fn start_id(&self) -> u128 {
         self.start
+    }
+
+    /// Returns when a member of a cluster has dialled the stand-in, with that member's address.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn sought(&self) -> SocketAddr {
+        self.service.sought().await
     }
 
     /// Returns when the port is free for the node.

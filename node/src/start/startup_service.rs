@@ -70,6 +70,11 @@ impl StartupService {
         }
     }
 
+    /// The address of the last member of a cluster that has looked for this node.
+    pub(super) fn sought_by(&self) -> Option<SocketAddr> {
+        *self.sought_by.borrow()
+    }
+
     /// Returns when a member of a cluster has looked for this node, with its address.
     pub(super) async fn sought(&self) -> SocketAddr {
         let mut sought_by = self.sought_by.subscribe();
@@ -87,7 +92,10 @@ impl StartupService {
             if hello.cluster == ClusterId(0) {
                 return Ok(());
             }
-            self.sought_by.send_replace(Some(addr));
+            // A node's gateway and its commands have its certificate too, but nothing answers at their ports.
+            if hello.node != NodeId(0) {
+                self.sought_by.send_replace(Some(addr));
+            }
             return Err("this node is in no cluster".to_owned());
         }
         let is_namesake = who.is_node() && who.name() == self.dialer.identity().name();
