@@ -29,6 +29,8 @@ services:
     secrets: [password]
     volumes: ["n1:/var/lib/influxdb", "invitations:/invitations:ro"]
     ports: ["127.0.0.1:8086:8086"]
+    # The name `nodes` leads to every node that runs, so that Grafana depends on none of them.
+    networks: &any-node { default: { aliases: [nodes] } }
 
   # This makes the invitations with the CA of n1. Only n1 may depend on it, and nothing on n1, because `down --volumes SERVICE` also
   # deletes the volumes of all that the service depends on. A new node waits for its file instead. The container stays
@@ -59,12 +61,14 @@ services:
     command: [container, --join, /invitations/n2]
     volumes: ["n2:/var/lib/influxdb", "invitations:/invitations:ro"]
     ports: ["127.0.0.1:8087:8086"]
+    networks: *any-node
 
   n3:
     <<: *node
     command: [container, --join, /invitations/n3]
     volumes: ["n3:/var/lib/influxdb", "invitations:/invitations:ro"]
     ports: ["127.0.0.1:8088:8086"]
+    networks: *any-node
 
   # The dashboard shows the nodes' own metrics, which must stay readable while the cluster is down.
   prometheus:
@@ -107,7 +111,7 @@ configs:
       datasources:
         - name: Quorate
           type: influxdb
-          url: http://n1:8086
+          url: http://nodes:8086
           user: admin
           isDefault: true
           jsonData: { dbName: metrics, httpMode: POST }
