@@ -14,7 +14,7 @@ use std::{
 use clap::Args;
 use quorate_certs::{Credentials, Invitation, UnixTime, invitation};
 use quorate_client::{
-    Client, ClientBuilder, ClientConfig, Env, config::Translation, transport::translation,
+    Client, ClientBuilder, ClientConfig, Env, Error, config::Translation, transport::translation,
 };
 use quorate_protocol::{
     consistency::Level,
@@ -29,6 +29,10 @@ pub(crate) const CONNECT_VARIABLE: &str = "QUORATE_CONNECT";
 pub(crate) const CERTS_VARIABLE: &str = "QUORATE_CERTS";
 /// Makes a command send with plain CUBIC, as `transport.plain_cubic` does for a node.
 const CUBIC_VARIABLE: &str = "QUORATE_PLAIN_CUBIC";
+
+/// The advice for a process that reaches none of the nodes that it was given.
+pub(crate) const SEEDS_MAY_BE_GONE: &str =
+    "if these nodes have left the cluster, name a present member with --connect HOST:PORT";
 
 /// How long a command waits for a database that its map lacks, in case another client has just created it.
 const CATCH_UP: Duration = Duration::from_secs(1);
@@ -117,7 +121,12 @@ impl Connect {
         {
             tell(&format!("warning: {soon}"));
         }
-        let client = target.client(env, config).connect().await?;
+
+        let has_invited_seeds = target.invitation.is_some() && self.seeds.connect.is_empty();
+        let client = match target.client(env, config).connect().await {
+            Err(error) if has_invited_seeds => return Err(explain_invitation(error)),
+            connected => connected?,
+        };
         if let Some(host) = host
             && let Err(refusal) = host.check_reached(&client).await
         {
@@ -194,6 +203,24 @@ impl Seeds {
     /// Returns a client at once; it keeps connecting in the background.
     pub(crate) fn open_lazy(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
         Ok(self.target(env)?.client(env, config).connect_lazy()?)
+    }
+
+    /// Warns a long-running client once all addresses that the user has given are those of former members. It follows the
+    /// map and goes on working, so nothing else would show that before its next start.
+    pub(crate) async fn warn_when_outdated(&self, client: &Client, env: &Env) {
+        let Ok(Target { host: None, seeds, .. }) = self.target(env) else { return };
+
+        let mut watch = client.watch();
+        let has_left = |map: &Arc<ClusterMap>| seeds.iter().all(|seed| is_former(map, seed));
+        let Ok(map) = watch.wait_for(has_left).await.map(|map| Arc::clone(&map)) else { return };
+
+        let members: Vec<&str> = map.active_nodes().map(|node| node.addr.as_str()).collect();
+        tracing::warn!(
+            "the nodes at {} have left the cluster, and this process was given no others, so it would not find the cluster \
+             again after a restart; start it with --connect {} next time",
+            seeds.join(","),
+            members.join(",")
+        );
     }
 
     /// Whether a flag or a variable names a cluster or a certificate.
@@ -293,6 +320,26 @@ fn local_cluster() -> Result<Reached, Fail> {
         tell(&format!("note: using the cluster of 'quorate dev' in {}", cluster.dir.display()));
     });
     Ok(Reached { seeds: cluster.seeds, certs: cluster.certs, ..Reached::default() })
+}
+
+/// Whether a former member had this address, and no present one has it.
+fn is_former(map: &ClusterMap, address: &str) -> bool {
+    map.nodes.iter().any(|node| node.addr == address)
+        && map.active_nodes().all(|node| node.addr != address)
+}
+
+/// The failure of a connection to the nodes that an invitation names. These are the members of the day it was made.
+pub(crate) fn explain_invitation(error: Error) -> Fail {
+    match error {
+        // This includes a lockout, which is also what another cluster at those addresses causes.
+        Error::Unreachable { .. } => Fail::failed(format!("{error}; {SEEDS_MAY_BE_GONE}")),
+        other => other.into(),
+    }
+}
+
+/// Parses an address for clap.
+pub(crate) fn host_port(text: &str) -> Result<String, &'static str> {
+    is_host_port(text).then(|| text.to_owned()).ok_or("give HOST:PORT, such as 10.0.0.2:7100")
 }
 
 /// Whether this is a host and a port that can be dialled.

@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use toml::{Table, Value};
 
 use crate::{
-    connect::Seeds,
+    connect::{SEEDS_MAY_BE_GONE, Seeds},
     fail::Fail,
     files,
     http::{self, Http, Subject},
@@ -220,9 +220,14 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     if let Some(addr) = http.addr() {
         ready["http"] = json!(addr.to_string());
     }
+    let outdated = async {
+        args.cluster.warn_when_outdated(&client, &env).await;
+        std::future::pending().await
+    };
     let ended = tokio::select! {
         biased;
         () = stop.wanted() => Ok(()),
+        () = outdated => Ok(()),
         Err(why) = serve(&gateway, &client, ready, &mut hangups) => Err(why),
     };
     notify::tell(notify::ServiceState::Stopping);
@@ -246,7 +251,9 @@ async fn serve(
     notify::tell(notify::ServiceState::Ready);
     let found = async {
         if let Err(error) = reached {
-            tracing::warn!("until a node answers, senders are told to come again: {error}");
+            tracing::warn!(
+                "until a node answers, senders are told to come again: {error}; {SEEDS_MAY_BE_GONE}"
+            );
             if client.connected(FOREVER).await.is_ok() {
                 tracing::info!("a node of the cluster answers");
             }

@@ -80,7 +80,7 @@ fn lasting() -> Config {
 struct Record {
     /// The name of the node.
     name: String,
-    /// The nodes of its invitation. It is empty on the host that has founded the cluster.
+    /// The nodes of its last invitation. It is empty on the host that has founded the cluster.
     seeds: Vec<String>,
     /// Whether the founding has come to its end.
     is_finished: bool,
@@ -311,10 +311,8 @@ impl Host {
             );
             return if self.is_named { Err(Fail::usage(absent)) } else { Ok(None) };
         };
-        let mut others = self.members();
-        if others.is_empty() {
-            others = record.seeds;
-        }
+        // Once the node has listed its members, even none, the addresses of its invitation may be those of another cluster.
+        let others = listed_members(&self.cluster_file()).unwrap_or(record.seeds);
         let certs = Some(self.dir.join(ADMIN))
             .filter(|admin| admin.join(LEAF_CERT).exists())
             .unwrap_or_else(|| self.certs());
@@ -347,10 +345,14 @@ impl Host {
 
 /// The addresses of the other members in a cluster file.
 pub(crate) fn members_in(file: &Path) -> Vec<String> {
-    let file = fs::read(file).unwrap_or_default();
-    let file: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
-    let members = file["members"].as_array().into_iter().flatten();
-    members.filter_map(|member| member["addr"].as_str().map(str::to_owned)).collect()
+    listed_members(file).unwrap_or_default()
+}
+
+/// Like [`members_in`], but returns `None` if the file cannot be read.
+fn listed_members(file: &Path) -> Option<Vec<String>> {
+    let file: serde_json::Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
+    let members = file["members"].as_array()?.iter();
+    Some(members.filter_map(|member| member["addr"].as_str().map(str::to_owned)).collect())
 }
 
 fn write(file: &Path, text: &str) -> Result<(), Fail> {

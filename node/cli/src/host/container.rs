@@ -35,6 +35,7 @@ use super::{
     unusable,
 };
 use crate::{
+    connect::host_port,
     fail::Fail,
     memory::Memory,
     node::{
@@ -83,6 +84,9 @@ pub(crate) struct Container {
     /// Take the place of the member that the invitation names, whose data is gone
     #[arg(long, requires = "join")]
     replace: bool,
+    /// Addresses of present members, if the nodes that the invitation names have left the cluster
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = host_port, requires = "join")]
+    connect: Vec<String>,
     /// Directory of the InfluxQL scripts that the first start runs
     #[arg(long, value_name = "DIR", default_value = "/docker-entrypoint-initdb.d")]
     scripts: PathBuf,
@@ -146,6 +150,7 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
     let invited =
         invited.filter(|invited| !host.cluster_file().exists() || !invited.is_installed(host, env));
     let (record, advertised) = if let Some(mut invited) = invited {
+        invited.connect_to(&args.connect);
         invited.listen = Some(listen_address(host, &invited.advertised));
         (invited.accept(host, earlier, args.replace, env).await?, invited.advertised)
     } else {
@@ -176,7 +181,7 @@ async fn wait_for_invitation(file: &Path) -> Result<(), Fail> {
     while file.parent().is_some_and(Path::is_dir) && matches!(file.try_exists(), Ok(false)) {
         let file = file.display();
         let why = format!(
-            "{file} does not exist; make it with 'quorate invite NAME --advertise HOST' on the first node"
+            "{file} does not exist; make it with 'quorate invite NAME --advertise HOST' on the node that has the CA"
         );
         patience.pause(&why).await?;
     }

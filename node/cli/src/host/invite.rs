@@ -58,7 +58,8 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
     let pki = args.ca.clone().map_or_else(|| Host::from_env().map(|host| host.pki()), Ok)?;
     if !pki.join(CA_KEY).exists() {
         return Err(Fail::failed(format!(
-            "the CA's key is not in {}; run this on the host of 'quorate init', or name the CA's directory with --ca",
+            "the CA's key is not in {}; run this on the host of 'quorate init', or name a copy of its directory 'pki' with \
+             --ca DIR. If that host is gone and you have no copy, add a second CA; see \"If the first host is lost\" in the manual",
             pki.display()
         )));
     }
@@ -84,6 +85,11 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
         let seeds: Vec<_> = map.active_nodes().map(|node| node.addr.clone()).collect();
         loopback::check(&seeds, args.advertise.as_ref())?;
         let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::failed)?;
+        if let ([only], true) = (&seeds[..], args.client) {
+            tell(&format!(
+                "note: the cluster has one node, so this invitation works only while {only} answers; if you add hosts, make it again"
+            ));
+        }
         invitation.seeds = seeds;
         invitation.advertise = advertise;
         let credentials = invitation.credentials(now).map_err(Fail::failed)?;

@@ -2,22 +2,33 @@
 //!
 //! Invariant: an empty directory under a member's name looks like a lost disk, and takes that member's place. So the name must
 //! be free, unless this host has joined under it before, or the user asks to replace the member.
+//!
+//! The nodes that an invitation names may have left since. A returning member is then found by the others, which keep dialling
+//! its address, and a new host needs `--connect`.
 
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use clap::Args;
 use quorate_certs::{Credentials, Invitation, IssueError};
 use quorate_client::{Client, ClientConfig, Env};
+use quorate_node::{NodeConfig, start::StandIn};
+use tokio::time::timeout;
 
 use super::{
     Host, Record,
     addresses::{Advertised, Place},
     loopback, reach,
 };
-use crate::{fail::Fail, output::Output};
+use crate::{
+    connect::{explain_invitation, host_port},
+    fail::Fail,
+    output::Output,
+    tell,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,6 +60,9 @@ pub(crate) struct Join {
     /// Take the place of the member of this name, whose data is gone
     #[arg(long)]
     replace: bool,
+    /// Addresses of present members, if the nodes that the invitation names have left the cluster
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = host_port)]
+    connect: Vec<String>,
     #[command(flatten)]
     place: Place,
 }
@@ -100,6 +114,13 @@ impl Invited {
         Self { invitation, name, advertised, listen: Some(listen) }
     }
 
+    /// Asks these members in place of those of the invitation, if there are any.
+    pub(super) fn connect_to(&mut self, members: &[String]) {
+        if !members.is_empty() {
+            self.invitation.seeds = members.to_vec();
+        }
+    }
+
     pub(super) fn credentials(&self, env: &Env) -> Result<Credentials, Fail> {
         self.invitation.credentials(env.unix_time()).map_err(Fail::failed)
     }
@@ -127,13 +148,10 @@ impl Invited {
         replace: bool,
         env: &Env,
     ) -> Result<Record, Fail> {
-        let name = self.name.clone();
-        let seeds = self.invitation.seeds.clone();
-        let record = earlier.filter(|_| host.has_run()).unwrap_or(Record {
-            name,
-            seeds,
-            ..Record::default()
-        });
+        let earlier = earlier.filter(|_| host.has_run());
+        let is_founder = earlier.as_ref().is_some_and(|record| record.seeds.is_empty());
+        let mut record =
+            earlier.unwrap_or_else(|| Record { name: self.name.clone(), ..Record::default() });
         if record.name != self.name {
             return Err(Fail::failed(format!(
                 "this host is node {} of a cluster, and the invitation is for {}; nothing was changed; {}",
@@ -142,16 +160,11 @@ impl Invited {
                 host.afresh()
             )));
         }
+
+        let mut invitation = self.invitation.clone();
         // Only a member writes the cluster file.
         if !host.cluster_file().exists() {
-            let client = Client::builder()
-                .invitation(self.invitation.clone())
-                .env(env.clone())
-                .connect()
-                .await
-                .map_err(|error| {
-                    loopback::explain(error, &self.invitation.seeds, &self.advertised)
-                })?;
+            let client = self.connect(&mut invitation, replace || host.has_run(), env).await?;
             let checked = async {
                 self.check_name(host, &client, replace).await?;
                 let Some(listen) = self.listen else { return Ok(()) };
@@ -162,8 +175,53 @@ impl Invited {
             client.close().await;
             checked?;
         }
+
+        // A founder has no seeds, and keeps starting with `--bootstrap`.
+        if !is_founder && !invitation.seeds.is_empty() {
+            record.seeds = invitation.seeds;
+        }
         host.save(&record)?;
         self.install(host).map(|()| record)
+    }
+
+    /// Connects to the cluster. If the seeds of a returning member fail, a member that dials this host becomes the first seed.
+    async fn connect(
+        &self,
+        invitation: &mut Invitation,
+        is_returning: bool,
+        env: &Env,
+    ) -> Result<Client, Fail> {
+        let connect = |invitation: &Invitation| {
+            Client::builder().invitation(invitation.clone()).env(env.clone()).connect()
+        };
+        let error = match connect(invitation).await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+
+        if is_returning && let Some(member) = self.dialling_member(env).await {
+            invitation.seeds.insert(0, member.to_string());
+            if let Ok(client) = connect(invitation).await {
+                return Ok(client);
+            }
+        }
+
+        let explained = loopback::explain(&error, &self.invitation.seeds, &self.advertised);
+        Err(explained.unwrap_or_else(|| explain_invitation(error)))
+    }
+
+    /// Listens in the place of the node for as long as members take to dial a lost one, and returns the first that does.
+    async fn dialling_member(&self, env: &Env) -> Option<SocketAddr> {
+        let stand_in = StandIn::start(env, self.listen?, self.credentials(env).ok()?).ok()?;
+        let time = Duration::from_secs(NodeConfig::default().found_after_s);
+        tell(&format!(
+            "note: the nodes of the invitation do not let this host in; listening for {time:?} for members that look for {}",
+            self.name
+        ));
+
+        let member = timeout(time, stand_in.sought()).await.ok();
+        stand_in.close().await;
+        member
     }
 
     async fn check_name(&self, host: &Host, client: &Client, replace: bool) -> Result<(), Fail> {
@@ -199,6 +257,7 @@ impl Invited {
 
 pub(crate) async fn run(args: Join, env: Env) -> Result<(), Fail> {
     let mut invited = Invited::read(args.file.as_deref(), &env)?;
+    invited.connect_to(&args.connect);
     let host = Host::at(args.place.dir.clone())?;
     host.check_service()?;
     let (_lock, earlier) = host.lock()?;

@@ -21,11 +21,9 @@ fn advice(members: &[String]) -> Option<String> {
 }
 
 /// Adds that advice if a joining host has reached nobody, because 0.1.3 has made such invitations.
-pub(super) fn explain(error: Error, members: &[String], node: &Advertised) -> Fail {
-    match advice(members).filter(|_| !node.is_loopback()) {
-        Some(advice) => Fail::failed(format!("{advice} ({error})")),
-        None => error.into(),
-    }
+pub(super) fn explain(error: &Error, members: &[String], node: &Advertised) -> Option<Fail> {
+    let advice = advice(members).filter(|_| !node.is_loopback())?;
+    Some(Fail::failed(format!("{advice} ({error})")))
 }
 
 /// Refuses to invite a node on another host into such a cluster. A client may be meant for this host, so it gets a warning.

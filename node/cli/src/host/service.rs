@@ -45,6 +45,12 @@ fn tool(program: &str, arguments: &[&str]) -> Result<(), Fail> {
     }
 }
 
+/// Whether the text of the unit's file `start` has nothing but the addresses to join.
+fn only_joins(text: &str) -> bool {
+    let addresses = text.strip_prefix("QUORATE_START=--join ");
+    addresses.is_some_and(|addresses| addresses.split_whitespace().count() == 1)
+}
+
 /// Copies the `ca.crt` of a directory to [`PUBLIC_CA`], durably. Only root can do that.
 pub(super) fn publish_ca(directory: &Path) -> Result<(), Fail> {
     let source = directory.join(CA_CERT);
@@ -134,9 +140,14 @@ impl Host {
     /// Returns the process of `systemctl`, which ends when the node is ready or has failed.
     fn start_unit(&self, flags: &[String]) -> Result<Child, Fail> {
         let start = self.dir.join("start");
-        if !start.exists() || !self.has_run() {
-            write(&start, &format!("QUORATE_START={}\n", flags.join(" ")))?;
+        let line = format!("QUORATE_START={}\n", flags.join(" "));
+        // A new invitation has newer addresses. Any other flags are the operator's, and stay.
+        let is_renewed =
+            only_joins(&line) && fs::read_to_string(&start).is_ok_and(|old| only_joins(&old));
+        if !start.exists() || !self.has_run() || is_renewed {
+            write(&start, &line)?;
         }
+
         let [dir, certs, config] =
             [&self.dir, &self.certs(), &self.config()].map(|path| path.display().to_string());
         tool("chown", &["root:quorate", &dir, &config])?;
@@ -262,6 +273,16 @@ mod tests {
 
     use super::*;
     use crate::host::init::certify;
+
+    #[test]
+    fn a_start_file_with_flags_of_the_operator_is_told_from_that_of_an_invitation() {
+        assert!(only_joins("QUORATE_START=--join a:1,b:1\n"));
+        for own in
+            ["--bootstrap", "--bootstrap --join a:1", "--join a:1 --zone z", "--join a:1\nA=b"]
+        {
+            assert!(!only_joins(&format!("QUORATE_START={own}\n")), "{own}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_network_is_blamed_for_a_silent_node_only_if_there_are_others() {

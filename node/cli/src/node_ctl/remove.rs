@@ -21,6 +21,9 @@ disk. If it is ever started again, it offers those points and hints to the other
 If only its disk is lost, or another machine takes its place, do not remove it: start it with an empty
 --data directory, and it gets back what the others have.
 
+Programs that know only this node's address cannot connect after their next start. Give them the
+addresses of other members, or a new invitation.
+
 The command is refused:
 - if the node is the only owner of a shard. The message says how to give that shard up;
 - while the node answers. Use 'quorate node-ctl leave' then;
