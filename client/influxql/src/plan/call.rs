@@ -65,8 +65,10 @@ impl Call {
                 around("last")
             );
         }
-        let unit = match (arguments.first(), windows) {
-            (Some(Expr::Call { .. }), Some(windows)) => windows.every,
+        // As in InfluxDB, the windows give the unit even to the raw rows of a subquery, which only inherits them. Months have
+        // no length that could be a unit.
+        let unit = match windows {
+            Some(Windows { every, months: None, .. }) => every,
             _ => SECOND,
         };
         let Some(transform) = transform(name, arguments, unit)? else {
