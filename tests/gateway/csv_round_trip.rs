@@ -118,3 +118,27 @@ fn every_form_loads_back_without_a_change() {
         assert_eq!(&run(&cluster, &copy).await.replace("\ncopy,", "\nm,"), grouped);
     });
 }
+
+#[test]
+fn a_result_warns_before_it_creates_text_fields() {
+    real(async {
+        let cluster = start_cluster(1).await;
+        let file = cluster.root().join("table.csv");
+        let warnings = async |table: &str, flags: &[&str]| {
+            fs::write(&file, table).unwrap();
+            let args = [&["write", "metrics", file.to_str().unwrap()], flags].concat();
+            let ended = cluster.quorate(&args).await;
+            assert_eq!(ended.code, Some(0), "{table}: {}", ended.stderr);
+            ended.stderr.matches("creates the text field").count()
+        };
+        let result = |name: &str| format!("name,tags,time,sensor,temp\n{name},,5,hall,20\n");
+
+        assert_eq!(warnings(&result("a"), &[]).await, 1);
+        assert_eq!(warnings(&result("a"), &[]).await, 0, "the field exists");
+        assert_eq!(warnings("name,time,sensor,temp\nb,5,hall,20\n", &[]).await, 1);
+        assert_eq!(warnings(&result("c"), &["--tags", "sensor"]).await, 0);
+        assert_eq!(warnings(&result("c"), &[]).await, 0, "the tag exists");
+        assert_eq!(warnings(&result("d"), &["--columns", "sensor=string"]).await, 0);
+        assert_eq!(warnings("time,measurement,tags,s\n5,e,,on\n", &[]).await, 0, "it has all tags");
+    });
+}

@@ -1,4 +1,4 @@
-//! Looks up the tags that measurements already have, and warns before a new field shadows a tag.
+//! Looks up the tags that measurements already have, and warns before a new field shadows a tag, or may have been one.
 //!
 //! Invariants: a measurement is looked up at most once, and only if the input has a name that is
 //! not among its fields. So a row means the same each time that it is parsed. A failed lookup never
@@ -12,6 +12,7 @@ use std::{
 use quorate_client::{Client, Database, Error, Level, Query};
 use quorate_protocol::{
     point::key::{SeriesName, escape_tag},
+    schema::FieldType,
     select::Listed,
     shell,
 };
@@ -110,7 +111,8 @@ impl StoredTags {
     }
 }
 
-/// Warns of new fields that have the name of a tag, because InfluxQL then takes that name for the field.
+/// Warns of new fields that have the name of a tag, because InfluxQL then takes that name for the field. After a deletion or in
+/// a new database no series shows the tags, so the new text fields of a result get a warning too.
 pub(crate) struct HiddenTags {
     stored: Arc<StoredTags>,
     policy: Option<String>,
@@ -148,6 +150,8 @@ impl HiddenTags {
                 escape_tag(&mut escaped, field);
                 if is_stored || measurement.has_tag(&escaped) {
                     self.warn(describe(&database.name, &policy.name, name, field));
+                } else if column.kind() == FieldType::String && may_be_tag(parsed, field) {
+                    self.warn(describe_text(&database.name, &policy.name, name, field));
                 }
             }
         }
@@ -170,17 +174,42 @@ impl HiddenTags {
     }
 }
 
+/// Whether a field of the batch comes from a column that may have been a tag.
+fn may_be_tag(parsed: &ParsedBatch, field: &[u8]) -> bool {
+    let mut forms = parsed.chunks.iter().map(|chunk| &chunk.form);
+    forms.any(|form| matches!(form, Form::Rows(rows) if rows.may_be_tag(field)))
+}
+
 fn describe(database: &str, policy: &str, measurement: &[u8], field: &[u8]) -> String {
-    let names = [
-        database,
-        shell::pasteable(measurement).unwrap_or("MEASUREMENT"),
-        shell::pasteable(field).unwrap_or("FIELD"),
-    ];
     format!(
         "warning: this load creates the field {:?} in {:?}, which has a tag of that name; queries that name the tag \
          will get the field instead, until 'quorate drop-field {}' deletes the field with its values",
         String::from_utf8_lossy(field),
         String::from_utf8_lossy(measurement),
-        shell::arguments(&names, &shell::option("--rp", policy))
+        field_arguments(database, policy, measurement, field)
     )
+}
+
+fn describe_text(database: &str, policy: &str, measurement: &[u8], field: &[u8]) -> String {
+    let column = shell::pasteable(field).unwrap_or("COLUMN");
+    format!(
+        "warning: this load creates the text field {:?} in {:?}, but a result does not say which columns were tags; \
+         if this one was a tag, load the file with {}, because the field hides that tag from queries until \
+         'quorate drop-field {}' deletes the field with its values; if it is text, {}=string says so",
+        String::from_utf8_lossy(field),
+        String::from_utf8_lossy(measurement),
+        shell::option("--tags", column),
+        field_arguments(database, policy, measurement, field),
+        shell::option("--columns", column)
+    )
+}
+
+/// The arguments of a command that name a field.
+fn field_arguments(database: &str, policy: &str, measurement: &[u8], field: &[u8]) -> String {
+    let names = [
+        database,
+        shell::pasteable(measurement).unwrap_or("MEASUREMENT"),
+        shell::pasteable(field).unwrap_or("FIELD"),
+    ];
+    shell::arguments(&names, &shell::option("--rp", policy))
 }

@@ -86,6 +86,17 @@ impl Rows {
         Stored::New
     }
 
+    /// Whether a column may have been a tag, because the table is a result of InfluxQL and nothing declares the column.
+    pub(crate) fn may_be_tag(&self, name: &[u8]) -> bool {
+        let columns = &self.table.columns;
+        // The shell of InfluxDB leaves out the column `tags` if the statement has no `GROUP BY`.
+        let is_from_shell = matches!(&columns[..], [first, second, ..]
+            if first.name == "name" && first.role == Role::Measurement && second.name == "time");
+
+        (self.table.is_influxql || is_from_shell)
+            && columns.iter().any(|column| column.is_undeclared && column.name.as_bytes() == name)
+    }
+
     /// The key of the measurement's tag that a column stands for.
     fn tag_key<'r>(&self, measurement: &str, column: &'r Column) -> Option<&'r str> {
         let is_tag = |key: &str| column.is_undeclared && self.settings.tags.has(measurement, key);
