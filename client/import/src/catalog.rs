@@ -86,7 +86,7 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
     for name in names {
         let mut policies = Vec::new();
         let mut tags = BTreeMap::new();
-        for spec in policy_specs(influx, &name).await? {
+        for spec in policy_specs(influx, options, &name).await? {
             let own = groups.as_ref().map(|all| all.get(&(name.clone(), spec.name.clone())));
             let (own, shards) = match own.map(|own| own.cloned().unwrap_or_default()) {
                 Some(own) if own.len() > 1 => (own, Shards::Listed),
@@ -198,7 +198,11 @@ fn disjoint(mut groups: Vec<Span>, within: Span) -> Vec<Span> {
     spans
 }
 
-async fn policy_specs(influx: &Influx, database: &str) -> Result<Vec<PolicySpec>, Error> {
+async fn policy_specs(
+    influx: &Influx,
+    options: &ImportOptions,
+    database: &str,
+) -> Result<Vec<PolicySpec>, Error> {
     let statement = format!("SHOW RETENTION POLICIES ON {}", quote(database));
     let mut answer = influx.query(database, &statement).await?;
     let mut specs = Vec::new();
@@ -214,9 +218,31 @@ async fn policy_specs(influx: &Influx, database: &str) -> Result<Vec<PolicySpec>
             // A single InfluxDB shows 1 without anybody having chosen that. 0 stands for Quorate's default.
             replication: u32::try_from(copies).ok().filter(|copies| *copies > 1).unwrap_or(0),
         };
+        if let Some(limits) = write_limits(row) {
+            options.emit(Event::Warning(&format!(
+                "in database {database:?}, policy {:?} has {limits}, which the import leaves out; in Quorate, only \
+                 the retention and the nodes' setting future_limit_s limit the times of new points",
+                spec.name
+            )));
+        }
         specs.insert(if is_default { 0 } else { specs.len() }, spec);
     }
     Ok(specs)
+}
+
+/// The write limits in a row of `SHOW RETENTION POLICIES`, if it has any. Older versions of InfluxDB lack their two columns.
+fn write_limits(row: &Row) -> Option<String> {
+    let [_, _, _, _, Token::Text(future), Token::Text(past), _] = &row.cells[..] else {
+        return None;
+    };
+
+    let mut limits = Vec::new();
+    for (word, limit) in [("FUTURE", future), ("PAST", past)] {
+        if &limit[..] != b"0s" {
+            limits.push(format!("{word} LIMIT {}", String::from_utf8_lossy(limit)));
+        }
+    }
+    (!limits.is_empty()).then(|| limits.join(" and "))
 }
 
 /// Reads a duration such as `168h0m0s`.
@@ -433,6 +459,22 @@ mod tests {
         assert_eq!(within_all("2262-04-07T00:00:00Z", "2262-04-11T23:47:16Z").last, Span::ALL.last);
         let span = within_all("1969-12-31T23:59:59Z", "1970-01-01T00:00:00Z");
         assert_eq!(span, Span { first: -1_000_000_000, last: -1 });
+    }
+
+    #[test]
+    fn only_write_limits_that_are_set_are_named() {
+        let limits = |columns: &[&'static str]| {
+            let text = |text: &'static str| Token::Text(text.into());
+            let mut cells = vec![text("raw"), text("0s"), text("168h0m0s"), Token::Integer(1)];
+            cells.extend(columns.iter().copied().map(text));
+            cells.push(Token::Boolean(true));
+            write_limits(&Row { cells, ..Row::default() })
+        };
+
+        assert_eq!(limits(&[]), None);
+        assert_eq!(limits(&["0s", "0s"]), None);
+        assert_eq!(limits(&["0s", "6h0m0s"]).unwrap(), "PAST LIMIT 6h0m0s");
+        assert_eq!(limits(&["1m0s", "2m0s"]).unwrap(), "FUTURE LIMIT 1m0s and PAST LIMIT 2m0s");
     }
 
     #[test]

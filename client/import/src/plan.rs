@@ -152,7 +152,8 @@ impl Planner<'_> {
         let mut policies = Vec::new();
         for policy in &source.policies {
             let policy_name = self.name(&mut names, &policy.spec.name, fix_label, &what);
-            let spec = PolicySpec { name: policy_name, ..policy.spec.clone() };
+            let mut spec = PolicySpec { name: policy_name, ..policy.spec.clone() };
+            spec.replication = self.copies(&name, &spec, known);
             let retention = self.retention(&name, &spec, known);
             let present = map.schema_named(&name, Some(&spec.name)).unwrap_or_default();
             let mut new = Vec::new();
@@ -247,6 +248,21 @@ impl Planner<'_> {
                 }
             }
         }
+    }
+
+    /// The copies of a new policy. A single InfluxDB ignores `REPLICATION 2`, but here a quorum would need both copies.
+    fn copies(&mut self, name: &str, spec: &PolicySpec, known: Option<&map::Database>) -> u32 {
+        let exists = known.is_some_and(|known| known.policy_named(Some(&spec.name)).is_some());
+        if spec.replication != 2 || exists {
+            return spec.replication;
+        }
+
+        self.plan.warnings.push(format!(
+            "in database {name:?}, policy {:?} has REPLICATION 2 in InfluxDB, and gets three copies, \
+             because with two copies its writes and reads would stop while one node is down",
+            spec.name
+        ));
+        3
     }
 
     /// The retention of a policy in the cluster. An existing policy keeps its own.

@@ -173,3 +173,21 @@ fn points_that_may_stay_longer_than_in_influxdb_are_announced() {
     assert!(said(&known, true, 365, 7).unwrap().contains("5 weeks"));
     assert_eq!([said(&known, false, 365, 7), said(&known, true, 365, 35)], [None, None]);
 }
+
+#[test]
+fn a_new_policy_gets_three_copies_instead_of_two() {
+    let planned = |replication, map: &ClusterMap| {
+        let mut policy = policy("autogen", &[]);
+        policy.spec.replication = replication;
+        let plan = plan(&[database("db", vec![policy])], map, &ImportOptions::default());
+        (plan.schemas[0].policies[0].spec.replication, plan.warnings)
+    };
+
+    let (copies, warnings) = planned(2, &ClusterMap::default());
+    assert_eq!(copies, 3);
+    assert!(warnings[0].contains("REPLICATION 2 in InfluxDB, and gets three"), "{warnings:?}");
+    assert_eq!(planned(4, &ClusterMap::default()), (4, Vec::new()));
+
+    let (_, warnings) = planned(2, &cluster(Float, 30 * DAY));
+    assert!(warnings.is_empty(), "an existing policy stays as it is: {warnings:?}");
+}
