@@ -120,7 +120,9 @@ impl Gateway {
         let counters = Arc::<Counters>::default();
         let engine_senders = Arc::clone(&senders);
         let engine_counters = Arc::clone(&counters);
-        let engine = Engine::new(client.clone(), config.query.clone()).open(config.open);
+        let engine = Engine::new(client.clone(), config.query.clone())
+            .open(config.open)
+            .refusing_short_retentions();
         let shared = Arc::new(Shared {
             access: Access::start(&client, &config).await,
             engine: engine

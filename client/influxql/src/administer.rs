@@ -46,7 +46,7 @@ impl Engine {
                     Loss::Shard(place.policy.name.clone(), place.group.clone().into())
                 }))
             }
-            Command::Admin(_) | Command::Explain(_) => Ok(None),
+            Command::Admin(_) | Command::Explain(_) | Command::PolicyMeasurements(_) => Ok(None),
         }
     }
 

@@ -5,6 +5,7 @@
 //! to exist.
 
 mod explain;
+mod policy_measurements;
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -21,7 +22,7 @@ use crate::{
     execute,
     limits::{Governor, Held, Limits},
     loss::Loss,
-    manage,
+    manage::{self, ShortRetentions},
     owner::Owner,
     result::{Chunk, Chunks},
     rights::{Need, Role},
@@ -62,6 +63,9 @@ pub struct Context {
     /// The caller, if it is a user who is no admin. The continuous queries that it creates run with its rights. By default
     /// they run with all rights.
     pub owner: Option<Owner>,
+    /// Whether the caller may read a database that it may see. `SHOW MEASUREMENTS ON *.*` names no database whose role a server
+    /// could check, so it leaves out the others. The default allows all.
+    pub readable: Arc<dyn Fn(&str) -> bool + Send + Sync>,
 }
 
 impl Default for Context {
@@ -75,6 +79,7 @@ impl Default for Context {
             visible: Arc::new(|_| true),
             shares_chunks: false,
             owner: None,
+            readable: Arc::new(|_| true),
         }
     }
 }
@@ -101,6 +106,7 @@ pub struct Engine {
     governor: Governor,
     /// Whether deletions keep to the policy of their context.
     deletes_in_policy: bool,
+    short_retentions: ShortRetentions,
     /// The permit to parse a long text.
     parsing: Arc<Semaphore>,
     pub(crate) running: Running,
@@ -134,6 +140,7 @@ impl Engine {
             reads_from_client: false,
             governor,
             deletes_in_policy: false,
+            short_retentions: ShortRetentions::Allowed,
             parsing,
             running,
             started,
@@ -183,6 +190,13 @@ impl Engine {
     #[must_use]
     pub fn deleting_in_policy(self) -> Self {
         Self { deletes_in_policy: true, ..self }
+    }
+
+    /// Makes `ALTER RETENTION POLICY` refuse to shorten a retention to under an hour, if the policy has older groups.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusing_short_retentions(self) -> Self {
+        Self { short_retentions: ShortRetentions::Refused, ..self }
     }
 
     /// What enforces the limits. Other reads that run through it share them with the statements.
@@ -351,6 +365,9 @@ impl Engine {
             Command::Explain(explain) => self
                 .explain(command, explain, context)
                 .unwrap_or_else(|error| stream::iter([Err(error)]).boxed()),
+            Command::PolicyMeasurements(statement) => self
+                .policy_measurements(command, statement, context)
+                .unwrap_or_else(|error| stream::iter([Err(error)]).boxed()),
             Command::Admin(admin) => {
                 let engine = self.clone();
                 let admin = admin.clone();
@@ -440,7 +457,7 @@ impl Engine {
             Statement::ShowUsers => only(catalog::users()),
             Statement::Manage(statement) => {
                 let _wait = self.wait_for_cluster();
-                manage::run(self.cluster()?, &statement).await?;
+                manage::run(self.cluster()?, &statement, self.short_retentions).await?;
                 stream::empty().boxed()
             }
             Statement::Delete(statement) => {

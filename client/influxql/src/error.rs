@@ -58,6 +58,9 @@ pub enum Error {
         /// What it has written.
         written: Written,
     },
+    /// The retention policy that a statement creates exists with other settings.
+    #[error("{0}")]
+    PolicyConflict(String),
 }
 
 impl From<ParseError> for Error {
@@ -106,6 +109,7 @@ impl Error {
             Self::Write(error) => error.code(),
             Self::DatabaseNotFound(_) => Code::DatabaseNotFound,
             Self::PolicyNotFound(_) => Code::PolicyNotFound,
+            Self::PolicyConflict(_) => Code::AlreadyExists,
             Self::Limit { .. } if self.retryable() => Code::Busy,
             Self::Limit { .. } => Code::LimitExceeded,
             Self::Interrupted => Code::Cancelled,
@@ -128,6 +132,7 @@ impl Error {
         match self {
             Self::Statement(_) | Self::NoDatabase | Self::BeyondRetention(_) => false,
             Self::DatabaseNotFound(_) | Self::PolicyNotFound(_) | Self::Row(_) => false,
+            Self::PolicyConflict(_) => false,
             Self::Limit { limit, .. } => {
                 matches!(limit, Limit::TotalMemory | Limit::Running | Limit::Waiting)
             }

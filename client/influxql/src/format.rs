@@ -72,6 +72,8 @@ pub struct Style {
     pub epoch: Option<Epoch>,
     /// Whether JSON has `21.0` for a whole float. InfluxDB writes `21`, which readers take for an integer.
     pub marks_floats: bool,
+    /// Whether every format has its times as text in the form of RFC 3339, whatever the epoch is.
+    pub text_times: bool,
 }
 
 /// What a format does with the parts of an answer, which come in their order.
@@ -109,12 +111,17 @@ impl Encoder {
 
     /// Like [`Self::new`]. With `dates`, CSV has its times as in RFC 3339, in the zone of `tz()`, whatever the epoch is.
     #[must_use]
-    pub fn with_dates(style: Style, dates: bool) -> Self {
+    pub fn with_dates(mut style: Style, dates: bool) -> Self {
+        let dates = dates || style.text_times;
+        if style.text_times {
+            style.epoch = None;
+        }
+
         let writer: Box<dyn Writer> = match style.format {
             // The writer of MessagePack can be made only when the answer is complete.
             Format::Json | Format::MessagePack => Box::new(Json::new(style, None)),
             Format::Chunked(rows) => Box::new(Json::new(style, Some(rows))),
-            Format::PackedChunks(rows) => Box::new(PackedChunks::new(style.epoch, rows)),
+            Format::PackedChunks(rows) => Box::new(PackedChunks::new(style, rows)),
             Format::Csv | Format::Spreadsheet => {
                 let epoch = (!dates).then(|| style.epoch.unwrap_or_default());
                 Box::new(Csv::new(epoch, style.format == Format::Spreadsheet))
@@ -162,7 +169,7 @@ impl Encoder {
             self.end_statement(None, None);
         }
         self.backlog.drop_failed_rows();
-        self.writer = Box::new(MessagePack::new(self.style.epoch, self.backlog.parts()));
+        self.writer = Box::new(MessagePack::new(self.style, self.backlog.parts()));
         self.is_holding = false;
     }
 

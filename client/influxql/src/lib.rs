@@ -126,7 +126,7 @@ pub use self::{
     written::Written,
 };
 #[doc(hidden)]
-pub use self::{memory::Memory, written::WriteCounter};
+pub use self::{manage::two_copies_warning, memory::Memory, written::WriteCounter};
 
 #[cfg(test)]
 mod tests;

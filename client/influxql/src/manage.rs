@@ -3,16 +3,23 @@
 //! Invariant: the statements are idempotent. Creating a database or policy that exists is not an
 //! error unless its settings differ, and neither is dropping one that does not exist.
 
+mod shortening;
+mod two_copies;
+
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::{Change, Client, ClusterMap, Code, PolicyOptions, PolicySpec, admin::Policy};
 use quorate_protocol::definition::Edit;
 
+pub(crate) use self::shortening::ShortRetentions;
+pub use self::two_copies::two_copies_warning;
 use crate::{
+    Name,
     ast::{Action, Manage, PolicyChange},
     error::Error,
     loss::Loss,
     source,
+    syntax::duration::short,
 };
 
 /// The default policy of a database whose statement names none.
@@ -21,15 +28,24 @@ const FIRST_POLICY: &str = "autogen";
 /// The copies of a policy that names no number.
 pub(crate) const DEFAULT_COPIES: u32 = 3;
 
-pub(crate) async fn run(client: &Client, statement: &Manage) -> Result<(), Error> {
+/// InfluxDB's shortest retention, and its shortest shard duration.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+pub(crate) async fn run(
+    client: &Client,
+    statement: &Manage,
+    short_retentions: ShortRetentions,
+) -> Result<(), Error> {
     let admin = client.admin();
     let database = statement.database.as_str();
     let done = match &statement.action {
         Action::CreateDatabase { policy, options } => {
-            create_database(client, database, policy.as_deref(), &copies(options)).await
+            create_database(client, database, policy.as_deref(), options).await
         }
         Action::CreatePolicy(change) => create_policy(client, database, change).await,
-        Action::AlterPolicy(change) => alter_policy(client, database, change).await,
+        Action::AlterPolicy(change) => {
+            alter_policy(client, database, change, short_retentions).await
+        }
         Action::DropDatabase => dropped(admin.drop_database(database).await),
         // Here `autogen` never stands for the default policy, so that nothing is dropped under another name.
         Action::DropPolicy(policy) => dropped(admin.drop_policy(database, policy).await),
@@ -45,18 +61,23 @@ pub(crate) async fn run(client: &Client, statement: &Manage) -> Result<(), Error
     })
 }
 
+/// The policy that a statement gives settings, unless it is the default one, and those settings.
+fn settings(action: &Action) -> Option<(Option<&str>, &PolicyOptions)> {
+    match action {
+        Action::CreateDatabase { policy, options } => Some((policy.as_deref(), options)),
+        Action::CreatePolicy(change) | Action::AlterPolicy(change) => {
+            Some((Some(change.name.as_str()), &change.options))
+        }
+        Action::DropDatabase | Action::DropPolicy(_) => None,
+    }
+}
+
 /// Notes that a statement has named the default number of copies, which `SHOW RETENTION POLICIES` must then show.
 async fn note_stated_copies(
     client: &Client,
     Manage { database, action }: &Manage,
 ) -> Result<(), Error> {
-    let (policy, options) = match action {
-        Action::CreateDatabase { policy, options } => (policy.as_deref(), options),
-        Action::CreatePolicy(change) | Action::AlterPolicy(change) => {
-            (Some(change.name.as_str()), &change.options)
-        }
-        Action::DropDatabase | Action::DropPolicy(_) => return Ok(()),
-    };
+    let Some((policy, options)) = settings(action) else { return Ok(()) };
     let map = client.map();
     if options.replication != Some(DEFAULT_COPIES)
         || map.active_nodes().count() >= DEFAULT_COPIES as usize
@@ -83,11 +104,10 @@ pub(crate) fn loss(map: &ClusterMap, statement: &Manage) -> Option<Loss> {
             Some(Loss::Policy(Box::new(database.policy_named(Some(name))?.clone())))
         }
         Action::AlterPolicy(change) => {
-            let old = source::policy(database, Some(&change.name)).ok()?;
-            // A duration of 0 keeps points forever.
-            let duration = spec(&old.name, &change.options).duration;
-            let is_shorter = duration > 0 && (old.duration == 0 || duration < old.duration);
-            is_shorter.then(|| Loss::Expired(Box::new(Policy { duration, ..old.clone() })))
+            // A statement cannot shorten a policy under the alias `autogen`.
+            let old = database.policy_named(Some(&change.name))?;
+            let duration = shortening::shorter_retention(old, &change.options)?;
+            Some(Loss::Expired(Box::new(Policy { duration, ..old.clone() })))
         }
     }
 }
@@ -105,9 +125,75 @@ async fn create_database(
     options: &PolicyOptions,
 ) -> Result<(), Error> {
     if let Some(policy) = policy.filter(|policy| *policy != FIRST_POLICY) {
-        create_with_policy(client, name, policy, options).await?;
+        create_with_policy(client, name, policy, &copies(options)).await?;
     }
-    Ok(client.admin().create_database_with(name, options).await?)
+
+    let options = as_imported(client, name, None, options).await?;
+    let created = client.admin().create_database_with(name, &options).await;
+    created.map_err(|error| match explain_conflict(client, name, None, error) {
+        // InfluxDB has other words for this statement, and programs look for either.
+        Error::PolicyConflict(text) => Error::PolicyConflict(format!(
+            "retention policy conflicts with an existing policy: {text}"
+        )),
+        other => other,
+    })
+}
+
+/// The settings with which a `CREATE` statement is compared, if its policy exists, and otherwise those to create it with.
+///
+/// An application repeats its statements at each start. The import has given a policy with `REPLICATION 2` three copies,
+/// and InfluxDB has stored a shard duration under an hour as one hour, so those count as the same.
+async fn as_imported(
+    client: &Client,
+    database: &str,
+    policy: Option<&str>,
+    options: &PolicyOptions,
+) -> Result<PolicyOptions, Error> {
+    let mut options = copies(options);
+    let has_two_copies = options.replication == Some(2);
+    let has_short_groups = options.shard_duration.is_some_and(|duration| duration < HOUR);
+    if !has_two_copies && !has_short_groups {
+        return Ok(options);
+    }
+
+    let map = fresh_map(client).await?;
+    let known = map.database_named(database).and_then(|database| database.policy_named(policy));
+    let Some(known) = known else { return Ok(options) };
+
+    if has_two_copies && known.replication == DEFAULT_COPIES {
+        options.replication = Some(DEFAULT_COPIES);
+    }
+    if has_short_groups && Duration::from_nanos(known.group_duration) == HOUR {
+        options.shard_duration = Some(HOUR);
+    }
+    Ok(options)
+}
+
+/// Says in InfluxDB's words that a policy exists with other settings, if that is why it was not created.
+fn explain_conflict(
+    client: &Client,
+    database: &str,
+    policy: Option<&str>,
+    error: quorate_client::Error,
+) -> Error {
+    let map = client.map();
+    let known = map.database_named(database).and_then(|database| database.policy_named(policy));
+    let Some(known) = known.filter(|_| error.code() == Code::AlreadyExists) else {
+        return error.into();
+    };
+
+    let retention = match known.duration {
+        0 => "INF".to_owned(),
+        ns => short(Duration::from_nanos(ns)),
+    };
+    Error::PolicyConflict(format!(
+        "retention policy already exists with other settings: {} ON {} has DURATION {retention} \
+         REPLICATION {} SHARD DURATION {}; ALTER RETENTION POLICY changes them",
+        Name(&known.name),
+        Name(database),
+        known.replication,
+        short(Duration::from_nanos(known.group_duration)),
+    ))
 }
 
 /// Creates the database if it is missing, and checks that its default policy has this name.
@@ -141,16 +227,31 @@ async fn create_policy(
     database: &str,
     change: &PolicyChange,
 ) -> Result<(), Error> {
-    client.admin().create_policy(database, &change.name, &copies(&change.options)).await?;
+    let name = Some(change.name.as_str());
+    let options = as_imported(client, database, name, &change.options).await?;
+    let created = client.admin().create_policy(database, &change.name, &options).await;
+    created.map_err(|error| explain_conflict(client, database, name, error))?;
+
     if change.default {
         client.admin().set_default_policy(database, &change.name).await?;
     }
     Ok(())
 }
 
-async fn alter_policy(client: &Client, database: &str, change: &PolicyChange) -> Result<(), Error> {
-    let map = fresh_map(client).await?;
+async fn alter_policy(
+    client: &Client,
+    database: &str,
+    change: &PolicyChange,
+    short_retentions: ShortRetentions,
+) -> Result<(), Error> {
+    let mut map = fresh_map(client).await?;
+    if change.options.retention.is_some_and(|retention| !retention.is_zero()) {
+        // An older map could lack the retention or the groups that the statement would cut.
+        map = client.current_map(client.options().timeout).await?;
+    }
     let policy = source::policy(source::database(&map, Some(database))?, Some(&change.name))?;
+    shortening::check(client, database, policy, change, short_retentions).await?;
+
     let options = copies(&change.options);
     if options != PolicyOptions::default() {
         client.admin().alter_policy(database, &policy.name, &options).await?;

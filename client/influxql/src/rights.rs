@@ -86,7 +86,8 @@ fn needs_of(named: Vec<(Role, Option<&str>)>, default: Option<&str>) -> Vec<Need
 
 impl Command {
     /// As [`Statement::needs`]. A statement about the cluster needs [`Role::Admin`] for a database without a name, except
-    /// for `SHOW CONTINUOUS QUERIES`, which shows what the caller may see.
+    /// for `SHOW CONTINUOUS QUERIES`, which shows what the caller may see. `SHOW MEASUREMENTS ON *.*` needs nothing either, and
+    /// shows what [`Context::readable`](crate::Context::readable) allows.
     pub fn needs(&self, default: Option<&str>) -> Vec<Need> {
         match self {
             Self::Statement(statement) => statement.needs(default),
@@ -94,6 +95,9 @@ impl Command {
                 let mut named = Vec::new();
                 explain.select.name_databases(&mut named);
                 needs_of(named, default)
+            }
+            Self::PolicyMeasurements(statement) => {
+                needs_of(vec![(Role::Read, statement.database.as_deref())], None)
             }
             Self::Admin(Admin::Show(List::ContinuousQueries)) => Vec::new(),
             Self::Admin(_) => vec![Need { role: Role::Admin, database: String::new() }],
@@ -125,7 +129,7 @@ impl Command {
         match self {
             Self::Statement(statement) => statement.changes(),
             Self::Admin(admin) => !matches!(admin, Admin::Show(_)),
-            Self::Explain(_) => false,
+            Self::Explain(_) | Self::PolicyMeasurements(_) => false,
         }
     }
 

@@ -4,6 +4,7 @@
 //! tags from the index of series. Series are streamed. Other lists are sorted by their unescaped names, so they are
 //! held in memory, within the budget of the query.
 
+pub(crate) mod by_policy;
 pub(crate) mod catalog;
 mod count;
 mod filter;
@@ -60,6 +61,11 @@ pub(crate) fn run(
     let show = show.into();
     let source = budget.reading(source);
     let chunks = confirmed(source, show, context, budget.clone()).try_flatten_stream();
+    limited(chunks.boxed(), budget)
+}
+
+/// Counts the series and rows of an answer against the limits of its query.
+fn limited(chunks: Chunks, budget: Budget) -> Chunks {
     let counted = move |chunk: Chunk| {
         ready(budget.count(usize::from(!chunk.continues), chunk.len()).map(|()| chunk))
     };
@@ -141,6 +147,13 @@ fn listed(subject: &Subject) -> Listed {
 }
 
 async fn measurements(scope: &Scope, page: Page, held: &mut Held) -> Result<Chunks, Error> {
+    let names = measurement_names(scope, held).await?;
+    let rows = page.of(names).map(|name| [name, Bytes::new()]);
+    Ok(stream::iter(table(heading(Some(b"measurements"), &["name"]), rows).map(Ok)).boxed())
+}
+
+/// The measurements of a scope that meet the condition of `SHOW MEASUREMENTS`, in order.
+async fn measurement_names(scope: &Scope, held: &mut Held) -> Result<Vec<Bytes>, Error> {
     let mut names = Vec::from_iter(scope.measurements());
     if let Some(test) = &scope.filter.whole {
         let mut lists = tags(scope, Listed::TagValues(test.tag_keys()), usize::MAX, held).await?;
@@ -154,8 +167,7 @@ async fn measurements(scope: &Scope, page: Page, held: &mut Held) -> Result<Chun
             scope.budget.pause().await;
         }
     }
-    let rows = page.of(names).map(|name| [name, Bytes::new()]);
-    Ok(stream::iter(table(heading(Some(b"measurements"), &["name"]), rows).map(Ok)).boxed())
+    Ok(names)
 }
 
 fn series_keys(scope: &Scope, page: Page) -> Chunks {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_influxql::two_copies_warning;
 use quorate_protocol::{
     cold::ColdSort,
     id::NodeId,
@@ -13,6 +14,9 @@ use quorate_protocol::{
 };
 
 use crate::{Snapshot, words::count};
+
+/// Maximum number of policies with two copies that get a note of their own.
+const NOTED_POLICIES: usize = 3;
 
 /// The names of a database and of one of its policies.
 pub type PolicyName<'a> = (&'a str, &'a str);
@@ -41,11 +45,35 @@ impl Snapshot {
         self.notices_where(|_| true)
     }
 
-    /// The texts of the notices that ask nothing of an operator. They are not among the problems.
+    /// The texts of the notices that ask nothing of an operator, and other notes. They are not among the problems.
     #[doc(hidden)]
     pub fn information(&self) -> Vec<String> {
         let notices = self.notices_where(Notice::is_information).into_iter();
-        notices.map(|(text, _)| text).chain(self.survey.slow_line()).collect()
+        let notices = notices.map(|(text, _)| text);
+        notices.chain(self.survey.slow_line()).chain(self.two_copies_notes()).collect()
+    }
+
+    /// Points out the policies with two copies, if the cluster has the nodes for three.
+    fn two_copies_notes(&self) -> Vec<String> {
+        let map = &self.survey.map;
+        if map.active_nodes().count() < 3 {
+            return Vec::new();
+        }
+
+        let mut policies = map.databases.iter().flat_map(|database| {
+            let with_two = database.policies.iter().filter(|policy| policy.replication == 2);
+            with_two.map(move |policy| (&database.name, &policy.name))
+        });
+        let noted = policies.by_ref().take(NOTED_POLICIES);
+        let mut notes: Vec<String> =
+            noted.map(|(database, policy)| two_copies_warning(database, policy)).collect();
+
+        let others = policies.count();
+        if others > 0 {
+            let others = count(others, "more policy keeps", "more policies keep");
+            notes.push(format!("{others} two copies; see 'quorate rp ls DB'"));
+        }
+        notes
     }
 
     pub(crate) fn notices_where(&self, is_wanted: fn(&Notice) -> bool) -> Vec<(String, bool)> {

@@ -16,8 +16,7 @@ use futures_util::StreamExt;
 use quorate_cli_base::query::printer::{Format, Look, Printer};
 use quorate_client::{Client, Env};
 use quorate_influxql::{
-    Bound, Command, Context, Engine, Error, Limits, Statement, WriteCounter, admin::Admin,
-    format::Epoch,
+    Bound, Command, Context, Engine, Error, Limits, Statement, WriteCounter, format::Epoch,
 };
 use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
@@ -290,9 +289,7 @@ impl Session {
                 });
             }
             has_written |= statement.has_into();
-            if let Command::Admin(Admin::CreateQuery(query)) = statement
-                && let Some(warning) = query.warning(&self.client.map())
-            {
+            if let Some(warning) = statement.warning(&self.client.map()) {
                 tell(&format!("warning: {warning}"));
             }
             if !self.has_deleted && matches!(statement, Command::Statement(Statement::Delete(_))) {

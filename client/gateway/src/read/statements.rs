@@ -79,19 +79,21 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
             .iter()
             .try_for_each(|statement| permission::check(statement, &caller, parameters, &map))?;
     }
+    let (kind, style) = style::choose(parameters, &request.headers)?;
+    let reader = caller.clone();
     let context = Context {
         owner: caller.owner(),
         database: parameters.get("db").map(str::to_owned),
         policy: parameters.get("rp").map(str::to_owned),
         level: destination::of_reading(parameters)?,
         visible: Arc::new(move |database| caller.may_see(database)),
+        readable: Arc::new(move |database| reader.may_read(database).is_ok()),
         shares_chunks: true,
         ..Context::default()
     };
     if statements.iter().any(reads_data) {
         request.pace.query_begins();
     }
-    let (kind, style) = style::choose(parameters, &request.headers);
     let options = reply::Options {
         style,
         dates: parameters.get("dates") == Some("true"),
@@ -111,7 +113,9 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
 const fn reads_data(statement: &Command) -> bool {
     matches!(
         statement,
-        Command::Statement(Statement::Select(_) | Statement::Show(_)) | Command::Explain(_)
+        Command::Statement(Statement::Select(_) | Statement::Show(_))
+            | Command::Explain(_)
+            | Command::PolicyMeasurements(_)
     )
 }
 

@@ -313,6 +313,16 @@ fn routing_error_answer(error: NoEndpoint, path: &str, headers: &HeaderMap) -> A
             // sign that Flux works. So this response is plain text.
             answer::text(StatusCode::FORBIDDEN, &format!("{text}\n"))
         }
+        NoEndpoint::Path if path.split('/').take(4).eq(["", "api", "v2", "buckets"]) => {
+            let text = "/api/v2/buckets is not supported; send SHOW, CREATE, ALTER or DROP for \
+                        databases and retention policies to /query";
+            answer::refused(&Refusal::missing(text), Dialect::V2)
+        }
+        NoEndpoint::Path if path.trim_end_matches('/') == "/api/v2/delete" => {
+            let text = "/api/v2/delete is not supported; send DELETE to /query, where it applies \
+                        to all policies of the database, or use 'quorate delete'";
+            answer::refused(&Refusal::missing(text), Dialect::V2)
+        }
         NoEndpoint::Path if path.starts_with("/api/") => {
             answer::refused(&Refusal::missing("path not found"), Dialect::V2)
         }

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, mem::replace, num::NonZeroUsize};
 use quorate_protocol::point::ValueRef;
 use rmp::encode as pack;
 
-use super::{Epoch, Writer, backlog::Part};
+use super::{Style, Writer, backlog::Part, write_time};
 use crate::result::{Chunk, DESTINATIONS, Series};
 
 /// InfluxDB's extension for times, which has 8 bytes of seconds and 4 of nanoseconds.
@@ -28,7 +28,7 @@ pub fn message_pack_error(error: &str) -> Vec<u8> {
 
 #[derive(Debug)]
 pub(super) struct MessagePack {
-    epoch: Option<Epoch>,
+    style: Style,
     /// For each statement that has not begun, the bytes before its first series.
     heads: VecDeque<Vec<u8>>,
     /// For each series that has not begun, the number of its rows.
@@ -39,7 +39,7 @@ pub(super) struct MessagePack {
 
 impl MessagePack {
     /// A writer that must be given exactly these parts, in which a failed statement has no chunks.
-    pub(super) fn new(epoch: Option<Epoch>, parts: &VecDeque<Part>) -> Self {
+    pub(super) fn new(style: Style, parts: &VecDeque<Part>) -> Self {
         let mut heads = VecDeque::new();
         let mut lengths = VecDeque::new();
         let mut earlier_series = 0;
@@ -58,7 +58,7 @@ impl MessagePack {
         if let Some(first) = heads.front_mut() {
             first.splice(..0, start);
         }
-        Self { epoch, heads, lengths, has_begun: false }
+        Self { style, heads, lengths, has_begun: false }
     }
 
     fn begin_statement(&mut self, out: &mut Vec<u8>) {
@@ -106,7 +106,7 @@ impl Writer for MessagePack {
     }
 
     fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
-        write_row(out, chunk, row, self.epoch);
+        write_row(out, chunk, row, self.style);
     }
 
     fn end_statement(&mut self, out: &mut Vec<u8>, _: Option<&str>, _: Option<&str>) {
@@ -120,7 +120,7 @@ impl Writer for MessagePack {
 /// Writes each chunk as an answer of its own, once it is known whether more follows.
 #[derive(Debug)]
 pub(super) struct PackedChunks {
-    epoch: Option<Epoch>,
+    style: Style,
     most_rows: usize,
     statement: usize,
     /// The series of the open chunk, the number of its rows, and their bytes.
@@ -130,9 +130,9 @@ pub(super) struct PackedChunks {
 }
 
 impl PackedChunks {
-    pub(super) const fn new(epoch: Option<Epoch>, rows: NonZeroUsize) -> Self {
+    pub(super) const fn new(style: Style, rows: NonZeroUsize) -> Self {
         Self {
-            epoch,
+            style,
             most_rows: rows.get(),
             statement: 0,
             series: None,
@@ -173,7 +173,7 @@ impl Writer for PackedChunks {
         {
             self.flush(out, None, true, true);
         }
-        write_row(&mut self.bytes, chunk, row, self.epoch);
+        write_row(&mut self.bytes, chunk, row, self.style);
         self.rows += 1;
     }
 
@@ -236,10 +236,15 @@ fn write_series(out: &mut Vec<u8>, series: &Series, rows: usize, is_partial: boo
     write_list(out, rows);
 }
 
-fn write_row(out: &mut Vec<u8>, chunk: &Chunk, row: usize, epoch: Option<Epoch>) {
+fn write_row(out: &mut Vec<u8>, chunk: &Chunk, row: usize, style: Style) {
     let time = chunk.times.as_ref().and_then(|times| times.get(row));
     write_list(out, usize::from(time.is_some()) + chunk.columns.len());
-    match (time, epoch) {
+    match (time, style.epoch) {
+        (Some(time), _) if style.text_times => {
+            let mut text = Vec::new();
+            write_time(&mut text, *time, chunk.series.zone);
+            write_text(out, &String::from_utf8_lossy(&text));
+        }
         (Some(time), Some(epoch)) => write_integer(out, epoch.count(*time)),
         (Some(time), None) => {
             let _ = pack::write_ext_meta(out, 12, TIME_EXTENSION);

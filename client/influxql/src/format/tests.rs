@@ -11,7 +11,13 @@ use serde_json::Value;
 use super::{scalar::write_json_float, *};
 use crate::column::Column;
 
-const CSV: Style = Style { format: Format::Csv, pretty: false, epoch: None, marks_floats: false };
+const CSV: Style = Style {
+    format: Format::Csv,
+    pretty: false,
+    epoch: None,
+    marks_floats: false,
+    text_times: false,
+};
 
 fn chunked(rows: usize) -> Style {
     let format = Format::Chunked(NonZeroUsize::new(rows).unwrap());

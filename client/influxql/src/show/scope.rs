@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use quorate_client::{Level, Query};
 use quorate_protocol::{
-    map::{ClusterMap, Database},
+    map::{ClusterMap, Database, Policy},
     point::key::{measurement_of, unescape_measurement},
     select::Listed,
 };
@@ -101,6 +101,27 @@ impl Scope {
             }
         }
         Ok(Self { source, map, level, selected, filter, budget, _held: held })
+    }
+
+    /// Keeps a scope of one database to one of its policies, and to the measurements that this policy has.
+    pub(super) async fn keep_to(&mut self, policy: &Policy) -> Result<(), Error> {
+        let Some(((database, _), mut names)) = self.selected.pop_first() else { return Ok(()) };
+        let place = (database, Some(policy.name.clone()));
+        if let Some(own) = self.map.complete_schema(policy.id) {
+            names.retain(|name| own.schema().measurement(name).is_some());
+            self.selected.insert(place, names);
+            return Ok(());
+        }
+
+        // Until a policy of an earlier release has its own list of fields, only its index knows its measurements.
+        self.selected.insert(place.clone(), names.clone());
+        let mut listed = self.names(&Listed::Measurements);
+        let mut kept = BTreeSet::new();
+        while let Some(key) = listed.try_next().await? {
+            kept.extend(names.take(&unescape_measurement(measurement_of(&key))[..]));
+        }
+        self.selected.insert(place, kept);
+        Ok(())
     }
 
     pub(super) fn measurements(&self) -> BTreeSet<Bytes> {

@@ -6,7 +6,7 @@ use quorate_protocol::{
 
 use super::*;
 use crate::result::CHUNK_ROWS;
-use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse};
+use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse_commands};
 
 const DEFAULT: &str = "cpu,host=a\\ b,dc=x v=1,s=\"t\" 10
 cpu,host=a-b v=2 20
@@ -30,7 +30,8 @@ fn context() -> Context {
 }
 
 async fn chunks(engine: &Engine, text: &str, context: &Context) -> Result<Vec<Chunk>, Error> {
-    engine.run(&parse(text, &Bound::default()).unwrap()[0], context).try_collect().await
+    let command = parse_commands(text, &Bound::default()).unwrap().remove(0);
+    engine.execute(&command, context).try_collect().await
 }
 
 /// A chunk as `name=tag: cell/cell, cell/cell`.
@@ -77,6 +78,37 @@ async fn lists_cover_all_policies_and_ascend_by_unescaped_names() {
         ("SERIES ON none", "database not found: none"),
         ("RETENTION POLICIES ON none", "database not found: none"),
         ("DATABASES", "databases: d"),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn tag_keys_are_chosen_as_those_of_tag_values_are() {
+    check(&[
+        ("TAG KEYS WITH KEY = dc", "cpu: dc"),
+        ("TAG KEYS WITH KEY != dc", "cpu: host; mem: host"),
+        ("TAG KEYS FROM cpu WITH KEY =~ /h/ LIMIT 1", "cpu: host"),
+        ("TAG KEYS WITH KEY !~ /h/", "cpu: dc"),
+        ("TAG KEYS WITH KEY IN (dc, \"h.st\")", "cpu: dc"),
+        ("TAG KEYS WITH KEY IN (dc, host) WHERE host = 'old' OR host = 'a-b'", "cpu: host"),
+        ("TAG KEYS WITH KEY = host WHERE dc = 'y' AND time > 0", "cpu: host"),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn measurements_are_listed_by_policy() {
+    let all = "measurements: bare/d/short, cpu/d/short, mem/d/short, cpu/d/long";
+    check(&[
+        ("MEASUREMENTS ON *.*", all),
+        ("MEASUREMENTS ON d.*", all),
+        ("MEASUREMENTS ON d.long", "measurements: cpu/d/long"),
+        ("MEASUREMENTS ON d.autogen WITH MEASUREMENT =~ /^m/", "measurements: mem/d/short"),
+        ("MEASUREMENTS ON d.long WITH MEASUREMENT = other.short.cpu", "measurements: cpu/d/long"),
+        ("MEASUREMENTS ON *.* LIMIT 2 OFFSET 2", "measurements: mem/d/short, cpu/d/long"),
+        ("MEASUREMENTS ON *.* WHERE host = 'old'", "measurements: cpu/d/long"),
+        ("MEASUREMENTS ON d.none", ""),
+        ("MEASUREMENTS ON none.*", "database not found: none"),
     ])
     .await;
 }

@@ -12,7 +12,7 @@ use quorate_protocol::grant::Access;
 
 pub use super::destination::{DestinationUrl, InvalidUrl, without_login};
 use super::{
-    ast::{Select, Statement},
+    ast::{Select, Show, Statement},
     duration::short,
     print::{Name, quoted},
 };
@@ -27,6 +27,19 @@ pub enum Command {
     Admin(Admin),
     /// `EXPLAIN`, with or without `ANALYZE`.
     Explain(Explain),
+    /// `SHOW MEASUREMENTS ON db.rp`, `ON db.*` or `ON *.*`.
+    PolicyMeasurements(PolicyMeasurements),
+}
+
+/// Lists the measurements of some policies, each with its database and its policy.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PolicyMeasurements {
+    /// The database, or `None` for all that the caller may read.
+    pub(crate) database: Option<String>,
+    /// The policy, or `None` for all. Only a statement with a database has one.
+    pub(crate) policy: Option<String>,
+    /// The other clauses, which name no database and no policy.
+    pub(crate) show: Box<Show>,
 }
 
 /// Asks how a `SELECT` is answered. It needs the rights of that statement, but never writes.
@@ -157,7 +170,7 @@ pub enum List {
 }
 
 impl Command {
-    /// The statement, unless it is about the cluster or an `EXPLAIN`.
+    /// The statement, if this is a [`Self::Statement`].
     #[must_use]
     pub const fn as_statement(&self) -> Option<&Statement> {
         if let Self::Statement(statement) = self { Some(statement) } else { None }
@@ -178,7 +191,19 @@ impl Display for Command {
             Self::Explain(Explain { select, analyze }) => {
                 write!(f, "EXPLAIN {}{select}", if *analyze { "ANALYZE " } else { "" })
             }
+            Self::PolicyMeasurements(statement) => statement.fmt(f),
         }
+    }
+}
+
+impl Display for PolicyMeasurements {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let name = |name: Option<&str>| name.map_or("*".to_owned(), |name| Name(name).to_string());
+        let database = name(self.database.as_deref());
+        let policy = name(self.policy.as_deref());
+
+        write!(f, "SHOW MEASUREMENTS ON {database}.{policy}")?;
+        self.show.write_clauses(f)
     }
 }
 

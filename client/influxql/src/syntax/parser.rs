@@ -33,6 +33,8 @@ const MOST: usize = 100;
 const MOST_INSERTED: usize = 32 << 20;
 /// The work of reading one byte, as the meter counts it.
 const WORK_PER_BYTE: usize = 16;
+/// The advice for a [`Command`] that is no [`Statement`].
+const ONLY_AS_COMMAND: &str = "send it to a gateway, or run it with 'quorate ql'";
 
 /// Why a text is no query. The message says where, unless it names the clause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,6 +77,10 @@ pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
     let statement = |command| match command {
         Command::Statement(statement) => statement,
         Command::Admin(Admin::Show(List::Users)) => Statement::ShowUsers,
+        Command::PolicyMeasurements(_) => Statement::Unsupported(Unsupported {
+            words: "SHOW MEASUREMENTS ON db.rp".to_owned(),
+            advice: ONLY_AS_COMMAND,
+        }),
         other => {
             let text = other.to_string();
             let none = Bound::default();
@@ -83,10 +89,7 @@ pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
                 .form()
                 .map(Form::to_string)
                 .unwrap_or_default();
-            Statement::Unsupported(Unsupported {
-                words,
-                advice: "send it to a gateway, or run it with 'quorate ql'",
-            })
+            Statement::Unsupported(Unsupported { words, advice: ONLY_AS_COMMAND })
         }
     };
     commands.into_iter().map(statement).collect()
@@ -186,7 +189,7 @@ impl<'a, 'h> Parser<'a, 'h> {
             Rest::ShowPolicies => {
                 Ok(Statement::ShowPolicies { database: self.behind(Keyword::On, Self::name)? })
             }
-            Rest::ShowMeasurements => self.show(Subject::Measurements, None),
+            Rest::ShowMeasurements => return self.show_measurements(),
             Rest::ShowFieldKeys => self.show(Subject::FieldKeys, None),
             Rest::ShowTagKeys => self.show(Subject::TagKeys, None),
             Rest::CountMeasurements => self.count(Subject::Measurements),
@@ -204,6 +207,9 @@ impl<'a, 'h> Parser<'a, 'h> {
             Rest::DropMeasurement => self.drop_measurement(),
             Rest::Explain => {
                 let analyze = self.accept(Keyword::Analyze);
+                if self.is_at_word("VERBOSE") {
+                    return Err(self.wrong("EXPLAIN VERBOSE is not supported; leave out VERBOSE"));
+                }
                 self.expect(Keyword::Select)?;
                 return Ok(Command::Explain(Explain { select: self.select(0)?.into(), analyze }));
             }
@@ -235,6 +241,11 @@ impl<'a, 'h> Parser<'a, 'h> {
             Kind::Name => Ok(self.take().text.into_owned()),
             _ => Err(self.unexpected("identifier")),
         }
+    }
+
+    /// Whether this word comes next. It is a keyword only since InfluxDB 1.9 or later, so it stays a valid name here.
+    fn is_at_word(&self, word: &str) -> bool {
+        self.next.kind == Kind::Name && self.next.text.eq_ignore_ascii_case(word)
     }
 
     /// Whether a regular expression comes next, also one that does not end.

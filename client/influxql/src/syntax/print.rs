@@ -270,6 +270,13 @@ impl Display for Show {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.words())?;
         clause(f, " ON ", self.database.as_deref().map(Name))?;
+        self.write_clauses(f)
+    }
+}
+
+impl Show {
+    /// Writes the clauses behind `ON`.
+    pub(super) fn write_clauses(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match (&self.subject, self.cardinality, self.from.as_slice()) {
             (Subject::Measurements, None, [only]) => {
                 write!(f, " WITH MEASUREMENT {} {only}", comparison(&only.name, true))

@@ -47,6 +47,11 @@ impl Size {
             Command::Statement(statement) => return Self::of(statement),
             Command::Admin(Admin::CreateQuery(query)) => size.select(&query.select),
             Command::Explain(explain) => size.select(&explain.select),
+            Command::PolicyMeasurements(statement) => {
+                size.tree += block(size_of::<Show>());
+                size.texts([&statement.database, &statement.policy]);
+                size.show(&statement.show);
+            }
             Command::Admin(other) => size.tree += other.to_string().len(),
         }
         size

@@ -478,3 +478,19 @@ fn a_command_is_shown_whole_or_not_at_all() {
         }
     }
 }
+
+#[test]
+fn a_policy_with_two_copies_is_a_note_on_three_nodes_and_no_problem() {
+    let mut status = example();
+    let problems = quorate_status::problems(&status);
+    let map = Arc::make_mut(&mut status.survey.map);
+    let database = Arc::make_mut(&mut map.databases[0]);
+    Arc::make_mut(&mut database.policies[0]).replication = 2;
+
+    let advice = "'quorate rp alter telemetry ninety_days --replication 3 --existing'";
+    assert!(report(&status).contains(advice), "{}", report(&status));
+    assert_eq!(quorate_status::problems(&status), problems);
+
+    Arc::make_mut(&mut status.survey.map).nodes.truncate(2);
+    assert!(status.information().is_empty());
+}

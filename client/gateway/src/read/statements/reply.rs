@@ -258,12 +258,7 @@ impl Reply {
                 let warning = (self.options.warns && statement.changes()).then(|| {
                     format!("deprecated use of '{statement}' in a read only context, please use a POST request instead")
                 });
-                let warning = match statement {
-                    Command::Admin(Admin::CreateQuery(query)) => {
-                        query.warning(&self.options.map.borrow()).or(warning)
-                    }
-                    _ => warning,
-                };
+                let warning = statement.warning(&self.options.map.borrow()).or(warning);
                 self.encoder.end_statement(warning.as_deref(), None);
                 State::Ready
             }

@@ -1,6 +1,6 @@
 //! Chooses the format of a response from the parameters and the header `Accept`.
 //!
-//! Invariant: every request gets a format. As in InfluxDB, an unusable value selects the default.
+//! Invariant: as in InfluxDB, an unusable value selects the default, except in `time_format`.
 
 use std::num::NonZeroUsize;
 
@@ -10,14 +10,17 @@ use hyper::{
 };
 use quorate_influxql::format::{Epoch, Format, Style};
 
-use crate::http::{answer::MESSAGE_PACK, parameters::Parameters};
+use crate::http::{answer::MESSAGE_PACK, parameters::Parameters, refusal::Refusal};
 
 pub(super) const JSON: &str = "application/json";
 /// The default of `chunk_size`.
 const CHUNK_ROWS: NonZeroUsize = NonZeroUsize::new(10_000).unwrap();
 
 /// The content type of the answer, and its style.
-pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static str, Style) {
+pub(super) fn choose(
+    parameters: &Parameters,
+    headers: &HeaderMap,
+) -> Result<(&'static str, Style), Refusal> {
     let is_set = |name| parameters.get(name) == Some("true");
     let asked = preferred(headers);
     let rows = parameters.get("chunk_size").and_then(|rows| rows.parse().ok());
@@ -32,7 +35,14 @@ pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static 
         chunk_rows.map_or(Format::Json, Format::Chunked)
     };
     let epoch = parameters.get("epoch").map(Epoch::named);
-    (kind, Style { format, pretty: is_set("pretty"), epoch, marks_floats: asked == MESSAGE_PACK })
+    let text_times = match parameters.get("time_format").unwrap_or_default().trim() {
+        "" | "epoch" => false,
+        "rfc3339" => true,
+        _ => return Err(Refusal::invalid("time_format must be rfc3339 or epoch")),
+    };
+
+    let marks_floats = asked == MESSAGE_PACK;
+    Ok((kind, Style { format, pretty: is_set("pretty"), epoch, marks_floats, text_times }))
 }
 
 /// Whether the client is the Python package. It asks for MessagePack, but follows the type of the answer, and can read chunks only
@@ -76,7 +86,7 @@ mod tests {
             ("spreadsheet=true", "", (JSON, Format::Json)),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
-            let (kind, style) = choose(&Parameters::read(parameters), &headers);
+            let (kind, style) = choose(&Parameters::read(parameters), &headers).unwrap();
             assert_eq!((kind, style.format), wanted, "{parameters} {accept}");
         }
     }

@@ -38,6 +38,7 @@ impl Parser<'_, '_> {
         if !self.accept(Keyword::With) {
             return Ok(Action::CreateDatabase { policy: None, options: PolicyOptions::default() });
         }
+        self.refuse_write_limit()?;
         let clauses = [Keyword::Duration, Keyword::Name, Keyword::Replication, Keyword::Shard];
         if !clauses.iter().any(|clause| self.next.kind == Kind::Keyword(*clause)) {
             return Err(self.unexpected_word(&clauses));
@@ -47,7 +48,9 @@ impl Parser<'_, '_> {
             replication: self.behind(Keyword::Replication, Self::replication)?,
             shard_duration: self.first_shard_duration()?,
         };
-        Ok(Action::CreateDatabase { policy: self.behind(Keyword::Name, Self::name)?, options })
+        let policy = self.behind(Keyword::Name, Self::name)?;
+        self.refuse_write_limit()?;
+        Ok(Action::CreateDatabase { policy, options })
     }
 
     /// `DURATION d REPLICATION n [SHARD DURATION d] [DEFAULT]`.
@@ -59,6 +62,7 @@ impl Parser<'_, '_> {
         let shard_duration = self.first_shard_duration()?;
         let options = PolicyOptions { retention, shard_duration, replication };
         let default = self.accept(Keyword::Default);
+        self.refuse_write_limit()?;
         Ok(Action::CreatePolicy(PolicyChange { name, options, default }))
     }
 
@@ -82,11 +86,22 @@ impl Parser<'_, '_> {
                 _ => {}
             }
         }
+        self.refuse_write_limit()?;
         if given.is_empty() {
             return Err(self.unexpected_word(&clauses));
         }
         let default = given.contains(&Keyword::Default);
         Ok(Action::AlterPolicy(PolicyChange { name, options, default }))
+    }
+
+    /// Refuses `FUTURE LIMIT` or `PAST LIMIT`, if one of them comes next.
+    fn refuse_write_limit(&self) -> Parsed<()> {
+        match ["FUTURE", "PAST"].into_iter().find(|word| self.is_at_word(word)) {
+            Some(word) => Err(self.wrong(&format!(
+                "{word} LIMIT is not supported, because a policy has no write limits; leave out the clause"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// `[SHARD DURATION d]` of a new policy, where 0 is the same as none.

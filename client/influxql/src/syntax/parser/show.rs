@@ -5,8 +5,12 @@
 
 use super::{Parsed, Parser};
 use crate::syntax::{
-    ast::{Cardinality, Keys, Matcher, Measurement, Page, Show, Statement, Subject},
-    token::{Keyword, Symbol},
+    admin::{Command, PolicyMeasurements},
+    ast::{
+        Cardinality, Expr, Keys, Matcher, Measurement, Operator, Page, Pattern, Show, Statement,
+        Subject, Unsupported,
+    },
+    token::{Keyword, Kind, Symbol},
 };
 
 impl Parser<'_, '_> {
@@ -29,16 +33,58 @@ impl Parser<'_, '_> {
         self.show(Subject::TagValues(Keys::Among(Vec::new())), cardinality)
     }
 
+    /// `SHOW MEASUREMENTS`, whose `ON` may also have a policy and wildcards.
+    pub(super) fn show_measurements(&mut self) -> Parsed<Command> {
+        if !self.accept(Keyword::On) {
+            return self.show(Subject::Measurements, None).map(Command::Statement);
+        }
+
+        let database = self.name_or_wildcard()?;
+        let has_policy = self.accept(Symbol::Dot);
+        let policy = if has_policy { self.name_or_wildcard()? } else { None };
+        let mut show = Box::new(self.clauses(Subject::Measurements, None)?);
+
+        if database.is_none() && (!has_policy || policy.is_some()) {
+            let place = if has_policy { "*.rp" } else { "*" };
+            return Ok(Command::Statement(Statement::Unsupported(Unsupported {
+                words: format!("SHOW MEASUREMENTS ON {place}"),
+                advice: "write ON *.*, or name a database",
+            })));
+        }
+        if !has_policy {
+            show.database = database;
+            return Ok(Command::Statement(Statement::Show(show)));
+        }
+
+        // As in InfluxDB, only `ON` says where the statement looks.
+        for measurement in &mut show.from {
+            measurement.database = None;
+            measurement.policy = None;
+        }
+        Ok(Command::PolicyMeasurements(PolicyMeasurements { database, policy, show }))
+    }
+
+    /// A name, or `None` for `*`.
+    fn name_or_wildcard(&mut self) -> Parsed<Option<String>> {
+        if self.accept(Symbol::Times) { Ok(None) } else { self.name().map(Some) }
+    }
+
     pub(super) fn show(
         &mut self,
-        mut subject: Subject,
+        subject: Subject,
         cardinality: Option<Cardinality>,
     ) -> Parsed<Statement> {
+        let database = self.behind(Keyword::On, Self::name)?;
+        let show = Show { database, ..self.clauses(subject, cardinality)? };
+        Ok(Statement::Show(Box::new(show)))
+    }
+
+    /// The clauses behind `ON`.
+    fn clauses(&mut self, mut subject: Subject, cardinality: Option<Cardinality>) -> Parsed<Show> {
         let lists = |wanted: Subject| cardinality.is_none() && subject == wanted;
         let names = lists(Subject::Measurements);
         let fields = lists(Subject::FieldKeys);
         let tags = lists(Subject::TagKeys);
-        let database = self.behind(Keyword::On, Self::name)?;
         let from = if names {
             self.behind(Keyword::With, Self::with_measurement)?.map(|only| vec![only])
         } else {
@@ -47,15 +93,20 @@ impl Parser<'_, '_> {
         if let Subject::TagValues(keys) = &mut subject {
             *keys = self.with_key()?;
         }
-        let condition = if fields { None } else { self.behind(Keyword::Where, Self::expression)? };
+        let has_keys = tags && self.next.kind == Kind::Keyword(Keyword::With);
+        let keys = if has_keys { Some(self.with_key()?) } else { None };
+        let mut condition =
+            if fields { None } else { self.behind(Keyword::Where, Self::expression)? };
+        if let Some(keys) = keys {
+            condition = Some(restrict_keys(condition, keys));
+        }
         let group_by = if cardinality.is_some() { self.group_by()? } else { Vec::new() };
         self.behind(Keyword::Order, Self::order)?;
         let rows = self.page(Keyword::Limit, Keyword::Offset)?;
         let series =
             if tags { self.page(Keyword::Slimit, Keyword::Soffset)? } else { Page::default() };
         let from = from.unwrap_or_default();
-        let show = Show { subject, cardinality, database, from, condition, group_by, rows, series };
-        Ok(Statement::Show(Box::new(show)))
+        Ok(Show { subject, cardinality, database: None, from, condition, group_by, rows, series })
     }
 
     fn cardinality(&mut self) -> Parsed<Option<Cardinality>> {
@@ -94,5 +145,34 @@ impl Parser<'_, '_> {
         } else {
             Err(self.unexpected("IN, =, =~"))
         }
+    }
+}
+
+/// Adds the `WITH KEY` of `SHOW TAG KEYS` to its condition. As in InfluxDB, the clause is short for a test of `_tagKey`.
+fn restrict_keys(condition: Option<Expr>, keys: Keys) -> Expr {
+    let (op, wanted) = match keys {
+        Keys::Except(Matcher::Name(name)) => (Operator::NotEqual, Expr::Text(name)),
+        Keys::Except(Matcher::Regex(pattern)) => (Operator::MatchesNot, Expr::Regex(pattern)),
+        Keys::Among(keys) => match keys.as_slice() {
+            [Matcher::Name(name)] => (Operator::Equal, Expr::Text(name.clone())),
+            [Matcher::Regex(pattern)] => (Operator::Matches, Expr::Regex(pattern.clone())),
+            several => {
+                let names = several.iter().filter_map(|key| match key {
+                    Matcher::Name(name) => Some(name.as_str()),
+                    Matcher::Regex(_) => None,
+                });
+                (Operator::Matches, Expr::Regex(Pattern::of_values(names)))
+            }
+        },
+    };
+    let test = Expr::binary(op, Expr::Name { name: "_tagKey".to_owned(), cast: None }, wanted);
+
+    match condition {
+        None => test,
+        Some(Expr::And(mut parts)) => {
+            parts.push(test);
+            Expr::And(parts)
+        }
+        Some(other) => Expr::And(vec![other, test]),
     }
 }

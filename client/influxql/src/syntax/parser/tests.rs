@@ -297,3 +297,30 @@ fn unsupported_statements_say_what_to_do() {
     }
     assert!(advice("EXPLAIN SELECT a FROM b").contains("'quorate ql'"));
 }
+
+#[test]
+fn the_additions_of_later_versions_are_read_or_refused_by_name() {
+    for text in [
+        "SHOW MEASUREMENTS ON *.* WHERE a = 'b' LIMIT 2",
+        "SHOW MEASUREMENTS ON a.* WITH MEASUREMENT =~ /c/",
+        "SHOW MEASUREMENTS ON \"*\".\"b c\"",
+        "SELECT verbose, past FROM future",
+    ] {
+        assert_eq!(parse_commands(text, &Bound::default()).unwrap()[0].to_string(), text);
+    }
+
+    for (text, words) in [
+        ("EXPLAIN VERBOSE SELECT a FROM b", "EXPLAIN VERBOSE"),
+        ("EXPLAIN ANALYZE verbose SELECT a FROM b", "EXPLAIN VERBOSE"),
+        ("CREATE DATABASE a WITH PAST LIMIT 1h", "PAST LIMIT"),
+        ("CREATE DATABASE a WITH DURATION 1d FUTURE LIMIT 1h NAME b", "FUTURE LIMIT"),
+        (
+            "CREATE RETENTION POLICY a ON b DURATION 1d REPLICATION 1 DEFAULT past limit 1h",
+            "PAST LIMIT",
+        ),
+        ("ALTER RETENTION POLICY a ON b FUTURE LIMIT 1h", "FUTURE LIMIT"),
+    ] {
+        let error = read(text).unwrap_err();
+        assert!(error.starts_with(&format!("{words} is not supported")), "{text}: {error}");
+    }
+}

@@ -1,0 +1,66 @@
+//! Refuses an `ALTER RETENTION POLICY` that InfluxDB would refuse, if it would delete points here.
+//!
+//! Invariant: a statement that shortens no retention is never refused here.
+
+use std::time::Duration;
+
+use quorate_client::{Client, PolicyOptions, admin::Policy};
+
+use super::{HOUR, spec};
+use crate::{Name, ast::PolicyChange, error::Error, syntax::duration::short};
+
+/// Whether a statement may shorten a retention to under an hour, although the policy has older groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ShortRetentions {
+    Allowed,
+    /// For callers that cannot be asked first, and that may write `12m` for twelve months.
+    Refused,
+}
+
+/// The retention that these settings give a policy, in ns, if it is shorter than the present one.
+pub(super) fn shorter_retention(policy: &Policy, options: &PolicyOptions) -> Option<u64> {
+    // A duration of 0 keeps points forever.
+    let duration = spec(&policy.name, options).duration;
+    let is_shorter = duration > 0 && (policy.duration == 0 || duration < policy.duration);
+    is_shorter.then_some(duration)
+}
+
+/// Checks a change of `policy`, which the statement may have named by its alias.
+pub(super) async fn check(
+    client: &Client,
+    database: &str,
+    policy: &Policy,
+    change: &PolicyChange,
+    short_retentions: ShortRetentions,
+) -> Result<(), Error> {
+    let Some(retention_ns) = shorter_retention(policy, &change.options) else { return Ok(()) };
+    let name = Name(&policy.name);
+    let database = Name(database);
+
+    if policy.name != change.name {
+        return Err(Error::statement(format!(
+            "retention policy not found: {}; the default policy of {database} is {name}, and a \
+             statement must use that name to shorten its retention, which deletes older points",
+            change.name
+        )));
+    }
+
+    let retention = Duration::from_nanos(retention_ns);
+    if short_retentions == ShortRetentions::Allowed || retention >= HOUR {
+        return Ok(());
+    }
+
+    // Either clock may be behind, and the later one finds more groups.
+    let trusted_ns = client.admin().trusted_time(client.options().timeout).await;
+    let now_ns = client.env().clock.wall_ns().max(trusted_ns.unwrap_or(0));
+    let horizon = i128::from(now_ns) - i128::from(retention_ns);
+    if policy.groups.iter().any(|group| i128::from(group.start) < horizon) {
+        return Err(Error::statement(format!(
+            "retention policy duration must be at least 1h0m0s, because {} would delete the older \
+             points of {name} ON {database}; m means minutes, so write months as days, such as \
+             365d; if you mean to delete them, use 'quorate rp alter' with --retention",
+            short(retention)
+        )));
+    }
+    Ok(())
+}

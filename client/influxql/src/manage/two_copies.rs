@@ -1,0 +1,42 @@
+//! Warns of a policy with two copies, which programs ask for because a single InfluxDB ignores the number.
+//!
+//! Invariant: the warning follows the policy as it is, so a statement that has matched three copies gets none.
+
+use quorate_client::ClusterMap;
+use quorate_protocol::shell;
+
+use super::settings;
+use crate::{Command, Statement, admin::Admin, ast::Manage, source};
+
+/// Says what two copies mean for a policy, and how it gets three.
+#[must_use]
+pub fn two_copies_warning(database: &str, policy: &str) -> String {
+    let arguments = shell::arguments(&[database, policy], "--replication 3 --existing");
+    format!(
+        "policy {policy:?} of database {database:?} keeps two copies, and a quorum needs both, so \
+         its writes and reads stop while a node with a copy is down; \
+         'quorate rp alter {arguments}' gives it three"
+    )
+}
+
+impl Command {
+    /// What its author should know after the statement has succeeded, and has led to this map.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn warning(&self, map: &ClusterMap) -> Option<String> {
+        match self {
+            Self::Admin(Admin::CreateQuery(query)) => query.warning(map),
+            Self::Statement(Statement::Manage(statement)) => warning(statement, map),
+            _ => None,
+        }
+    }
+}
+
+fn warning(statement: &Manage, map: &ClusterMap) -> Option<String> {
+    let (name, options) = settings(&statement.action)?;
+    let database = map.database_named(&statement.database)?;
+    let policy = source::policy(database, name).ok()?;
+
+    let has_got_two = options.replication == Some(2) && policy.replication == 2;
+    has_got_two.then(|| two_copies_warning(&database.name, &policy.name))
+}

@@ -1,0 +1,129 @@
+//! The statements about retention policies that programs for InfluxDB send.
+//!
+//! Invariant: a statement that InfluxDB refuses deletes no points, and one that it accepts at each start is accepted here.
+
+use std::net::SocketAddr;
+
+use quorate_client::Client;
+use quorate_gateway::GatewayConfig;
+use quorate_tests::harness::{
+    limit::simulated,
+    ql::{put, ql, try_ql},
+};
+
+use super::{
+    distance::{gateway, one_node},
+    http::ask,
+    queries::query,
+};
+
+/// The result of a statement, as JSON.
+async fn send(gateway: SocketAddr, text: &str) -> String {
+    let answer = ask(gateway, &query("POST", text, "")).await.unwrap();
+    assert_eq!(answer.status, 200, "{text}: {}", answer.text());
+    answer.json()["results"][0].to_string()
+}
+
+/// Sends a statement that must succeed without a warning.
+async fn run(gateway: SocketAddr, text: &str) {
+    assert_eq!(send(gateway, text).await, r#"{"statement_id":0}"#, "{text}");
+}
+
+async fn policies(client: &Client) -> String {
+    ql(client, "SHOW RETENTION POLICIES").await
+}
+
+#[test]
+fn the_alias_autogen_shortens_no_retention() {
+    simulated(async {
+        let (cluster, client) = one_node(12_101).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let addr = gateway.addr();
+        let alter = "ALTER RETENTION POLICY autogen ON metrics";
+        let before = policies(&client).await;
+
+        let shorten = format!("{alter} DURATION 30d REPLICATION 2 SHARD DURATION 1d");
+        let words =
+            r#"retention policy not found: autogen; the default policy of metrics is "default""#;
+        assert!(try_ql(&client, &shorten).await.unwrap_err().starts_with(words));
+        assert!(send(addr, &shorten).await.contains("retention policy not found: autogen"));
+        assert_eq!(policies(&client).await, before);
+
+        run(addr, "ALTER RETENTION POLICY \"default\" ON metrics DURATION 30d").await;
+        for settings in ["DURATION 30d", "DURATION 60d", "SHARD DURATION 1d DEFAULT"] {
+            run(addr, &format!("{alter} {settings}")).await;
+        }
+        assert!(send(addr, &format!("{alter} DURATION 59d")).await.contains("not found"));
+        assert_eq!(policies(&client).await, "default 1440h0m0s 24h0m0s 1 true");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn http_shortens_no_retention_to_minutes_if_that_deletes_points() {
+    simulated(async {
+        let (cluster, client) = one_node(12_102).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let addr = gateway.addr();
+        let alter = |name: &str, duration: &str| {
+            format!("ALTER RETENTION POLICY {name} ON metrics DURATION {duration}")
+        };
+        run(addr, "CREATE RETENTION POLICY old ON metrics DURATION INF REPLICATION 1").await;
+        run(addr, "CREATE RETENTION POLICY empty ON metrics DURATION INF REPLICATION 1").await;
+        put(&client, "old", "m v=1 1000").await.unwrap();
+
+        let before = policies(&client).await;
+        for duration in ["12m", "59m DEFAULT"] {
+            let result = send(addr, &alter("old", duration)).await;
+            assert!(result.contains("at least 1h0m0s"), "{result}");
+            assert!(result.contains("'quorate rp alter'"), "{result}");
+        }
+        assert_eq!(policies(&client).await, before);
+
+        run(addr, &alter("empty", "12m")).await;
+        run(addr, &alter("old", "1h")).await;
+        ql(&client, &alter("old", "12m")).await;
+        run(addr, &alter("old", "12m")).await;
+        run(addr, &alter("old", "30m")).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn statements_that_are_repeated_at_each_start_match_an_imported_policy() {
+    simulated(async {
+        let (cluster, client) = one_node(12_103).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let addr = gateway.addr();
+        let policy = "CREATE RETENTION POLICY p ON metrics";
+
+        for create in [policy, "CREATE DATABASE other WITH"] {
+            run(addr, &format!("{create} DURATION 30d REPLICATION 3 SHARD DURATION 1h")).await;
+            run(addr, &format!("{create} DURATION 30d REPLICATION 2 SHARD DURATION 30m")).await;
+
+            for settings in [
+                "DURATION 90d REPLICATION 2",
+                "DURATION 30d REPLICATION 4",
+                "DURATION 30d REPLICATION 1 SHARD DURATION 2h",
+            ] {
+                let result = send(addr, &format!("{create} {settings}")).await;
+                assert!(result.contains("retention policy already exists"), "{result}");
+                assert!(
+                    result.contains("DURATION 30d REPLICATION 3 SHARD DURATION 1h"),
+                    "{result}"
+                );
+            }
+        }
+
+        // A new policy gets what its statement says.
+        let two =
+            "CREATE RETENTION POLICY q ON metrics DURATION 1d REPLICATION 2 SHARD DURATION 30m";
+        for text in [two, two, "ALTER RETENTION POLICY p ON metrics REPLICATION 2"] {
+            let result = send(addr, text).await;
+            assert!(result.contains("keeps two copies") && !result.contains("error"), "{result}");
+        }
+        let listed = policies(&client).await;
+        assert!(listed.ends_with("p 720h0m0s 1h0m0s 2 false\nq 24h0m0s 30m0s 2 false"), "{listed}");
+        cluster.finish().await;
+    });
+}
