@@ -35,6 +35,7 @@
 mod backpressure;
 mod budget;
 mod call;
+mod conflict;
 mod converged;
 mod copy;
 mod covered;
@@ -64,6 +65,8 @@ pub use quorate_protocol::{
 };
 
 use self::call::Call;
+#[doc(hidden)]
+pub use self::conflict::TypeConflict;
 pub use self::sent::Sent;
 pub(crate) use self::{
     call::{Full, interrupted, write},

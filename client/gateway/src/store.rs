@@ -38,7 +38,7 @@ mod shared_writers;
 mod small_writes;
 pub(crate) mod spare_batches;
 
-pub(crate) use reasons::{Conflict, FieldTypes, Line, Rejected, quoted};
+pub(crate) use reasons::{Conflict, FieldTypes, Line, Rejected, Target, quoted};
 
 /// Larger batches are not shared, however few points they have, because other requests would wait for their bytes.
 const SHARED_BYTES: usize = 256 << 10;
@@ -262,15 +262,13 @@ fn reason(
     code: Code,
     detail: &str,
     point: Option<&Point>,
-) -> String {
+) -> reasons::Reason {
     let map = client.map();
-    let known = map.schema_named(&to.database, to.policy.as_deref());
-    point.and_then(|point| reasons::of(code, point, known, to.convert_integers)).unwrap_or_else(
-        || match detail {
-            "" => code.to_string(),
-            detail => format!("{code}: {detail}"),
-        },
-    )
+    let own = point.and_then(|point| reasons::of(code, point, Target { map: &map, to }));
+    own.unwrap_or_else(|| match detail {
+        "" => code.to_string().into(),
+        detail => format!("{code}: {detail}").into(),
+    })
 }
 
 /// Looks up a destination in a map. `autogen` means the default policy, unless a policy has that name.

@@ -17,12 +17,10 @@ use quorate_protocol::{
     change::NewField,
     code::Code,
     id::{Epoch, GroupId, NodeId, ShardId},
-    map::{Database, Field, Group, Policy, Schema},
-    schema::FieldType,
-    shell,
+    map::{Database, Group, Policy, Schema},
 };
 
-use super::{dropped_fields::Drops, new_fields::choose, rows::with_duplicates};
+use super::{TypeConflict, dropped_fields::Drops, new_fields::choose, rows::with_duplicates};
 use crate::{
     error::{Certainty, FailedRows, RowId},
     receipt::Dropped,
@@ -133,13 +131,6 @@ fn fates(
     router: &mut Router<'_>,
 ) -> Option<Vec<Fate>> {
     let known = schema.measurement(measurement.name());
-    // A policy without its own field list uses the list of its database. A conflicting field may then belong to another
-    // policy.
-    let is_shared = || {
-        let shared = database.schema().measurement(measurement.name());
-        database.policies.len() > 1
-            && known.zip(shared).is_some_and(|(own, shared)| std::ptr::eq(own, shared))
-    };
     let is_wanted =
         |row: usize| only.is_none_or(|only| only[index].binary_search(&(row as u32)).is_ok());
     let id = |row: usize| RowId { measurement: index as u32, row: row as u32 };
@@ -171,15 +162,16 @@ fn fates(
         }
         match field {
             Some(field) if !rows.is_empty() => {
-                let detail = conflict(
+                let conflict = TypeConflict {
                     database,
-                    router.policy,
-                    is_shared(),
-                    measurement,
+                    policy: router.policy,
+                    schema,
+                    measurement: measurement.name(),
                     field,
-                    column.kind(),
-                    rules.convert_integers,
-                );
+                    given: column.kind(),
+                };
+                let advice = conflict.advice_for_sender(rules.convert_integers);
+                let detail = format!("{}; {advice}", conflict.describe());
                 router.refuse(rows, Code::TypeConflict, detail);
             }
             Some(_) => {}
@@ -210,61 +202,6 @@ fn fates(
         }
     }
     Some(fates)
-}
-
-/// Describes a type conflict, and says how to resolve it.
-fn conflict(
-    database: &Database,
-    policy: &Policy,
-    is_shared: bool,
-    measurement: &MeasurementBuilder,
-    field: &Field,
-    given: FieldType,
-    convert_integers: bool,
-) -> String {
-    let [of, name] = [measurement.name(), &field.name].map(|name| String::from_utf8_lossy(name));
-    // The message suggests a command, which people will paste into a shell. So names with special characters are
-    // replaced by placeholders.
-    let is_plain = |name: &&str| {
-        let is_safe =
-            |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
-        name.chars().all(is_safe)
-    };
-    // The command names the policy first, so that a truncated message never shows a command that would affect all
-    // policies.
-    let words = [
-        (&*policy.name, "POLICY"),
-        (&*database.name, "DB"),
-        (&*of, "MEASUREMENT"),
-        (&*name, "FIELD"),
-    ];
-    let [policy_word, database_word, measurement_word, field_word] =
-        words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other));
-    let in_policy = shell::option("--rp", policy_word);
-    let operands = shell::arguments(&[database_word, measurement_word, field_word], "");
-    let drop_advice =
-        format!("'quorate drop-field {in_policy} {operands}' deletes its values in this policy");
-    let is_integer = |kind| matches!(kind, FieldType::Integer | FieldType::Unsigned);
-    let is_numeric = is_integer(field.kind) || field.kind == FieldType::Float;
-    let advice = if convert_integers && is_integer(given) && is_numeric {
-        "the field's type cannot hold this integer exactly, so write it to another field".to_owned()
-    } else if (field.kind, given) == (FieldType::Integer, FieldType::Unsigned) {
-        "write it as signed: with the suffix i in line protocol, and as an i64 or with #[point(signed)] in Rust".to_owned()
-    } else if (field.kind, given) == (FieldType::Unsigned, FieldType::Integer) {
-        "write it as unsigned: with the suffix u in line protocol, and as a u64 in Rust".to_owned()
-    } else if is_shared {
-        "the policies of this database share their types until an upgrade of all nodes has separated them".to_owned()
-    } else if convert_integers && is_integer(field.kind) && given == FieldType::Float {
-        format!(
-            "after 'quorate rewrite --as float {in_policy} {} {} {}', it accepts both; {drop_advice} instead",
-            shell::option("--measurement", measurement_word),
-            shell::option("--field", field_word),
-            shell::operand(database_word)
-        )
-    } else {
-        format!("{drop_advice}, and frees its type; 'quorate rewrite --as TYPE' converts them")
-    };
-    format!("field {name:?} of {of:?} is {}, not {}; {advice}", field.kind.name(), given.name())
 }
 
 struct Router<'a> {

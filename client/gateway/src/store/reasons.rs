@@ -4,16 +4,20 @@
 use std::collections::HashMap;
 
 use quorate_client::{
-    Code, Point,
+    ClusterMap, Code, Point,
     error::Certainty,
     protocol::map::Schema,
     protocol::{point::key::SeriesName, schema::FieldType},
+    write::TypeConflict,
 };
 
+use super::Destination;
 use crate::http::causes::{Cause, Tallies};
 
 /// Reasons that are told; the rest are counted.
 const MOST: usize = 20;
+/// The most pieces of advice in an answer.
+const MOST_ADVICE: usize = 3;
 /// Bytes of a name that are quoted.
 const QUOTED: usize = 256;
 /// Times before this one, a month after 1970 began in ns, are those of senders that meant seconds, milliseconds or
@@ -25,10 +29,33 @@ const MOST_NEW: usize = 16_384;
 const OLD: &str = "points beyond retention policy";
 const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
 const DOUBT_HINT: &str = "; some of these points may be stored all the same, because a node may have taken them before they were refused";
-const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type; 'quorate rewrite --as TYPE' converts them";
-const FLOAT_HINT: &str = "; to accept both floats and integers, pause the field's senders and run 'quorate rewrite --as float --rp POLICY --measurement MEASUREMENT --field FIELD DB'; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes its values in that policy instead";
-const INEXACT_HINT: &str =
-    "; line protocol converts an integer only if the field's type holds it exactly";
+
+/// Why a point was refused.
+pub(crate) struct Reason {
+    /// The words of InfluxDB, where that has any.
+    text: String,
+    /// What to do about it. An answer has this behind all reasons, so that clients find the words that they know.
+    advice: Option<String>,
+}
+
+impl From<String> for Reason {
+    fn from(text: String) -> Self {
+        Self { text, advice: None }
+    }
+}
+
+/// The policy that a request writes to, as a map has it.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) map: &'a ClusterMap,
+    pub(crate) to: &'a Destination,
+}
+
+impl<'a> Target<'a> {
+    fn schema(self) -> Schema<'a> {
+        self.map.schema_named(&self.to.database, self.to.policy.as_deref()).unwrap_or_default()
+    }
+}
 
 /// A line of a request.
 #[derive(Clone, Copy, Debug)]
@@ -41,13 +68,14 @@ pub(crate) struct Line<'a> {
 /// Why the type of a field does not fit.
 pub(crate) enum Conflict {
     /// The policy has the field with another type.
-    Stored(String),
+    Stored(Reason),
     /// An earlier line gives a new field another type. Only the sender may see the `answer`, which quotes the values.
     Lines { answer: String, report: String },
 }
 
 /// The types that the fields of a policy would have after the points of a request that were taken so far.
 pub(crate) struct FieldTypes<'a> {
+    target: Target<'a>,
     schema: Schema<'a>,
     /// By measurement.
     new: HashMap<Vec<u8>, NewFields<'a>>,
@@ -58,14 +86,15 @@ pub(crate) struct FieldTypes<'a> {
 type NewFields<'a> = HashMap<Vec<u8>, (FieldType, Line<'a>)>;
 
 impl<'a> FieldTypes<'a> {
-    pub(crate) fn new(schema: Schema<'a>) -> Self {
-        Self { schema, new: HashMap::new(), count: 0 }
+    pub(crate) fn new(target: Target<'a>) -> Self {
+        Self { target, schema: target.schema(), new: HashMap::new(), count: 0 }
     }
 
     /// Takes the new fields of the point of a line, or else returns its conflict.
     pub(crate) fn take(&mut self, point: &Point, line: Line<'a>) -> Option<Conflict> {
         let measurement = SeriesName::parse(point.key()).measurement;
-        let stored = stored_conflict(self.schema, &measurement, point, true).map(Conflict::Stored);
+        let stored =
+            stored_conflict(self.target, self.schema, &measurement, point).map(Conflict::Stored);
         if let Some(conflict) = stored.or_else(|| self.disagreement(&measurement, point, line)) {
             return Some(conflict);
         }
@@ -108,38 +137,32 @@ impl<'a> FieldTypes<'a> {
 
 /// The field of a point that the policy has with another type, as InfluxDB says it.
 fn stored_conflict(
+    target: Target<'_>,
     schema: Schema<'_>,
     measurement: &[u8],
     point: &Point,
-    convert_integers: bool,
-) -> Option<String> {
+) -> Option<Reason> {
+    let Target { map, to } = target;
     point.fields().iter().find_map(|(field, value)| {
         let known = schema.field(measurement, field)?.kind;
         let given = value.field_type();
-        let is_converted = convert_integers && value.as_ref().convert_to(known).is_some();
-        (known != given && !is_converted).then(|| {
-            format!(
-                "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
-                String::from_utf8_lossy(field),
-                String::from_utf8_lossy(measurement),
-                given.name(),
-                known.name()
-            )
-        })
-    })
-}
-
-/// The advice for a reason that is a type conflict.
-fn type_hints(reason: &str) -> &'static [&'static str] {
-    let Some(conflict) = reason.strip_prefix(Code::TypeConflict.text()) else { return &[] };
-    let (_, types) = conflict.rsplit_once(" is type ").unwrap_or_default();
-    match types.split_once(", already exists as type ") {
-        Some(("float", "integer" | "unsigned")) => &[FLOAT_HINT],
-        Some(("integer" | "unsigned", "float" | "integer" | "unsigned")) => {
-            &[INEXACT_HINT, TYPE_HINT]
+        let is_converted = to.convert_integers && value.as_ref().convert_to(known).is_some();
+        if known == given || is_converted {
+            return None;
         }
-        _ => &[TYPE_HINT],
-    }
+
+        let text = format!(
+            "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
+            String::from_utf8_lossy(field),
+            String::from_utf8_lossy(measurement),
+            given.name(),
+            known.name()
+        );
+        let policy = to.policy.as_deref();
+        let conflict = TypeConflict::find(map, &to.database, policy, measurement, field, given);
+        let advice = conflict.map(|conflict| conflict.advice_for_sender(to.convert_integers));
+        Some(Reason { text, advice })
+    })
 }
 
 /// Points that the cluster will never take.
@@ -149,6 +172,8 @@ pub(crate) struct Rejected {
     /// Different ones, in order.
     reasons: Vec<String>,
     more: usize,
+    /// The advice for the first conflicts of types. Different ones, in order.
+    advice: Vec<String>,
     /// Points that are older than their policy keeps, and whether all of them may have been sent in another unit.
     old: usize,
     old_is_early: bool,
@@ -175,13 +200,27 @@ impl Rejected {
         }
     }
 
+    fn advise(&mut self, advice: String) {
+        if self.advice.len() < MOST_ADVICE && !self.advice.contains(&advice) {
+            self.advice.push(advice);
+        }
+    }
+
     /// Takes in points that did not even reach the cluster. The reason is put into words only if it will be told.
-    pub(crate) fn refuse(&mut self, cause: Cause, points: usize, reason: impl FnOnce() -> String) {
+    pub(crate) fn refuse<R: Into<Reason>>(
+        &mut self,
+        cause: Cause,
+        points: usize,
+        reason: impl FnOnce() -> R,
+    ) {
         self.points += points;
         if self.reasons.len() < MOST || !self.tallies.has(cause) {
-            let reason = reason();
-            self.tallies.add(cause, points, || reason.clone());
-            self.note(reason);
+            let Reason { text, advice } = reason().into();
+            self.tallies.add(cause, points, || text.clone());
+            self.note(text);
+            if let Some(advice) = advice {
+                self.advise(advice);
+            }
         } else {
             self.tallies.add(cause, points, String::new);
             self.more += 1;
@@ -232,6 +271,7 @@ impl Rejected {
         self.more += other.more;
         self.certainty = self.certainty.max(other.certainty);
         other.reasons.into_iter().for_each(|reason| self.note(reason));
+        other.advice.into_iter().for_each(|advice| self.advise(advice));
         for tally in other.tallies.0 {
             self.tallies.add(tally.cause, tally.points, || tally.why);
         }
@@ -243,7 +283,11 @@ impl Rejected {
         for tally in &mut losses.0 {
             match tally.cause {
                 Cause::Expired if self.old_is_early => tally.why.push_str(UNIT_HINT),
-                Cause::TypeConflict => tally.why.push_str(&type_hints(&tally.why).concat()),
+                Cause::TypeConflict if tally.why.starts_with(Code::TypeConflict.text()) => {
+                    if let Some(advice) = self.advice.first() {
+                        tally.why += &format!("; {advice}");
+                    }
+                }
                 _ => {}
             }
         }
@@ -268,10 +312,8 @@ impl Rejected {
         if self.old > 0 && self.old_is_early {
             hint.push_str(UNIT_HINT);
         }
-        for advice in [FLOAT_HINT, INEXACT_HINT, TYPE_HINT] {
-            if self.reasons.iter().any(|reason| type_hints(reason).contains(&advice)) {
-                hint.push_str(advice);
-            }
+        for advice in &self.advice {
+            hint += &format!("; {advice}");
         }
         if self.may_be_stored() {
             hint.push_str(DOUBT_HINT);
@@ -290,20 +332,18 @@ pub(crate) fn quoted(name: &[u8]) -> String {
 }
 
 /// Why a point was refused, where the point itself says more than the node that refused it: which one it is.
-pub(super) fn of(
-    code: Code,
-    point: &Point,
-    known: Option<Schema<'_>>,
-    convert_integers: bool,
-) -> Option<String> {
+pub(super) fn of(code: Code, point: &Point, target: Target<'_>) -> Option<Reason> {
+    if code != Code::TypeConflict {
+        return naming(code, point).map(Reason::from);
+    }
+    let measurement = SeriesName::parse(point.key()).measurement;
+    stored_conflict(target, target.schema(), &measurement, point)
+}
+
+/// A reason that names the series of its point.
+fn naming(code: Code, point: &Point) -> Option<String> {
     let series = || quoted(point.key());
     match code {
-        Code::TypeConflict => stored_conflict(
-            known?,
-            &SeriesName::parse(point.key()).measurement,
-            point,
-            convert_integers,
-        ),
         Code::SeriesLimit => Some(format!("{code} (max_series_per_database): '{}'", series())),
         Code::Deleted => Some(format!(
             "{code}: '{}' at {} ns was written before a deletion of it; send it again if it is wanted",
@@ -362,9 +402,9 @@ mod tests {
                 "time too far in the future: 'cpu,host=h5' at 7 ns; check the precision of the times",
             ),
         ] {
-            assert_eq!(of(code, &point, None, true).as_deref(), Some(reason));
+            assert_eq!(naming(code, &point).as_deref(), Some(reason));
         }
-        assert_eq!(of(Code::LimitExceeded, &point, None, true), None);
+        assert_eq!(naming(Code::LimitExceeded, &point), None);
     }
 
     #[test]

@@ -10,7 +10,6 @@ use quorate_client::{
     Batch, Point,
     line::{self, LineError, Options, Portion, Precision, Reason},
     protocol::{
-        map::Schema,
         point::key::SeriesName,
         text::{clean, counted},
     },
@@ -32,7 +31,7 @@ use crate::{
     request::{Request, destination},
     shared::Shared,
     store::{
-        Conflict, FieldTypes, Line, Rejected, quoted,
+        Conflict, FieldTypes, Line, Rejected, Target, quoted,
         spare_batches::{Loan, MIN_REQUEST_BYTES, SpareBatches},
     },
 };
@@ -76,7 +75,7 @@ pub(crate) async fn write(
         let map = shared.store.client().map();
         let to = to.clone();
         body::work(length, move || {
-            Lines::new(&text, settings).check(map.schema_named(&to.database, to.policy.as_deref()))
+            Lines::new(&text, settings).check(Target { map: &map, to: &to })
         })
         .await?;
     }
@@ -207,8 +206,8 @@ impl<'a> Lines<'a> {
 
     /// Parses the rest of the text, and notes its conflicts of types. Returns whether lines disagree with each other. Those
     /// are named rightly only if each batch has one line.
-    fn note_conflicts(&mut self, schema: Schema<'_>) -> bool {
-        let mut types = FieldTypes::new(schema);
+    fn note_conflicts(&mut self, target: Target<'_>) -> bool {
+        let mut types = FieldTypes::new(target);
         let mut number = 1;
         let mut disagree = false;
         loop {
@@ -233,15 +232,14 @@ impl<'a> Lines<'a> {
     }
 
     /// Parses the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
-    fn check(mut self, schema: Option<Schema<'_>>) -> Result<(), Refusal> {
+    fn check(mut self, target: Target<'_>) -> Result<(), Refusal> {
         let text = self.rest;
         let mut settings = self.settings;
-        let schema = schema.unwrap_or_default();
-        if self.note_conflicts(schema) {
+        if self.note_conflicts(target) {
             // A batch does not know the lines of its points, so the text is read again, a line at a time.
             settings.portion.bytes = 1;
             self = Self::new(text, settings);
-            self.note_conflicts(schema);
+            self.note_conflicts(target);
         }
         let faults = self.faults();
         if faults.is_empty() {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use quorate_protocol::{
     id::{DatabaseId, FieldId, PolicyId},
-    map::{Measurement, Shard},
+    map::{Field, Measurement, Shard},
     point::{Point, Value},
+    schema::FieldType,
 };
 
 use super::*;
@@ -147,29 +148,33 @@ fn a_row_waits_for_a_refused_one_of_its_series_and_time() {
 }
 
 #[test]
-fn a_conflict_names_a_command_that_is_safe_to_paste() {
+fn a_conflict_blames_the_sender_first_and_names_a_conversion_only_where_it_fits() {
     let mut database = database(0);
-    let batch = batch(&[("a", "f", Value::Integer(1), 5)]);
-    assert!(
-        run(&database, &batch, 1).refused[0]
-            .detail
-            .contains("'quorate drop-field --rp default db m f'")
-    );
+    let batch = batch(&[("a", "f", Value::from("unavailable"), 5)]);
+    let text = &run(&database, &batch, 1).refused[0].detail;
+    assert!(text.contains("; correct the sender") && !text.contains("quorate"), "{text}");
+
     database.name = "-db".to_owned();
-    let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Float };
-    let text = conflict(
-        &database,
-        &database.policies[0],
-        false,
-        &batch.measurements()[0],
-        &field,
-        FieldType::Integer,
-        false,
-    );
+    let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Integer };
+    let conflict = TypeConflict {
+        database: &database,
+        policy: &database.policies[0],
+        schema: database.schema(),
+        measurement: b"m",
+        field: &field,
+        given: FieldType::Float,
+    };
+    let text = conflict.advice_for_sender(false);
+    let conversion =
+        "'quorate rewrite --as float --rp default --measurement m --field FIELD -- -db'";
+    assert!(text.starts_with("correct the sender") && text.contains(conversion), "{text}");
+    assert!(!conflict.advice_for_query(true).contains("drop-field"));
+    let text = conflict.advice_for_query(false);
     assert!(text.contains("'quorate drop-field --rp default -- -db m FIELD'"), "{text}");
+
     database.policies.push(Arc::clone(&database.policies[0]));
     let text = &run(&database, &batch, 1).refused[0].detail;
-    assert!(text.contains("upgrade") && !text.contains("drop-field"), "{text}");
+    assert!(text.contains("upgrade") && !text.contains("quorate"), "{text}");
 }
 
 #[test]

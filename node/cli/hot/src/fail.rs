@@ -149,9 +149,7 @@ pub fn advice(code: Code) -> Option<&'static str> {
         Code::DeadlineExceeded | Code::NotReady | Code::ShuttingDown => {
             "see 'quorate status' and try again"
         }
-        Code::TypeConflict => {
-            "'quorate schema DB' shows the types, and 'quorate rewrite --as TYPE' changes one"
-        }
+        Code::TypeConflict => "'quorate schema DB' shows the types of the fields",
         Code::SeriesLimit => {
             "'quorate usage' shows which tags make the series; use fewer tag values, or raise max_series_per_database in [shard] on the nodes"
         }
