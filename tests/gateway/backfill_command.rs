@@ -77,6 +77,7 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         let named = said.lines().filter_map(|line| Some(line.split_once("too: quorate ")?.1));
         assert_eq!(named.clone().count(), 2, "{said}");
         for command in named {
+            let (command, _) = command.split_once(" --connect").expect(command);
             cluster.quorate(&command.split(' ').chain(["--yes"]).collect::<Vec<_>>()).await;
         }
         assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",3"), "{said}");
@@ -88,8 +89,12 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
             assert!(said.contains(&format!("replace {count} results and add 0")), "{said}");
         }
 
-        // Refused results do not count as added, and the advised drop mends them at once.
+        // Refused results do not count as added. The advice converts stored results, and drops only an empty field.
         ql(OTHER_TYPE).await;
+        let (_, said) = backfill(&RANGE, &[]).await;
+        let conversion = "'quorate rewrite --as boolean --senders-stopped --rp autogen --measurement counts --field v metrics'";
+        assert!(said.contains(conversion) && !said.contains("drop-field"), "{said}");
+        ql("DELETE FROM counts WHERE time = 1").await;
         let (code, said) = backfill(&RANGE, &[]).await;
         assert!(
             code == Some(1) && said.contains("0 results added") && said.contains("drop-field"),
@@ -124,7 +129,8 @@ fn selectors_limit_the_results_that_are_overwritten_and_not_the_points_that_are_
             cluster.quorate(&words.chain(flags.split(' ')).collect::<Vec<_>>()).await.stderr
         };
         for (flags, words) in [
-            ("--tag site=a", "--overwrite"),
+            ("--yes --tag site=a", "left out 2 results in whose place"),
+            ("--field x", "writes no field"),
             ("--overwrite --yes --tag host=1", "does not group by"),
             ("--overwrite --yes --measurement x", "writes no measurement"),
         ] {

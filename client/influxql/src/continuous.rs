@@ -10,10 +10,12 @@
 //! - `stored` reads the values that the target already has.
 //! - `pass` executes runs under the write rule.
 //! - `stride` chooses the runs of a backfill.
-//! - `selection` limits the results that an overwriting backfill writes.
+//! - `selection` limits the results that a backfill writes.
+//! - `audit` reports how computed results compare with the stored ones.
 //!
 //! Invariant: this file and `rule`, `lineage`, `history` and `stride` do no I/O.
 
+mod audit;
 mod history;
 mod lineage;
 mod losses;
@@ -38,6 +40,8 @@ use quorate_protocol::{
     point::key::{SeriesName, series_key},
 };
 
+#[doc(hidden)]
+pub use self::audit::{Compared, Finding, Removal};
 use self::lineage::{Lineage, Origin};
 pub use self::{
     overwrite::Overwrite,
@@ -173,6 +177,13 @@ impl Query {
         self.target == *place && has_name && field.is_none_or(|field| self.lineage.may_write(field))
     }
 
+    /// Whether its results may have a field with this name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_write_field(&self, field: &str) -> bool {
+        self.lineage.may_write(field)
+    }
+
     /// The measurement of the results that it computes from this one.
     #[must_use]
     pub fn result_measurement<'a>(&'a self, source: &'a str) -> &'a str {
@@ -188,6 +199,20 @@ impl Query {
                     && origin.name.matches(measurement)
                     && self.lineage.is_input(origin, field.as_bytes(), result.as_bytes())
             })
+    }
+
+    /// Whether the results with this name depend on every point of their window, as a sum does and a maximum does not.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn counts_every_point(&self, result: &str) -> bool {
+        self.lineage.counts_every_point(result)
+    }
+
+    /// Whether it reads a subquery, which may group by tags that its results lack.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_subquery(&self) -> bool {
+        self.lineage.has_subquery
     }
 
     /// Whether each result has this tag as its source has it.

@@ -17,14 +17,21 @@
 //   about the cluster, `senders` about live senders, `scaled` and `recomputed` about earlier scalings, and `metrics` about
 //   Prometheus and OTLP.
 // - `apply` runs one of the procedures `relocate`, `overwrite` and `retype`. Those write with `transfer`, and delete with `records`.
-// - `followers` finds the affected results of continuous queries, and `follow_up` the values that a scaling has left. `selectors`
-//   names their series.
+// - `followers` finds the affected continuous queries, and `impact` their affected results. `auditor` compares those with their
+//   source: for the `baseline` before a change, and for the `review` after it. `backfills` makes the commands, and `chain` does
+//   the same for the queries that read the results of a backfill.
+// - `follow_up` finds the values that a scaling has left. `selectors` names series, and `windows` is a set of times.
 mod apply;
+mod auditor;
+mod backfills;
+mod baseline;
+mod chain;
 mod checks;
 mod convert;
 mod feeders;
 mod follow_up;
 mod followers;
+mod impact;
 mod job;
 mod journal;
 mod metrics;
@@ -37,6 +44,7 @@ mod records;
 mod relocate;
 mod repeat;
 mod retype;
+mod review;
 mod runs;
 mod scaled;
 mod selectors;
@@ -45,6 +53,7 @@ mod side;
 mod state;
 mod survey;
 mod transfer;
+mod windows;
 
 use std::{
     ops::Range,
@@ -57,9 +66,11 @@ use quorate_client::Client;
 use quorate_protocol::{boxed, map::ClusterMap, shell};
 
 pub use self::{
+    backfills::{Backfill, Conversion, LeftOut},
+    chain::{Chain, Correction},
     convert::Scale,
     follow_up::Rerun,
-    followers::{Backfill, Followers},
+    followers::Followers,
     job::{Change, Choices, Job, OnConflict},
     preview::{Example, Preview},
     runs::Roots,
@@ -125,8 +136,10 @@ pub struct Outcome {
 #[derive(Clone, Debug, Default)]
 pub struct Advice {
     pub reruns: Vec<Rerun>,
-    /// The backfills come after the reruns, and in this order.
+    pub conversions: Vec<Conversion>,
+    /// The backfills come after the reruns and the conversions, and in this order.
     pub backfills: Vec<Backfill>,
+    pub left_out: Vec<LeftOut>,
 }
 
 impl<'a> Mend<'a> {
@@ -203,6 +216,10 @@ impl<'a> Mend<'a> {
     /// Whether no earlier process has begun this run.
     pub fn is_new(&self) -> bool {
         !self.is_resumed
+    }
+
+    pub fn client(&self) -> &'a Client {
+        self.client
     }
 
     pub fn job(&self) -> &Job {

@@ -1,6 +1,8 @@
-//! `quorate cq`: shows how the continuous queries are doing. [`backfill`] has one compute past windows.
+//! `quorate cq`: shows how the continuous queries are doing. [`backfill`] has one compute past windows, and
+//! [`advice`] prints the commands that correct results.
 
-pub(crate) mod backfill;
+pub(crate) mod advice;
+mod backfill;
 
 use clap::Subcommand;
 use quorate_client::{Client, Env};

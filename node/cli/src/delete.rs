@@ -27,8 +27,10 @@ use quorate_protocol::{map::ClusterMap, point::key::SeriesName, shell};
 use serde_json::{Value, json};
 
 pub(crate) use self::{
+    advice::connection,
     drop::{DropField, DropMeasurement, drop_field, drop_measurement},
     list::{Deletions, list},
+    mend::usual_roots,
     rewrite::{Rewrite, rewrite},
 };
 use crate::{

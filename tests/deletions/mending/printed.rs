@@ -2,6 +2,9 @@
 //! that the program prints, in the printed order.
 //!
 //! Invariants: no value is scaled twice, every result follows its source, and the corrected results of other sensors stay.
+//! [`history`] adds results that their source no longer gives.
+
+mod history;
 
 use std::{collections::BTreeMap, process::Stdio};
 
@@ -77,10 +80,56 @@ impl Sensor {
     }
 }
 
-struct World {
+/// A user at a shell, who runs every command that the program prints.
+struct User {
     cluster: Processes,
     client: Client,
     story: Story,
+    /// All that the commands have printed.
+    seen: String,
+}
+
+impl User {
+    async fn start(seed: u64) -> Self {
+        let cluster = Processes::start(BINARY, 1).await;
+        let client = cluster.client().await;
+        // The first command issues the operator's certificate.
+        cluster.quorate(&["status"]).await;
+        Self { cluster, client, story: Story::new(seed), seen: String::new() }
+    }
+
+    /// Runs a command, and then all that it prints, but an undo only if the user `takes_back` what they do. Returns whether
+    /// the first command has succeeded. The printed ones must.
+    async fn follow(&mut self, line: &str, takes_back: bool) -> bool {
+        let yes = if line.contains("cq backfill") { " --yes" } else { "" };
+        let mut shell = isolated("sh");
+        shell.args(["-c", &format!("quorate() {{ \"$0\" \"$@\"; }}; {line}{yes}"), BINARY]);
+        shell.current_dir(self.cluster.root()).env("XDG_STATE_HOME", self.cluster.root());
+        shell.env("QUORATE_CONNECT", self.cluster.addr(self.cluster.ids()[0]));
+        shell.env("QUORATE_CERTS", self.cluster.pki().join("operator"));
+        let ended = shell.stdin(Stdio::null()).output().await.unwrap();
+        let stdout = String::from_utf8(ended.stdout).unwrap();
+        let stderr = String::from_utf8(ended.stderr).unwrap();
+        self.story.tell(format!("$ {line}\n{stdout}{stderr}"));
+        self.seen += &format!("{stdout}{stderr}");
+
+        let advised = stdout
+            .lines()
+            .filter(|line| line.starts_with("  quorate ") || line.starts_with("  test "));
+        let named = stderr.lines().filter_map(|line| {
+            let (_, command) =
+                line.split_once("to correct it too: ").or(line.split_once("will be replaced: "))?;
+            Some(command)
+        });
+        for printed in advised.chain(named).filter(|line| takes_back || !line.contains("--undo")) {
+            assert!(Box::pin(self.follow(printed, takes_back)).await, "{printed}");
+        }
+        ended.status.success()
+    }
+}
+
+struct World {
+    user: User,
     /// The field of the hourly results.
     mean: &'static str,
     sensors: Vec<Sensor>,
@@ -89,12 +138,9 @@ struct World {
 
 impl World {
     async fn start(seed: u64, dice: &Dice) -> Self {
-        let cluster = Processes::start(BINARY, 1).await;
-        let client = cluster.client().await;
-        // The first command issues the operator's certificate.
-        cluster.quorate(&["status"]).await;
+        let user = User::start(seed).await;
         let mean = ["value", "mean_value"][seed as usize % 2];
-        ql(&client, &format!(
+        ql(&user.client, &format!(
             "CREATE DATABASE metrics WITH NAME raw;
              CREATE RETENTION POLICY hours ON metrics DURATION INF REPLICATION 1;
              CREATE RETENTION POLICY days ON metrics DURATION INF REPLICATION 1;
@@ -116,14 +162,13 @@ impl World {
             sensor("power", "fridge", true),
             sensor("gas", "oven", true),
         ];
-        let world =
-            Self { cluster, client, story: Story::new(seed), mean, sensors, backup: Vec::new() };
+        let world = Self { user, mean, sensors, backup: Vec::new() };
         for layer in world.layers() {
             let lines =
                 world.expected(&layer).into_iter().map(|((measurement, id, time), value)| {
                     format!("{measurement},id={id} {}={value} {time}\n", layer.field)
                 });
-            put(&world.client, layer.policy, &lines.collect::<String>()).await.unwrap();
+            put(&world.user.client, layer.policy, &lines.collect::<String>()).await.unwrap();
         }
         world
     }
@@ -154,7 +199,7 @@ impl World {
                     "SELECT {} FROM {}.{measurement} GROUP BY id",
                     layer.field, layer.policy
                 );
-                for row in ql(&self.client, &select).await.lines() {
+                for row in ql(&self.user.client, &select).await.lines() {
                     let cells: Vec<&str> = row.split(' ').collect();
                     let place =
                         (measurement.to_owned(), cells[0].to_owned(), cells[1].parse().unwrap());
@@ -174,28 +219,6 @@ impl World {
         }
     }
 
-    /// Runs a command, and then all that it prints, but an undo only if the user `takes_back` what they do. Returns whether
-    /// the first command has succeeded. The printed ones must.
-    async fn follow(&mut self, line: &str, takes_back: bool) -> bool {
-        let yes = if line.contains("cq backfill") { " --yes" } else { "" };
-        let mut shell = isolated("sh");
-        shell.args(["-c", &format!("quorate() {{ \"$0\" \"$@\"; }}; {line}{yes}"), BINARY]);
-        shell.current_dir(self.cluster.root()).env("XDG_STATE_HOME", self.cluster.root());
-        shell.env("QUORATE_CONNECT", self.cluster.addr(self.cluster.ids()[0]));
-        shell.env("QUORATE_CERTS", self.cluster.pki().join("operator"));
-        let ended = shell.stdin(Stdio::null()).output().await.unwrap();
-        let stdout = String::from_utf8(ended.stdout).unwrap();
-        let stderr = String::from_utf8(ended.stderr).unwrap();
-        self.story.tell(format!("$ {line}\n{stdout}{stderr}"));
-        let advised = stdout.lines().filter(|line| line.starts_with("  quorate "));
-        let named =
-            stderr.lines().filter_map(|line| Some(line.split_once("to correct it too: ")?.1));
-        for printed in advised.chain(named).filter(|line| takes_back || !line.contains("--undo")) {
-            assert!(Box::pin(self.follow(printed, takes_back)).await, "{printed}");
-        }
-        ended.status.success()
-    }
-
     async fn act(&mut self, action: Action, index: usize, dice: &Dice, takes_back: bool) {
         let mut sensor = self.sensors[index].clone();
         let rewrite = format!("quorate rewrite metrics --measurement power --tag id={}", sensor.id);
@@ -203,7 +226,7 @@ impl World {
             Action::ScalePoints => {
                 let policy = dice.one(&["", "--rp raw"]).unwrap();
                 let line = format!("{rewrite} {policy} --field value --scale 0.001");
-                let has_run = self.follow(&line, takes_back).await;
+                let has_run = self.user.follow(&line, takes_back).await;
                 assert_eq!(has_run, !sensor.has_scaled_points);
                 sensor.has_scaled_points = true;
                 // If the points were scaled before, the advice scales the results that are still safe.
@@ -211,25 +234,27 @@ impl World {
             }
             Action::ScaleResults if sensor.has_scaled_points => {
                 let line = format!("{rewrite} --rp hours --field {} --scale 0.001", self.mean);
-                assert!(!self.follow(&line, takes_back).await);
+                assert!(!self.user.follow(&line, takes_back).await);
                 sensor.has_scaled_results = true;
             }
             Action::ScaleResults => {}
             Action::Rename => {
                 sensor.id = dice.letters(6);
                 assert!(
-                    self.follow(&format!("{rewrite} --set-tag id={}", sensor.id), takes_back).await
+                    self.user
+                        .follow(&format!("{rewrite} --set-tag id={}", sensor.id), takes_back)
+                        .await
                 );
             }
             Action::BackUp => {
-                assert!(self.follow("rm -rf saved && quorate backup saved", false).await);
+                assert!(self.user.follow("rm -rf saved && quorate backup saved", false).await);
                 self.backup = self.sensors.clone();
                 return;
             }
             Action::Restore => {
                 let line =
                     "quorate db drop metrics --yes && quorate restore saved --database metrics";
-                assert!(self.follow(line, false).await);
+                assert!(self.user.follow(line, false).await);
                 self.sensors = self.backup.clone();
                 return;
             }

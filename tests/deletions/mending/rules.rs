@@ -268,6 +268,36 @@ fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sende
 }
 
 #[test]
+fn an_undo_refuses_before_any_change_if_it_would_meet_a_changed_value() {
+    let tenfold = rewrite(Some("v"), |change| change.scale = "10".parse().ok());
+    let before = "m v=1 1\nm v=2 2\n";
+    for (job, change, left) in [
+        (to_n(), "n v=7 2", "m v=1 1\nm v=2 2\nn v=7 2\n"),
+        (to_n(), "m v=7 2", "m v=1 1\nm v=7 2\nn v=2 2\n"),
+        (tenfold, "m v=7 2", "m v=1 1\nm v=7 2\n"),
+        (delete_where(None, "v > 0"), "m v=7 2", "m v=1 1\nm v=7 2\n"),
+    ] {
+        on_one_node(async |scene, none| {
+            scene.put(before).await;
+            scene.mend(&job, none).await.unwrap();
+            scene.put(change).await;
+            let changed = scene.lines("a").await;
+
+            let directory = scene.latest();
+            let reopen =
+                |choices| Mend::reopen(&scene.client, &directory, &[], choices, &|_, _, _| {});
+            let refusal = reopen(none).await.unwrap().check_undo().await.unwrap_err();
+            assert!(refusal.to_string().contains("--keep-changed"), "{refusal}");
+            stops(scene.undo(&|_, _, _| {}).await, "--keep-changed");
+            assert_eq!(scene.lines("a").await, changed);
+
+            reopen(Choices { keep_changed: true, ..none }).await.unwrap().undo().await.unwrap();
+            assert_eq!(scene.lines("a").await, left);
+        });
+    }
+}
+
+#[test]
 fn retention_drops_no_moved_value_and_limits_the_backfill() {
     on_one_node(async |scene, none| {
         let now = scene.now();
@@ -294,7 +324,7 @@ fn retention_drops_no_moved_value_and_limits_the_backfill() {
         );
 
         let [daily] = &outcome.advice.backfills[..] else { panic!("{outcome:?}") };
-        assert_eq!(daily.name, "daily");
+        assert_eq!((&*daily.name, daily.overwrites), ("daily", false));
         assert_eq!(daily.windows, (now - 87_000) * SECOND..(now - 600) * SECOND);
         let mend = Mend::reopen(client, &scene.latest(), &[], none, &|_, _, _| {}).await.unwrap();
         let followers = mend.followers().await.unwrap();

@@ -21,15 +21,20 @@ pub(super) async fn write(cluster: &Processes, lines: &str) -> Result<(), String
 }
 
 #[test]
-fn a_field_with_a_wrong_type_is_dropped_with_the_command_that_the_conflict_names() {
+fn a_field_with_a_wrong_type_is_converted_with_the_command_that_the_conflict_names() {
     real(async {
         let cluster = start().await;
         write(&cluster, "temp value=\"21.5\",other=1 1\n").await.unwrap();
         // The type outlives the only point.
         script(&cluster, "rp delete-group m 1 --yes").await;
         let said = write(&cluster, "temp value=21.5 2\n").await.unwrap_err();
-        assert!(said.contains("'quorate drop-field --rp autogen m temp value'"), "{said}");
-        script(&cluster, "drop-field --rp autogen m temp value").await;
+        let advice = "rewrite --as float --rp autogen --measurement temp --field value m";
+        assert!(
+            said.contains(&format!("'quorate {advice}'")) && !said.contains("drop-field"),
+            "{said}"
+        );
+        let saved = tempfile::tempdir().unwrap();
+        script(&cluster, &format!("{advice} --save-in {}", saved.path().display())).await;
         write(&cluster, "temp value=21.5 2\n").await.unwrap();
         assert_eq!(script(&cluster, "export m").await.0, "temp value=21.5 2\n");
         script(&cluster, "drop-measurement m temp").await;
@@ -39,7 +44,6 @@ fn a_field_with_a_wrong_type_is_dropped_with_the_command_that_the_conflict_names
         let said = write(&cluster, "temp -n=2.5 2\n").await.unwrap_err();
         let advice = "rewrite --as float --rp autogen --measurement temp --field=-n m";
         assert!(said.contains(&format!("'quorate {advice}'")), "{said}");
-        let saved = tempfile::tempdir().unwrap();
         script(&cluster, &format!("{advice} --yes --save-in {}", saved.path().display())).await;
         write(&cluster, "temp -n=2.5 2\ntemp -n=3i 3\n").await.unwrap();
         assert_eq!(

@@ -194,6 +194,8 @@ fn the_advice_for_a_result_that_has_changed_its_type_spares_the_raw_points() {
         let raw: String = raw.collect();
         put(&client, "m", "autogen", &raw).await;
         ql(&client, "SELECT max(n) AS n INTO m.year.m FROM m.autogen.m").await;
+        // Only a field without values gets the advice to drop it.
+        script(&cluster, "delete m --rp year --measurement m").await;
         let mean = "CREATE CONTINUOUS QUERY c ON m BEGIN SELECT mean(n) AS n INTO year.m FROM m GROUP BY time(1s) END";
         ql(&client, mean).await;
         let advice = "drop-field --rp year m m n";

@@ -12,7 +12,10 @@ use quorate_protocol::{
 };
 
 use super::{Place, find};
-use crate::ast::{Expr, Field, Input, Matcher, Operator, Select};
+use crate::ast::{Expr, Field, Fill, Input, Matcher, Operator, Select};
+
+/// The aggregates to which every point of a window contributes.
+const TOTALS: [&str; 5] = ["count", "integral", "mean", "stddev", "sum"];
 
 /// The value of a tag, or `None` if it is not known. A tag that a series lacks has the empty value.
 type Tags<'a> = &'a dyn Fn(&[u8]) -> Option<&'a [u8]>;
@@ -35,7 +38,9 @@ pub(super) struct Lineage {
     pub(super) origins: Vec<Origin>,
     columns: Vec<Field>,
     group_by: Vec<Expr>,
-    has_subquery: bool,
+    pub(super) has_subquery: bool,
+    /// The number in `fill(0)` or the like.
+    pub(super) filler: Option<f64>,
     /// Whether each result goes into the measurement that it came from.
     keeps_names: bool,
 }
@@ -70,6 +75,11 @@ impl Lineage {
             columns: select.fields.clone(),
             group_by: select.group_by.clone(),
             has_subquery: select.from.iter().any(|input| matches!(input, Input::Subquery(_))),
+            filler: match select.fill {
+                Fill::Integer(number) => Some(number as f64),
+                Fill::Float(number) => Some(number),
+                _ => None,
+            },
             keeps_names: select.into.as_ref().is_some_and(|target| target.measurement.is_none()),
         }
     }
@@ -95,6 +105,18 @@ impl Lineage {
     /// Whether a result may have a field with this name.
     pub(super) fn may_write(&self, field: &str) -> bool {
         self.columns.iter().any(|column| may_be_named(column, field))
+    }
+
+    /// Whether each column that may have this name is an aggregate to which every point contributes.
+    pub(super) fn counts_every_point(&self, field: &str) -> bool {
+        let is_total = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if TOTALS.contains(&name.as_str()));
+        let is_selective = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if !TOTALS.contains(&name.as_str()));
+        let named = self.columns.iter().filter(|column| may_be_named(column, field));
+        let inner = self.origins.iter().filter(|_| self.has_subquery);
+        let mut columns = named.chain(inner.flat_map(|origin| &origin.columns));
+        columns.all(|column| {
+            column.expr.find(&is_total).is_some() && column.expr.find(&is_selective).is_none()
+        })
     }
 
     /// Whether a result of this query may have a field that the other one reads.

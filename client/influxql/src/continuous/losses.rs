@@ -15,7 +15,7 @@ use quorate_protocol::{
     definition::History,
     deletion::{Deletion, Deletions, Reach},
     hlc::MAX_CLOCK_SKEW_NS,
-    id::{MetaIndex, PolicyId, Version},
+    id::{DeletionId, MetaIndex, PolicyId, Version},
     map::ClusterMap,
     point::key::SeriesName,
     select::Matcher,
@@ -229,8 +229,13 @@ impl<'a> Losses<'a> {
 impl SeriesLosses<'_> {
     /// Whether the source of a field's result in this window may have lost points. `stored` is the version of the result.
     pub(super) fn is_incomplete(&self, window: &Range<i64>, field: &[u8], stored: Version) -> bool {
-        let Losses { query, history, purpose, present, floor, expiry, .. } = self.all;
-        let own = query.schedule.source_range(window.clone(), false);
+        self.has_unrecorded_loss(window, stored)
+            || self.source_deletions(window, field).next().is_some()
+    }
+
+    /// The times of all points on which the results of a window may depend.
+    fn source_range(&self, window: &Range<i64>) -> Range<i64> {
+        let Losses { query, floor, .. } = self.all;
         let whole = query.schedule.source_range(window.clone(), true);
         let all = match floor {
             Some(floor) if query.schedule.lookback_cut() == Some(Cut::Anywhere) => {
@@ -240,7 +245,14 @@ impl SeriesLosses<'_> {
             None => whole.clone(),
         };
         // The floor of a joined run may lie before the look-back of this window.
-        let all = all.start.max(whole.start)..all.end;
+        all.start.max(whole.start)..all.end
+    }
+
+    /// Whether the source of a window may have lost points without a deletion record.
+    pub(super) fn has_unrecorded_loss(&self, window: &Range<i64>, stored: Version) -> bool {
+        let Losses { query, history, purpose, present, expiry, .. } = self.all;
+        let own = query.schedule.source_range(window.clone(), false);
+        let all = self.source_range(window);
         let read = match expiry {
             // What a function looks back to, and the range of `RESAMPLE FOR`, may always have expired. That must not stop the
             // newest windows, which their punctual runs compute without it too.
@@ -249,22 +261,46 @@ impl SeriesLosses<'_> {
             Some(expiry) if stored >= expiry.quiet_from => {
                 all.start.max(expiry.edge).min(own.start)..all.end
             }
-            _ => all.clone(),
+            _ => all,
         };
-        let has_taken = |(origin, deletion): &(&Origin, &Deletion)| {
+        history.incomplete.overlaps(&read)
+    }
+
+    /// The deletions that may have taken points from the source of a field's result in this window.
+    pub(super) fn source_deletions(
+        &self,
+        window: &Range<i64>,
+        field: &[u8],
+    ) -> impl Iterator<Item = &Deletion> {
+        let has_taken = move |(origin, deletion): &&(&Origin, &Deletion)| {
             let only = deletion.predicate().field.as_ref();
             window.end <= self.all.present.made_at(deletion)
-                && overlaps(deletion, &all)
+                && overlaps(deletion, &self.source_range(window))
                 && only.is_none_or(|deleted_field| {
-                    query.lineage.is_input(origin, deleted_field, field)
+                    self.all.query.lineage.is_input(origin, deleted_field, field)
                 })
         };
-        history.incomplete.overlaps(&read) || self.of_source.iter().any(has_taken)
+        self.of_source.iter().filter(has_taken).map(|(_, deletion)| *deletion)
     }
 
     /// Whether a field's result at this time of a window may have been deleted.
     pub(super) fn is_deleted(&self, window: &Range<i64>, time: i64, field: &[u8]) -> bool {
-        let has_taken = |deletion: &&Deletion| {
+        self.is_erased(time) || self.result_deletions(window, time, field).next().is_some()
+    }
+
+    /// Whether the results of this time may have gone with their shard group or policy.
+    pub(super) fn is_erased(&self, time: i64) -> bool {
+        self.all.history.erased.overlaps(&moment(time))
+    }
+
+    /// The deletions that may have taken a field's result at this time of a window.
+    pub(super) fn result_deletions(
+        &self,
+        window: &Range<i64>,
+        time: i64,
+        field: &[u8],
+    ) -> impl Iterator<Item = &Deletion> {
+        let has_taken = move |deletion: &&Deletion| {
             window.end <= self.all.present.made_at(deletion)
                 && overlaps(deletion, &moment(time))
                 && deletion
@@ -273,6 +309,16 @@ impl SeriesLosses<'_> {
                     .as_ref()
                     .is_none_or(|deleted_field| deleted_field == field)
         };
-        self.all.history.erased.overlaps(&moment(time)) || self.of_target.iter().any(has_taken)
+        self.of_target.iter().copied().filter(has_taken)
+    }
+
+    /// Whether any deletion may have taken results of this series.
+    pub(super) const fn has_result_deletions(&self) -> bool {
+        !self.of_target.is_empty()
+    }
+
+    /// Stops counting these deletions of results.
+    pub(super) fn forgive(&mut self, ids: &[DeletionId]) {
+        self.of_target.retain(|deletion| !ids.contains(&deletion.id));
     }
 }

@@ -3,11 +3,15 @@
 //! Its main use is the only exception to the write rule in `rule`: a user asks to replace the
 //! results of some windows with results from the current source data. An import uses the same code
 //! for the windows around the switch from InfluxDB. It follows the write rule, except that it
-//! adopts imported results as the query's own, and recomputes deleted results.
+//! adopts imported results as the query's own, and recomputes deleted results. So do a backfill with
+//! selectors, which follows the write rule, and an audit, which writes nothing.
 //!
 //! Invariants: counting the results and replacing them use the same steps. Replacing is idempotent.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
 use futures_util::StreamExt;
 use quorate_client::{Client, admin::Definitions};
@@ -19,7 +23,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::{
-    Computer, Executor, Outcome, Purpose, Query, Relations, Selection, Stride, Times,
+    Computer, Executor, Finding, Outcome, Purpose, Query, Relations, Selection, Stride, Times,
     selection::Filter, signed,
 };
 use crate::{Engine, Limits, error::Error};
@@ -31,6 +35,10 @@ type IsImported = fn(Version) -> bool;
 enum Mode {
     /// Those that a user has selected.
     Confirmed(Filter),
+    /// Those among the selected ones that the rule allows.
+    Plain(Filter),
+    /// None. The selected ones are only compared.
+    Audit(Filter),
     /// Those that the rule allows, and imported ones.
     Import(IsImported),
 }
@@ -79,10 +87,82 @@ impl Overwrite {
         selection: &Selection,
     ) -> Result<Self, Error> {
         let mode = Mode::Confirmed(Filter::new(selection)?);
-        // The history shows which results are those of an earlier query with the same text.
-        let stored = client.admin().checkpoints(client.options().timeout).next().await;
-        let history = stored.and_then(|(_, all)| Some(all.of(query.id)?.history.clone()));
-        Self::of(client, known, query, times, history.unwrap_or_default(), mode).await
+        Self::of(client, known, query, times, stored_history(client, query).await, mode).await
+    }
+
+    /// Like [`Self::selected`], but under the write rule, as a gateway's backfill is.
+    ///
+    /// # Errors
+    /// The query or the selection cannot be read.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn plain(
+        client: &Client,
+        known: &Definitions,
+        query: &ContinuousQuery,
+        times: Range<i64>,
+        selection: &Selection,
+    ) -> Result<Self, Error> {
+        let mode = Mode::Plain(Filter::new(selection)?);
+        Self::of(client, known, query, times, stored_history(client, query).await, mode).await
+    }
+
+    /// Like [`Self::selected`], for [`Self::audit`].
+    ///
+    /// # Errors
+    /// The query or the selection cannot be read.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn for_audit(
+        client: &Client,
+        known: &Definitions,
+        query: &ContinuousQuery,
+        times: Range<i64>,
+        selection: &Selection,
+    ) -> Result<Self, Error> {
+        let mode = Mode::Audit(Filter::new(selection)?);
+        Self::of(client, known, query, times, stored_history(client, query).await, mode).await
+    }
+
+    /// Also covers the windows before `end` that no run has reached yet. Only an audit may do that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ahead_of_schedule(mut self, end: i64) -> Self {
+        let schedule = &self.executor.query.schedule;
+        self.times.end = end;
+        self.due = self.due.max(schedule.next_due(schedule.next_due(end)));
+        self
+    }
+
+    /// Computes the windows, and passes on how the results of each step compare with the stored ones. It writes nothing.
+    ///
+    /// # Errors
+    /// A run has failed as a whole.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn audit(
+        &self,
+        each: &mut (dyn FnMut(Vec<Finding>) + Send),
+    ) -> Result<Outcome, Error> {
+        let mut all = Outcome::default();
+        let mut done = self.times.start;
+        let mut stride = Stride::default();
+        while done < self.times.end {
+            let step = self.executor.next_step(&mut stride, (done..self.times.end, self.due)).await;
+            done = step.windows.end;
+            all.failures.extend(self.executor.preview(step).await?.failures);
+            each(self.executor.take_findings());
+        }
+        Ok(all)
     }
 
     /// The same windows, computed as after a late point. A result that the gateway writes meanwhile stays, and
@@ -132,6 +212,15 @@ impl Overwrite {
                 computer.filter = Some(filter);
                 Purpose::Overwrite
             }
+            Mode::Plain(filter) => {
+                computer.filter = Some(filter);
+                Purpose::Again
+            }
+            Mode::Audit(filter) => {
+                computer.filter = Some(filter);
+                computer.findings = Some(Mutex::default());
+                Purpose::Overwrite
+            }
             Mode::Import(is_imported) => {
                 computer.import = Some(is_imported);
                 Purpose::Again
@@ -172,4 +261,10 @@ impl Overwrite {
         }
         Ok(all)
     }
+}
+
+/// The history that the cluster has stored. It shows which results are those of an earlier query with the same text.
+async fn stored_history(client: &Client, query: &ContinuousQuery) -> History {
+    let stored = client.admin().checkpoints(client.options().timeout).next().await;
+    stored.and_then(|(_, all)| Some(all.of(query.id)?.history.clone())).unwrap_or_default()
 }

@@ -41,7 +41,7 @@ use quorate_protocol::{
 use self::running::Running;
 pub(super) use self::{cache::Cache, probe::Probe};
 use super::{
-    FORECASTS, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
+    FORECASTS, Finding, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
     losses::{FLOORS, Losses, Present, Recorded, RunScope},
     selection::Filter,
     signed,
@@ -84,6 +84,8 @@ pub struct Computer {
     pub(super) import: Option<fn(Version) -> bool>,
     /// The only results that it writes, if it works for a backfill with selectors.
     pub(super) filter: Option<Filter>,
+    /// If it works for an audit, the findings that the audit has not taken yet.
+    pub(super) findings: Option<Mutex<Vec<Finding>>>,
 }
 
 impl Computer {
@@ -103,6 +105,7 @@ impl Computer {
             users,
             import: None,
             filter: None,
+            findings: None,
         }
     }
 
@@ -360,6 +363,12 @@ impl Executor {
         .await
     }
 
+    /// Takes the findings of the steps that were previewed for an audit.
+    pub(super) fn take_findings(&self) -> Vec<Finding> {
+        let findings = self.computer.findings.as_ref();
+        findings.map(|findings| std::mem::take(&mut *findings.locked())).unwrap_or_default()
+    }
+
     async fn pass(
         self: &Arc<Self>,
         mut pass: Pass,
@@ -540,9 +549,11 @@ impl Pass {
             let cells = point
                 .fields()
                 .iter()
+                .filter(|(name, _)| filter.is_none_or(|filter| filter.has_field(name)))
                 .map(|(name, value)| ((point.time(), name.clone()), Cell::new(value.clone())));
             all.entry(point.key().clone()).or_default().extend(cells);
         }
+        all.retain(|_, cells| !cells.is_empty());
         if let Some(decided) = &self.decided {
             let (known, held) = &mut *decided.locked();
             let count = known.len() + all.values().map(Cells::len).sum::<usize>();

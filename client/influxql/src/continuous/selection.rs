@@ -1,6 +1,6 @@
-//! The filter that limits an overwriting backfill to some of its results.
+//! The filter that limits a backfill to some of its results.
 //!
-//! Invariant: the filter tests the series of a result, never the points that the query reads. A
+//! Invariant: the filter tests the series and the field of a result, never the points that the query reads. A
 //! selected result therefore has the same value as it would have without the filter.
 
 use quorate_protocol::{
@@ -19,6 +19,8 @@ pub struct Selection {
     pub measurements: Vec<String>,
     /// The conditions on their tags, which must all hold.
     pub tags: Vec<TagMatch>,
+    /// The fields of the results. An empty list selects all.
+    pub fields: Vec<String>,
 }
 
 impl Selection {
@@ -36,7 +38,7 @@ impl Selection {
         }
         let mut tags = self.tags.clone();
         tags.retain(|tag| follower.keeps_tag(&tag.key));
-        Some(Self { measurements, tags })
+        Some(Self { measurements, tags, fields: Vec::new() })
     }
 
     /// A selection that includes both.
@@ -50,6 +52,9 @@ impl Selection {
             self.measurements.dedup();
         }
         self.tags.retain(|tag| other.tags.contains(tag));
+        if self.fields != other.fields {
+            self.fields.clear();
+        }
         self
     }
 }
@@ -58,6 +63,7 @@ impl Selection {
 pub(super) struct Filter {
     measurements: Vec<String>,
     tags: Matcher,
+    fields: Vec<String>,
 }
 
 impl Filter {
@@ -65,7 +71,12 @@ impl Filter {
         let tags = selection.tags.iter().cloned().map(Condition::from).collect();
         let tags =
             Matcher::new(&Condition::All(tags)).map_err(|why| Error::statement(why.to_string()))?;
-        Ok(Self { measurements: selection.measurements.clone(), tags })
+        let measurements = selection.measurements.clone();
+        Ok(Self { measurements, tags, fields: selection.fields.clone() })
+    }
+
+    pub(super) fn has_field(&self, name: &[u8]) -> bool {
+        self.fields.is_empty() || self.fields.iter().any(|own| own.as_bytes() == name)
     }
 
     pub(super) fn has_measurement(&self, name: &[u8]) -> bool {

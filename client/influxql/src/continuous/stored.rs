@@ -15,16 +15,18 @@ use quorate_client::{Batch, Client, Point, error::RowId};
 use quorate_protocol::{
     cold::ColdSort,
     definition::{History, Tally},
-    id::Version,
+    deletion::Deletion,
+    id::{DeletionId, Version},
     map::ClusterMap,
     message::TagMatch,
-    point::{Value, key::SeriesName},
+    point::{Value, ValueRef, key::SeriesName},
 };
 
 use super::{
-    Place, Purpose, Query,
-    losses::Losses,
+    Compared, Finding, Place, Purpose, Query, Removal,
+    losses::{Losses, SeriesLosses},
     rule::{ResultFacts, StoredValue, Verdict, decide_write, is_same_value},
+    signed,
 };
 use crate::{error::Error, source};
 
@@ -35,17 +37,22 @@ const KEY_BYTES: usize = 32 << 10;
 const MANY_MEASUREMENTS: usize = 16;
 const READ_IN_VAIN: usize = 8;
 
+/// The most rows of a dropped field that are searched for a value that was loaded again.
+const RELOAD_SAMPLE: usize = 10_000;
+
 /// The computed values of one series, by time and field.
 pub(super) type Cells = BTreeMap<(i64, Bytes), Cell>;
 
 pub(super) struct Cell {
     value: Value,
     stored: Option<(Version, StoredValue)>,
+    /// Whether the stored value is the same number in another type.
+    is_converted: bool,
 }
 
 impl Cell {
     pub(super) const fn new(value: Value) -> Self {
-        Self { value, stored: None }
+        Self { value, stored: None, is_converted: false }
     }
 }
 
@@ -60,6 +67,8 @@ pub(super) struct Selected {
     rows: BTreeMap<(usize, u32), Tally>,
     /// Whether a result cannot be replaced, because its version is too far ahead.
     pub(super) is_blocked: bool,
+    /// What an audit has found. It selects no result.
+    pub(super) findings: Vec<Finding>,
 }
 
 impl Selected {
@@ -95,6 +104,8 @@ pub(super) struct Comparison<'a> {
     pub(super) reads_itself: bool,
     /// See [`Computer::import`](super::Computer::import).
     pub(super) import: Option<fn(Version) -> bool>,
+    /// Whether it works for an audit.
+    pub(super) audits: bool,
 }
 
 type Series = (Bytes, SeriesName, Cells);
@@ -141,11 +152,120 @@ impl Comparison<'_> {
             let name = some.first().map(|(_, name, _)| name.measurement.clone().into());
             let windows =
                 if is_read { BTreeMap::new() } else { self.read_target(name, some).await? };
+            let conversions = self.conversions(some).await?;
             for series in &*some {
-                self.select_in(series, &windows, selected)?;
+                let mut losses = self.losses_of(series);
+                losses.forgive(&conversions);
+                if self.audits {
+                    selected.findings.extend(self.findings(series, &losses));
+                } else {
+                    self.select_in(series, &losses, &windows, selected)?;
+                }
             }
         }
         Ok(())
+    }
+
+    fn losses_of(&self, series: &Series) -> SeriesLosses<'_> {
+        let (key, name, cells) = series;
+        let first = cells.keys().next().map_or(0, |(time, _)| *time);
+        let last = cells.keys().next_back().map_or(0, |(time, _)| *time);
+        self.losses.of_series(key, name, first, last)
+    }
+
+    /// The drops of a field that would keep a missing result from being added, although they have only changed its type.
+    async fn conversions(&self, all: &[Series]) -> Result<Vec<DeletionId>, Error> {
+        let mut drops = BTreeMap::new();
+        for series in all {
+            let (.., cells) = series;
+            let mut missing = cells.iter().filter(|(_, cell)| cell.stored.is_none()).peekable();
+            if missing.peek().is_none() {
+                continue;
+            }
+
+            let losses = self.losses_of(series);
+            if !losses.has_result_deletions() {
+                continue;
+            }
+            for ((time, field), _) in missing {
+                let window = self.query.schedule.window(*time);
+                for deletion in losses.result_deletions(&window, *time, field) {
+                    if deletion.request.dropped_in().is_some() {
+                        drops.entry(deletion.id).or_insert_with(|| deletion.clone());
+                    }
+                }
+            }
+        }
+
+        let mut conversions = Vec::new();
+        for (id, deletion) in drops {
+            if self.is_reloaded(&deletion).await? {
+                conversions.push(id);
+            }
+        }
+        Ok(conversions)
+    }
+
+    /// Whether earlier values of a dropped field were written again by another writer, as `quorate rewrite --as` does.
+    async fn is_reloaded(&self, deletion: &Deletion) -> Result<bool, Error> {
+        let predicate = deletion.predicate();
+        let Some(field) = predicate.field.clone() else { return Ok(false) };
+        let read = quorate_client::Query {
+            measurement: predicate.measurement.clone(),
+            fields: vec![field],
+            ..scan(&self.query.target, i64::MIN..signed(deletion.at_ns))
+        };
+
+        let mut answer = self.client.query_versions(read).await?;
+        let mut count = 0;
+        while count < RELOAD_SAMPLE
+            && let Some((_, rows)) = answer.try_next().await?
+        {
+            if rows.versions.iter().any(|version| !self.query.has_marked(*version)) {
+                return Ok(true);
+            }
+            count += rows.len();
+        }
+        Ok(false)
+    }
+
+    fn findings(&self, series: &Series, losses: &SeriesLosses<'_>) -> Vec<Finding> {
+        let (key, _, cells) = series;
+        let filler = self.query.lineage.filler;
+        let mut findings = Vec::with_capacity(cells.len());
+        for ((time, field), cell) in cells {
+            let window = self.query.schedule.window(*time);
+            let stored = cell.stored.map(|(version, stored)| Compared {
+                version,
+                is_equal: stored.equals_computed || cell.is_converted,
+                is_own: self.is_own(version),
+            });
+            let version = stored.map(|stored| stored.version).unwrap_or_default();
+            let is_rolled_back = cell
+                .stored
+                .is_some_and(|(_, stored)| stored.is_rolled_back && !stored.equals_computed);
+            let number = cell.value.as_f64();
+
+            findings.push(Finding {
+                series: key.clone(),
+                field: field.clone(),
+                kind: cell.value.field_type(),
+                may_be_filler: number.is_some_and(|number| number == 0.0 || Some(number) == filler),
+                stored,
+                source_deletions: losses
+                    .source_deletions(&window, field)
+                    .map(Removal::of)
+                    .collect(),
+                has_other_loss: is_rolled_back || losses.has_unrecorded_loss(&window, version),
+                result_deletions: losses
+                    .result_deletions(&window, *time, field)
+                    .map(Removal::of)
+                    .collect(),
+                may_be_erased: losses.is_erased(*time),
+                window,
+            });
+        }
+        findings
     }
 
     /// Notes what the target has in the place of each value. For a query that cannot be computed twice, it returns the
@@ -196,6 +316,7 @@ impl Comparison<'_> {
                             version,
                             self.stored(time, version, is_same_value(&cell.value, value)),
                         ));
+                        cell.is_converted = is_converted(&cell.value, value);
                     }
                 }
             }
@@ -233,15 +354,12 @@ impl Comparison<'_> {
     fn select_in(
         &self,
         series: &Series,
+        losses: &SeriesLosses<'_>,
         windows: &BTreeMap<i64, Version>,
         selected: &mut Selected,
     ) -> Result<(), Error> {
-        let (key, name, cells) = series;
-        let times = || cells.keys().map(|(time, _)| *time);
-        let first = times().min().unwrap_or(0);
-        let last = times().max().unwrap_or(0);
+        let (_, name, cells) = series;
         let schedule = &self.query.schedule;
-        let losses = self.losses.of_series(key, name, first, last);
         let decided: Vec<_> = cells
             .iter()
             .map(|((time, field), cell)| {
@@ -313,6 +431,12 @@ impl Comparison<'_> {
             .zip(times.max())
             .map_or(0..0, |(first, last)| window(first).start..window(last).end)
     }
+}
+
+/// Whether two values are the same number in different types.
+fn is_converted(computed: &Value, stored: ValueRef<'_>) -> bool {
+    computed.field_type() != stored.field_type()
+        && computed.as_f64().is_some_and(|number| Some(number) == stored.as_f64())
 }
 
 fn scan(place: &Place, times: Range<i64>) -> quorate_client::Query {

@@ -7,7 +7,10 @@
 
 use quorate_protocol::boxed;
 
-use super::{Advice, Error, Mend, Outcome, Preview, Result, job::Procedure, state::Stage, stop};
+use super::{
+    Advice, Error, Mend, Outcome, Preview, Result, impact::Direction, job::Procedure, state::Stage,
+    stop,
+};
 
 /// What earlier processes have done with a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +28,9 @@ impl Mend<'_> {
     pub async fn begin(&mut self, preview: &Preview) -> Result<()> {
         preview.check()?;
         if self.state.stage == Stage::New {
-            // The user may have taken long to answer.
+            self.save_baselines(Direction::Apply).await?;
+
+            // The user may have taken long to answer, and the baselines to compute.
             self.check_cluster().await?;
             let known = self.client.admin().definitions().await?;
             self.state.began = Some(known.now_ns.cast_signed());
@@ -88,19 +93,28 @@ impl Mend<'_> {
             Procedure::Overwrite => self.left_by_overwrite().await?,
             Procedure::Retype(_) => 0,
         };
-        let advice =
-            Advice { reruns: self.follow_ups().await?, backfills: self.backfills().await? };
+        let reruns = self.follow_ups().await?;
+        let advice = Advice { reruns, ..self.advice_for_results(Direction::Apply).await? };
         self.store(Stage::Finished)?;
         Ok(Outcome { left, unwritten: self.state.unwritten, advice })
     }
 
-    /// Refuses an undo that would damage the work of others, or lacks room.
+    /// Refuses an undo that would damage the work of others, lacks room, or would stop half-way.
     #[boxed]
     pub async fn check_undo(&self) -> Result<()> {
         self.check_no_later_run()?;
-        if self.state.stage == Stage::Undoing {
-            return Ok(());
+        if self.state.stage != Stage::Undoing {
+            self.check_start_of_undo().await?;
         }
+        match self.job().procedure() {
+            Procedure::Relocate => self.check_places_of_relocation().await,
+            Procedure::Overwrite => self.check_undo_of_overwrite().await,
+            Procedure::Retype(kind) => self.check_undo_of_retype(kind).await,
+        }
+    }
+
+    /// The checks that an interrupted undo has passed, and that its own changes would fail.
+    async fn check_start_of_undo(&self) -> Result<()> {
         self.check_cluster().await?;
         let needed = self.state.begun_pieces().iter().map(|piece| piece.undo_weight).sum();
         let room = self.room().await?;
@@ -110,11 +124,10 @@ impl Mend<'_> {
                 self.no_room(needed, room)
             );
         }
-        match self.job().procedure() {
-            Procedure::Relocate => self.check_undo_of_relocation().await,
-            Procedure::Overwrite => Ok(()),
-            Procedure::Retype(kind) => self.check_undo_of_retype(kind).await,
+        if self.job().procedure() == Procedure::Relocate {
+            self.check_undo_of_relocation().await?;
         }
+        Ok(())
     }
 
     /// Brings the old values back, and removes the new ones. The call may be cancelled at any moment.
@@ -122,6 +135,10 @@ impl Mend<'_> {
     pub async fn undo(&mut self) -> Result<Outcome> {
         self.journal.seal(&self.state.pieces)?;
         self.check_undo().await?;
+        if self.state.stage != Stage::Undoing {
+            self.save_baselines(Direction::Undo).await?;
+        }
+
         let pieces = self.state.begun_pieces().len();
         self.state.undo_from = Some(pieces);
         self.state.done = pieces;
@@ -150,7 +167,7 @@ impl Mend<'_> {
             self.state.done -= 1;
             self.store(Stage::Undoing)?;
         }
-        let advice = Advice { reruns: Vec::new(), backfills: self.backfills().await? };
+        let advice = self.advice_for_results(Direction::Undo).await?;
         self.store(Stage::Undone)?;
         Ok(Outcome { left: 0, unwritten: self.state.unwritten, advice })
     }
@@ -161,11 +178,11 @@ impl Mend<'_> {
         self.journal.store(&self.state)
     }
 
-    fn applied_values(&self) -> u64 {
+    pub(super) fn applied_values(&self) -> u64 {
         self.state.pieces.iter().take(self.state.done).map(|piece| piece.values).sum()
     }
 
-    fn saved_values(&self) -> u64 {
+    pub(super) fn saved_values(&self) -> u64 {
         self.state.pieces.iter().map(|piece| piece.values).sum()
     }
 

@@ -180,19 +180,34 @@ impl Side<'_> {
 
     /// Adds an obstacle for values whose field has another type here.
     pub(super) fn check_types(self, points: &Points, preview: &mut Preview) {
-        let map = self.client.map();
-        let Some(schema) = map.schema_named(self.database, Some(self.policy)) else { return };
-        for (track, values) in &points.tracks {
-            if let Some(known) = schema.field(&track.measurement(), &track.field)
-                && known.kind != values[0].value.field_type()
-            {
-                let line = track.show(&values[0]);
-                let kind = known.kind.name();
-                let why = format!(
-                    "{line} does not fit the target, where that field has the type {kind}; rewrite it with --field and --as {kind}"
-                );
-                return preview.obstruct("types", why);
-            }
+        if let Some((line, kind)) = self.misfit(points) {
+            let why = format!(
+                "{line} does not fit the target, where that field has the type {kind}; rewrite it with --field and --as {kind}"
+            );
+            preview.obstruct("types", why);
         }
+    }
+
+    /// Refuses an undo if a field has got another type than its saved values have.
+    pub(super) fn check_old_types(self, points: &Points) -> Result<()> {
+        if let Some((line, kind)) = self.misfit(points) {
+            stop!(
+                "{line} cannot come back, because its field has the type {kind} now in policy {:?}; first give the field its \
+                 old type, with 'quorate rewrite' and --as",
+                self.policy
+            );
+        }
+        Ok(())
+    }
+
+    /// A value whose field has another type here, as a line, and the name of that type.
+    fn misfit(self, points: &Points) -> Option<(String, &'static str)> {
+        let map = self.client.map();
+        let schema = map.schema_named(self.database, Some(self.policy))?;
+        points.tracks.iter().find_map(|(track, values)| {
+            let known = schema.field(&track.measurement(), &track.field)?;
+            let differs = known.kind != values[0].value.field_type();
+            differs.then(|| (track.show(&values[0]), known.kind.name()))
+        })
     }
 }

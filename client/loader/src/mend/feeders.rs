@@ -44,7 +44,7 @@ impl Feeder {
         for text in &run.state.queries {
             let is_listed = scaled == database && present.iter().any(|own| own.text == *text);
             if !is_listed && let Ok(query) = Query::parse(text) {
-                let defined = Defined { name: String::new(), text: text.clone(), query };
+                let defined = Defined { id: 0, name: String::new(), text: text.clone(), query };
                 all.push(feeder(Arc::new(defined), false, scaled));
             }
         }

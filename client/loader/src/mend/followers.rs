@@ -1,34 +1,25 @@
-//! Finds the continuous queries and subscriptions that a mend affects, and the backfills that
-//! correct their results.
+//! Finds the continuous queries and subscriptions that a mend affects, and outlines where its values lie.
 //!
-//! Invariants: a backfill selects only the result series to which a changed series contributes. It
-//! includes no window whose points have begun to expire, because it would replace a complete
-//! result.
+//! Invariant: a footprint may hold more times than its values have, but never fewer.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use quorate_client::{Bytes, Query as Read};
-use quorate_influxql::continuous::{Place, Query, Selection};
+use quorate_client::{Bytes, admin::Definitions};
+use quorate_influxql::continuous::{Place, Query};
 use quorate_protocol::{
     boxed,
     point::key::{SeriesName, series_key},
     ranges::Ranges,
-    select::Listed,
 };
 
 use super::{
     Mend, Result,
     journal::Part,
-    points::{Points, Timed, hull, measurement_name, span},
-    selectors::select,
+    points::{Points, Timed, span},
 };
 
-/// The most time ranges in the backfills of one query. Beyond that, they include the narrowest gaps between the affected windows.
-const MOST_RANGES: usize = 10;
+/// The most time ranges of a series in a footprint. Beyond that, they include the narrowest gaps between them.
+pub(super) const MOST_RANGES: usize = 10;
 /// Up to this many values of a track count one by one, so that scattered ones, such as spikes, affect only their own windows.
 const SCATTERED: usize = 1_000;
 
@@ -43,17 +34,10 @@ pub struct Followers {
     pub subscriptions: Vec<String>,
 }
 
-/// Some results of a continuous query that must be computed again.
-#[derive(Clone, Debug)]
-pub struct Backfill {
-    pub database: String,
-    pub name: String,
-    pub windows: Range<i64>,
-    pub selection: Selection,
-}
-
 /// A continuous query of the cluster.
 pub(super) struct Defined {
+    /// Zero for a query that the cluster no longer has.
+    pub(super) id: u64,
     pub(super) name: String,
     pub(super) text: String,
     pub(super) query: Query,
@@ -66,6 +50,16 @@ impl Defined {
         name.tags.retain(|(key, _)| self.query.keeps_tag(key));
         series_key(&name.measurement, &name.tags).unwrap_or_else(|_| series.to_vec()).into()
     }
+}
+
+/// The continuous queries of a cluster, in the order in which they feed each other.
+pub(super) fn parse_queries(known: &Definitions) -> Vec<Arc<Defined>> {
+    let parsed = known.queries().filter_map(|definition| {
+        let query = Query::parse(&definition.text).ok()?;
+        let name = definition.name.clone();
+        Some(Arc::new(Defined { id: definition.id, name, text: definition.text.clone(), query }))
+    });
+    in_feeding_order(parsed.collect(), |defined| &defined.query)
 }
 
 /// Puts each query after those that feed it, unless they form a circle.
@@ -119,33 +113,17 @@ impl Footprint {
         }
     }
 
-    /// The series by their ranges, cut to `limits`.
-    fn by_range(&self, limits: &Range<i64>) -> Vec<(Range<i64>, BTreeSet<&Bytes>)> {
-        let mut exact = BTreeMap::<(i64, i64), BTreeSet<&Bytes>>::new();
-        for (series, times) in &self.series {
-            for times in times.within(limits.clone()) {
-                exact.entry((times.start, times.end)).or_default().insert(series);
-            }
-        }
-        if exact.len() <= MOST_RANGES {
-            return exact.into_iter().map(|((start, end), series)| (start..end, series)).collect();
-        }
-        let mut joined = Ranges::default();
-        joined.extend(exact.keys().map(|&(start, end)| start..end));
-        joined.coarsen(MOST_RANGES);
-        let within = |range: &Range<i64>| {
-            let inside = self.series.iter().filter(|(_, times)| times.overlaps(range));
-            (range.clone(), inside.map(|(series, _)| series).collect())
-        };
-        joined.as_slice().iter().map(within).collect()
+    /// Whether a series is concerned at any of these times.
+    pub(super) fn has(&self, series: &Bytes, times: &Range<i64>) -> bool {
+        self.series.get(series).is_some_and(|own| own.overlaps(times))
     }
 }
 
 /// One side of some saved values.
-struct Touched<'a> {
-    place: Place,
-    measurement: &'a str,
-    field: Option<&'a str>,
+pub(super) struct Touched<'a> {
+    pub(super) place: Place,
+    pub(super) measurement: &'a str,
+    pub(super) field: Option<&'a str>,
 }
 
 impl Touched<'_> {
@@ -186,18 +164,16 @@ impl Mend<'_> {
         (self.job().database.clone(), policy.to_owned())
     }
 
-    /// The continuous queries of the cluster, in the order in which they feed each other.
     pub(super) async fn queries(&self) -> Result<Vec<Arc<Defined>>> {
-        let known = self.client.admin().definitions().await?;
-        let parsed = known.queries().filter_map(|definition| {
-            let query = Query::parse(&definition.text).ok()?;
-            let text = definition.text.clone();
-            Some(Arc::new(Defined { name: definition.name.clone(), text, query }))
-        });
-        Ok(in_feeding_order(parsed.collect(), |defined| &defined.query))
+        Ok(parse_queries(&self.client.admin().definitions().await?))
     }
 
-    fn touched(&self) -> Vec<Touched<'_>> {
+    /// Whether a query may read the saved values, under their old or their new names.
+    pub(super) fn is_read_by(&self, query: &Query) -> bool {
+        self.touched().iter().any(|side| side.is_read_by(query))
+    }
+
+    pub(super) fn touched(&self) -> Vec<Touched<'_>> {
         let job = self.job();
         let mut all = Vec::new();
         for counts in self.counts() {
@@ -226,148 +202,6 @@ impl Mend<'_> {
         for piece in pieces {
             let before = self.journal.files.load_part(piece, Part::Before)?;
             all.entry(&piece.policy).or_default().add_points(&before.points);
-        }
-        Ok(all)
-    }
-
-    /// The backfills for the results that depend on the saved values, under their old and their new names.
-    pub(super) async fn backfills(&self) -> Result<Vec<Backfill>> {
-        let job = self.job();
-        let touched = self.touched();
-        let mut readers = self.queries().await?;
-        readers.retain(|defined| touched.iter().any(|side| side.is_read_by(&defined.query)));
-        let mut backfills = Vec::new();
-        if readers.is_empty() {
-            return Ok(backfills);
-        }
-        let mut results: Vec<Footprint> = readers.iter().map(|_| Footprint::default()).collect();
-        for (policy, source) in self.footprints()? {
-            let mut target = Footprint::default();
-            for (series, times) in &source.series {
-                target.add(job.target_series(series)?, times.as_slice().iter().cloned());
-            }
-            let target_place = self.place(job.target_policy(policy));
-            for (defined, results) in readers.iter().zip(&mut results) {
-                results.add_results(
-                    &defined.query,
-                    &source,
-                    &self.place(policy),
-                    job.field.as_deref(),
-                );
-                results.add_results(&defined.query, &target, &target_place, job.target_field());
-            }
-        }
-        for (defined, results) in readers.iter().zip(&results) {
-            backfills.extend(self.backfills_of(defined, results).await?);
-        }
-        Ok(backfills)
-    }
-
-    /// The backfills for exactly these series of a query's results.
-    pub(super) async fn backfills_of(
-        &self,
-        defined: &Defined,
-        results: &Footprint,
-    ) -> Result<Vec<Backfill>> {
-        let query = &defined.query;
-        let now = self.client.admin().definitions().await?.now_ns.cast_signed();
-        let ranges = results.by_range(&(query.first_unexpired(&self.client.map(), now)..i64::MAX));
-        let Some(times) = ranges.iter().map(|(times, _)| times.clone()).reduce(hull) else {
-            return Ok(Vec::new());
-        };
-        let mut by_measurement = BTreeMap::<String, BTreeMap<Bytes, SeriesName>>::new();
-        let affected = results.series.keys().cloned();
-        for series in affected.chain(self.other_results(defined, results, &times).await?) {
-            let name = SeriesName::parse(&series);
-            by_measurement.entry(measurement_name(&series)).or_default().insert(series, name);
-        }
-        let mut backfills = Vec::<Backfill>::new();
-        for (windows, affected) in ranges {
-            for (measurement, all) in &by_measurement {
-                let those = |is_affected: bool| -> Vec<&SeriesName> {
-                    let chosen =
-                        all.iter().filter(|(key, _)| affected.contains(key) == is_affected);
-                    chosen.map(|(_, name)| name).collect()
-                };
-                let wanted = those(true);
-                if wanted.is_empty() {
-                    continue;
-                }
-                for tags in select(&wanted, &those(false)) {
-                    let is_alike = |known: &&mut Backfill| {
-                        known.windows == windows && known.selection.tags == tags
-                    };
-                    match backfills.iter_mut().find(is_alike) {
-                        Some(known) => known.selection.measurements.push(measurement.clone()),
-                        None => backfills.push(Backfill {
-                            database: query.database().to_owned(),
-                            name: defined.name.clone(),
-                            windows: windows.clone(),
-                            selection: Selection { measurements: vec![measurement.clone()], tags },
-                        }),
-                    }
-                }
-            }
-        }
-        Ok(backfills)
-    }
-
-    /// The series that a backfill could write in the measurements of `results`: those of the target, and those that the
-    /// source would give.
-    async fn other_results(
-        &self,
-        defined: &Defined,
-        results: &Footprint,
-        times: &Range<i64>,
-    ) -> Result<BTreeSet<Bytes>> {
-        let query = &defined.query;
-        let names: BTreeSet<String> =
-            results.series.keys().map(|key| measurement_name(key)).collect();
-        let mut all = BTreeSet::new();
-        let is_result = |name: &str| names.contains(name);
-        for series in self.list_series(query.target(), &is_result, times).await? {
-            all.insert(defined.project(&series));
-        }
-        let sources: Vec<&Place> = query.sources().collect();
-        for place in sources {
-            let (database, policy) = place;
-            let is_source = |name: &str| {
-                query.reads((database, policy), name, None)
-                    && names.contains(query.result_measurement(name))
-            };
-            for series in self.list_series(place, &is_source, times).await? {
-                all.extend(query.result_key(place, &series, None).map(Bytes::from));
-            }
-        }
-        Ok(all)
-    }
-
-    /// The series of some measurements in the shards of these times.
-    async fn list_series(
-        &self,
-        place: &Place,
-        is_wanted: &(dyn Fn(&str) -> bool + Sync),
-        times: &Range<i64>,
-    ) -> Result<Vec<Bytes>> {
-        let (database, policy) = place;
-        let map = self.client.map();
-        let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
-        let mut all = Vec::new();
-        for measurement in schema.measurements {
-            if !is_wanted(&String::from_utf8_lossy(&measurement.name)) {
-                continue;
-            }
-            let read = Read {
-                policy: Some(policy.clone()),
-                measurement: Some(measurement.name.clone()),
-                from: times.start,
-                to: times.end,
-                ..Read::all(database)
-            };
-            let mut keys = self.client.list(read, Listed::Series).await?;
-            while let Some(key) = keys.next().await.transpose()? {
-                all.push(Bytes::copy_from_slice(&key));
-            }
         }
         Ok(all)
     }

@@ -2,7 +2,8 @@
 //! be resumed or undone.
 //!
 //! Each run has a directory with its state, `state.json`, and three files of compressed line protocol, which
-//! `quorate write` can load too. The values are saved in *pieces*, each of which covers some series and times.
+//! `quorate write` can load too. The values are saved in *pieces*, each of which covers some series and times. If
+//! continuous queries read the values, two more files have their baselines before the run and before its undo.
 //!
 //! Invariants: the state refers only to bytes that are synced, and those bytes never change. A
 //! directory without a state belongs to a run that has changed nothing. Only one process at a time
@@ -21,12 +22,21 @@ use quorate_segment::disk::{self, Disk, SystemDisk};
 
 use super::{
     Error, Result,
+    baseline::Baseline,
+    impact::Direction,
     points::{Points, parse},
     state::{Frame, Piece, State},
 };
 use crate::state::lock::Lock;
 
 const STATE: &str = "state.json";
+
+const fn baselines_file(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Apply => "baselines.json",
+        Direction::Undo => "undo-baselines.json",
+    }
+}
 
 /// One of the three files in which a rewrite saves values. The fields of `Parts` say what each file holds.
 #[derive(Clone, Copy)]
@@ -78,6 +88,12 @@ impl Files {
         let path = self.directory.join(STATE);
         let read = || Ok(serde_json::from_slice(&fs::read(&path)?)?);
         read().map_err(failed("read", &path))
+    }
+
+    /// The saved baselines. Without them the advice is only more careful, so an unreadable file is no error.
+    pub(super) fn baselines(&self, direction: Direction) -> Vec<Baseline> {
+        let bytes = fs::read(self.directory.join(baselines_file(direction))).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
     pub(super) fn load(&self, piece: &Piece) -> Result<Parts<Saved>> {
@@ -199,6 +215,19 @@ impl Journal {
         store().map_err(failed("write", &path))
     }
 
+    pub(super) fn store_baselines(
+        &self,
+        direction: Direction,
+        baselines: &[Baseline],
+    ) -> Result<()> {
+        let path = self.files.directory.join(baselines_file(direction));
+        if baselines.is_empty() && !path.exists() {
+            return Ok(());
+        }
+        let store = || disk::replace(&SystemDisk, &path, &serde_json::to_vec(baselines)?);
+        store().map_err(failed("write", &path))
+    }
+
     /// Removes the saved values if the directory has no state file, which means that the rewrite has changed
     /// nothing. Errors are ignored, because the next rewrite overwrites any file that stays.
     fn discard_draft(&self) {
@@ -206,6 +235,7 @@ impl Journal {
             for part in Part::ALL {
                 let _ = fs::remove_file(self.files.directory.join(part.file_name()));
             }
+            let _ = fs::remove_file(self.files.directory.join(baselines_file(Direction::Apply)));
             let _ = fs::remove_dir(&self.files.directory);
         }
     }

@@ -21,6 +21,16 @@ impl Mend<'_> {
         Ok(self.put(self.source(&piece.policy), &mut before, &after.points).await?.count())
     }
 
+    /// Refuses an undo if [`Self::undo_overwrite`] would stop at a value that has changed.
+    pub(super) async fn check_undo_of_overwrite(&self) -> Result<()> {
+        for piece in self.state.begun_pieces() {
+            self.step("checking");
+            let Parts { before, after, .. } = self.journal.files.load(piece)?;
+            self.check_put(self.source(&piece.policy), &before.points, &after.points).await?;
+        }
+        Ok(())
+    }
+
     /// The number of selected values that have not been scaled.
     pub(super) async fn left_by_overwrite(&self) -> Result<u64> {
         let mut stored = 0;

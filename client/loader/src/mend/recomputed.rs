@@ -235,8 +235,9 @@ impl Mend<'_> {
                 }
             }
         }
+        let auditor = self.auditor().await?;
         for (defined, rest) in rests.into_values() {
-            advice.backfills.extend(self.backfills_of(defined, &rest).await?);
+            auditor.review_in_advance(defined, rest, advice).await?;
         }
         Ok(())
     }
@@ -368,7 +369,7 @@ async fn read_versions(
 }
 
 /// A condition that all of these series meet, and few others. A read of versions cannot name its series.
-fn narrowest_tag(series: &[Bytes]) -> Option<TagMatch> {
+pub(super) fn narrowest_tag(series: &[Bytes]) -> Option<TagMatch> {
     let names: Vec<SeriesName> = series.iter().map(|key| SeriesName::parse(key)).collect();
     let conditions = names.first()?.tags.iter().map(|(key, _)| {
         let values: BTreeSet<&[u8]> =

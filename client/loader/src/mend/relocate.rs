@@ -83,6 +83,30 @@ impl Mend<'_> {
         Ok(())
     }
 
+    /// Refuses an undo if [`Self::undo_relocation`] would stop at a value that has changed.
+    pub(super) async fn check_places_of_relocation(&self) -> Result<()> {
+        for piece in self.state.begun_pieces() {
+            self.step("checking");
+            let Parts { before, after, replaced } = self.journal.files.load(piece)?;
+            let source = self.source(&piece.policy);
+            let target = self.target(&piece.policy);
+            let unwritten = self.check_put(source, &before.points, &Points::default()).await?;
+            self.check_put(target, &replaced.points, &after.points).await?;
+
+            let mut doomed = after.points;
+            doomed.subtract(&replaced.points);
+            doomed.subtract(&self.job().at_targets(&unwritten)?);
+            let stored = target.around(&doomed).await?;
+            let changed = doomed.select(&stored, |new, found| {
+                found.is_some_and(|found| !self.is_unchanged(found, &new.value))
+            });
+            if let Some(line) = changed.example() {
+                self.check_undo_keeps(&line)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The number of selected values that are still in the source.
     pub(super) async fn left_by_relocation(&self) -> Result<u64> {
         let mut left = 0;

@@ -13,7 +13,13 @@ use quorate_protocol::{code::Code, id::FieldId, map::Field, schema::FieldType};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Error, Mend, Result, apply::Attempt, job::Procedure, journal::Part, state::Piece, stop,
+    Counts, Error, Mend, Result,
+    apply::Attempt,
+    job::Procedure,
+    journal::{Part, Parts},
+    points::Points,
+    state::Piece,
+    stop,
     survey::Survey,
 };
 
@@ -83,6 +89,10 @@ impl Mend<'_> {
                 "the field is being written in policy {policy:?}; stop or correct its senders, and repeat the command"
             ));
         }
+        if self.state.counts.len() == known_counts {
+            self.note_empty_field(policy, field)?;
+        }
+
         // The survey has read all that this id has, and so replaces an earlier one. The newest values are written first, and win.
         let state = &mut self.state;
         let pieces = state.pieces.split_off(known_pieces);
@@ -96,6 +106,24 @@ impl Mend<'_> {
         state.pieces.splice(..0, pieces);
         state.counts.extend(counts);
         state.done = 0;
+        Ok(())
+    }
+
+    /// Makes the run drop a field that has no values left, because its type outlives them.
+    fn note_empty_field(&mut self, policy: &str, field: &Field) -> Result<()> {
+        let measurement = self.job().measurement.clone().unwrap_or_default();
+        self.state.counts.push(Counts {
+            policy: policy.to_owned(),
+            measurement,
+            field: Some(field.id),
+            ..Counts::default()
+        });
+        if !self.choices.dry_run {
+            // A run needs its files, even if they are empty.
+            let none = Points::default();
+            let values = Parts { before: &none, after: &none, replaced: &none };
+            self.journal.append(&self.state, policy, &values)?;
+        }
         Ok(())
     }
 
@@ -127,11 +155,17 @@ impl Mend<'_> {
         Ok(piece.values - after.points.count())
     }
 
-    /// Refuses an undo before it begins, if its drop would take values that senders have written since.
+    /// Refuses an undo before it begins, if its drop would take values that senders have written since, or if the field has a
+    /// third type by now.
     pub(super) async fn check_undo_of_retype(&self, kind: FieldType) -> Result<()> {
         for Registered { policy, field } in self.registered().await? {
             if field.kind == kind {
                 self.check_only_converted(&policy).await?;
+                continue;
+            }
+            for piece in self.state.pieces.iter().filter(|piece| piece.policy == policy) {
+                let before = self.journal.files.load_part(piece, Part::Before)?;
+                self.source(&policy).check_old_types(&before.points)?;
             }
         }
         Ok(())
@@ -218,7 +252,7 @@ impl Mend<'_> {
     pub(super) fn write_failed(&self, error: &WriteError) -> Error {
         let is_conflict = error.failed.iter().any(|failed| failed.code == Code::TypeConflict);
         Error(match self.job().procedure() {
-            // The usual advice, to drop the field, would lose the sender's values.
+            // The usual advice, another conversion, would be refused until this one has finished.
             Procedure::Retype(_) if is_conflict => "a sender has registered the dropped type again; stop or correct it, and leave its values as they are".to_owned(),
             _ => error.to_string(),
         })

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the states of all releases can be read. A field that 0.1.7 lacks has a default.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use quorate_protocol::{id::FieldId, ranges::Ranges};
 use serde::{Deserialize, Serialize};
@@ -42,6 +42,9 @@ pub(super) struct State {
     pub(super) unwritten: u64,
     /// The values of the selected series and times that a scaling in place need not touch.
     pub(super) spared: u64,
+    /// The windows that the run has advised to overwrite, by the id of their continuous query.
+    #[serde(default)]
+    pub(super) overwritten: BTreeMap<u64, Ranges>,
     pub(super) counts: Vec<Counts>,
     pub(super) pieces: Vec<Piece>,
 }
@@ -61,6 +64,7 @@ impl State {
             undo_from: None,
             unwritten: 0,
             spared: 0,
+            overwritten: BTreeMap::new(),
             counts: Vec::new(),
             pieces: Vec::new(),
         }

@@ -38,6 +38,7 @@ impl Mend<'_> {
         new: &mut Saved,
         expected: &Points,
     ) -> Result<Points> {
+        self.announce_write(&new.points);
         let blocked = self.find_blocked(side, &new.points, expected).await?;
         if let Some(line) = &blocked.changed {
             self.check_change_is_kept(&format!(
@@ -50,9 +51,42 @@ impl Mend<'_> {
 
     /// Like [`Self::put`], but into free places only, and any other value stays without a stop.
     pub(super) async fn fill(&self, side: Side<'_>, new: &mut Saved) -> Result<Points> {
+        self.announce_write(&new.points);
         let blocked = self.find_blocked(side, &new.points, &Points::default()).await?;
         self.write(side, new, &blocked.values).await?;
         Ok(blocked.values)
+    }
+
+    /// Refuses an undo whose [`Self::put`] of these values would stop. Returns those that it would leave out.
+    pub(super) async fn check_put(
+        &self,
+        side: Side<'_>,
+        old: &Points,
+        expected: &Points,
+    ) -> Result<Points> {
+        let blocked = self.find_blocked(side, old, expected).await?;
+        if let Some(line) = &blocked.changed {
+            self.check_undo_keeps(&format!("the place of {line}"))?;
+        }
+        side.check_old_types(old)?;
+        Ok(blocked.values)
+    }
+
+    /// Refuses an undo that would meet a changed value, unless the user has decided to keep such values.
+    pub(super) fn check_undo_keeps(&self, what: &str) -> Result<()> {
+        if !self.choices.keep_changed {
+            stop!(
+                "{what} has changed since the run, by a backfill or another writer; add --keep-changed to leave such \
+                 values as they are now, and to undo all others"
+            );
+        }
+        Ok(())
+    }
+
+    fn announce_write(&self, new: &Points) {
+        if !new.is_empty() {
+            self.step("writing");
+        }
     }
 
     async fn find_blocked(
@@ -61,9 +95,6 @@ impl Mend<'_> {
         new: &Points,
         expected: &Points,
     ) -> Result<Blocked> {
-        if !new.is_empty() {
-            self.step("writing");
-        }
         let stored = side.around(new).await?;
         let horizon = side.horizon();
         let mut values = Points::default();

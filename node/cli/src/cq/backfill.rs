@@ -1,7 +1,8 @@
 //! `quorate cq backfill`: has a continuous query compute past windows, and says what it has left out.
 //!
-//! Invariant: a gateway does the work, and the cluster stores its progress, so a backfill goes on without this command. Only
-//! `--overwrite` works in this process, so that nothing is replaced which the user has not just confirmed.
+//! Invariant: a gateway does the work, and the cluster stores its progress, so a backfill goes on without this command.
+//! `--overwrite` works in this process, so that nothing is replaced which the user has not just confirmed. So does a backfill
+//! with selectors, which the cluster cannot store.
 
 use std::{ops::Range, time::Duration};
 
@@ -10,6 +11,7 @@ use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use quorate_client::{Client, ClusterMap, admin::Definitions};
 use quorate_influxql::continuous::{Outcome, Overwrite, Query, Selection, find};
+use quorate_loader::mend::{Advice, Chain, Correction};
 use quorate_protocol::{
     definition::{ContinuousQuery, Edit, QueryState, Tally},
     message::TagMatch,
@@ -18,16 +20,17 @@ use quorate_protocol::{
 };
 use serde_json::json;
 
-use super::NO_RUNNER;
+use super::{NO_RUNNER, advice::ResultCommands};
 use crate::{
     confirm::confirm,
     connect::{Connect, database, map_with},
+    delete::usual_roots,
     fail::Fail,
     output::Output,
     progress::{Throttle, animate},
-    query::tags::{option, parse_tag, tag_options},
+    query::tags::parse_tag,
     tell,
-    time::{Time, format_time, parse_time},
+    time::{Time, parse_time},
 };
 
 const POLL: Duration = Duration::from_millis(500);
@@ -37,7 +40,7 @@ const LINE_GAP: Duration = Duration::from_secs(10);
 /// Compute the windows of a continuous query for points that are already stored
 #[derive(Args, Debug)]
 #[command(
-    after_help = "A gateway does the work, and goes on if this command is interrupted. It leaves a result as it is if its source\nhas lost points, if it was deleted, or if somebody else has written it, and says so.\n\nTo correct a mean after deleting a false reading:\n  quorate cq backfill metrics hourly --overwrite --from 2026-03-01T10:00:00Z --to 2026-03-01T11:00:00Z --tag room=attic"
+    after_help = "A gateway does the work, and goes on if this command is interrupted. It leaves a result as it is if its source\nhas lost points, if it was deleted, or if somebody else has written it, and says so. With --overwrite,\n--measurement, --tag or --field, this command does the work itself.\n\nTo correct a mean after deleting a false reading:\n  quorate cq backfill metrics hourly --overwrite --from 2026-03-01T10:00:00Z --to 2026-03-01T11:00:00Z --tag room=attic"
 )]
 pub(crate) struct Backfill {
     /// The database
@@ -54,14 +57,17 @@ pub(crate) struct Backfill {
     /// Also write the results that a backfill leaves out; needs --from and --to, counts them first, and asks
     #[arg(long, requires_all = ["from", "to"])]
     overwrite: bool,
-    /// Overwrite only the results in this measurement of the target; may repeat
-    #[arg(long, value_name = "M", requires = "overwrite", value_parser = NonEmptyStringValueParser::new())]
+    /// Write only the results in this measurement of the target; may repeat
+    #[arg(long, value_name = "M", value_parser = NonEmptyStringValueParser::new())]
     measurement: Vec<String>,
-    /// Overwrite only the results with this tag: KEY=VALUE, KEY=A|B or KEY=~REGEX; may repeat, all must hold
-    #[arg(long, value_name = "K=V", requires = "overwrite", value_parser = parse_tag)]
+    /// Write only the results with this tag: KEY=VALUE, KEY=A|B or KEY=~REGEX; may repeat, all must hold
+    #[arg(long, value_name = "K=V", value_parser = parse_tag)]
     tag: Vec<TagMatch>,
-    /// Overwrite without asking
-    #[arg(long, requires = "overwrite")]
+    /// Write only this field of the results; may repeat
+    #[arg(long, value_name = "F", value_parser = NonEmptyStringValueParser::new())]
+    field: Vec<String>,
+    /// Do not ask; only --overwrite would
+    #[arg(long)]
     yes: bool,
     #[command(flatten)]
     pub(super) connect: Connect,
@@ -74,8 +80,8 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     let query = known.queries().find(|query| query.database == id && query.name == args.name);
     let query = query.ok_or_else(|| args.missing())?;
     let times = args.times(&known, query, &map)?;
-    let (tally, failure) = match args.overwrite {
-        true => overwrite(client, args, &known, query, times.clone()).await?,
+    let Report { tally, failure, advice } = match args.works_here() {
+        true => compute(client, args, &known, query, times.clone()).await?,
         false => have_computed(client, args, query.id, times.clone()).await?,
     };
     let mut out = Output::new();
@@ -97,16 +103,23 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     }
     out.flush()?;
     args.explain(tally);
-    if args.overwrite {
-        name_followers(&known, query.id, times.clone(), &args.selection());
-    }
+    name_followers(&advice, client);
     warn_of_retention(query, &map, times.start, known.now_ns);
     failure.map_or(Ok(()), |why| Err(Fail::failed(why)))
 }
 
 impl Backfill {
     fn selection(&self) -> Selection {
-        Selection { measurements: self.measurement.clone(), tags: self.tag.clone() }
+        Selection {
+            measurements: self.measurement.clone(),
+            tags: self.tag.clone(),
+            fields: self.field.clone(),
+        }
+    }
+
+    /// Whether this process does the work, instead of a gateway.
+    fn works_here(&self) -> bool {
+        self.overwrite || self.selection() != Selection::default()
     }
 
     /// Refuses a selector that was meant for the source, because no result of the query has its name.
@@ -116,6 +129,11 @@ impl Backfill {
         if let Some(name) = self.measurement.iter().find(is_foreign) {
             return Err(Fail::failed(format!(
                 "this query writes no measurement {name:?}; --measurement names that of the results, and not that of the source"
+            )));
+        }
+        if let Some(field) = self.field.iter().find(|field| !query.may_write_field(field)) {
+            return Err(Fail::failed(format!(
+                "this query writes no field {field:?}; --field names that of the results, and not that of the source"
             )));
         }
         if let Some(tag) = self.tag.iter().find(|tag| !query.keeps_tag(&tag.key)) {
@@ -150,9 +168,9 @@ impl Backfill {
             return Err(Fail::failed("the time range is empty: its start must be before its end"));
         }
         // An unfinished backfill that covers these times goes on, because times such as "now" have moved since it began.
-        let unfinished = query
-            .backfill
-            .filter(|backfill| !self.overwrite && known.runs.backfilled(query) < Some(backfill.to));
+        let unfinished = query.backfill.filter(|backfill| {
+            !self.works_here() && known.runs.backfilled(query) < Some(backfill.to)
+        });
         let covering = unfinished.filter(|backfill| {
             backfill.from <= from && to.map_or(backfill.to >= query.from, |to| to <= backfill.to)
         });
@@ -193,77 +211,26 @@ impl Backfill {
     }
 }
 
-/// The command line that overwrites the selected results of a query. `connection` has further flags, each after a space.
-pub(crate) fn overwrite_command(
-    database: &str,
-    name: &str,
-    windows: &Range<i64>,
-    selection: &Selection,
-    connection: &str,
-) -> String {
-    let from = format_time(windows.start);
-    let to = format_time(windows.end);
-    let mut flags = format!("--overwrite --from {from} --to {to}");
-    for measurement in &selection.measurements {
-        flags += &option("--measurement", measurement);
-    }
-    flags += &tag_options(&selection.tags);
-    flags += connection;
-    format!("quorate cq backfill {}", shell::arguments(&[database, name], &flags))
-}
-
-/// The results of a query that a backfill corrects.
-struct Corrected {
-    query: Query,
-    windows: Range<i64>,
-    selection: Selection,
-}
-
-/// The windows and the results of `follower` that depend on corrected results, if it reads any.
-fn dependent(corrected: &[Corrected], follower: &Query) -> Option<(Range<i64>, Selection)> {
-    let read = corrected.iter().filter_map(|feeder| {
-        let selection = feeder.selection.passed_on(&feeder.query, follower)?;
-        Some((follower.schedule.affected(feeder.windows.clone()), selection))
-    });
-    read.reduce(|(all, selection), (windows, more)| {
-        (all.start.min(windows.start)..all.end.max(windows.end), selection.widened(more))
-    })
-}
-
 fn results(count: u64) -> String {
     format!("{count} result{}", if count == 1 { "" } else { "s" })
 }
 
-/// Prints the same command for each query that reads the results of this one, directly or through others. A deletion in all
-/// policies has made their sources incomplete too, so they may not follow by themselves.
-fn name_followers(known: &Definitions, id: u64, times: Range<i64>, selection: &Selection) {
-    let parsed = known.queries().filter_map(|query| Some((query, Query::parse(&query.text).ok()?)));
-    let (mut reached, mut others): (Vec<_>, Vec<_>) =
-        parsed.partition(|(definition, _)| definition.id == id);
-    while let Some(at) =
-        others.iter().position(|(_, query)| reached.iter().any(|(_, source)| source.feeds(query)))
-    {
-        reached.push(others.remove(at));
+/// Prints the commands for the queries that read the results of this one, directly or through others.
+fn name_followers(advice: &Advice, client: &Client) {
+    let commands = ResultCommands::of(advice, client);
+    for conversion in &commands.conversions {
+        tell(&format!(
+            "another query stores nothing until its results are converted: {conversion}"
+        ));
     }
-    let mut named = Vec::<Corrected>::new();
-    while !reached.is_empty() {
-        // Each query comes after those that feed it, unless they form a circle.
-        let is_ready = |(_, query): &(_, Query)| {
-            named.is_empty() || !reached.iter().any(|(_, source)| source.feeds(query))
-        };
-        let at = reached.iter().position(is_ready).unwrap_or(0);
-        let (definition, query) = reached.remove(at);
-        if definition.id == id {
-            let windows = query.schedule.window(times.start).start..times.end;
-            named.push(Corrected { query, windows, selection: selection.clone() });
-        } else if let Some((windows, selection)) = dependent(&named, &query) {
-            let command =
-                overwrite_command(query.database(), &definition.name, &windows, &selection, "");
-            let name = shell_word(&definition.name);
-            tell(&format!("{name} builds on these results; to correct it too: {command}"));
-            named.push(Corrected { query, windows, selection });
-        }
+    for save in &commands.saves {
+        tell(&format!("to save the results of other queries that will be replaced: {save}"));
     }
+    for (backfill, command) in advice.backfills.iter().zip(&commands.backfills) {
+        let name = shell_word(&backfill.name);
+        tell(&format!("{name} builds on these results; to correct it too: {command}"));
+    }
+    commands.remarks().for_each(|remark| tell(&remark));
 }
 
 /// Warns if the source has points from `from` on whose results the target would not keep.
@@ -282,10 +249,18 @@ fn warn_of_retention(query: &ContinuousQuery, map: &ClusterMap, from: i64, now_n
     }
 }
 
-/// What a backfill has done, if that is known, and why some of its windows have failed.
-type Report = (Option<Tally>, Option<String>);
+/// How a backfill has ended.
+struct Report {
+    /// What it has done, if that is known.
+    tally: Option<Tally>,
+    /// Why some of its windows have failed.
+    failure: Option<String>,
+    /// What the queries need that read its results.
+    advice: Advice,
+}
 
-async fn overwrite(
+/// Computes the windows in this process.
+async fn compute(
     client: &Client,
     args: &Backfill,
     known: &Definitions,
@@ -294,8 +269,11 @@ async fn overwrite(
 ) -> Result<Report, Fail> {
     args.check_selectors(query)?;
     let selection = args.selection();
-    let work =
-        Overwrite::selected(client, known, query, times, &selection).await.map_err(Fail::failed)?;
+    let work = match args.overwrite {
+        true => Overwrite::selected(client, known, query, times.clone(), &selection).await,
+        false => Overwrite::plain(client, known, query, times.clone(), &selection).await,
+    };
+    let work = work.map_err(Fail::failed)?;
     let run = async |writes, doing: &str| {
         let bar = args.bar(&format!("{doing} {{wide_bar}} {{pos}}%"));
         let lines = Throttle::new(LINE_GAP, LINE_GAP);
@@ -311,20 +289,44 @@ async fn overwrite(
             Fail::failed(format!("{doing} has stopped: {why}; the same command starts it again"))
         })
     };
-    let Tally { added, replaced, .. } = run(false, "counting").await?.tally;
-    tell(&format!(
-        "this would replace {} and add {added}, from the points that the source has now; replaced values are gone for good",
-        results(replaced)
-    ));
-    if added + replaced > 0 && !args.yes {
-        confirm(&args.name)?;
+
+    let mut writes = true;
+    if args.overwrite {
+        let Tally { added, replaced, .. } = run(false, "counting").await?.tally;
+        tell(&format!(
+            "this would replace {} and add {added}, from the points that the source has now; replaced values are gone for good",
+            results(replaced)
+        ));
+        // Without a confirmation nothing is written, not even a result that has changed since it was counted.
+        writes = added + replaced > 0;
+        if writes && !args.yes {
+            confirm(&args.name)?;
+        }
     }
-    // Without a confirmation nothing is written, not even a result that has changed since it was counted.
-    let Outcome { tally, failures } = run(added + replaced > 0, "computing").await?;
-    Ok((
-        Some(tally),
-        failures.into_values().next().map(|why| format!("some windows have failed: {why}")),
-    ))
+
+    let lines = Throttle::new(LINE_GAP, LINE_GAP);
+    let progress = || {
+        if lines.allows() {
+            tell("comparing the results of the queries that build on these");
+        }
+    };
+    let correction = Correction { query: query.id, times, selection, overwrites: args.overwrite };
+    let chain = Chain::before(client, &correction, &usual_roots(), &progress).await;
+
+    let Outcome { tally, failures } = run(writes, "computing").await?;
+    let advice = match chain {
+        Ok(chain) => chain.advice().await,
+        Err(error) => Err(error),
+    };
+    let advice = advice.unwrap_or_else(|why| {
+        tell(&format!(
+            "warning: the queries that build on these results could not be checked: {why}; the same command tries that again"
+        ));
+        Advice::default()
+    });
+    let failure =
+        failures.into_values().next().map(|why| format!("some windows have failed: {why}"));
+    Ok(Report { tally: Some(tally), failure, advice })
 }
 
 /// Asks the gateway for a backfill, and waits for it.
@@ -361,7 +363,8 @@ async fn have_computed(
                     error.unwrap_or("see 'quorate cq ls'")
                 )
             });
-            return Ok((state.map(|state| state.backfill.1), failure));
+            let tally = state.map(|state| state.backfill.1);
+            return Ok(Report { tally, failure, advice: Advice::default() });
         }
         bar.set_position(
             (100 * u128::from(done.abs_diff(from)) / u128::from(to.abs_diff(from))) as u64,

@@ -4,12 +4,13 @@
 
 use std::env;
 
+use quorate_client::Client;
 use quorate_loader::mend::{Advice, Rerun};
 use quorate_protocol::name::shell_word;
 use serde_json::{Value, json};
 
 use crate::{
-    cq::backfill::overwrite_command,
+    cq::advice::ResultCommands,
     query::tags::{option, tag_options},
     time::format_time,
 };
@@ -17,36 +18,46 @@ use crate::{
 /// An [`Advice`] as command lines.
 pub(super) struct Commands {
     pub(super) reruns: Vec<String>,
-    pub(super) backfills: Vec<String>,
+    results: ResultCommands,
 }
 
 impl Commands {
-    pub(super) fn of(advice: &Advice) -> Self {
-        let connection = connection();
-        let backfills = advice.backfills.iter().map(|backfill| {
-            let windows = &backfill.windows;
-            overwrite_command(
-                &backfill.database,
-                &backfill.name,
-                windows,
-                &backfill.selection,
-                &connection,
-            )
-        });
+    pub(super) fn of(advice: &Advice, client: &Client) -> Self {
         Self {
             reruns: advice.reruns.iter().map(rerun_command).collect(),
-            backfills: backfills.collect(),
+            results: ResultCommands::of(advice, client),
         }
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.reruns.is_empty() && self.backfills.is_empty()
+        self.reruns.is_empty()
+            && self.results.backfills.is_empty()
+            && self.results.left_out.is_empty()
+    }
+
+    /// The lines about the results of continuous queries. `heading` stands above their backfills.
+    pub(super) fn result_lines(&self, heading: &str) -> Vec<String> {
+        let results = &self.results;
+        let mut lines = Vec::new();
+        lines.extend(section(
+            "to convert the results of continuous queries, which store nothing until then:",
+            &results.conversions,
+        ));
+        lines.extend(section("to save the results that will be replaced:", &results.saves));
+        lines.extend(section(heading, &results.backfills));
+        lines.extend(results.remarks());
+        lines
     }
 
     pub(super) fn add_to(&self, json: &mut Value) {
         json["rewrites"] = json!(self.reruns);
-        json["backfills"] = json!(self.backfills);
+        self.results.add_to(json);
     }
+}
+
+/// Some commands below their heading, if there are any.
+pub(super) fn section(heading: &str, commands: &[String]) -> Option<String> {
+    (!commands.is_empty()).then(|| format!("{heading}\n  {}", commands.join("\n  ")))
 }
 
 fn arguments() -> impl Iterator<Item = String> {
@@ -86,7 +97,7 @@ fn rerun_command(rerun: &Rerun) -> String {
 }
 
 /// The flags by which this command line names its cluster, each after a space.
-pub(super) fn connection() -> String {
+pub(crate) fn connection() -> String {
     let mut words = arguments();
     let mut flags = String::new();
     while let Some(word) = words.next() {

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use super::{
     Procedure, Selectors,
-    advice::{Commands, connection},
+    advice::{Commands, connection, section},
     check_names, check_slips, describe,
 };
 use crate::{
@@ -66,7 +66,7 @@ impl Saving {
 }
 
 /// The same command must find its files from any directory. In a container, only the node's directory outlives it.
-fn usual_roots() -> Vec<PathBuf> {
+pub(crate) fn usual_roots() -> Vec<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
     let of_home = home.map(|home| home.join("quorate/mends"));
@@ -222,15 +222,14 @@ impl<'a> Command<'a> {
         let followers = self.ended(mend.followers().await)?;
         let text = in_words(mend, preview, &followers, what);
         let mut json = as_json(mend, preview, &followers);
-        let instead = Commands::of(&preview.advice);
+        let instead = Commands::of(&preview.advice, mend.client());
         let has_nothing_to_do = mend.counts().is_empty() && preview.obstacles.is_empty();
         if self.choices.dry_run || has_nothing_to_do || !instead.is_empty() {
             let mut lines = vec![text, "nothing was changed".to_owned()];
             lines.extend(section("to scale only the times that are safe:", &instead.reruns));
-            lines.extend(section(
-                "to compute the later results from their scaled source:",
-                &instead.backfills,
-            ));
+            lines.extend(
+                instead.result_lines("to compute the later results from their scaled source:"),
+            );
             instead.add_to(&mut json);
             self.print(&json, &lines)?;
             return self.ended(preview.check()).map(|()| None);
@@ -274,12 +273,12 @@ impl<'a> Command<'a> {
             };
             lines.push(format!("left {}, skipped or newly arrived{advice}", values(left)));
         }
-        let commands = Commands::of(&outcome.advice);
+        let commands = Commands::of(&outcome.advice, mend.client());
         lines.extend(section(
             "to scale what senders have written since; if you correct them later, give that time as --to:",
             &commands.reruns,
         ));
-        lines.extend(section("to correct the results of continuous queries:", &commands.backfills));
+        lines.extend(commands.result_lines("to correct the results of continuous queries:"));
         lines.extend(section("to undo this:", undo.as_slice()));
         commands.add_to(&mut json);
         json["saved"] = json!(saved);
@@ -298,11 +297,6 @@ impl<'a> Command<'a> {
         }
         out.flush()
     }
-}
-
-/// Some commands below their heading, if there are any.
-fn section(heading: &str, commands: &[String]) -> Option<String> {
-    (!commands.is_empty()).then(|| format!("{heading}\n  {}", commands.join("\n  ")))
 }
 
 fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &str) -> String {

@@ -24,7 +24,8 @@ The command saves the values before it changes them, and prints how to undo it. 
 same command continues. It needs the role admin. Senders of old times must be stopped first.
 
 --json: counts, examples, records, notes, obstacles, queries, writing_queries, subscriptions, and the commands
-to run next in rewrites and backfills. Without --dry-run also saved, undo, left and unwritten.";
+to run next, in this order: rewrites, conversions, saves and backfills. The commands in loads bring the saved
+results back, and left_out names the results that stay. Without --dry-run also saved, undo, left and unwritten.";
 
 /// Rename, move, scale or convert stored values
 #[derive(Args, Debug)]

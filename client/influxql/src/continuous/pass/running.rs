@@ -13,9 +13,11 @@ use quorate_client::{
     Batch, Client, Code, Level, WriteOptions,
     error::RowId,
     read::{Reduced, Rows, SeriesWindows},
+    write::TypeConflict,
 };
 use quorate_memory::MutexExt;
 use quorate_protocol::{
+    batch::MeasurementBuilder,
     cold::ColdSort,
     hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, Version},
@@ -150,6 +152,7 @@ impl Running {
             is_repeatable: executor.keeps_places(),
             reads_itself,
             import: computer.import,
+            audits: computer.findings.is_some(),
         };
         let mut all: Vec<_> = all
             .into_iter()
@@ -164,6 +167,9 @@ impl Running {
                 let why = "a result was written while the clocks were ahead, and cannot be replaced before that time";
                 self.pass.fail_result(&series[0].1.measurement, &why);
             }
+        }
+        if let Some(findings) = &computer.findings {
+            findings.locked().append(&mut selected.findings);
         }
         let version = match selected.replaced {
             replaced if replaced >= self.version => executor.version_above(replaced)?,
@@ -213,13 +219,44 @@ impl Running {
             for measurement in
                 measurements.into_iter().filter_map(|at| batch.measurements().get(at))
             {
-                self.pass.fail_result(
-                    measurement.name(),
-                    &format_args!("{}: {}", failed.code, failed.detail),
-                );
+                let conflict = match failed.code {
+                    Code::TypeConflict => self.explain_conflict(measurement).await,
+                    _ => None,
+                };
+                let detail = conflict.as_ref().unwrap_or(&failed.detail);
+                self.pass
+                    .fail_result(measurement.name(), &format_args!("{}: {detail}", failed.code));
             }
         }
         Ok(error.rows().collect())
+    }
+
+    /// Describes the first field of some results that the target has with another type, and says what to do.
+    async fn explain_conflict(&self, results: &MeasurementBuilder) -> Option<String> {
+        let (database, policy) = &self.pass.executor.query.target;
+        let map = self.client().map();
+        let mut columns = results.columns().iter().filter(|column| !column.is_empty());
+        let (field, conflict) = columns.find_map(|column| {
+            let field = column.name();
+            let given = column.kind();
+            let conflict =
+                TypeConflict::find(&map, database, Some(policy), results.name(), field, given)?;
+            Some((field, conflict))
+        })?;
+
+        let read = quorate_client::Query {
+            policy: Some(policy.clone()),
+            measurement: Some(Bytes::copy_from_slice(results.name())),
+            fields: vec![field.clone()],
+            limit: Some(1),
+            ..quorate_client::Query::all(database)
+        };
+        // Only a read that has succeeded shows that the field is empty.
+        let has_values = match self.client().query(read).await {
+            Ok(mut rows) => rows.next().await.is_some(),
+            Err(_) => true,
+        };
+        Some(format!("{}; {}", conflict.describe(), conflict.advice_for_query(has_values)))
     }
 }
 

@@ -1,0 +1,79 @@
+//! What an *audit* finds. It computes some windows as `--overwrite` would, writes nothing, and reports how each result
+//! compares with the stored one. Commands derive their advice from that.
+//!
+//! Invariant: a finding lists every recorded deletion that the write rule would count for its result.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    deletion::Deletion,
+    id::{DatabaseId, DeletionId, Version},
+    schema::FieldType,
+};
+
+use super::signed;
+
+/// One computed result.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The key of its series.
+    pub series: Bytes,
+    /// Its field.
+    pub field: Bytes,
+    /// Its window.
+    pub window: Range<i64>,
+    /// The type of the computed value.
+    pub kind: FieldType,
+    /// Whether the query could give the computed value without any point, as with `fill(0)` or `count`.
+    pub may_be_filler: bool,
+    /// What the target has in its place.
+    pub stored: Option<Compared>,
+    /// The deletions that may have taken points of its source.
+    pub source_deletions: Vec<Removal>,
+    /// Whether its source may have lost points in another way, such as by expiry or with a shard.
+    pub has_other_loss: bool,
+    /// The deletions that may have taken the result itself.
+    pub result_deletions: Vec<Removal>,
+    /// Whether the result may have gone with its shard group or policy.
+    pub may_be_erased: bool,
+}
+
+/// A stored value in the place of a computed one.
+#[derive(Clone, Copy, Debug)]
+pub struct Compared {
+    /// Its version.
+    pub version: Version,
+    /// Whether both are the same, apart from rounding and the type of a number.
+    pub is_equal: bool,
+    /// Whether this query has written it.
+    pub is_own: bool,
+}
+
+/// The outline of a deletion record.
+#[derive(Clone, Debug)]
+pub struct Removal {
+    /// The database and the number of the record.
+    pub id: (DatabaseId, DeletionId),
+    /// The highest version that it covers.
+    pub version: Version,
+    /// When it was made, in ns since the Unix epoch.
+    pub made_at: i64,
+    /// The times that it covers.
+    pub times: Range<i64>,
+    /// Whether it names a policy and a measurement.
+    pub is_narrow: bool,
+}
+
+impl Removal {
+    pub(super) fn of(deletion: &Deletion) -> Self {
+        let predicate = deletion.predicate();
+        Self {
+            id: (deletion.request.database, deletion.id),
+            version: deletion.version,
+            made_at: signed(deletion.at_ns),
+            times: predicate.from..predicate.to,
+            is_narrow: predicate.policy.is_some() && predicate.measurement.is_some(),
+        }
+    }
+}

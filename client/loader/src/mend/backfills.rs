@@ -1,0 +1,327 @@
+//! Turns what single results need into few backfills.
+//!
+//! Invariant: a backfill covers no barred result, and no series but those that need it. So every result that it covers
+//! either needs it, or has the value already.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use quorate_client::{Bytes, Query as Read};
+use quorate_influxql::continuous::{Place, Selection};
+use quorate_protocol::{point::key::SeriesName, ranges::Ranges, schema::FieldType, select::Listed};
+
+use super::{
+    Advice, Result,
+    auditor::Auditor,
+    followers::{Defined, Footprint, MOST_RANGES},
+    points::{hull, measurement_name},
+    selectors::select,
+    windows::Windows,
+};
+
+/// Some results of a continuous query that must be computed.
+#[derive(Clone, Debug)]
+pub struct Backfill {
+    pub database: String,
+    pub name: String,
+    /// The policy that has the results.
+    pub target: Place,
+    pub windows: Range<i64>,
+    pub selection: Selection,
+    /// Whether it needs `--overwrite`. Otherwise the results are merely missing.
+    pub overwrites: bool,
+}
+
+/// A field of results that must get another type, because its query cannot store anything until then.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conversion {
+    pub place: Place,
+    pub measurement: String,
+    pub field: String,
+    pub kind: FieldType,
+}
+
+/// Some results of a continuous query that the backfills leave as they are.
+#[derive(Clone, Debug)]
+pub struct LeftOut {
+    pub database: String,
+    pub name: String,
+    pub series: Vec<String>,
+    /// The windows in which any of those series has such a result.
+    pub windows: Vec<Range<i64>>,
+    pub why: String,
+}
+
+/// What the results of one field and series need.
+#[derive(Default)]
+pub(super) struct FieldNeeds {
+    pub(super) outdated: Windows,
+    pub(super) missing: Windows,
+    /// The windows that no backfill may cover.
+    pub(super) barred: Windows,
+}
+
+impl FieldNeeds {
+    const fn wanted(&self, overwrites: bool) -> &Windows {
+        if overwrites { &self.outdated } else { &self.missing }
+    }
+}
+
+/// The needs of all fields that a query computes, by series and field.
+#[derive(Default)]
+pub(super) struct Needs(BTreeMap<Bytes, BTreeMap<Bytes, FieldNeeds>>);
+
+/// The windows and the fields of a backfill. Without fields, it is for all.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Extent {
+    from: i64,
+    to: i64,
+    fields: Vec<Bytes>,
+}
+
+type Groups<'n> = BTreeMap<Extent, BTreeSet<&'n Bytes>>;
+
+impl Needs {
+    pub(super) fn of(&mut self, series: &Bytes, field: &Bytes) -> &mut FieldNeeds {
+        self.0.entry(series.clone()).or_default().entry(field.clone()).or_default()
+    }
+
+    pub(super) fn has(&self, series: &Bytes, field: &Bytes) -> bool {
+        self.0.get(series).is_some_and(|fields| fields.contains_key(field))
+    }
+
+    pub(super) fn has_series(&self, series: &Bytes) -> bool {
+        self.0.contains_key(series)
+    }
+
+    /// Marks these windows as outdated in all fields of a series, even if none is known yet.
+    pub(super) fn outdate_all(&mut self, series: &Bytes, windows: Vec<Range<i64>>) {
+        let fields = self.0.entry(series.clone()).or_default();
+        if fields.is_empty() {
+            fields.insert(Bytes::new(), FieldNeeds::default());
+        }
+        for own in fields.values_mut() {
+            own.outdated.extend(windows.iter().cloned());
+        }
+    }
+
+    /// The series by the backfills that they need. If their windows are too diverse, they share wider ones within `spans`.
+    fn groups(&self, results: &Footprint, spans: &Ranges, overwrites: bool) -> Groups<'_> {
+        let exact = self.groups_within(results, &[], overwrites);
+        let ranges: BTreeSet<_> = exact.keys().map(|extent| (extent.from, extent.to)).collect();
+        if ranges.len() <= MOST_RANGES {
+            return exact;
+        }
+
+        let mut all = Windows::default();
+        all.extend(ranges.into_iter().map(|(from, to)| from..to));
+        let shared: Vec<Range<i64>> = spans
+            .as_slice()
+            .iter()
+            .filter_map(|span| all.within(span.clone()).reduce(hull))
+            .collect();
+        self.groups_within(results, &shared, overwrites)
+    }
+
+    fn groups_within(
+        &self,
+        results: &Footprint,
+        shared: &[Range<i64>],
+        overwrites: bool,
+    ) -> Groups<'_> {
+        let mut groups = Groups::new();
+        for (series, fields) in &self.0 {
+            let Some(affected) = results.series.get(series) else { continue };
+            let mut wanted = Windows::default();
+            for own in fields.values() {
+                wanted.extend(own.wanted(overwrites).iter());
+            }
+
+            let mut by_range = BTreeMap::<(i64, i64), Vec<Bytes>>::new();
+            for (field, own) in fields {
+                for range in cover(&wanted, &own.barred, affected, shared) {
+                    by_range.entry((range.start, range.end)).or_default().push(field.clone());
+                }
+            }
+
+            for ((from, to), mut names) in by_range {
+                let is_wanted =
+                    |name: &Bytes| fields[name].wanted(overwrites).overlaps(&(from..to));
+                if !names.iter().any(is_wanted) {
+                    continue;
+                }
+                if names.len() == fields.len() {
+                    names.clear();
+                }
+                groups.entry(Extent { from, to, fields: names }).or_default().insert(series);
+            }
+        }
+        groups
+    }
+}
+
+/// Ranges that have all `wanted` windows and no `barred` one. Each is one of the `shared` ranges, or lies within one of the
+/// `affected` ones.
+fn cover(
+    wanted: &Windows,
+    barred: &Windows,
+    affected: &Ranges,
+    shared: &[Range<i64>],
+) -> Vec<Range<i64>> {
+    let mut ranges = Vec::new();
+    for times in affected.as_slice() {
+        for gap in barred.gaps(times.clone()) {
+            let Some(own) = wanted.within(gap).reduce(hull) else { continue };
+            let includes = |wide: &&Range<i64>| wide.start <= own.start && own.end <= wide.end;
+            let wide = shared.iter().find(includes).filter(|wide| !barred.overlaps(wide)).cloned();
+            ranges.push(wide.unwrap_or(own));
+        }
+    }
+    ranges.dedup();
+    ranges
+}
+
+impl Auditor<'_> {
+    /// Adds the backfills for these needs, those with `--overwrite` first. Returns the results that those cover.
+    pub(super) async fn plan(
+        &self,
+        defined: &Defined,
+        results: &Footprint,
+        needs: &Needs,
+        advice: &mut Advice,
+    ) -> Result<Footprint> {
+        let spans = self.spans(&defined.query, results);
+        let mut overwritten = Footprint::default();
+        for overwrites in [true, false] {
+            let groups = needs.groups(results, &spans, overwrites);
+            let Some(times) = groups.keys().map(|extent| extent.from..extent.to).reduce(hull)
+            else {
+                continue;
+            };
+
+            let all = self.all_results(defined, results, &times).await?;
+            let mut backfills = Vec::new();
+            for (extent, series) in &groups {
+                add_backfills(defined, extent, series, &all, overwrites, &mut backfills);
+                for key in series.iter().filter(|_| overwrites) {
+                    overwritten.add((*key).clone(), std::iter::once(extent.from..extent.to));
+                }
+            }
+            advice.backfills.append(&mut backfills);
+        }
+        Ok(overwritten)
+    }
+
+    /// The series that a backfill could write in the measurements of `results`: those of the target, and those that the
+    /// source would give.
+    async fn all_results(
+        &self,
+        defined: &Defined,
+        results: &Footprint,
+        times: &Range<i64>,
+    ) -> Result<ByMeasurement> {
+        let query = &defined.query;
+        let mut all: BTreeSet<Bytes> = results.series.keys().cloned().collect();
+        let names: BTreeSet<String> = all.iter().map(|key| measurement_name(key)).collect();
+        let is_result = |name: &str| names.contains(name);
+        for series in self.list_series(query.target(), &is_result, times).await? {
+            all.insert(defined.project(&series));
+        }
+
+        let sources: Vec<&Place> = query.sources().collect();
+        for place in sources {
+            let (database, policy) = place;
+            let is_source = |name: &str| {
+                query.reads((database, policy), name, None)
+                    && names.contains(query.result_measurement(name))
+            };
+            for series in self.list_series(place, &is_source, times).await? {
+                all.extend(query.result_key(place, &series, None).map(Bytes::from));
+            }
+        }
+
+        let mut by_measurement = ByMeasurement::new();
+        for series in all {
+            let name = SeriesName::parse(&series);
+            by_measurement.entry(measurement_name(&series)).or_default().insert(series, name);
+        }
+        Ok(by_measurement)
+    }
+
+    /// The series of some measurements in the shards of these times.
+    async fn list_series(
+        &self,
+        place: &Place,
+        is_wanted: &(dyn Fn(&str) -> bool + Sync),
+        times: &Range<i64>,
+    ) -> Result<Vec<Bytes>> {
+        let (database, policy) = place;
+        let map = self.client.map();
+        let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
+        let mut all = Vec::new();
+        for measurement in schema.measurements {
+            if !is_wanted(&String::from_utf8_lossy(&measurement.name)) {
+                continue;
+            }
+            let read = Read {
+                policy: Some(policy.clone()),
+                measurement: Some(measurement.name.clone()),
+                from: times.start,
+                to: times.end,
+                ..Read::all(database)
+            };
+            let mut keys = self.client.list(read, Listed::Series).await?;
+            while let Some(key) = keys.next().await.transpose()? {
+                all.push(Bytes::copy_from_slice(&key));
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// Series by their measurement and their key.
+type ByMeasurement = BTreeMap<String, BTreeMap<Bytes, SeriesName>>;
+
+/// Adds the backfills that select exactly the `wanted` series among `all`.
+fn add_backfills(
+    defined: &Defined,
+    extent: &Extent,
+    wanted: &BTreeSet<&Bytes>,
+    all: &ByMeasurement,
+    overwrites: bool,
+    backfills: &mut Vec<Backfill>,
+) {
+    let first = backfills.len();
+    let fields = extent.fields.iter().map(|field| String::from_utf8_lossy(field).into_owned());
+    let fields: Vec<String> = fields.collect();
+    for (measurement, series) in all {
+        let those = |is_wanted: bool| -> Vec<&SeriesName> {
+            let chosen = series.iter().filter(|(key, _)| wanted.contains(key) == is_wanted);
+            chosen.map(|(_, name)| name).collect()
+        };
+        let own = those(true);
+        if own.is_empty() {
+            continue;
+        }
+
+        for tags in select(&own, &those(false)) {
+            match backfills[first..].iter_mut().find(|known| known.selection.tags == tags) {
+                Some(known) => known.selection.measurements.push(measurement.clone()),
+                None => backfills.push(Backfill {
+                    database: defined.query.database().to_owned(),
+                    name: defined.name.clone(),
+                    target: defined.query.target().clone(),
+                    windows: extent.from..extent.to,
+                    selection: Selection {
+                        measurements: vec![measurement.clone()],
+                        tags,
+                        fields: fields.clone(),
+                    },
+                    overwrites,
+                }),
+            }
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The advice for the continuous queries that read the results of a backfill, directly or through others. A deletion in
+//! all policies has made their sources incomplete too, so they may not follow by themselves.
+//!
+//! Invariant: to such a query, the backfill is a change of its source like any mend, and gets the same review.
+
+use std::{collections::BTreeSet, ops::Range, path::PathBuf, sync::Arc};
+
+use quorate_client::{Bytes, Client};
+use quorate_influxql::continuous::{Finding, Selection};
+use quorate_protocol::boxed;
+
+use super::{
+    Advice, Result,
+    auditor::Auditor,
+    baseline::Baseline,
+    followers::{Defined, Footprint, parse_queries},
+    impact::{Impact, Input},
+    points::measurement_name,
+    runs,
+};
+
+/// A backfill that is about to run in this process.
+#[derive(Clone, Debug)]
+pub struct Correction {
+    /// The id of the query.
+    pub query: u64,
+    pub times: Range<i64>,
+    pub selection: Selection,
+    pub overwrites: bool,
+}
+
+/// A query other than the corrected one.
+struct Link {
+    defined: Arc<Defined>,
+    /// These exist if it reads the corrected results directly.
+    direct: Option<(Impact, Baseline)>,
+}
+
+/// The queries that may build on a [`Correction`], as they stood before it.
+pub struct Chain<'a> {
+    auditor: Auditor<'a>,
+    /// Each comes after those that feed it, unless they form a circle.
+    links: Vec<Link>,
+}
+
+impl<'a> Chain<'a> {
+    /// Takes the baselines. It must be called before the backfill writes. `usual` are the roots of the saved runs.
+    #[boxed]
+    pub async fn before(
+        client: &'a Client,
+        correction: &Correction,
+        usual: &[PathBuf],
+        progress: &'a (dyn Fn() + Sync),
+    ) -> Result<Self> {
+        let mut auditor = Auditor::new(client, &runs::known(usual), Box::new(progress)).await?;
+        let mut others = parse_queries(&auditor.known);
+        let position = others.iter().position(|defined| defined.id == correction.query);
+        let feeder = position.map(|at| others.remove(at));
+        let is_read = |own: &Arc<Defined>| others.iter().any(|other| own.query.feeds(&other.query));
+        let Some(feeder) = feeder.filter(is_read) else {
+            return Ok(Self { auditor, links: Vec::new() });
+        };
+
+        let corrected = corrected_results(&mut auditor, &feeder, correction).await?;
+        let mut links = Vec::new();
+        for defined in others {
+            let results = dependent(&feeder, &corrected, &defined);
+            let mut direct = None;
+            if !results.series.is_empty() {
+                let inputs = inputs(&feeder, &corrected, &correction.selection);
+                let only_adds = !correction.overwrites;
+                let impact = Impact { only_adds, ..Impact::of_new_values(results, inputs) };
+                let baseline = auditor.baseline(&defined, &impact).await;
+                direct = Some((impact, baseline));
+            }
+            links.push(Link { defined, direct });
+        }
+        Ok(Self { auditor, links })
+    }
+
+    /// The backfills that follow the correction, once that has ended.
+    #[boxed]
+    pub async fn advice(&self) -> Result<Advice> {
+        let mut advice = Advice::default();
+        let mut overwritten = Vec::<(&Defined, Footprint)>::new();
+        for Link { defined, direct } in &self.links {
+            let mut indirect = Footprint::default();
+            for (feeder, corrected) in &overwritten {
+                for (series, times) in dependent(feeder, corrected, defined).series {
+                    indirect.add(series, times.as_slice().iter().cloned());
+                }
+            }
+
+            if let Some((impact, baseline)) = direct {
+                let results = self.auditor.review(defined, impact, baseline, &mut advice).await?;
+                overwritten.push((defined, results));
+            }
+            if !indirect.series.is_empty() {
+                let results =
+                    self.auditor.review_in_advance(defined, indirect, &mut advice).await?;
+                overwritten.push((defined, results));
+            }
+        }
+        Ok(advice)
+    }
+}
+
+/// The results that a correction covers. It also notes the deletions that the correction is made for.
+async fn corrected_results(
+    auditor: &mut Auditor<'_>,
+    feeder: &Defined,
+    correction: &Correction,
+) -> Result<Footprint> {
+    let Correction { times, selection, overwrites, .. } = correction;
+    let schedule = &feeder.query.schedule;
+    let windows = schedule.window(times.start).start..schedule.window(times.end - 1).end;
+
+    let mut corrected = Footprint::default();
+    let mut settled = BTreeSet::new();
+    let mut visit = |_: &Bytes, finding: &Finding| {
+        let differs = finding.stored.is_none_or(|stored| !stored.is_equal);
+        // An interrupted `--overwrite` may have written the results that are equal now.
+        if differs || *overwrites {
+            corrected.add(finding.series.clone(), std::iter::once(finding.window.clone()));
+        }
+        if differs && *overwrites {
+            let all = finding.source_deletions.iter().chain(&finding.result_deletions);
+            let inside =
+                all.filter(|own| windows.start <= own.times.start && own.times.end <= windows.end);
+            settled.extend(inside.map(|deletion| deletion.id));
+        }
+    };
+    auditor.audit_times(feeder, times, selection, false, &mut visit).await?;
+
+    auditor.settled = settled;
+    Ok(corrected)
+}
+
+/// The results of `follower` that can depend on these results of `feeder`.
+fn dependent(feeder: &Defined, corrected: &Footprint, follower: &Defined) -> Footprint {
+    let mut results = Footprint::default();
+    if feeder.query.feeds(&follower.query) {
+        results.add_results(&follower.query, corrected, feeder.query.target(), None);
+    }
+    results
+}
+
+/// The selected fields of the corrected results. Without such a selection there are none, which stands for all.
+fn inputs(feeder: &Defined, corrected: &Footprint, selection: &Selection) -> Vec<Input> {
+    let names: BTreeSet<String> =
+        corrected.series.keys().map(|key| measurement_name(key)).collect();
+    let mut inputs = Vec::new();
+    for measurement in names {
+        inputs.extend(selection.fields.iter().map(|field| Input {
+            place: feeder.query.target().clone(),
+            measurement: measurement.clone(),
+            field: Some(field.clone()),
+        }));
+    }
+    inputs
+}

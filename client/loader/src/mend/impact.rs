@@ -1,0 +1,320 @@
+//! Works out from its job alone which results of a continuous query a mend can affect, and how. It also takes the
+//! baselines before a run or an undo, and the advice after it.
+//!
+//! Invariants: an impact has every result that a saved value goes into, under its old or its new names. The baselines are
+//! durable before the first change.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
+
+use quorate_client::Bytes;
+use quorate_influxql::continuous::{Place, Query};
+use quorate_protocol::{
+    ranges::Ranges,
+    select::{Condition, Matcher},
+};
+
+use super::{
+    Advice, Mend, Result,
+    auditor::Auditor,
+    baseline::Baseline,
+    followers::{Defined, Footprint, parse_queries},
+    job::Procedure,
+    journal::Part,
+    points::measurement_name,
+    preview::Trouble,
+};
+
+/// Whether a run is applied or undone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Apply,
+    Undo,
+}
+
+/// A field whose values change.
+pub(super) struct Input {
+    pub(super) place: Place,
+    pub(super) measurement: String,
+    /// `None` stands for all fields.
+    pub(super) field: Option<String>,
+}
+
+/// What a change of its source means for the results of one query.
+#[derive(Default)]
+pub(super) struct Impact {
+    /// The results that the values go into, before the change or after it.
+    pub(super) results: Footprint,
+    pub(super) inputs: Vec<Input>,
+    /// The series whose inputs are scaled, deleted, regrouped or joined. The others keep their inputs.
+    pub(super) changed: BTreeSet<Bytes>,
+    /// The results whose values move to a place that the query does not read.
+    pub(super) moved_out: Footprint,
+    /// The series whose values each series gets.
+    pub(super) origins: BTreeMap<Bytes, BTreeSet<Bytes>>,
+    /// The series that get the stored results of their origins together with the values.
+    pub(super) renamed: BTreeSet<Bytes>,
+    /// Whether values change or vanish, beside any change of their names.
+    pub(super) changes_values: bool,
+    pub(super) renames_field: bool,
+    /// Whether the change only adds the missing results of another query.
+    pub(super) only_adds: bool,
+    /// For a change of type, the time of the last value.
+    pub(super) last_converted: Option<i64>,
+}
+
+impl Impact {
+    /// The impact of new values for all of these results.
+    pub(super) fn of_new_values(results: Footprint, inputs: Vec<Input>) -> Self {
+        let changed = results.series.keys().cloned().collect();
+        Self { results, inputs, changed, changes_values: true, ..Self::default() }
+    }
+
+    /// Whether the values may go into the results with this name. Without known inputs, they go into all.
+    pub(super) fn concerns(&self, query: &Query, result: &[u8]) -> bool {
+        let result = String::from_utf8_lossy(result);
+        let goes_into = |Input { place, measurement, field }: &Input| {
+            field.as_ref().is_none_or(|field| query.derives(place, measurement, field, &result))
+        };
+        self.inputs.is_empty() || self.inputs.iter().any(goes_into)
+    }
+
+    /// The series whose inputs have changed, without those that have only got another name together with their results.
+    pub(super) fn really_changed(&self, baseline: &Baseline) -> BTreeSet<Bytes> {
+        let mut changed = self.changed.clone();
+        for (series, origins) in &self.origins {
+            let is_alone = origins.len() == 1 && !baseline.joined.contains(series);
+            if baseline.is_whole && is_alone && self.renamed.contains(series) {
+                changed.remove(series);
+                for origin in origins {
+                    changed.remove(origin);
+                }
+            }
+        }
+        changed
+    }
+}
+
+/// The saved values of one series, as one query sees them.
+struct Contribution {
+    /// The series of results that they go into before the change, and after it.
+    from: Option<Bytes>,
+    to: Option<Bytes>,
+    windows: Vec<Range<i64>>,
+}
+
+impl<'a> Mend<'a> {
+    pub(super) async fn auditor(&self) -> Result<Auditor<'a>> {
+        let progress = self.progress;
+        let total = self.saved_values();
+        let done = self.applied_values();
+        let progress = Box::new(move || progress("computing", done, total));
+
+        let mut auditor = Auditor::new(self.client, &self.others, progress).await?;
+        if let Some(began) = self.state.began {
+            auditor.mends.push(began..i64::MAX);
+        }
+        Ok(auditor)
+    }
+
+    /// Saves the baselines of the queries that read the saved values.
+    pub(super) async fn save_baselines(&self, direction: Direction) -> Result<()> {
+        let auditor = self.auditor().await?;
+        let mut baselines = Vec::new();
+        for (defined, impact) in self.impacts(&auditor, direction)? {
+            baselines.push(auditor.baseline(&defined, &impact).await);
+        }
+        self.journal.store_baselines(direction, &baselines)
+    }
+
+    /// The commands that bring the results in line with the changed values.
+    pub(super) async fn advice_for_results(&mut self, direction: Direction) -> Result<Advice> {
+        let auditor = self.auditor().await?;
+        let baselines = self.journal.files.baselines(direction);
+        // The query may be newer than the run, or the run may have begun with 0.1.8.
+        let none = Baseline::default();
+
+        let mut advice = Advice::default();
+        for (defined, impact) in self.impacts(&auditor, direction)? {
+            let baseline = baselines.iter().find(|baseline| baseline.query == defined.id);
+            let overwritten =
+                auditor.review(&defined, &impact, baseline.unwrap_or(&none), &mut advice).await?;
+
+            if direction == Direction::Apply {
+                let windows = self.state.overwritten.entry(defined.id).or_default();
+                for times in overwritten.series.values() {
+                    windows.extend(times.as_slice().iter().cloned());
+                }
+            }
+        }
+        Ok(advice)
+    }
+
+    /// The queries that read the saved values, in the order in which they feed each other.
+    fn impacts(
+        &self,
+        auditor: &Auditor<'_>,
+        direction: Direction,
+    ) -> Result<Vec<(Arc<Defined>, Impact)>> {
+        let mut readers = parse_queries(&auditor.known);
+        readers.retain(|defined| self.is_read_by(&defined.query));
+        if readers.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let footprints = self.footprints()?;
+        let changes_values = self.changes_values()?;
+        let mut all = Vec::new();
+        for defined in readers {
+            let mut impact = self.bare_impact(changes_values);
+            for (policy, footprint) in &footprints {
+                for (series, times) in &footprint.series {
+                    let mut contribution =
+                        self.contribution(&defined.query, policy, series, times)?;
+                    if direction == Direction::Undo {
+                        std::mem::swap(&mut contribution.from, &mut contribution.to);
+                    }
+                    self.add_contribution(&defined, direction, contribution, &mut impact);
+                }
+            }
+            all.push((defined, impact));
+        }
+        Ok(all)
+    }
+
+    /// The parts of an impact that are the same for all queries.
+    fn bare_impact(&self, changes_values: bool) -> Impact {
+        let job = self.job();
+        let converts = job.change.as_ref().is_some_and(|change| change.kind.is_some());
+        let ends = self.counts().iter().filter_map(|counts| counts.times.as_slice().last());
+        let inputs = self.touched().into_iter().map(|side| Input {
+            place: side.place,
+            measurement: side.measurement.to_owned(),
+            field: side.field.map(str::to_owned),
+        });
+        Impact {
+            inputs: inputs.collect(),
+            changes_values,
+            renames_field: job.target_field() != job.field.as_deref(),
+            last_converted: ends.map(|last| last.end - 1).max().filter(|_| converts),
+            ..Impact::default()
+        }
+    }
+
+    fn contribution(
+        &self,
+        query: &Query,
+        policy: &str,
+        series: &Bytes,
+        times: &Ranges,
+    ) -> Result<Contribution> {
+        let job = self.job();
+        let from = query.result_key(&self.place(policy), series, job.field.as_deref());
+        let target = self.place(job.target_policy(policy));
+        let to = query.result_key(&target, &job.target_series(series)?, job.target_field());
+        let windows = times.as_slice().iter().map(|times| query.schedule.affected(times.clone()));
+        Ok(Contribution {
+            from: from.map(Bytes::from),
+            to: to.map(Bytes::from),
+            windows: windows.collect(),
+        })
+    }
+
+    fn add_contribution(
+        &self,
+        defined: &Defined,
+        direction: Direction,
+        contribution: Contribution,
+        impact: &mut Impact,
+    ) {
+        let query = &defined.query;
+        let Contribution { from, to, windows } = contribution;
+        for series in from.iter().chain(&to) {
+            impact.results.add(series.clone(), windows.iter().cloned());
+        }
+
+        let may_regroup = self.job().moves_values() && query.has_subquery();
+        let keeps_inputs =
+            from == to && !impact.changes_values && !impact.renames_field && !may_regroup;
+        if !keeps_inputs {
+            impact.changed.extend(from.iter().chain(&to).cloned());
+        }
+
+        match (from, to) {
+            (Some(from), None) => {
+                // An undo takes the values out of those results into which its run had advised to put them.
+                let advised = self.state.overwritten.get(&defined.id);
+                let advised = advised.filter(|_| direction == Direction::Undo);
+                let mut staying = Ranges::default();
+                staying.extend(windows);
+                for times in advised.iter().flat_map(|advised| advised.as_slice()) {
+                    staying.remove(times);
+                }
+                impact.moved_out.add(from, staying.as_slice().iter().cloned());
+            }
+            (Some(from), Some(to)) if from != to || impact.renames_field => {
+                let is_renamed = direction == Direction::Apply
+                    && !impact.changes_values
+                    && self.moves_results(query, &from, &to);
+                if is_renamed {
+                    impact.renamed.insert(to.clone());
+                }
+                impact.origins.entry(to).or_default().insert(from);
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the job moves all stored results of one series to another one, together with all of their sources.
+    fn moves_results(&self, query: &Query, from: &Bytes, to: &Bytes) -> bool {
+        let job = self.job();
+        let (database, _) = query.target();
+        let is_unlimited = job.policy.is_none()
+            && job.field.is_none()
+            && job.filter.is_none()
+            && job.times == (i64::MIN..i64::MAX);
+        let tests_kept_tag = |condition: &Condition| match condition {
+            Condition::TagIn { key, .. } | Condition::TagMatches { key, .. } => {
+                query.keeps_tag(key)
+            }
+            _ => false,
+        };
+        let has_tags = || {
+            let matcher = Matcher::new(&Condition::All(job.tags.clone()));
+            matcher.is_ok_and(|matcher| matcher.decide(from) == Some(true))
+        };
+
+        is_unlimited
+            && *database == job.database
+            && job.measurement.as_ref().is_none_or(|own| *own == measurement_name(from))
+            && job.tags.iter().all(tests_kept_tag)
+            && has_tags()
+            && job.target_series(from).is_ok_and(|target| target == *to)
+    }
+
+    /// Whether the run does more than to rename values or to convert them exactly.
+    fn changes_values(&self) -> Result<bool> {
+        let job = self.job();
+        let Some(decisions) = &self.state.decisions else { return Ok(true) };
+        let is_retype = matches!(job.procedure(), Procedure::Retype(_));
+        let is_lossy = |trouble: &Trouble| match trouble {
+            Trouble::Inexact | Trouble::Merged | Trouble::Taken => true,
+            Trouble::Invalid => is_retype,
+            _ => false,
+        };
+        if job.change.is_none() || job.scale().is_some() || decisions.keys().any(is_lossy) {
+            return Ok(true);
+        }
+
+        // A value that meets an equal one is no conflict, but a total has counted both.
+        for piece in &self.state.pieces {
+            if !self.journal.files.load_part(piece, Part::Replaced)?.points.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,283 @@
+//! The printed commands beside results that their source no longer gives: after earlier deletions, expiry and corrections by
+//! hand, with `fill(0)`, totals over series and a chain of queries.
+//!
+//! Invariant: such a result stays as it is. Every other result is what its query gives from the changed points.
+
+use std::collections::BTreeMap;
+
+use quorate_tests::harness::{
+    dice::Dice,
+    limit::{real, soak},
+    ql::{put, ql},
+};
+
+use super::{DAY, HOUR, User};
+
+const SECOND: i64 = 1_000_000_000;
+const DAYS: i64 = 5;
+/// The first day has lost its morning, the second one the meter `shed`, and the third one has a corrected total.
+const CUT: i64 = 0;
+const RETIRED: i64 = 1;
+const CORRECTED: i64 = 2;
+/// On this day, only the voltage of the meter `flat` was corrected.
+const HALF_CORRECTED: i64 = 3;
+
+/// A continuous query with daily windows. Its results go to the measurement with its name.
+struct Daily {
+    name: &'static str,
+    columns: &'static str,
+    fields: &'static str,
+    tags: &'static str,
+    fill: &'static str,
+}
+
+const QUERIES: [Daily; 3] = [
+    Daily {
+        name: "meters",
+        columns: "sum(kwh) AS kwh, mean(volts) AS volts",
+        fields: "kwh, volts",
+        tags: ", meter",
+        fill: "fill(0)",
+    },
+    Daily { name: "rooms", columns: "sum(kwh) AS kwh", fields: "kwh", tags: ", room", fill: "" },
+    Daily {
+        name: "total",
+        columns: "sum(kwh) AS kwh, max(kwh) AS peak",
+        fields: "kwh, peak",
+        tags: "",
+        fill: "",
+    },
+];
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    query: &'static str,
+    tag: String,
+    day: i64,
+    column: usize,
+}
+
+impl Place {
+    /// Whether the source no longer gave this result before any command.
+    fn is_history(&self) -> bool {
+        match (self.day, self.query, self.tag.as_str()) {
+            // The voltage is the same in all points, so its mean has lost nothing.
+            (CUT, "meters", _) => self.column == 0,
+            (CUT, ..) | (RETIRED, "total", _) | (RETIRED, _, "shed" | "north") => true,
+            (CORRECTED, "total", _) => self.column == 0,
+            (HALF_CORRECTED, "meters", "flat") => self.column == 1,
+            _ => false,
+        }
+    }
+}
+
+type Results = BTreeMap<Place, String>;
+
+struct Home {
+    user: User,
+    /// The start of the first day, in seconds.
+    start: i64,
+}
+
+impl Home {
+    async fn start(seed: u64) -> Self {
+        let dice = Dice::new(seed);
+        let user = User::start(seed).await;
+        let today = user.client.env().clock.wall_ns().cast_signed() / SECOND / DAY * DAY;
+        let start = today - 7 * DAY;
+        let mut home = Self { user, start };
+        home.ql("CREATE DATABASE metrics WITH NAME raw;
+                 CREATE RETENTION POLICY long ON metrics DURATION 10d REPLICATION 1")
+            .await;
+
+        let mut lines = String::new();
+        for series in ["flat,room=north", "shed,room=north", "garage,room=south", "well,room=south"]
+        {
+            for time in (start..start + DAYS * DAY).step_by(6 * HOUR as usize) {
+                let kwh = 1 + dice.below(99);
+                lines += &format!("power,meter={series} kwh={kwh},volts=230 {time}\n");
+            }
+        }
+        // A spike is the maximum of its day with and without the points that are lost later.
+        for day in 0..DAYS {
+            lines += &format!(
+                "power,meter=flat,room=north kwh=9000 {}\n",
+                start + day * DAY + 20 * HOUR
+            );
+        }
+        put(&home.user.client, "raw", &lines).await.unwrap();
+
+        for Daily { name, columns, tags, fill, .. } in &QUERIES {
+            let select = format!(
+                "SELECT {columns} INTO long.{name} FROM power GROUP BY time(1d){tags} {fill}"
+            );
+            home.downsample(name, &select, start).await;
+        }
+        // The first window of `periods` began before the oldest total that the policy keeps.
+        let offset = (today - 15 * DAY) / DAY % 14;
+        let chained = |name: &str, windows: &str| {
+            format!(
+                "SELECT sum(kwh) AS kwh INTO raw.{name} FROM long.total GROUP BY time({windows})"
+            )
+        };
+        home.downsample("copies", &chained("copies", "1d"), start).await;
+        home.downsample("periods", &chained("periods", &format!("14d, {offset}d")), start).await;
+
+        let at = |day: i64, hours: i64| (start + day * DAY + hours * HOUR) * SECOND;
+        let deletion = "quorate delete metrics --rp raw --measurement power";
+        home.run(&format!("{deletion} --to {}", at(CUT, 11))).await;
+        let day = format!("--from {} --to {}", at(RETIRED, 0), at(RETIRED, 24));
+        home.run(&format!("{deletion} --tag meter=shed {day}")).await;
+        let corrections = format!(
+            "total kwh=5 {}\nmeters,meter=flat volts=110 {}",
+            start + CORRECTED * DAY,
+            start + HALF_CORRECTED * DAY
+        );
+        put(&home.user.client, "long", &corrections).await.unwrap();
+        put(&home.user.client, "raw", &format!("copies kwh=5 {}", start + CORRECTED * DAY))
+            .await
+            .unwrap();
+        home
+    }
+
+    async fn ql(&self, text: &str) -> String {
+        ql(&self.user.client, text).await
+    }
+
+    /// Runs a command and all that it advises. Returns what they have printed.
+    async fn run(&mut self, line: &str) -> String {
+        self.user.seen.clear();
+        assert!(self.user.follow(line, false).await, "{line}");
+        self.user.seen.clone()
+    }
+
+    async fn downsample(&mut self, name: &str, select: &str, from: i64) {
+        self.ql(&format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END")).await;
+        let times = format!("--from {} --to {}", from * SECOND, (from + DAYS * DAY) * SECOND);
+        self.run(&format!("quorate cq backfill metrics {name} --overwrite {times}")).await;
+    }
+
+    async fn read(&self, statement: impl Fn(&Daily) -> String) -> Results {
+        let mut results = Results::new();
+        for query in &QUERIES {
+            for row in self.ql(&statement(query)).await.lines() {
+                let mut cells = row.split(' ');
+                let tag = if query.tags.is_empty() { "" } else { cells.next().unwrap() };
+                let day = (cells.next().unwrap().parse::<i64>().unwrap() - self.start) / DAY;
+                for (column, value) in cells.enumerate().filter(|(_, value)| *value != "-") {
+                    let place = Place { query: query.name, tag: tag.to_owned(), day, column };
+                    results.insert(place, value.to_owned());
+                }
+            }
+        }
+        results
+    }
+
+    async fn stored(&self) -> Results {
+        self.read(|query| format!("SELECT {} FROM long.{} GROUP BY *", query.fields, query.name))
+            .await
+    }
+
+    /// The results that the points give now.
+    async fn computed(&self) -> Results {
+        let times = format!("time >= {}s AND time < {}s", self.start, self.start + DAYS * DAY);
+        self.read(|Daily { columns, tags, .. }| {
+            format!("SELECT {columns} FROM power WHERE {times} GROUP BY time(1d){tags} fill(none)")
+        })
+        .await
+    }
+
+    async fn check(&self, expected: &Results) {
+        assert_eq!(self.stored().await, *expected);
+        let totals = self.ql("SELECT kwh FROM long.total").await;
+        assert_eq!(self.ql("SELECT kwh FROM raw.copies").await, totals);
+    }
+
+    /// Runs a command that changes values or their groups, and checks the results. Returns what it has printed.
+    async fn correct(&mut self, line: &str, before: &Results) -> String {
+        let seen = self.run(line).await;
+        let mut expected = before.clone();
+        expected.extend(self.computed().await.into_iter().filter(|(place, _)| !place.is_history()));
+        self.check(&expected).await;
+        assert!(seen.contains("had lost other points"), "{seen}");
+        seen
+    }
+}
+
+/// The rest of the first line that has these words, from their start.
+fn printed<'a>(seen: &'a str, words: &str) -> &'a str {
+    seen[seen.find(words).expect(seen)..].lines().next().unwrap()
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_printed_backfills_correct_what_has_changed_and_spare_all_history() {
+    for seed in 0..soak(1) as u64 {
+        real(async {
+            let mut home = Home::start(seed).await;
+            let before = home.stored().await;
+            let periods = home.ql("SELECT kwh FROM raw.periods").await;
+            let rewrite = "quorate rewrite metrics --rp raw --measurement power";
+
+            for line in [
+                "quorate delete metrics --rp raw --measurement power --where 'kwh > 6000'",
+                &format!("{rewrite} --tag meter=garage --set-tag room=north"),
+            ] {
+                let seen = home.correct(line, &before).await;
+                home.run(printed(&seen, "quorate rewrite --undo")).await;
+                home.check(&before).await;
+            }
+
+            // Neither a new name of a field nor one of a meter replaces any result.
+            let seen = home.run(&format!("{rewrite} --field volts --to-field voltage")).await;
+            assert!(!seen.contains("--overwrite"), "{seen}");
+            home.check(&before).await;
+            home.run(printed(&seen, "quorate rewrite --undo")).await;
+
+            let seen = home.run(&format!("{rewrite} --tag meter=well --set-tag meter=pump")).await;
+            assert!(!seen.contains("--overwrite"), "{seen}");
+            let mut before = before;
+            for (place, value) in before.clone() {
+                if place.tag == "well" && !place.is_history() {
+                    before.insert(Place { tag: "pump".to_owned(), ..place }, value);
+                }
+            }
+            home.check(&before).await;
+
+            // The earlier commands have left deletion records, but have lost no point.
+            let line = format!("{rewrite} --tag meter=flat --field kwh --scale 10");
+            let seen = home.correct(&line, &before).await;
+            assert!(
+                seen.contains("corrected by hand") && seen.contains("begun to expire"),
+                "{seen}"
+            );
+            assert_eq!(home.ql("SELECT kwh FROM raw.periods").await, periods);
+
+            for load in seen.lines().filter(|line| line.starts_with("to load the saved")) {
+                home.run(printed(load, "quorate write")).await;
+            }
+            home.check(&before).await;
+        });
+    }
+}
+
+#[test]
+fn a_conversion_prints_that_of_its_results_and_their_query_goes_on() {
+    real(async {
+        let mut home = Home { user: User::start(0).await, start: 0 };
+        home.ql("CREATE DATABASE metrics WITH NAME raw").await;
+        put(&home.user.client, "raw", "heating value=21i 1").await.unwrap();
+        let select = "SELECT mean(value), max(value) INTO days FROM heating GROUP BY time(1d)";
+        home.downsample("daily", select, 0).await;
+
+        let seen = home
+            .run("quorate rewrite metrics --measurement heating --field value --as float")
+            .await;
+        assert!(seen.contains("--field max --as float") && !seen.contains("backfill"), "{seen}");
+
+        // The drop that has converted the maxima is no deletion of results.
+        put(&home.user.client, "raw", &format!("heating value=21.5 {}", DAY + 1)).await.unwrap();
+        home.run("quorate cq backfill metrics daily --measurement days --to 1970-01-03").await;
+        assert_eq!(home.ql("SELECT mean, max FROM days").await, "0 21.0 21.0\n86400 21.5 21.5");
+    });
+}
