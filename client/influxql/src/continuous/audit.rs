@@ -25,6 +25,8 @@ pub struct Finding {
     pub window: Range<i64>,
     /// The type of the computed value.
     pub kind: FieldType,
+    /// The computed value, if it is a number.
+    pub number: Option<f64>,
     /// Whether the query could give the computed value without any point, as with `fill(0)` or `count`.
     pub may_be_filler: bool,
     /// What the target has in its place.

@@ -250,6 +250,7 @@ impl Comparison<'_> {
                 series: key.clone(),
                 field: field.clone(),
                 kind: cell.value.field_type(),
+                number,
                 may_be_filler: number.is_some_and(|number| number == 0.0 || Some(number) == filler),
                 stored,
                 source_deletions: losses

@@ -35,6 +35,7 @@ pub(super) enum Reason {
     MovedOut,
     Added,
     Unchecked,
+    Outdated,
 }
 
 impl Reason {
@@ -47,6 +48,9 @@ impl Reason {
             Self::MovedOut => "they include values that the query no longer reads",
             Self::Added => "they may include the added results already, under other names",
             Self::Unchecked => "they could not be compared with their source",
+            Self::Outdated => {
+                "they were outdated before the rename; if an earlier command has printed a backfill for them, run it with their new names"
+            }
         }
     }
 }

@@ -184,7 +184,7 @@ fn cover(
 }
 
 impl Auditor<'_> {
-    /// Adds the backfills for these needs, those with `--overwrite` first. Returns the results that those cover.
+    /// Adds the backfills for these needs. Returns the results that those with `--overwrite` cover.
     pub(super) async fn plan(
         &self,
         defined: &Defined,
@@ -211,6 +211,9 @@ impl Auditor<'_> {
             }
             advice.backfills.append(&mut backfills);
         }
+
+        // An overwrite prints the backfills of the queries that follow. A total would miss the results that are added later.
+        advice.backfills.sort_by_key(|backfill| backfill.overwrites);
         Ok(overwritten)
     }
 

@@ -35,6 +35,8 @@ pub(super) struct Baseline {
     pub(super) kept: Vec<Kept>,
     /// The series that get the values of others, and had results of their own.
     pub(super) joined: BTreeSet<Bytes>,
+    /// The results that differed from their source without a reason to keep them, as after a late point.
+    pub(super) outdated: BTreeSet<Outdated>,
     /// The windows in which the source gave results. A later process does not need them.
     #[serde(skip)]
     pub(super) computed: BTreeMap<Track, Windows>,
@@ -49,7 +51,33 @@ pub(super) struct Kept {
     pub(super) windows: Ranges,
 }
 
+/// A stored result, with the other number that its source gave.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Outdated {
+    series: Bytes,
+    field: Bytes,
+    window_start: i64,
+    computed_bits: u64,
+}
+
+impl Outdated {
+    fn of(series: &Bytes, finding: &Finding) -> Option<Self> {
+        finding.stored.filter(|stored| !stored.is_equal)?;
+        Some(Self {
+            series: series.clone(),
+            field: finding.field.clone(),
+            window_start: finding.window.start,
+            computed_bits: finding.number?.to_bits(),
+        })
+    }
+}
+
 impl Baseline {
+    /// Whether this result of `series` differed in the same way before the change, which has thus not affected it.
+    pub(super) fn is_outdated(&self, series: &Bytes, finding: &Finding) -> bool {
+        Outdated::of(series, finding).is_some_and(|result| self.outdated.contains(&result))
+    }
+
     pub(super) fn of_series(&self, series: &Bytes) -> impl Iterator<Item = &Kept> {
         let first = self.kept.partition_point(|kept| kept.series < *series);
         self.kept[first..].iter().take_while(move |kept| kept.series == *series)
@@ -64,11 +92,14 @@ impl Auditor<'_> {
     /// advice more careful.
     pub(super) async fn baseline(&self, defined: &Defined, impact: &Impact) -> Baseline {
         let mut draft = Draft::new();
+        let mut outdated = BTreeSet::new();
         let mut computed = BTreeMap::<Track, Windows>::new();
         let mut visit = |series: &Bytes, finding: &Finding| {
             let track = Track { series: series.clone(), field: finding.field.clone() };
             if let Some(reason) = self.reason_to_keep(&defined.query, finding) {
                 draft.entry((track.clone(), reason)).or_default().add(finding.window.clone());
+            } else {
+                outdated.extend(Outdated::of(series, finding));
             }
             computed.entry(track).or_default().add(finding.window.clone());
         };
@@ -96,6 +127,7 @@ impl Auditor<'_> {
             is_whole,
             kept: kept.collect(),
             joined,
+            outdated,
             computed,
         }
     }

@@ -70,7 +70,9 @@ impl<'a> Chain<'a> {
                 let inputs = inputs(&feeder, &corrected, &correction.selection);
                 let only_adds = !correction.overwrites;
                 let impact = Impact { only_adds, ..Impact::of_new_values(results, inputs) };
-                let baseline = auditor.baseline(&defined, &impact).await;
+                let mut baseline = auditor.baseline(&defined, &impact).await;
+                // An interrupted backfill may have corrected the source already, so those results still need its advice.
+                baseline.outdated.clear();
                 direct = Some((impact, baseline));
             }
             links.push(Link { defined, direct });

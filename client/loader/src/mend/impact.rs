@@ -104,6 +104,8 @@ struct Contribution {
     from: Option<Bytes>,
     to: Option<Bytes>,
     windows: Vec<Range<i64>>,
+    /// Whether new tags take the values out of this query's condition and into that of another query.
+    changes_query: bool,
 }
 
 impl<'a> Mend<'a> {
@@ -167,20 +169,47 @@ impl<'a> Mend<'a> {
 
         let footprints = self.footprints()?;
         let changes_values = self.changes_values()?;
-        let mut all = Vec::new();
-        for defined in readers {
-            let mut impact = self.bare_impact(changes_values);
-            for (policy, footprint) in &footprints {
-                for (series, times) in &footprint.series {
-                    let mut contribution =
-                        self.contribution(&defined.query, policy, series, times)?;
-                    if direction == Direction::Undo {
-                        std::mem::swap(&mut contribution.from, &mut contribution.to);
-                    }
-                    self.add_contribution(&defined, direction, contribution, &mut impact);
+        let mut impacts: Vec<Impact> =
+            readers.iter().map(|_| self.bare_impact(changes_values)).collect();
+        for (policy, footprint) in &footprints {
+            for (series, times) in &footprint.series {
+                let contributions =
+                    self.contributions(&readers, direction, policy, series, times)?;
+                for ((defined, impact), contribution) in
+                    readers.iter().zip(&mut impacts).zip(contributions)
+                {
+                    self.add_contribution(defined, direction, contribution, impact);
                 }
             }
-            all.push((defined, impact));
+        }
+        Ok(readers.into_iter().zip(impacts).collect())
+    }
+
+    /// The saved values of one series, as each of these queries sees them.
+    fn contributions(
+        &self,
+        readers: &[Arc<Defined>],
+        direction: Direction,
+        policy: &str,
+        series: &Bytes,
+        times: &Ranges,
+    ) -> Result<Vec<Contribution>> {
+        let mut all = Vec::new();
+        for defined in readers {
+            let mut contribution = self.contribution(&defined.query, policy, series, times)?;
+            if direction == Direction::Undo {
+                std::mem::swap(&mut contribution.from, &mut contribution.to);
+            }
+            all.push(contribution);
+        }
+
+        let job = self.job();
+        let changes_only_tags = job.target_policy(policy) == policy
+            && job.target_field() == job.field.as_deref()
+            && measurement_name(&job.target_series(series)?) == measurement_name(series);
+        let enters_a_query = all.iter().any(|own| own.from.is_none() && own.to.is_some());
+        for contribution in &mut all {
+            contribution.changes_query = changes_only_tags && enters_a_query;
         }
         Ok(all)
     }
@@ -220,6 +249,7 @@ impl<'a> Mend<'a> {
             from: from.map(Bytes::from),
             to: to.map(Bytes::from),
             windows: windows.collect(),
+            changes_query: false,
         })
     }
 
@@ -231,7 +261,7 @@ impl<'a> Mend<'a> {
         impact: &mut Impact,
     ) {
         let query = &defined.query;
-        let Contribution { from, to, windows } = contribution;
+        let Contribution { from, to, windows, changes_query } = contribution;
         for series in from.iter().chain(&to) {
             impact.results.add(series.clone(), windows.iter().cloned());
         }
@@ -244,7 +274,8 @@ impl<'a> Mend<'a> {
         }
 
         match (from, to) {
-            (Some(from), None) => {
+            // Values that change their query are regrouped. If they stayed in this result, they would count in both.
+            (Some(from), None) if !changes_query => {
                 // An undo takes the values out of those results into which its run had advised to put them.
                 let advised = self.state.overwritten.get(&defined.id);
                 let advised = advised.filter(|_| direction == Direction::Undo);

@@ -109,6 +109,13 @@ impl Review<'_> {
         let is_deleted = finding.stored.is_none() && !finding.result_deletions.is_empty();
         let is_missing = finding.stored.is_none() && !is_deleted;
         if !self.changed.contains(series) && !may_count_twice && !is_missing {
+            let mut origins = impact.origins.get(series).into_iter().flatten();
+            let was_outdated = origins.any(|origin| baseline.is_outdated(origin, finding));
+            return Need::Keep(was_outdated.then_some(Reason::Outdated));
+        }
+
+        // The times of the changed values are known only roughly, and this result has turned out to lie between them.
+        if !may_count_twice && baseline.is_outdated(series, finding) {
             return Need::Keep(None);
         }
 
@@ -139,7 +146,7 @@ impl Review<'_> {
         let origins = impact.origins.get(series).filter(|_| !is_own).into_iter().flatten();
         let mut all = [series].into_iter().chain(origins).flat_map(|key| baseline.of_series(key));
         let kept = all.find(|kept| {
-            (kept.field == finding.field || impact.renames_field)
+            (kept.field == finding.field || (impact.renames_field && !is_own))
                 && kept.windows.overlaps(&finding.window)
         });
         if let Some(kept) = kept {

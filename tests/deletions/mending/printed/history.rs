@@ -281,3 +281,73 @@ fn a_conversion_prints_that_of_its_results_and_their_query_goes_on() {
         assert_eq!(home.ql("SELECT mean, max FROM days").await, "0 21.0 21.0\n86400 21.5 21.5");
     });
 }
+
+/// A database with these points, all of which lie in the first days of 1970.
+async fn home_with(lines: &str) -> Home {
+    let home = Home { user: User::start(0).await, start: 0 };
+    home.ql("CREATE DATABASE metrics WITH NAME raw;
+             CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 1")
+        .await;
+    put(&home.user.client, "raw", lines).await.unwrap();
+    home
+}
+
+#[test]
+fn a_meter_that_moves_to_a_new_room_counts_once_in_all_queries() {
+    real(async {
+        let lines = "power,meter=a,room=hall kwh=4 1\npower,meter=b,room=hall kwh=40 1";
+        let mut home = home_with(lines).await;
+        let sum = |name, rest| format!("SELECT sum(kwh) AS kwh INTO long.{name} FROM {rest}");
+        for (name, rest) in [
+            ("rooms", "power GROUP BY time(1d), room"),
+            ("house", "long.rooms GROUP BY time(1d)"),
+            ("hall", "power WHERE room = 'hall' GROUP BY time(1d)"),
+            ("attic", "power WHERE room = 'attic' GROUP BY time(1d)"),
+        ] {
+            home.downsample(name, &sum(name, rest), 0).await;
+        }
+
+        let rewrite = "quorate rewrite metrics --rp raw --measurement power";
+        home.run(&format!("{rewrite} --tag meter=b --set-tag room=attic")).await;
+        for (name, expected) in [("house", "0 44.0"), ("hall", "0 4.0"), ("attic", "0 40.0")] {
+            assert_eq!(home.ql(&format!("SELECT kwh FROM long.{name}")).await, expected, "{name}");
+        }
+    });
+}
+
+#[test]
+fn the_undo_of_a_joined_field_restores_its_results() {
+    real(async {
+        let mut home = home_with("air,id=a temp=20 1\nair,id=b temperature=10 1").await;
+        home.downsample("days", "SELECT mean(*) INTO long.days FROM air GROUP BY time(1d)", 0)
+            .await;
+        let read = "SELECT mean_temperature FROM long.days";
+
+        let join = "quorate rewrite metrics --rp raw --measurement air --field temp --to-field temperature";
+        let seen = home.run(join).await;
+        assert_eq!(home.ql(read).await, "0 15.0");
+        home.run(printed(&seen, "quorate rewrite --undo")).await;
+        assert_eq!(home.ql(read).await, "0 10.0");
+    });
+}
+
+#[test]
+fn results_between_many_deleted_values_stay_although_they_lack_late_points() {
+    real(async {
+        let hourly = |hours: Vec<i64>, value: i64, second: i64| -> String {
+            hours
+                .iter()
+                .map(|hour| format!("power kwh={value} {}\n", hour * HOUR + second))
+                .collect()
+        };
+        let spikes = hourly((0..30).step_by(2).collect(), 9_000, 1);
+        let mut home = home_with(&(hourly((0..30).collect(), 1, 0) + &spikes)).await;
+        let select = "SELECT sum(kwh) AS kwh INTO long.hours FROM power GROUP BY time(1h)";
+        home.downsample("hours", select, 0).await;
+
+        let late = hourly((1..30).step_by(2).collect(), 5, 1);
+        put(&home.user.client, "raw", &late).await.unwrap();
+        home.run("quorate delete metrics --rp raw --measurement power --where 'kwh > 6000'").await;
+        assert_eq!(home.ql("SELECT max(kwh), count(kwh) FROM long.hours").await, "0 1.0 30");
+    });
+}
