@@ -62,6 +62,10 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("node/shard/src/image/receive.rs", "a file of LMDB, synced while it arrives"),
     ("node/shard/src/verify/background.rs", "an advisory note with a checksum"),
+    (
+        "node/src/data/place.rs",
+        "a signal to a waiting process, after whose loss the operator repeats a command",
+    ),
     ("node/src/tasks/withdrawal/probe.rs", "a probe of the disk"),
 ];
 

@@ -56,11 +56,9 @@ fn drained_waits_for_the_points_that_repair_marks_stand_for() {
         write_some(&operator.client, 1, &ledger).await;
         operator.cluster.restart(THREE).await;
 
-        operator.cluster.disk(THREE).set_room(Some(0));
-        let why = operator.type_in("status --wait drained --timeout 8s").await.unwrap_err();
-        assert!(why.contains("n3 is being repaired in 1 shard"), "{why}");
+        operator.cluster.wait_up(&operator.client, &[ONE, TWO, THREE]).await;
+        assert!(!operator.client.admin().repair_marks(ONE, TIME_LIMIT).await.unwrap().is_empty());
 
-        operator.cluster.disk(THREE).set_room(None);
         operator.must(DRAINED).await;
         let replicas = exports(&operator.client, "db", &[ONE, THREE]).await;
         assert!(replicas[0].1 == replicas[1].1, "node three lacks points");
@@ -92,6 +90,8 @@ fn drained_ends_beside_marks_that_never_do() {
 
         let wait = async {
             sleep(Duration::from_secs(1)).await;
+            let why = operator.type_in("status --wait drained --timeout 4s").await.unwrap_err();
+            assert!(why.contains("n3 is being repaired in 1 shard ("), "{why}");
             operator.must("status --wait drained").await;
         };
         tokio::select! {
@@ -130,6 +130,7 @@ fn a_node_leaves_although_no_other_has_space_for_its_hints() {
         operator.must("node-ctl leave n4 --timeout 10s").await;
         operator.cluster.crash(FOUR, Keep::Synced);
         operator.cluster.restart(THREE).await;
+        operator.cluster.wait_up(&operator.client, &[ONE, TWO, THREE]).await;
         operator.must("status --wait healthy --timeout 5m").await;
         operator.must(DRAINED).await;
         let stored = export(&operator.client, "db", Some(THREE)).await.unwrap();
