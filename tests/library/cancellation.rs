@@ -330,9 +330,9 @@ async fn holds_nothing(client: &Client, what: &str) {
                 return Err(format!("{peer:?}"));
             }
         }
-        // The map is followed by one task over one stream of one connection.
+        // The map is followed by one task over one stream of one connection. Another task watches the runtime.
         let all = (usage.budget_bytes, usage.tasks, usage.connections, usage.peers.len());
-        if (streams, all) == (1, (0, 1, 3, 3)) { Ok(()) } else { Err(format!("{usage:?}")) }
+        if (streams, all) == (1, (0, 2, 3, 3)) { Ok(()) } else { Err(format!("{usage:?}")) }
     })
     .await;
 }
