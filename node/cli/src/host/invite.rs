@@ -85,7 +85,8 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
         let seeds: Vec<_> = map.active_nodes().map(|node| node.addr.clone()).collect();
         loopback::check(&seeds, args.advertise.as_ref())?;
         let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::failed)?;
-        if let ([only], true) = (&seeds[..], args.client) {
+        if args.client && seeds.len() == 1 {
+            let only = &seeds[0];
             tell(&format!(
                 "note: the cluster has one node, so this invitation works only while {only} answers; if you add hosts, make it again"
             ));
