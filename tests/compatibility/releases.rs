@@ -11,8 +11,9 @@
 //! finished shards, a dropped field, deletions of which the third node has missed one, and a
 //! backup. Those of ad405003 and 2d010386 add users, a continuous query, a subscription, and a
 //! field with another type in each policy. Those of 5bd61798 and b73c4803 have the same contents,
-//! with all their shards in format 2. That of ed3c11fa adds a saved rewrite, and that of 8443fb9b
-//! the place at which each directory has served.
+//! with all their shards in format 2. That of ed3c11fa adds a saved rewrite, that of 8443fb9b the
+//! place at which each directory has served, and that of 29020aae a database and a password that
+//! were imported from InfluxDB's files.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -148,34 +149,39 @@ fn the_data_of_d85c4fd0_opens_whole_and_its_backup_restores() {
     });
 }
 
+/// Writes a line to a path that has a user and a password, and checks the status of the answer.
+async fn check_password(gateway: &GatewayProcess, path: &str, line: &'static str, status: u16) {
+    let request = Request::new(&format!("POST {path}")).body(line);
+    // On a busy machine, the first check of a password can outlast its request.
+    let answer = wait_for("a checked password", TIME_LIMIT, async || {
+        let answer = ask(gateway.addr(), &request).await.unwrap();
+        if answer.status == 503 { Err(answer.text()) } else { Ok(answer) }
+    })
+    .await;
+    assert_eq!(answer.status, status, "{}", answer.text());
+}
+
 /// Checks an archive that also has users, a continuous query and a subscription.
-async fn check_with_definitions(cluster: Processes) {
+async fn check_with_definitions(cluster: &Processes) {
     let read = |name| std::fs::read_to_string(cluster.root().join(name)).unwrap();
     let listed = cluster.quorate(&["ql", "--format", "csv", &read("definitions.iql")]).await;
     assert_eq!(listed.stdout, read("definitions.csv"), "{}", listed.stderr);
     // No gateway may forward to the port that the archive names, which is not this test's.
     let dropped = cluster.quorate(&["ql", r#"DROP SUBSCRIPTION alerts ON "zähler 1".year"#]).await;
     assert_eq!(dropped.code, Some(0), "{}", dropped.stderr);
-    check_token(&cluster).await;
-    let gateway = GatewayProcess::start(&cluster, &[]).await;
+    check_token(cluster).await;
+    let gateway = GatewayProcess::start(cluster, &[]).await;
     for (password, status) in [("s%C3%A9cond", 204), ("first", 401)] {
-        let request = Request::new(&format!("POST /write?db=metrics&u=meter&p={password}"));
-        let request = request.body("cpu,host=user usage=3");
-        // On a busy machine, the first check of a password can outlast its request.
-        let answer = wait_for("a checked password", TIME_LIMIT, async || {
-            let answer = ask(gateway.addr(), &request).await.unwrap();
-            if answer.status == 503 { Err(answer.text()) } else { Ok(answer) }
-        })
-        .await;
-        assert_eq!(answer.status, status, "{}", answer.text());
+        let path = format!("/write?db=metrics&u=meter&p={password}");
+        check_password(&gateway, &path, "cpu,host=user usage=3", status).await;
     }
-    check_backup(&cluster).await;
+    check_backup(cluster).await;
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_data_of_ad405003_opens_whole_with_its_users_queries_and_types() {
-    real(async { check_with_definitions(reopen("ad405003").await).await });
+    real(async { check_with_definitions(&reopen("ad405003").await).await });
 }
 
 /// Converts the finished shards, and checks that every replica exports what it did before.
@@ -209,31 +215,31 @@ fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types_and_is_conv
     real_within(std::time::Duration::from_secs(300), async {
         let cluster = reopen("2d010386").await;
         check_conversion(&cluster).await;
-        check_with_definitions(cluster).await;
+        check_with_definitions(&cluster).await;
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_data_of_5bd61798_opens_whole_with_its_users_queries_and_types() {
-    real(async { check_with_definitions(reopen("5bd61798").await).await });
+    real(async { check_with_definitions(&reopen("5bd61798").await).await });
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_data_of_b73c4803_opens_whole_with_its_users_queries_and_types() {
-    real(async { check_with_definitions(reopen("b73c4803").await).await });
+    real(async { check_with_definitions(&reopen("b73c4803").await).await });
 }
 
 /// Undoes the rewrite that a release has saved, and then checks the rest of its data.
-async fn check_with_rewrite(cluster: Processes) {
+async fn check_with_rewrite(cluster: &Processes) {
     let saved = cluster.root().join("mends/mend-1");
     let rewritten = cluster.quorate(&["export", "mended"]).await;
     assert!(rewritten.stdout.contains("kWh,id=1 "), "{}", rewritten.stderr);
 
     let ended = cluster.quorate(&["rewrite", "--undo", saved.to_str().unwrap(), "--yes"]).await;
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    check_export(&cluster, &["mended"], "mended.lp").await;
+    check_export(cluster, &["mended"], "mended.lp").await;
 
     check_with_definitions(cluster).await;
 }
@@ -241,13 +247,29 @@ async fn check_with_rewrite(cluster: Processes) {
 #[test]
 #[ignore = "slow"]
 fn the_data_of_ed3c11fa_opens_whole_and_its_rewrite_is_undone() {
-    real(async { check_with_rewrite(reopen("ed3c11fa").await).await });
+    real(async { check_with_rewrite(&reopen("ed3c11fa").await).await });
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_data_of_8443fb9b_opens_whole_at_another_place() {
-    real(async { check_with_rewrite(reopen("8443fb9b").await).await });
+    real(async { check_with_rewrite(&reopen("8443fb9b").await).await });
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_data_of_29020aae_opens_whole_with_its_imported_database_and_password() {
+    real_within(std::time::Duration::from_secs(300), async {
+        let cluster = reopen("29020aae").await;
+        check_export(&cluster, &["moved"], "moved.lp").await;
+        check_with_rewrite(&cluster).await;
+
+        let gateway = GatewayProcess::start(&cluster, &[]).await;
+        for (password, status) in [("th%C3%AFrd", 204), ("first", 401)] {
+            let path = format!("/write?db=moved&u=roof&p={password}");
+            check_password(&gateway, &path, "sun w=2", status).await;
+        }
+    });
 }
 
 #[test]
