@@ -13,7 +13,8 @@
 //! - `network`, `append` and `serve` carry Raft's messages, and `links` finds a way around a link
 //!   that does not work.
 //! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are
-//!   up, and `quorum` decides which membership changes are then safe.
+//!   up, and `quorum` decides which membership changes are then safe. `zone_spread` spreads the
+//!   votes over the zones, and `zone_advice` says when the loss of a zone would stop the cluster.
 //! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` deposes
 //!   one that no majority confirms. `forced_recovery` founds a new group after the majority is
 //!   lost, and `former` reads the old group's log.
@@ -69,6 +70,8 @@ mod state;
 mod store;
 mod version_gate;
 mod visibility;
+mod zone_advice;
+mod zone_spread;
 
 #[cfg(test)]
 #[path = "../../../tests/harness/small_disk.rs"]
@@ -450,6 +453,31 @@ impl Meta {
             return Vec::new();
         }
         membership::unsettled(&self.map(), &metrics.membership_config, self.config.max_voters)
+    }
+
+    /// The learner that is to take a vote from a fuller zone. Only the leader names one.
+    #[must_use]
+    pub fn incoming_voter(&self) -> Option<NodeId> {
+        self.leads()?;
+        let (id, raft) = self.raft.get()?;
+        let members = Arc::clone(&raft.metrics().borrow().membership_config);
+        membership::incoming_voter(&self.map(), &members, id.0)
+    }
+
+    /// What the loss of a zone would cost, and the command that prevents it. Only the leader says
+    /// so, because the risk is the whole cluster's.
+    #[must_use]
+    pub fn zone_risk(&self) -> Option<String> {
+        self.leads()?;
+        let (id, raft) = self.raft.get()?;
+        let members = Arc::clone(&raft.metrics().borrow().membership_config);
+        let voters = members.membership().get_joint_config().last()?;
+        let votes = zone_advice::Votes {
+            voters: voters.iter().copied().map(NodeId).collect(),
+            leader: *id,
+            max_voters: self.config.max_voters as usize,
+        };
+        zone_advice::zone_risk(&self.map(), &votes)
     }
 
     /// How far this node's log reaches, and how much of it the map includes.

@@ -1,13 +1,17 @@
 //! Keeps the Raft group's members equal to the map's active nodes.
 //!
 //! Invariants: only the leader acts, one change at a time. A node becomes a voter only if it has
-//! followed the log since it was added, there are fewer than `max_voters`, and the map lets it
-//! vote. A node that the map does not know (after an unfinished bootstrap) is left alone. Voters
-//! change only while a majority of both the old and the new voters answers, so that no change stops
-//! halfway. Voters that are down lose their vote first. The leader loses its vote last, after a
-//! handover, because a leader that removes itself could leave with the only log that records the
-//! removal. [`next_step`] is the pure decision, and [`reconcile`] is the task that carries it out
-//! while the node runs.
+//! followed the log since it was added, and the map lets it vote. It gets a free place among
+//! `max_voters`, or the place of a voter in a [fuller zone](super::zone_spread). A node that the
+//! map does not know (after an unfinished bootstrap) is left alone. Voters change only while a
+//! majority of both the old and the new voters answers, so that no change stops halfway. Voters
+//! that are down lose their vote first. The leader loses its vote last, after a handover, because a
+//! leader that removes itself could leave with the only log that records the removal.
+//! [`next_step`] is the pure decision, and [`reconcile`] is the task that carries it out while the
+//! node runs.
+
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +34,7 @@ use super::{
     handover::Handover,
     quorum::{decides, majority},
     raft_control::RaftControl,
+    zone_spread::{self, VoteSwap},
 };
 
 /// Entries a learner may be behind and still count as caught up.
@@ -56,6 +61,9 @@ enum Step {
     AddLearner(u64, String),
     /// Give a node that has caught up a vote.
     Promote(u64),
+    /// Move a vote to another zone, so that these are the voters. It is one change of Raft's, so
+    /// the number of voters is the same wherever a fault interrupts it.
+    Swap(BTreeSet<u64>),
     /// Look again soon: a node that should vote has not caught up, or too few voters are up.
     Wait,
 }
@@ -77,7 +85,7 @@ struct Progress {
 }
 
 /// Chooses the next change that brings Raft's membership closer to the map, or `None` if there is
-/// nothing to do. Removals come first, then new learners, then promotions.
+/// nothing to do. Removals come first, then new learners, then promotions, then swaps.
 fn next_step(
     map: &ClusterMap,
     membership: &Membership,
@@ -121,25 +129,65 @@ fn next_step(
     if let Some(node) = map.active_nodes().find(|n| !members.contains(&n.id.0)) {
         return Some(Step::AddLearner(node.id.0, node.addr.clone()));
     }
-    if voters.len() as u64 >= u64::from(max_voters) {
-        return otherwise;
-    }
 
     // The latest membership entry is no older than the one that added the learner. A learner that
     // has this entry has therefore followed the log since it was added.
     let added = membership.log_id().map_or(0, |id| id.index);
-    let may_vote = map.nodes.iter().filter(|node| node.state == NodeState::Active);
-    let mut learners = may_vote.map(|node| node.id.0).filter(|id| !voters.contains(id)).peekable();
-    if learners.peek().is_none() {
+    let has_caught_up = |node: &&Node| {
+        progress.matched.get(&node.id.0).is_some_and(|matched| {
+            *matched >= added && matched.saturating_add(MAX_LEARNER_LAG) >= progress.last_index
+        }) && progress.up.contains(&node.id.0)
+    };
+    let learners = || possible_voters(map, &voters);
+    if learners().next().is_none() {
         return otherwise;
     }
-    let caught_up = learners.find(|id| {
-        progress.matched.get(id).is_some_and(|matched| {
-            *matched >= added && matched.saturating_add(MAX_LEARNER_LAG) >= progress.last_index
-        }) && progress.up.contains(id)
-    });
-    let caught_up = caught_up.filter(|_| majority(&voters, &progress.up));
-    Some(caught_up.map_or(Step::Wait, Step::Promote))
+
+    if (voters.len() as u64) < u64::from(max_voters) {
+        let next = zone_spread::next_voter(map, &voters, learners().filter(has_caught_up));
+        let next = next.filter(|_| majority(&voters, &progress.up));
+        return Some(next.map_or(Step::Wait, |node| Step::Promote(node.id.0)));
+    }
+
+    // A swap is never urgent, so it does not add a change of voters to a fault.
+    if !losing.is_empty() || !voters.is_subset(&progress.up) {
+        return otherwise;
+    }
+    let leader = progress.leader;
+    match zone_spread::better_swap(map, &voters, leader, learners().filter(has_caught_up)) {
+        Some(VoteSwap { promoted, demoted }) => {
+            let staying = voters.iter().copied().filter(|voter| *voter != demoted);
+            Some(Step::Swap(staying.chain([promoted]).collect()))
+        }
+        None => {
+            let running = learners().filter(|node| progress.up.contains(&node.id.0));
+            zone_spread::better_swap(map, &voters, leader, running).map(|_| Step::Wait)
+        }
+    }
+}
+
+/// The nodes that the map lets vote, and that are not among these voters.
+fn possible_voters<'m>(
+    map: &'m ClusterMap,
+    voters: &'m BTreeSet<u64>,
+) -> impl Iterator<Item = &'m Node> {
+    map.nodes.iter().filter(|node| node.state == NodeState::Active && !voters.contains(&node.id.0))
+}
+
+/// The learner that gets a vote by the next swap, or by the one that is under way.
+pub(super) fn incoming_voter(
+    map: &ClusterMap,
+    membership: &Membership,
+    leader: u64,
+) -> Option<NodeId> {
+    let incoming = match &membership.membership().get_joint_config()[..] {
+        [voters] => {
+            zone_spread::better_swap(map, voters, leader, possible_voters(map, voters))?.promoted
+        }
+        [old, new] => *new.difference(old).next()?,
+        _ => return None,
+    };
+    Some(NodeId(incoming))
 }
 
 /// The members of the map that do not follow the log yet, or should be voters and are not.
@@ -184,9 +232,9 @@ enum StepError {
 async fn carry_out(raft: &Raft, step: Step) -> Result<(), StepError> {
     let set = |id: u64| BTreeSet::from([id]);
     // Voters that have left are dropped; learners stay in any case.
-    let retain = matches!(step, Step::Demote(_) | Step::LeaveJoint(_));
+    let retain = matches!(step, Step::Demote(_) | Step::LeaveJoint(_) | Step::Swap(_));
     let change = match step {
-        Step::LeaveJoint(voters) => ChangeMembers::ReplaceAllVoters(voters),
+        Step::LeaveJoint(voters) | Step::Swap(voters) => ChangeMembers::ReplaceAllVoters(voters),
         Step::RemoveVoter(id) | Step::Demote(id) => ChangeMembers::RemoveVoters(set(id)),
         Step::RemoveLearner(id) => ChangeMembers::RemoveNodes(set(id)),
         Step::AddLearner(id, addr) => {
@@ -223,11 +271,16 @@ fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> Progress {
 }
 
 /// Decides the next step. Members are probed only if the step depends on which of them are up.
-async fn decide(control: &RaftControl, map: &ClusterMap) -> (Option<Step>, BTreeSet<u64>) {
+async fn decide(
+    control: &RaftControl,
+    maps: &watch::Receiver<Arc<ClusterMap>>,
+) -> (Option<Step>, BTreeSet<u64>) {
     let now = control.metrics();
     let mut progress = progress(&now);
+    // The probe takes time, and a node that was demoted or has left meanwhile must get no vote.
     let next = |progress: &Progress| {
-        next_step(map, &now.membership_config, progress, control.config.max_voters)
+        let map = Arc::clone(&maps.borrow());
+        next_step(&map, &now.membership_config, progress, control.config.max_voters)
     };
     let mut step = next(&progress);
     if step.as_ref().is_some_and(Step::changes_voters) {
@@ -282,7 +335,7 @@ pub(super) async fn reconcile(
 
     loop {
         let mut pause = Duration::from_millis(config.reconcile_ms);
-        let now_map = Arc::clone(&map.borrow_and_update());
+        map.borrow_and_update();
         server.borrow_and_update();
         let now = control.metrics();
         let voted_out =
@@ -298,8 +351,9 @@ pub(super) async fn reconcile(
             if !now.state.is_leader() || voted_out {
                 return None;
             }
-            let (step, up) = decide(&control, &now_map).await;
+            let (step, up) = decide(&control, &map).await;
             let step = step?;
+            let now_map = Arc::clone(&map.borrow());
             let what = format!("{step:?}");
             let result = match step {
                 Step::Wait => None,
@@ -338,155 +392,5 @@ pub(super) async fn reconcile(
             changed = map.changed(), if !failed => if changed.is_err() { return },
             changed = server.changed(), if !failed => if changed.is_err() { return },
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use openraft::{CommittedLeaderId, LogId};
-
-    use super::*;
-
-    fn map(states: &[NodeState]) -> ClusterMap {
-        let nodes = states.iter().zip(1..).map(|(state, id)| Node {
-            id: NodeId(id),
-            name: format!("n{id}"),
-            addr: format!("host:{id}"),
-            zone: None,
-            state: *state,
-            instance: u128::from(id),
-        });
-        ClusterMap { nodes: nodes.collect(), ..ClusterMap::default() }
-    }
-
-    fn members(voters: &[&[u64]], all: &[u64]) -> Membership {
-        let configs = voters.iter().map(|ids| ids.iter().copied().collect());
-        let nodes: BTreeMap<u64, BasicNode> =
-            all.iter().map(|id| (*id, BasicNode::default())).collect();
-        let at = LogId::new(CommittedLeaderId::new(1, 1), 10);
-        Membership::new(Some(at), openraft::Membership::new(configs.collect(), nodes))
-    }
-
-    fn step(states: &[NodeState], members: &Membership, matched: &[(u64, u64)]) -> Option<Step> {
-        step_while(&[1, 2, 3, 4, 5], states, members, matched)
-    }
-
-    /// With these nodes up, of which node 1 leads.
-    fn step_while(
-        up: &[u64],
-        states: &[NodeState],
-        members: &Membership,
-        matched: &[(u64, u64)],
-    ) -> Option<Step> {
-        let matched = matched.iter().copied().collect();
-        let up = up.iter().copied().collect();
-        let progress = Progress { leader: 1, last_index: 20, matched, up };
-        next_step(&map(states), members, &progress, 3)
-    }
-
-    const A: NodeState = NodeState::Active;
-    const R: NodeState = NodeState::Removed;
-
-    #[test]
-    fn a_new_node_follows_first_and_votes_when_it_has_caught_up() {
-        let one = members(&[&[1]], &[1]);
-        assert_eq!(step(&[A, A], &one, &[]), Some(Step::AddLearner(2, "host:2".to_owned())));
-        let following = members(&[&[1]], &[1, 2]);
-        assert_eq!(step(&[A, A], &following, &[]), Some(Step::Wait));
-        assert_eq!(step(&[A, A], &following, &[(2, 9)]), Some(Step::Wait));
-        assert_eq!(step(&[A, A], &following, &[(2, 10)]), Some(Step::Promote(2)));
-    }
-
-    #[test]
-    fn nodes_are_on_their_way_until_they_follow_and_vote_if_they_may() {
-        let unsettled = |states: &[NodeState], members| unsettled(&map(states), &members, 3);
-        assert_eq!(unsettled(&[A, A, A], members(&[&[1]], &[1, 2])), [NodeId(2), NodeId(3)]);
-        assert_eq!(unsettled(&[A, A], members(&[&[1], &[1, 2]], &[1, 2])), [NodeId(2)], "joint");
-        assert_eq!(unsettled(&[A, A, R], members(&[&[1, 2]], &[1, 2])), []);
-        assert_eq!(unsettled(&[A, NodeState::NonVoter], members(&[&[1]], &[1, 2])), []);
-        assert_eq!(unsettled(&[A, A, A, A], members(&[&[1, 2, 3]], &[1, 2, 3, 4])), [], "enough");
-        assert_eq!(unsettled(&[A, A, A, A], members(&[&[1, 2, 3]], &[1, 2, 3])), [NodeId(4)]);
-    }
-
-    #[test]
-    fn a_silent_learner_does_not_hold_up_the_next() {
-        let following = members(&[&[1]], &[1, 2, 3]);
-        assert_eq!(step(&[A, A, A], &following, &[(3, 20)]), Some(Step::Promote(3)));
-    }
-
-    #[test]
-    fn voters_are_limited() {
-        let full = members(&[&[1, 2, 3]], &[1, 2, 3, 4]);
-        assert_eq!(step(&[A, A, A, A], &full, &[(4, 20)]), None);
-    }
-
-    #[test]
-    fn who_has_left_is_dropped_but_never_the_last_voter() {
-        let three = members(&[&[1, 2]], &[1, 2, 3]);
-        assert_eq!(step(&[A, R, A], &three, &[(3, 20)]), Some(Step::RemoveVoter(2)));
-        assert_eq!(step(&[A, A, R], &three, &[]), Some(Step::RemoveLearner(3)));
-        assert_eq!(step(&[R], &members(&[&[1]], &[1]), &[]), None);
-    }
-
-    #[test]
-    fn a_demoted_node_follows_without_a_vote_until_it_is_promoted() {
-        const N: NodeState = NodeState::NonVoter;
-        let two = members(&[&[1, 2]], &[1, 2]);
-        assert_eq!(step(&[A, N], &two, &[(2, 20)]), Some(Step::Demote(2)));
-        let one = members(&[&[1]], &[1, 2]);
-        assert_eq!(step(&[A, N], &one, &[(2, 20)]), None);
-        assert_eq!(step(&[A, A], &one, &[(2, 20)]), Some(Step::Promote(2)));
-        assert_eq!(step(&[N, N], &one, &[(2, 20)]), None, "never the last voter");
-        let alone = members(&[&[1]], &[1]);
-        assert_eq!(step(&[A, N], &alone, &[]), Some(Step::AddLearner(2, "host:2".to_owned())));
-    }
-
-    #[test]
-    fn an_unfinished_change_is_finished_and_strangers_are_left_alone() {
-        let joint = members(&[&[1], &[1, 2]], &[1, 2]);
-        let both = BTreeSet::from([1, 2]);
-        assert_eq!(step(&[A, A], &joint, &[]), Some(Step::LeaveJoint(both)));
-        assert_eq!(step(&[], &members(&[&[1]], &[1]), &[]), None);
-    }
-
-    #[test]
-    fn a_change_that_lost_its_new_majority_is_taken_back() {
-        let joint = members(&[&[1, 2, 3], &[1, 2]], &[1, 2, 3]);
-        let states = [A, A, R];
-        let old = BTreeSet::from([1, 2, 3]);
-        assert_eq!(step_while(&[1, 3], &states, &joint, &[]), Some(Step::LeaveJoint(old)));
-        assert_eq!(step_while(&[1], &states, &joint, &[]), Some(Step::Wait));
-    }
-
-    #[test]
-    fn dead_voters_go_first_and_nobody_goes_without_a_majority_that_stays() {
-        let three = members(&[&[1, 2, 3]], &[1, 2, 3]);
-        assert_eq!(step_while(&[1, 2], &[A, R, R], &three, &[]), Some(Step::RemoveVoter(3)));
-        let two = members(&[&[1, 2]], &[1, 2]);
-        assert_eq!(step_while(&[1, 2], &[A, R, R], &two, &[]), Some(Step::RemoveVoter(2)));
-        // What an earlier version has let through waits for n3, or for its removal.
-        assert_eq!(step_while(&[1, 2], &[A, R, A], &three, &[]), Some(Step::Wait));
-        assert_eq!(
-            step_while(&[1, 2], &[A, NodeState::NonVoter, A], &three, &[]),
-            Some(Step::Wait)
-        );
-        assert_eq!(step_while(&[1, 2, 3], &[A, R, A], &three, &[]), Some(Step::RemoveVoter(2)));
-    }
-
-    #[test]
-    fn a_node_that_is_down_gets_no_vote() {
-        let following = members(&[&[1]], &[1, 2]);
-        assert_eq!(step_while(&[1], &[A, A], &following, &[(2, 20)]), Some(Step::Wait));
-    }
-
-    #[test]
-    fn a_leader_that_loses_its_vote_hands_over_first_and_goes_last() {
-        let three = members(&[&[1, 2, 3]], &[1, 2, 3]);
-        assert_eq!(step(&[R, A, A], &three, &[]), Some(Step::HandOver));
-        assert_eq!(step(&[NodeState::NonVoter, A, A], &three, &[]), Some(Step::HandOver));
-        assert_eq!(step(&[R, R, A], &three, &[]), Some(Step::RemoveVoter(2)));
-        // An earlier leader has begun it.
-        let joint = members(&[&[1, 2], &[2]], &[1, 2]);
-        assert_eq!(step(&[R, A], &joint, &[]), Some(Step::HandOver));
     }
 }

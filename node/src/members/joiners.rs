@@ -45,7 +45,16 @@ impl Membership {
     /// The names of the nodes that are still joining, as far as this node knows.
     pub(crate) fn joining(&self) -> Vec<String> {
         let map = self.cx.meta.map();
-        let unsettled: BTreeSet<NodeId> = self.cx.meta.unsettled().into_iter().collect();
+        let mut unsettled: BTreeSet<NodeId> = self.cx.meta.unsettled().into_iter().collect();
+
+        // A swap of votes may wait for as long as a member is down, and nobody is joining then.
+        let is_up = |id: NodeId| id == self.cx.node || self.cx.connection(id).is_some();
+        if let Some(incoming) = self.cx.meta.incoming_voter()
+            && map.active_nodes().all(|node| is_up(node.id))
+        {
+            unsettled.insert(incoming);
+        }
+
         let nodes = map.nodes.iter().filter(|node| unsettled.contains(&node.id));
         let mut names: BTreeSet<String> = nodes.map(|node| node.name.clone()).collect();
         let is_known = |name: &String| map.nodes.iter().any(|node| node.name == *name);

@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::{connect::Connect, export::node_id, fail::Fail, output::Output};
 
 const ABOUT: &str = "\
-The replicas of a shard are placed in different zones where possible. A change applies to new shard
-groups; 'quorate node-ctl rebalance' applies it to the existing ones.
+The votes and the replicas of a shard are spread over the zones. A change applies to the votes and to new
+shard groups; 'quorate node-ctl rebalance' applies it to the existing groups.
   quorate node-ctl zone n2 rack-b
   quorate node-ctl zone n2               n2 is a zone of its own
 

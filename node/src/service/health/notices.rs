@@ -62,6 +62,7 @@ impl Core {
         all.extend(self.membership.slow_node_notice());
         all.extend(self.departure.leaving_notice());
         all.extend(self.membership.majority_notice());
+        all.extend(self.cx.meta.zone_risk().map(|detail| notice("zone_risk", false, detail)));
         all.extend(self.membership.kept_notice());
         all.extend(self.membership.revocations_notice());
         all.extend(self.membership.second_cluster_notice());
