@@ -11,7 +11,8 @@
 //! Invariants: a node leaves only if a map says so. It keeps voting until it knows of a committed
 //! configuration without it, because without its vote the others might never commit that
 //! configuration. It records that it has left only when it has no pending hints, and no revocations
-//! that a recovered cluster lacks.
+//! that a recovered cluster lacks. A client is told that a node has left only once its vote is
+//! dropped, so that the operator may then stop it.
 
 use std::{
     sync::{
@@ -23,13 +24,14 @@ use std::{
 
 use bytes::Bytes;
 use quorate_protocol::{
-    id::NodeId,
-    map::{ClusterMap, apply_updates},
-    message::{HandOn, MetaGet, Notice, RaftRole, RaftVoters},
+    code::Code,
+    id::{MetaIndex, NodeId},
+    map::{ClusterMap, NodeState, apply_updates},
+    message::{Failure, HandOn, MetaGet, Notice, RaftRole, RaftVoters},
 };
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout_at},
 };
 
 use crate::{
@@ -44,6 +46,8 @@ use crate::{
 
 /// How often a removed node checks whether its vote still counts, and retries handing its hints on.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a node checks whether a vote has been dropped, while a client waits for that.
+const VOTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of this node's departure from the cluster, and the handles that it uses.
 pub(crate) struct Departure {
@@ -189,6 +193,45 @@ impl Departure {
     }
 }
 
+/// Waits until a node has lost the vote that the change at `index` takes away. The leader drops a
+/// vote only after that change, and until then the others may need the node for their majority.
+pub(crate) async fn confirm_vote_is_dropped(
+    cx: &Context,
+    node: NodeId,
+    index: MetaIndex,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let dropped = async {
+        while !has_lost_vote(cx, node, index).await {
+            sleep(VOTE_POLL_INTERVAL).await;
+        }
+    };
+
+    timeout_at(deadline, dropped).await.map_err(|_| {
+        let detail = format!(
+            "the change is made, but node {} still has its vote, because too few voters are up to drop it; \
+             stop no node, start those that are down, and ask again",
+            cx.name_of(node)
+        );
+        cx.failure(Code::DeadlineExceeded, detail)
+    })
+}
+
+/// Whether the committed voters lack this node, or a later change has let it vote again.
+async fn has_lost_vote(cx: &Context, node: NodeId, index: MetaIndex) -> bool {
+    let map = cx.meta.map();
+    let is_current = map.index >= index;
+    if is_current && map.node(node).is_some_and(|node| node.state == NodeState::Active) {
+        return true;
+    }
+    if node == cx.node {
+        return vote_counts(cx).await == Some(false);
+    }
+
+    // Before this node has the change, its voters may be from before the other node got its vote.
+    is_current && cx.meta.voters().await.is_some_and(|voters| !voters.contains(&node))
+}
+
 /// Whether this node is a voter by its own configuration, which may not be committed.
 fn is_voter(cx: &Context) -> bool {
     let role = cx.meta.role();
@@ -245,7 +288,7 @@ async fn ask_for_removal(cx: &Context) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::map::{Node, NodeState};
+    use quorate_protocol::map::Node;
 
     use super::*;
 

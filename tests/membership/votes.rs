@@ -177,3 +177,31 @@ fn who_leaves_votes_until_the_others_have_agreed_to_go_on_without_it() {
         });
     }
 }
+
+/// The leader drops a vote only after the change that asks for it, and its own after a handover.
+#[test]
+fn a_node_may_be_stopped_as_soon_as_its_leave_or_demotion_has_succeeded() {
+    for round in 0..4 {
+        simulated(async {
+            let mut cluster = Cluster::simulated(2, 13_010 + round).await;
+            let client = cluster.client().await;
+            let lead = leader(&client, &cluster.ids()).await;
+            let other = if lead == ONE { TWO } else { ONE };
+            let node = if round % 2 == 0 { lead } else { other };
+
+            let change = if round < 2 {
+                Change::LeaveNode { node }
+            } else {
+                Change::SetVoting { node, votes: false }
+            };
+            client.change(change).await.unwrap();
+            cluster.crash(node, Keep::Synced);
+
+            wait_for("a change without that node", TIME_LIMIT, async || {
+                client.admin().create_database("alone").await.map_err(|error| error.to_string())
+            })
+            .await;
+            cluster.finish().await;
+        });
+    }
+}

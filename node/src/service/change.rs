@@ -24,6 +24,8 @@ use tokio::time::Instant;
 
 use super::Core;
 use crate::{
+    context::Context,
+    leaving,
     members::duplicates,
     meta::{MetaError, SCHEMAS_MINOR, revoked_by},
     proposals::{self, name_limits},
@@ -42,6 +44,35 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 fn as_temporary(refused: Failure) -> Failure {
     let code = if refused.code == Code::Invalid { Code::NotReady } else { refused.code };
     Failure { code, ..refused }
+}
+
+/// A vote that a client's change takes away. The client's answer waits until the vote is dropped.
+pub(super) struct LostVote {
+    node: NodeId,
+    deadline: Instant,
+}
+
+impl LostVote {
+    pub(super) fn of(request: &Propose, change: &Change) -> Option<Self> {
+        let (Change::LeaveNode { node }
+        | Change::Leave { node }
+        | Change::SetVoting { node, votes: false }) = *change
+        else {
+            return None;
+        };
+
+        // The node that the client has asked waits, and not the leader, which may be the one to
+        // leave. The last tenth of the time lets the reason for a failure reach the client.
+        let deadline = deadline(request.deadline_ms - request.deadline_ms / 10);
+        (!request.forwarded).then_some(Self { node, deadline })
+    }
+
+    pub(super) async fn confirm(self, cx: &Context, proposed: &Proposed) -> Result<(), Failure> {
+        if proposed.outcome != Outcome::Done {
+            return Ok(());
+        }
+        leaving::confirm_vote_is_dropped(cx, self.node, proposed.index, self.deadline).await
+    }
 }
 
 impl Core {

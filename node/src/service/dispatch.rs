@@ -27,7 +27,7 @@ use quorate_protocol::{
     },
 };
 
-use super::{Core, malformed};
+use super::{Core, change::LostVote, malformed};
 use crate::{
     anti_entropy,
     context::audit::{self, Entry, describe},
@@ -142,8 +142,14 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             let is_logged = body.forwarded && peer.identity.is_node();
             let action = describe::change(&work.cx.meta.map(), &change).filter(|_| !is_logged);
             let entry = Entry::begin(peer, action);
-            let proposed = work.propose(peer, body, change).await;
-            entry.end_if(proposed, |(proposed, _)| audit::is_accepted(proposed))
+            let lost_vote = LostVote::of(&body, &change);
+            let answer = work.propose(peer, body, change).await;
+            let answer = entry.end_if(answer, |(proposed, _)| audit::is_accepted(proposed))?;
+
+            if let Some(lost_vote) = lost_vote {
+                lost_vote.confirm(&work.cx, &answer.0).await?;
+            }
+            Ok(answer)
         }),
         Delete::OP => answer!(Delete, |body| async move {
             let request = postcard::from_bytes(&payload).ok();

@@ -5,16 +5,19 @@
 //! from the shards that it still owns. The cluster refuses that change until other owners have the
 //! points that only this node has, so the command asks again and shows the progress. Before the
 //! node stops, it hands on the hints that arrived meanwhile.
+//!
+//! Invariant: the command succeeds only after the cluster has confirmed the change, which it does
+//! once the node's vote is dropped.
 
 mod released;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
-use quorate_client::{Client, Env, admin::Wish};
+use quorate_client::{Client, Env, Error, admin::Wish};
 use quorate_protocol::{
     change::Change,
-    code::Code,
+    code::{Class, Code},
     id::{NodeId, ShardId},
     shell,
 };
@@ -41,11 +44,15 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long the command waits for the shards to get new owners.
 const NEW_OWNERS: Duration = Duration::from_secs(5);
+/// How long the command waits for the vote of a node that has left to be dropped.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ABOUT: &str = "\
 The cluster first moves the node's shards to other nodes, so that they keep all their copies. The node
 gives the hints that it keeps to other nodes, and stops for good:
   quorate node-ctl leave n3
+
+Once the command has succeeded, the cluster works without the node.
 
 If the other nodes cannot take the shards, or not within --timeout, the remaining owners fetch what only
 this node has. The shards then continue with one copy fewer, until the cluster has replaced that copy.
@@ -90,7 +97,13 @@ pub(super) async fn run(args: Leave, env: Env) -> Result<(), Fail> {
 
 async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     let node = node_id(&client.map(), &args.node)?;
-    let down = |error: quorate_client::Error| {
+    if has_left(client, node) {
+        // An earlier run may have ended before the vote was dropped.
+        take_out(client, node, false).await?;
+        return Ok((node, 0));
+    }
+
+    let down = |error: Error| {
         Fail::failed(format!(
             "{error}; a node must be up to leave. Remove a dead one with 'quorate node-ctl remove'"
         ))
@@ -180,7 +193,7 @@ async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> 
 }
 
 /// Removes a node once other owners have its points.
-async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Fail> {
+async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Error> {
     let mut spinner = Spinner::new();
     loop {
         match client.admin().change_metadata(Change::LeaveNode { node }).await {
@@ -191,14 +204,14 @@ async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Fail> 
             {
                 spinner.waits_for(&error.to_string());
             }
-            result => return Ok(result.map(drop)?),
+            result => return result.map(drop),
         }
         sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Removes a node without a comparison.
-async fn leave_at_once(client: &Client, node: NodeId) -> Result<(), Fail> {
+async fn leave_at_once(client: &Client, node: NodeId) -> Result<(), Error> {
     match client.admin().change_metadata(Change::Leave { node }).await {
         // A cluster that may have members of protocol 1.0 knows only `LeaveNode`, and compares
         // nothing for it.
@@ -212,6 +225,29 @@ async fn leave_at_once(client: &Client, node: NodeId) -> Result<(), Fail> {
     Ok(())
 }
 
+fn has_left(client: &Client, node: NodeId) -> bool {
+    client.map().node(node).is_some_and(|node| !node.is_member())
+}
+
+/// Repeats the removal of a node that the map already lacks, until the cluster confirms it.
+async fn wait_until_vote_is_dropped(client: &Client, node: NodeId) -> Result<(), Fail> {
+    let name = client.map().name_of(node);
+    let deadline = Instant::now() + VOTE_TIMEOUT;
+    let mut spinner = Spinner::new();
+    while Instant::now() < deadline {
+        spinner.waits_for(&format!("the other voters have yet to drop the vote of {name}"));
+        match leave_at_once(client, node).await {
+            Err(error) if error.code().class() != Class::Never => sleep(RETRY_PAUSE).await,
+            result => return Ok(result?),
+        }
+    }
+
+    Err(Fail::failed(format!(
+        "node {name} is no longer a member, but the others have not yet agreed to continue without its vote; \
+         stop no node, start those that 'quorate status' shows as down, and run this command again"
+    )))
+}
+
 /// Takes a node out of the cluster, and waits briefly for the new owners of its shards, so that the
 /// next write has all its copies. If they cannot be added now, the leader adds them later, and
 /// `status` shows the missing copies.
@@ -220,11 +256,17 @@ pub(super) async fn take_out(client: &Client, node: NodeId, compare: bool) -> Re
     let owned = map.shards().filter(|place| place.shard.owners.contains(&node));
     let copies: BTreeMap<ShardId, usize> =
         owned.map(|place| (place.shard.id, place.shard.owners.len())).collect();
-    if compare {
-        leave_after_copying(client, node).await?;
+
+    let left = if compare {
+        leave_after_copying(client, node).await
     } else {
-        leave_at_once(client, node).await?;
+        leave_at_once(client, node).await
+    };
+    match left {
+        Err(_) if has_left(client, node) => wait_until_vote_is_dropped(client, node).await?,
+        left => left?,
     }
+
     let deadline = Instant::now() + NEW_OWNERS;
     while Instant::now() < deadline {
         let map = client.map();
