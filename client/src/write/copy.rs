@@ -109,6 +109,16 @@ pub(crate) struct CopyTask {
     pub(crate) span: Span,
 }
 
+/// Whether an owner is sent its copy at once.
+pub(crate) enum Admission {
+    /// The owner's circuit breaker admits the copy.
+    Admitted(Pass),
+    /// The owner gets a hint, and the collector may still ask it if the level depends on it.
+    Standby,
+    /// The owner gets a hint, and does not count towards the level.
+    Down,
+}
+
 /// How an attempt to store on the owner ended.
 enum Attempt {
     /// The copy was stored, or refused permanently.
@@ -120,17 +130,16 @@ enum Attempt {
 }
 
 impl CopyTask {
-    /// Delivers the copy, or falls back to a hint or a repair mark. `pass` is the permission of the
-    /// owner's circuit breaker, and without it the owner counts as down. `carry` has the hints for
+    /// Delivers the copy, or falls back to a hint or a repair mark. `carry` has the hints for
     /// other owners that are piggybacked on this copy. `waits` receives the results of the hints
     /// for this owner that are piggybacked on other copies.
     pub(crate) async fn run(
         self,
-        pass: Option<Pass>,
+        admission: Admission,
         carry: Vec<Carry>,
         waits: Vec<oneshot::Receiver<Placed>>,
     ) {
-        self.store_or_fall_back(pass, carry, waits).await;
+        self.store_or_fall_back(admission, carry, waits).await;
         self.send(Event::Ended { owner: self.index }).await;
     }
 
@@ -139,28 +148,38 @@ impl CopyTask {
         self.hint(Vec::new(), why).await;
     }
 
+    /// Sends the copy to an owner that was on standby. Its first task places the hint, so this one
+    /// needs no fallback.
+    pub(crate) async fn store_after_standby(self) {
+        match self.core.pool.peer(self.owner) {
+            Some(peer) => {
+                self.wait_for_owner(peer.insist(), Vec::new()).await;
+            }
+            None => self.report_down().await,
+        }
+    }
+
+    async fn report_down(&self) {
+        let detail = format!("node {} is down", self.core.name_of(self.owner));
+        let code = Code::Unavailable;
+        self.send(Event::Failed { owner: self.index, sent: false, code, detail }).await;
+    }
+
     async fn store_or_fall_back(
         &self,
-        pass: Option<Pass>,
+        admission: Admission,
         carry: Vec<Carry>,
         waits: Vec<oneshot::Receiver<Placed>>,
     ) {
         let mut why = Code::Unavailable;
-        if let Some(pass) = pass {
-            match self.wait_for_owner(pass, carry).await {
+        match admission {
+            Admission::Admitted(pass) => match self.wait_for_owner(pass, carry).await {
                 Attempt::Ended => return,
                 Attempt::Slow(why) => return self.mark(why).await,
                 Attempt::Down(code) => why = code,
-            }
-        } else {
-            let detail = format!("node {} is down", self.core.name_of(self.owner));
-            self.send(Event::Failed {
-                owner: self.index,
-                sent: false,
-                code: Code::Unavailable,
-                detail,
-            })
-            .await;
+            },
+            Admission::Standby => {}
+            Admission::Down => self.report_down().await,
         }
 
         let mut holders = Vec::new();

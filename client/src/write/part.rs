@@ -24,6 +24,7 @@
 
 mod acknowledge;
 mod after_answers;
+mod standby;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,6 +44,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, field::Empty};
 
+use self::standby::StandbyOwners;
 use crate::{
     core::{
         Core,
@@ -55,7 +57,7 @@ use crate::{
     receipt::{CopyState, OwnerCopy, PartReceipt, copy_progress::Record},
     write::{
         budget::Share,
-        copy::{Carry, CopyTask, Event},
+        copy::{Admission, Carry, CopyTask, Event},
         covered::{Coverage, Covered},
         hint_gate::Gate,
         redirect::renewed,
@@ -186,6 +188,7 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
         backlog_entry: core.backlog.enter(shard, share.bytes()),
         states: vec![CopyState::Outstanding; part.owners.len()],
         record: Record::new(part.owners.len()),
+        standby: None,
         holders: BTreeSet::new(),
         alone: Vec::new(),
         by_hint: BTreeMap::new(),
@@ -224,6 +227,8 @@ struct Collector {
     states: Vec<CopyState>,
     /// The progress of the copies, for receipts that were already returned.
     record: Record,
+    /// The owners that are asked only if the level turns out to depend on them.
+    standby: Option<StandbyOwners>,
     /// Nodes that keep a hint of this part for any owner.
     holders: BTreeSet<NodeId>,
     /// The indexes of owners that refused the part because of their own clock, limit or map. Other
@@ -293,8 +298,10 @@ impl Collector {
         let mut events = self.spawn_copies(passes);
         while let Some(event) = self.next(&mut events).await {
             self.note(event);
+            self.review_standby();
             self.decide();
             if self.is_decided() {
+                self.standby = None;
                 self.decided.cancel();
             }
         }
@@ -322,11 +329,12 @@ impl Collector {
 
     /// Spawns one task per owner. The hints for owners that are down are piggybacked on the copies
     /// for live owners. If no owner is up, they go to other live nodes in separate messages.
-    fn spawn_copies(&self, passes: Vec<Option<Pass>>) -> mpsc::Receiver<Event> {
+    fn spawn_copies(&mut self, passes: Vec<Option<Pass>>) -> mpsc::Receiver<Event> {
         let owners = &self.part.owners;
         let (sender, events) = mpsc::channel(owners.len() * 4 + 4);
 
         let up: Vec<bool> = passes.iter().map(Option::is_some).collect();
+        self.standby = self.find_standby(&up, &sender);
         let mut carriers: Vec<NodeId> =
             owners.iter().zip(&up).filter(|(_, up)| **up).map(|(owner, _)| *owner).collect();
         if carriers.is_empty() {
@@ -359,7 +367,13 @@ impl Collector {
             let span = tracing::debug_span!("copy", %owner, outcome = Empty);
             let task = self.copy(index, sender.clone(), span.clone());
             let waits = std::mem::take(&mut waits[index]);
-            self.core.tasks.spawn(Box::pin(task.run(pass, carry, waits)).instrument(span));
+            let is_standby = self.standby.as_ref().is_some_and(|standby| standby.contains(index));
+            let admission = match pass {
+                Some(pass) => Admission::Admitted(pass),
+                None if is_standby => Admission::Standby,
+                None => Admission::Down,
+            };
+            self.core.tasks.spawn(Box::pin(task.run(admission, carry, waits)).instrument(span));
         }
 
         for (node, carry) in carried.into_iter().filter(|(_, carry)| !carry.is_empty()) {
@@ -391,6 +405,13 @@ impl Collector {
     /// Waits for the next event. At the deadline, answers the caller with the current state and
     /// keeps waiting.
     async fn next(&mut self, events: &mut mpsc::Receiver<Event>) -> Option<Event> {
+        if let Some(standby) = &self.standby {
+            match timeout_at(standby.due, events.recv()).await {
+                Ok(event) => return event,
+                Err(_) => self.ask_standby(),
+            }
+        }
+
         if self.caller.is_some() {
             let until = self.unanimous.unwrap_or(self.goal.deadline).min(self.goal.deadline);
             match timeout_at(until, events.recv()).await {
