@@ -19,6 +19,7 @@ pub(crate) mod metadata_requests;
 mod patience;
 mod probes;
 mod ranking;
+mod read_order;
 mod refusals;
 mod runtime;
 mod silence;
@@ -60,7 +61,7 @@ use self::{
     trusted_time::TrustedTime,
     versions::Versions,
 };
-pub(crate) use self::{hedge::Asking, ranking::Rank};
+pub(crate) use self::{hedge::Asking, ranking::Rank, read_order::ReadOrder};
 use crate::{config::ClientConfig, error::Error};
 
 pub(crate) struct Core {

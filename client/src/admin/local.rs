@@ -73,6 +73,13 @@ impl<'a> Admin<'a> {
         Error::refused(Code::Unavailable, format!("node {name} has stalled; see 'quorate status'"))
     }
 
+    /// Puts the owners of a shard into the order in which this client's reads ask them.
+    #[doc(hidden)]
+    pub fn sort_for_reading(self, owners: &mut [NodeId]) {
+        let order = crate::core::ReadOrder::new(self.core, &self.core.topology.map());
+        order.sort(owners, |node| self.core.rank(node));
+    }
+
     /// The nodes that this client asks last, because their disks or links are much slower than
     /// those of the others.
     #[doc(hidden)]

@@ -44,7 +44,7 @@ pub(super) async fn refine(shards: Vec<Shard>, question: Question) -> Vec<Shard>
     let mut asked = Vec::with_capacity(shards.len());
     for shard in &shards {
         let mut owners = shard.owners.clone();
-        owners.sort_by_cached_key(|node| shard.core.rank(*node));
+        shard.order.sort(&mut owners, |node| shard.core.rank(node));
         owners.truncate(shard.required());
         let sections: Vec<_> = owners.iter().map(|node| gathering.enlist(shard, *node)).collect();
         asked.push((owners, sections));

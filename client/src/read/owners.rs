@@ -22,7 +22,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
-    cold::ColdSort,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{ReadVitals, Recheck},
@@ -82,7 +81,7 @@ impl<R: Paged> Owners<R> {
         }
     }
 
-    /// The shard as this read last saw it: with its newest epoch, and with failed owners last.
+    /// The shard as this read last saw it: with its newest epoch, and the owners that have failed.
     pub(super) const fn shard(&self) -> &Shard {
         &self.shard
     }
@@ -170,8 +169,7 @@ impl<R: Paged> Owners<R> {
     fn choose(&mut self) -> bool {
         let required = self.shard.required();
         while self.sources.len() < required && !self.unused.is_empty() {
-            // Ask healthy owners first, so that a slow or dead node does not delay the read.
-            self.unused.sort_by_cached_key(|node| self.shard.core.rank(*node));
+            self.shard.order.sort(&mut self.unused, |node| self.shard.core.rank(node));
             let node = self.unused.remove(0);
             let request = Arc::clone(&self.request);
             let pages = Pages::new(&self.shard, node, request, self.last_key.as_ref(), self.grace);
@@ -234,8 +232,7 @@ impl<R: Paged> Owners<R> {
     /// retried.
     fn dismiss(&mut self, source: usize, why: &OwnerFailure) {
         let node = self.sources.swap_remove(source).node();
-        // Move this owner to the end of the list, since `false` sorts before `true`.
-        self.shard.owners.cold_sort_by_key(|owner| *owner == node);
+        self.shard.order.note_failure(node);
         let core = &self.shard.core;
         if why.code == Code::Unsupported {
             self.has_old_owner = true;

@@ -14,7 +14,7 @@ use quorate_protocol::{
 
 use super::{owners::budget::Budget, query::Query, run::Run};
 use crate::{
-    core::{Core, Rank},
+    core::{Core, Rank, ReadOrder},
     error::Error,
     lookup,
 };
@@ -29,8 +29,9 @@ pub(super) struct Shard {
     pub(super) id: ShardId,
     /// The index of the map that names these owners.
     pub(super) index: MetaIndex,
-    /// The owners, in the order in which they are asked.
     pub(super) owners: Vec<NodeId>,
+    /// Decides which of the owners are asked first.
+    pub(super) order: ReadOrder,
     /// Whether the query names the only node that may answer.
     pub(super) is_pinned: bool,
     pub(super) level: Level,
@@ -94,6 +95,7 @@ pub(super) fn plan(
     let level = if query.node.is_some() { Level::One } else { query.level };
     let budget = budget(shards.clone().map(|(shard, _)| level.required(shard.owners.len())).sum());
 
+    let order = ReadOrder::new(core, &map);
     let mut planned = Vec::with_capacity(shards.clone().count());
     planned.extend(shards.map(|(shard, has_ended)| Shard {
         core: Arc::clone(core),
@@ -102,6 +104,7 @@ pub(super) fn plan(
         id: shard.id,
         index: map.index,
         owners: query.node.map_or_else(|| shard.owners.clone(), |node| vec![node]),
+        order: order.clone(),
         is_pinned: query.node.is_some(),
         level,
         // A read from a single owner needs no common epoch.

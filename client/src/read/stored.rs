@@ -18,7 +18,10 @@ use super::{
     scan::{Scanned, of_query},
     series::Paging,
 };
-use crate::{core::Core, error::Error};
+use crate::{
+    core::{Core, ReadOrder},
+    error::Error,
+};
 
 /// The memory for buffering the owners' answers, in bytes. It is small so that the read cannot
 /// fetch far ahead. A caller that limits its read rate then puts an even load on the nodes.
@@ -74,6 +77,7 @@ impl StoredRows {
             id,
             index: map.index,
             owners,
+            order: ReadOrder::new(core, &map),
             level: Level::Quorum,
             epoch: Some(place.shard.epoch),
             has_ended: false,

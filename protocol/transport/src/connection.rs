@@ -352,6 +352,20 @@ impl Connection {
         self.quic.rtt()
     }
 
+    /// The shortest round trip time that the connection has seen on its present path.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn min_rtt(&self) -> std::time::Duration {
+        self.quic.min_rtt()
+    }
+
+    /// Whether the node is in this process, so that requests reach it through memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_direct(&self) -> bool {
+        self.opener.is_direct()
+    }
+
     /// Payload bytes that can be sent now without waiting for credit.
     #[must_use]
     pub fn credit_left(&self) -> usize {

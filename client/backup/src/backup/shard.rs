@@ -180,6 +180,7 @@ impl ShardCopy<'_> {
         let first = (self.shard.0 as usize).checked_rem(holders.len()).unwrap_or(0);
         holders.rotate_left(first);
         let client = self.run.client.clone();
+        client.admin().sort_for_reading(&mut holders);
         let has_choice = holders.len() > 1;
 
         for node in holders {

@@ -79,7 +79,7 @@ pub(in crate::read) fn readers(
     Some(readers)
 }
 
-/// Assigns each shard to as many of its best-ranked owners as the level requires. Returns `None` if
+/// Assigns each shard to as many of its preferred owners as the level requires. Returns `None` if
 /// there are too few, or if one of them is down or too old.
 fn assign<'s>(
     shards: &'s [Shard],
@@ -92,7 +92,7 @@ fn assign<'s>(
     for shard in shards {
         owners.clone_from(&shard.owners);
         owners.retain(|node| !excluded.contains(node));
-        owners.sort_by_key(|node| *ranks.entry(*node).or_insert_with(|| core.rank(*node)));
+        shard.order.sort(&mut owners, |node| *ranks.entry(node).or_insert_with(|| core.rank(node)));
         for node in owners.get(..shard.required())? {
             assigned.entry(*node).or_default().push(shard);
         }
