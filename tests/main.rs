@@ -187,6 +187,7 @@ mod random_faults {
     mod stalls;
     mod ten_years;
     pub(crate) mod workload;
+    mod zones;
 }
 
 /// Queries and subscriptions.
@@ -196,6 +197,7 @@ mod reads {
     mod cut_off_node;
     mod lists;
     mod many_shards;
+    mod nearest_owners;
     mod pushdown;
     mod queries;
     mod refreshes;

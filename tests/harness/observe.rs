@@ -7,10 +7,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_client::{Client, DigestRange, Error, Query};
+use quorate_node::config::MetaConfig;
 use quorate_protocol::{
     change::{Change, PolicySpec},
     growth::WEEK,
     id::NodeId,
+    map::NodeState,
     message::{NodeStatus, QueueStatus, RaftRole},
     point::text::write_line,
 };
@@ -83,7 +85,8 @@ pub async fn wait_healthy(client: &Client, nodes: &[NodeId]) {
     wait_for("a healthy cluster", TIME_LIMIT, async || healthy(client, nodes).await).await;
 }
 
-/// Whether the client has all of these nodes, each has a vote, and one leads them all.
+/// Whether the client has all of these nodes, each has a vote if it can get one, and one leads them
+/// all.
 ///
 /// # Errors
 /// The first condition that does not hold.
@@ -98,7 +101,14 @@ pub async fn healthy(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
     if leaders.len() != 1 || leaders[0].is_none() {
         return Err(format!("leaders {leaders:?}"));
     }
-    if let Some(learner) = all.values().find(|status| status.role == RaftRole::Learner) {
+
+    let map = client.map();
+    let may_vote = |id: NodeId| map.node(id).is_some_and(|node| node.state == NodeState::Active);
+    let (learners, voters): (Vec<&NodeStatus>, Vec<_>) =
+        all.values().partition(|status| status.role == RaftRole::Learner);
+    if voters.len() < MetaConfig::default().max_voters as usize
+        && let Some(learner) = learners.iter().find(|status| may_vote(status.node))
+    {
         return Err(format!("node {} has no vote", learner.node));
     }
     Ok(())
