@@ -52,7 +52,11 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         tokio::select! {
             biased;
             Some(answer) = asked.join_next() => match answer {
-                Ok((Some(answer), connection)) => handle_answer(&membership, &connection, &answer),
+                Ok((Some(answer), connection)) => {
+                    // A round after each answer would cost the square of the number of members.
+                    handle_answer(&membership, &connection, &answer);
+                    continue;
+                }
                 // The report has failed, so the next round repeats it.
                 Ok((None, connection)) => drop(last_reports.remove(&connection.node())),
                 Err(_) => {}

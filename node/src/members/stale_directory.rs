@@ -333,6 +333,10 @@ impl Membership {
 
     /// Judges the directory by the answer of a member with this id and name.
     pub(crate) fn record_opinion(&self, member: NodeId, name: &str, answer: &Contacted) {
+        // Only a member's first answer counts, and each judgement reads the opinions of all.
+        if self.freshness.opinions.borrow().contains_key(&member) {
+            return;
+        }
         self.freshness.record(member, name, answer);
         self.judge_freshness();
     }
