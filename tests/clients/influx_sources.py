@@ -20,6 +20,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+from influx_account import the_account_decides, the_recipe_for_influxdb_2_works
 from influx_import import SECOND, WEEK, assert_has, quorate
 from influx_remains import STILL, fingerprint, own_node
 from influxd import ADMIN, PASSWORD, PATIENCE_S, Influxd, influxd
@@ -149,7 +150,8 @@ def a_damaged_block_is_named_and_the_rest_is_copied(volume: Path) -> None:
 def a_missing_database_and_an_empty_archive_are_named(root: Path) -> None:
     with copy_of(root / "volume") as copy:
         shutil.rmtree(copy / "data/old")
-        assert b"data/old/autogen; if those were removed" in import_home(copy, "partial", "--dry-run").stderr
+        assert b"data/old/autogen/" in quorate("import", "influx", str(copy), "--dry-run", code=1).stderr
+        assert b"data/old/autogen/" in import_home(copy, "partial", "--dry-run", "--json").stdout
 
     with copy_of(root / "legacy") as copy:
         archive = min(copy.glob("home.*"))
@@ -393,9 +395,11 @@ def main(root: Path) -> None:
         a_killed_import_continues_and_leaves_no_files(root / "portable")
         the_state_cannot_lie_in_the_source(volume)
         names_in_latin_1_are_copied(root / "latin")
+        the_account_decides(root / "account")
         a_member_that_is_down_keeps_the_users_locked(volume, root / "three")
         # The first password closes the gateway, so this comes last.
         users_keep_their_passwords_with_the_flag(volume, gateway)
+        the_recipe_for_influxdb_2_works(root / "account", gateway)
 
         assert [fingerprint(source) for source in sources] == before, "an import has changed its source"
     print("files arrive whole with each option, and bad ones are named")

@@ -139,8 +139,11 @@ class FirstImport(unittest.TestCase):
 
     def test_files_that_may_have_more_values_are_not_offered_for_removal(self) -> None:
         self.host.run("for shard in volume/data/home/autogen/*; do touch $shard/000000009-000000001.tsm.bad; done")
-        stop(self.serve(**OPEN))
-        self.assertIn("Keep the files that the report names", self.host.log())
+        process = self.serve(**OPEN)
+        self.assertIn("Keep them", self.host.log())
+        self.assertIn("import_incomplete", notices(self.host))
+        self.assertIn(".tsm.bad is left out", (self.volume / "quorate/first-start-import.txt").read_text())
+        stop(process)
 
         self.host.run("rm -r volume/quorate volume/wal/*")
         self.serve(**OPEN)

@@ -1,11 +1,13 @@
 //! The *catalog* is the schema of InfluxDB as an import needs it for its plan: databases, policies,
-//! field types, and tags with unusual characters. `server` reads it over HTTP, and `files::catalog`
+//! field types, and tags with unusual characters. `server` reads it over HTTP, and `files`
 //! from files. A *span* is a range of time.
 //!
 //! Invariant: the spans of a measurement do not overlap, and cover all of its points within the
 //! times of the import.
 
+pub(crate) mod files;
 pub(crate) mod server;
+mod survey;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,15 +16,12 @@ use quorate_protocol::{change::PolicySpec, schema::FieldType};
 
 use crate::{
     error::Error,
-    files::Extents,
+    extent::Extents,
+    names::fix_tag,
     options::{Event, ImportOptions},
-    plan::fix_tag,
     reader::Reader,
     span::Span,
 };
-
-/// The database of InfluxDB's own statistics.
-const INTERNAL: &str = "_internal";
 
 /// The types of each field of a measurement, with the newest type first.
 pub(crate) type Fields = BTreeMap<Bytes, Vec<FieldType>>;
@@ -129,7 +128,7 @@ pub(crate) fn choose_databases(
     if let Some(name) = chosen.iter().find(|name| !known.contains(name)) {
         return Err(Error::DatabaseNotFound { name: name.clone(), known });
     }
-    known.retain(|name| if chosen.is_empty() { name != INTERNAL } else { chosen.contains(name) });
+    known.retain(|name| options.selects(name));
     Ok(known)
 }
 

@@ -14,8 +14,11 @@ use quorate_protocol::aggregate::{Partial, Sum};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
+    bundle::Bundle,
     error::Error,
-    portions::{self, Portion, Selection, Share, Tally, column},
+    ids,
+    plan::{MeasurementName, Table},
+    portions::{self, Portion, Selection, Share, Tally},
     report::Counts,
     span::Span,
     tasks::Sides,
@@ -39,6 +42,12 @@ pub(crate) struct ClusterCounts {
 }
 
 impl ClusterCounts {
+    fn add(&mut self, column: u64, partial: &Partial) {
+        self.values += partial.count;
+        self.census = self.census.wrapping_add(column.wrapping_mul(partial.count));
+        self.fingerprint = self.fingerprint.wrapping_add(hash(partial, column));
+    }
+
     /// Compares the count of each column with InfluxDB's count in `expected`.
     fn against(&self, expected: &Tally) -> Counts {
         let found = |column| self.tally.get(column).copied().unwrap_or(0);
@@ -52,6 +61,28 @@ impl ClusterCounts {
 /// Counts the values that the cluster has in a portion.
 pub(crate) async fn find(sides: &Sides, portion: &Portion) -> Result<ClusterCounts, Error> {
     find_columns(sides, portion, &Tally::new()).await
+}
+
+/// Counts the values that the cluster has in each portion of a bundle, with one request as far as
+/// that suffices.
+pub(crate) async fn find_bundle(
+    sides: &Sides,
+    bundle: &Bundle,
+) -> Result<Vec<ClusterCounts>, Error> {
+    let shared = match bundle.shared_files() {
+        Some(_) => sides.retry(|| find_shared(&sides.client, bundle)).await?,
+        None => Vec::new(),
+    };
+
+    let mut shared = shared.into_iter();
+    let mut all = Vec::new();
+    for portion in bundle.portions() {
+        all.push(match shared.next().flatten() {
+            Some(found) => found,
+            None => find(sides, portion).await?,
+        });
+    }
+    Ok(all)
 }
 
 /// Counts the values that the cluster lacks. InfluxDB is asked again only if the two sides have
@@ -155,19 +186,12 @@ async fn find_once(
 ) -> Result<ClusterCounts, Error> {
     let Portion { table, span, .. } = portion;
     let target = &table.target;
-    let map = client.map();
     let mut found = ClusterCounts::default();
-    let database = map.database_named(&target.database);
-    if database.and_then(|database| database.policy_named(Some(&target.policy))).is_none() {
+    if !has_policy(client, target) {
         return Ok(found);
     }
 
-    // Columns are identified by InfluxDB's field names, so map Quorate's names back to those.
-    let mut sources = HashMap::new();
-    for field in &table.fields {
-        sources.extend(field.names.iter().map(|name| (&name[..], &field.key)));
-    }
-
+    let sources = source_names(table);
     let query = Query::builder(&target.database)
         .policy(&target.policy)
         .measurement(&table.measurement)
@@ -179,11 +203,9 @@ async fn find_once(
     while let Some(series) = answer.next().await {
         for field in series?.fields {
             let Some(source) = sources.get(&field.name[..]) else { continue };
-            let column = column(portions::series(&field.key), source);
+            let column = ids::column(ids::series(&field.key), source);
             for (_, partial) in &field.windows {
-                found.values += partial.count;
-                found.census = found.census.wrapping_add(column.wrapping_mul(partial.count));
-                found.fingerprint = found.fingerprint.wrapping_add(hash(partial, column));
+                found.add(column, partial);
                 if wanted.contains_key(&column) {
                     *found.tally.entry(column).or_default() += partial.count;
                 }
@@ -191,6 +213,61 @@ async fn find_once(
         }
     }
     Ok(found)
+}
+
+/// Reads all measurements within the times of a bundle. A portion gets no counts if the cluster has
+/// values of its measurement outside its own times, and none gets any if the read costs too much.
+async fn find_shared(
+    client: &Client,
+    bundle: &Bundle,
+) -> Result<Vec<Option<ClusterCounts>>, Error> {
+    let portions = bundle.portions();
+    let mut all: Vec<_> = portions.iter().map(|_| Some(ClusterCounts::default())).collect();
+    if !portions.iter().any(|portion| has_policy(client, &portion.table.target)) {
+        return Ok(all);
+    }
+
+    let sources: Vec<_> = portions.iter().map(|portion| source_names(&portion.table)).collect();
+    let mut router = bundle.router();
+    let mut answer = client.aggregate(bundle.query(), 0).await?;
+    while let Some(series) = answer.next().await {
+        for field in series?.fields {
+            let position = router.position_of(&field.key);
+            let source = position.and_then(|position| sources[position].get(&field.name[..]));
+            let Some((position, source)) = position.zip(source) else {
+                if router.allows(field.windows.iter().map(|(_, partial)| partial.count).sum()) {
+                    continue;
+                }
+                return Ok(Vec::new());
+            };
+
+            let span = portions[position].span;
+            let column = ids::column(ids::series(&field.key), source);
+            for (_, partial) in &field.windows {
+                if partial.first.0 < span.first || partial.last.0 > span.last {
+                    all[position] = None;
+                } else if let Some(found) = &mut all[position] {
+                    found.add(column, partial);
+                }
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn has_policy(client: &Client, target: &MeasurementName) -> bool {
+    let map = client.map();
+    let database = map.database_named(&target.database);
+    database.and_then(|database| database.policy_named(Some(&target.policy))).is_some()
+}
+
+/// Maps the names of a table's fields in Quorate to those in InfluxDB, which identify the columns.
+fn source_names(table: &Table) -> HashMap<&[u8], &[u8]> {
+    let mut sources = HashMap::new();
+    for field in &table.fields {
+        sources.extend(field.names.iter().map(|name| (&name[..], &field.key[..])));
+    }
+    sources
 }
 
 fn hash(partial: &Partial, column: u64) -> u64 {

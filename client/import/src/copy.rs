@@ -1,6 +1,6 @@
 //! Copies one *portion* from InfluxDB into the cluster, or simulates the copy for a dry run. A
 //! portion is the values of one measurement in a range of time. From files it is copied in *steps*,
-//! which a checkpoint can record.
+//! which a checkpoint can record. The small portions of a *bundle* share their batches.
 //!
 //! Invariants: at most two batches of a portion are in memory, because one is filled while the
 //! other is written at quorum (double buffering). Copying is idempotent, so an interrupted attempt
@@ -9,6 +9,7 @@
 //! the same values.
 
 use std::{
+    collections::VecDeque,
     mem,
     sync::{
         Arc,
@@ -16,22 +17,24 @@ use std::{
     },
 };
 
-use quorate_client::{WriteError, WriteOptions};
+use quorate_client::{WriteError, WriteOptions, error::FailedRows};
 use quorate_protocol::{batch::Batch, code::Code, id::Version};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    bundle::Bundle,
     dry_run,
     error::Error,
-    files::{Extent, Rows, Step},
+    extent::Extent,
     filling::{ADVICE, Filling},
     influx::Token,
     options::Event,
     plan::{Field, Table},
-    portions::{PORTION_VALUES, Portion, Selection},
-    precedence::Precedence,
+    portions::{self, PORTION_VALUES, Portion, Selection, files::Step},
+    precedence::{self, Precedence},
     reader::Scope,
     report::{Counts, Recorded},
+    rows::Rows,
     tasks::{OUTAGE_RETRY_LIMIT, Pool, Sides},
 };
 
@@ -110,6 +113,69 @@ pub(crate) async fn copy(
     let counts = counts.map_err(|error| portion.table.explain(error))?;
     advance(portion.values);
     Ok(counts)
+}
+
+/// Copies the portions of a bundle with shared requests, and returns their counts. A portion has
+/// none if it must be copied alone, because it has a refused value, or meets one that must stay.
+pub(crate) async fn copy_bundle(
+    sides: &Sides,
+    bundle: &Bundle,
+) -> Result<Vec<Option<Counts>>, Error> {
+    let portions = bundle.portions();
+    let all_alone = vec![None; portions.len()];
+    let Some(files) = bundle.shared_files() else { return Ok(all_alone) };
+    let (version, guarded) = sides.retry(|| precedence::read_bundle(sides, bundle)).await?;
+
+    let mut packer = BundlePacker { queue: VecDeque::new(), counts: all_alone.clone() };
+    for (position, Portion { table, selection, span, .. }) in portions.iter().enumerate() {
+        if let (Selection::Files(extent), false) = (selection, guarded[position]) {
+            let rows = |step| Rows::new(extent, table, step, *span, sides.options.fix_names);
+            let steps = extent.steps(table, *span).into_iter();
+            packer.queue.extend(steps.map(|step| (position, rows(step))));
+        }
+    }
+
+    while !packer.queue.is_empty() {
+        let batch;
+        (batch, packer) = files.read(move |stop| Ok((packer.fill(stop)?, packer))).await?;
+        if batch.is_empty() {
+            continue;
+        }
+
+        // The refused rows do not name their portion, so each portion finds its own.
+        match store(sides, &portions[0].table, &batch, version).await {
+            Ok(()) => {}
+            Err(error) if error.failed.iter().any(concerns_data) => return Ok(all_alone),
+            Err(error) => return Err(error.into()),
+        }
+    }
+
+    let is_complete = |counts: &Counts| counts.refusal.is_none();
+    Ok(packer.counts.into_iter().map(|counts| counts.filter(is_complete)).collect())
+}
+
+/// The rows of a bundle that are not written yet.
+struct BundlePacker {
+    /// The rows of each step, with the position of its portion.
+    queue: VecDeque<(usize, Rows)>,
+    counts: Vec<Option<Counts>>,
+}
+
+impl BundlePacker {
+    /// Fills the next batch. This blocks.
+    fn fill(&mut self, stop: &AtomicBool) -> Result<Batch, Error> {
+        let mut filling = Filling::default();
+
+        while let Some((position, rows)) = self.queue.front_mut() {
+            let has_more = rows.add_to(&mut filling, stop)?;
+            self.counts[*position].get_or_insert_default().add(filling.end_table());
+            if has_more {
+                break;
+            }
+            self.queue.pop_front();
+        }
+        Ok(filling.batch)
+    }
 }
 
 impl Attempt<'_> {
@@ -198,7 +264,7 @@ impl Attempt<'_> {
         let position = table.spans.partition_point(|times| times.last < self.portion.span.first);
         let times = table.spans.get(position);
         let retention = table.retention;
-        let table = self.sides.identify(table);
+        let table = portions::identify(self.sides, table);
         xxh3_64(format!("step {table} {times:?} {retention} {span} {fingerprint}").as_bytes())
     }
 
@@ -287,19 +353,28 @@ async fn write(
         return Ok(counts);
     };
 
-    // These refusals concern the data, so the report gives them with their measurement.
-    let refusals = error.failed.iter().map(|rows| match rows.code {
-        Code::FutureTime => Some(FUTURE_TIME_MESSAGE.to_owned()),
-        Code::SeriesLimit => Some(SERIES_LIMIT_MESSAGE.to_owned()),
-        Code::LimitExceeded | Code::TooLarge | Code::TypeConflict => {
-            Some(format!("{}: {}; {ADVICE}", rows.code.text(), rows.detail))
-        }
-        _ => None,
-    });
+    let refusals = error.failed.iter().map(refusal);
 
     // Any other kind of failure makes the whole write an error.
     match refusals.collect::<Option<Vec<String>>>().and_then(|mut all| all.pop()) {
         Some(refusal) => Ok(Counts { refusal: Some(refusal), ..Counts::default() }),
         None => Err(error.into()),
     }
+}
+
+/// The reason for a refusal that concerns the data, which the report gives with its measurement.
+fn refusal(rows: &FailedRows) -> Option<String> {
+    match rows.code {
+        Code::FutureTime => Some(FUTURE_TIME_MESSAGE.to_owned()),
+        Code::SeriesLimit => Some(SERIES_LIMIT_MESSAGE.to_owned()),
+        Code::LimitExceeded | Code::TooLarge | Code::TypeConflict => {
+            Some(format!("{}: {}; {ADVICE}", rows.code.text(), rows.detail))
+        }
+        _ => None,
+    }
+}
+
+/// Whether the rows have failed for a reason that the copy of a single portion deals with.
+fn concerns_data(rows: &FailedRows) -> bool {
+    rows.code == Code::Deleted || refusal(rows).is_some()
 }

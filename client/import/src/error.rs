@@ -6,7 +6,7 @@ use std::{fmt, io, path::PathBuf};
 
 use quorate_client::{Code, WriteError};
 
-use crate::influx::quote;
+use crate::quoting::quote;
 
 /// Something in InfluxDB that cannot be copied as it is.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,23 +2,13 @@
 //!
 //! A *set of shards* is the shards of one policy whose times overlap, which are read together.
 //!
-//! `survey` decodes all files once, and keeps their counts as the `extent` of each measurement in
-//! each set of shards. `series` walks the series of an extent, and `rows` joins their fields for a
-//! copy. `catalog` turns the counts and the metadata into what the plan needs.
-//!
 //! Invariants: the files are read only on threads that may block, and that work stops soon after
 //! its future is dropped. Memory grows with the schema and the shards, and not with the series or
 //! the values.
 
-pub(crate) mod catalog;
-mod extent;
-mod rows;
-mod series;
-mod survey;
-
 use std::{
     collections::VecDeque,
-    env,
+    env, mem,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
@@ -26,15 +16,16 @@ use std::{
     },
 };
 
-use quorate_influx_files::{Directories, Error as FileError, Meta, OpenSet, ShardSet, Source};
+use quorate_influx_files::{
+    Directories, Error as FileError, Meta, OpenSet, ShardSet, Source, UnknownShards,
+};
 use quorate_memory::MutexExt;
 use tokio::task::spawn_blocking;
 
-pub(crate) use self::{
-    extent::{Extent, Extents, Step},
-    rows::Rows,
+use crate::{
+    error::Error,
+    options::{Event, ImportOptions, Phase},
 };
-use crate::{error::Error, options::ImportOptions};
 
 /// The number of recently used sets of shards that stay open. Few suffice, because portions come in
 /// the order of their sets.
@@ -74,6 +65,29 @@ impl InfluxFiles {
         Ok(Self::from_source(Source::open_directories(&directories)?))
     }
 
+    /// Like [`Self::open`], but also reads the shards that no metadata knows, with the database and
+    /// policy of their paths. The metadata may be lost, and the path may be the directory `engine`
+    /// of InfluxDB 2. Data that was dropped in InfluxDB can return this way.
+    ///
+    /// # Errors
+    /// [`Error::Files`] if the path holds something else, or a part of it cannot be read.
+    pub fn recover(path: impl AsRef<Path>) -> Result<Self, Error> {
+        Ok(Self::from_source(Source::open_with(path.as_ref(), UnknownShards::Recover)?))
+    }
+
+    /// Like [`Self::recover`], for an InfluxDB whose three directories are configured apart.
+    ///
+    /// # Errors
+    /// [`Error::Files`] if one of the directories holds something else, or cannot be read.
+    pub fn recover_directories(
+        meta: impl Into<PathBuf>,
+        data: impl Into<PathBuf>,
+        wal: impl Into<PathBuf>,
+    ) -> Result<Self, Error> {
+        let directories = Directories { meta: meta.into(), data: data.into(), wal: wal.into() };
+        Ok(Self::from_source(Source::open_directories_with(&directories, UnknownShards::Recover)?))
+    }
+
     /// Takes files that the caller has opened and examined.
     #[doc(hidden)]
     #[must_use]
@@ -92,7 +106,7 @@ impl InfluxFiles {
 /// The files of one import, with the sets of shards that are open.
 #[derive(Debug)]
 pub(crate) struct Files {
-    source: Source,
+    pub(crate) source: Source,
     /// The directory for unpacked archives and sorted WALs.
     scratch: PathBuf,
     /// The most recently used set comes first.
@@ -118,9 +132,13 @@ impl Drop for StopOnDrop {
 }
 
 impl Files {
-    /// Fails if the import would write among InfluxDB's files.
-    pub(crate) fn new(files: InfluxFiles, options: &ImportOptions) -> Result<Arc<Self>, Error> {
-        let source = files.source;
+    /// Examines the shards that no metadata knows. Fails if InfluxDB runs on the files, or if the
+    /// import would write among them.
+    pub(crate) async fn new(
+        files: InfluxFiles,
+        options: &ImportOptions,
+    ) -> Result<Arc<Self>, Error> {
+        let mut source = files.source;
         let scratch = match options.state.as_deref().and_then(Path::parent) {
             Some(directory) if directory.as_os_str().is_empty() => PathBuf::from("."),
             Some(directory) => directory.to_owned(),
@@ -134,7 +152,25 @@ impl Files {
                 scratch.display()
             )));
         }
-        Ok(Arc::new(Self { source, scratch, slots: Mutex::default() }))
+
+        let options = options.clone();
+        let stop = Arc::new(AtomicBool::new(false));
+        let _guard = StopOnDrop(Arc::clone(&stop));
+        let examine = move || {
+            source.check_stopped()?;
+            source.check_unchanged()?;
+
+            let mut has_begun = false;
+            let mut advance = |bytes, total_bytes| {
+                if !mem::replace(&mut has_begun, true) {
+                    options.emit(Event::Began(Phase::Reading, total_bytes));
+                }
+                options.emit(Event::Advanced(bytes));
+            };
+            source.examine_unknown(&|name| options.selects(name), &mut advance, &scratch, &stop)?;
+            Ok(Arc::new(Self { source, scratch, slots: Mutex::default() }))
+        };
+        spawn_blocking(examine).await?
     }
 
     pub(crate) fn meta(&self) -> &Meta {
@@ -172,7 +208,11 @@ impl Files {
     }
 
     /// Opens a set of shards, unless it is still open. This blocks.
-    fn open(&self, set: &ShardSet, stop: &AtomicBool) -> Result<Arc<OpenSet>, FileError> {
+    pub(crate) fn open(
+        &self,
+        set: &ShardSet,
+        stop: &AtomicBool,
+    ) -> Result<Arc<OpenSet>, FileError> {
         let slot = self.slot(set.digest());
         let mut open = slot.open.locked();
         if let Some(open) = &*open {
@@ -202,6 +242,6 @@ impl Files {
 }
 
 /// Fails if blocking work was asked to stop.
-fn check_stop(stop: &AtomicBool) -> Result<(), FileError> {
+pub(crate) fn check_stop(stop: &AtomicBool) -> Result<(), FileError> {
     if stop.load(Ordering::Relaxed) { Err(FileError::Stopped) } else { Ok(()) }
 }

@@ -1,20 +1,18 @@
-//! Fills a batch with the rows that an import reads from a running InfluxDB or from its files. All
-//! rows belong to one *table*, which is a measurement as the import has planned it. A field of
+//! Fills a batch with the rows that an import reads from a running InfluxDB or from its files. The
+//! rows come one *table* at a time, which is a measurement as the import has planned it. A field of
 //! InfluxDB with several types may have several *targets*, which are fields in Quorate.
 //!
 //! Invariant: a value that Quorate can never store is left out with its reason, and does not stop
 //! the others.
+
+use std::mem;
 
 use quorate_protocol::{
     batch::{Batch, ColumnRef, SeriesRef},
     point::{PointError, Value},
 };
 
-use crate::{
-    error::Error,
-    plan::{Table, fix_tag},
-    report::Counts,
-};
+use crate::{error::Error, names::fix_tag, plan::Table, report::Counts};
 
 /// The size at which a batch is written, counting eight bytes for each cell, and the bytes of
 /// strings and tags.
@@ -27,7 +25,7 @@ pub(crate) const ADVICE: &str =
 /// value's type.
 pub(crate) type Cell = (usize, Option<(usize, Value)>);
 
-/// A batch that is being filled with rows of one table.
+/// A batch that is being filled.
 #[derive(Default)]
 pub(crate) struct Filling {
     pub(crate) batch: Batch,
@@ -35,11 +33,13 @@ pub(crate) struct Filling {
     series: Option<(usize, SeriesRef)>,
     /// The batch's column for each target of each field, once it has a value.
     columns: Vec<Vec<Option<ColumnRef>>>,
-    /// The number of the batch's rows, and of its columns.
+    /// The number of the present table's rows, and of its columns.
     rows: usize,
     width: usize,
     /// The bytes of its strings and tags.
     text: usize,
+    /// The size of the earlier tables, without their strings and tags.
+    earlier_bytes: usize,
     /// The latest time of any row.
     pub(crate) latest: Option<i64>,
     pub(crate) counts: Counts,
@@ -47,7 +47,21 @@ pub(crate) struct Filling {
 
 impl Filling {
     pub(crate) const fn is_full(&self) -> bool {
-        8 * self.rows * (1 + self.width) + self.text >= BATCH_BYTES
+        self.earlier_bytes + self.cell_bytes() + self.text >= BATCH_BYTES
+    }
+
+    const fn cell_bytes(&self) -> usize {
+        8 * self.rows * (1 + self.width)
+    }
+
+    /// Marks the end of a table's rows, and takes their counts.
+    pub(crate) fn end_table(&mut self) -> Counts {
+        self.earlier_bytes += self.cell_bytes();
+        self.rows = 0;
+        self.width = 0;
+        self.columns.clear();
+        self.series = None;
+        mem::take(&mut self.counts)
     }
 
     /// Marks the end of a series, so that the tags of the next row are looked up again.

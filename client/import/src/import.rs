@@ -11,11 +11,12 @@ use quorate_client::Client;
 use quorate_protocol::boxed;
 
 use crate::{
-    catalog::{self, Database, server::Catalog},
+    account,
+    catalog::{self, Database, Origin, files::Contents, server::Catalog},
     create::{create, retention_overrun_note},
     dry_run,
     error::Error,
-    files::{self, Files, InfluxFiles, catalog::Contents},
+    files::{Files, InfluxFiles},
     gateway_check,
     influx::Influx,
     listeners,
@@ -23,7 +24,7 @@ use crate::{
     plan::{self, MeasurementName, Plan, Table},
     queries,
     recompute::{Findings, Recomputation},
-    report::{Counts, MeasurementReport, Report},
+    report::{Account, Counts, MeasurementReport, Report},
     source::Source,
     state::State,
     switch::{self, Division, Tail},
@@ -46,9 +47,9 @@ pub struct Import {
     /// Whether the source shows all of its databases. A server does so only to an admin.
     sees_all: bool,
     is_from_gateway: bool,
-    /// The data that the check has found and that cannot be copied, but does not stop the rest of
-    /// the import.
-    obstacles: Vec<String>,
+    /// For files, what the check has found that is not copied, but does not stop the rest of the
+    /// import.
+    account: Option<Account>,
     queries: Vec<queries::Query>,
     users: Vec<users::User>,
 }
@@ -90,7 +91,7 @@ impl Import {
     }
 
     /// Like [`Self::plan`], for the directory of a stopped InfluxDB, or a backup. This decodes all
-    /// files once, and changes nothing. Their damaged places become [`Report::obstacles`].
+    /// files once, and changes nothing. What it cannot copy goes into the [`Account`].
     ///
     /// # Errors
     /// [`Error::Problems`] with everything that cannot be copied as it is. [`Error::Files`] if
@@ -103,8 +104,7 @@ impl Import {
         options: ImportOptions,
     ) -> Result<Self, Error> {
         check(&options)?;
-        let files = Files::new(files, &options)?;
-        files.check_at_rest().await?;
+        let files = Files::new(files, &options).await?;
         options.state.as_deref().map(State::check).transpose()?;
         let sides = Sides::new(Source::Files(Arc::clone(&files)), client, options).await?;
 
@@ -113,14 +113,20 @@ impl Import {
         let is_first_start = sides.options.is_first_start;
         let checkpoints =
             if is_first_start { Arc::clone(&sides.checkpoints) } else { Arc::default() };
-        let Contents { mut databases, damage: mut obstacles } =
-            files::catalog::read(&files, &sides.options, &checkpoints).await?;
+        let Contents { mut databases, mut damage } =
+            catalog::files::read(&files, &sides.options, &checkpoints).await?;
         files.check_at_rest().await?;
         if is_first_start {
-            obstacles.extend(plan::cut_to_fit(&mut databases));
+            damage.extend(plan::cut_to_fit(&mut databases));
         }
 
-        let mut import = Self { obstacles, ..Self::new(sides, databases).await? };
+        let mut import = Self::new(sides, databases).await?;
+        let account = account::settle(&import.sides, &files, &import.plan, damage);
+        for entry in account.dropped.iter().chain(&account.accepted) {
+            import.sides.options.emit(Event::Note(entry));
+        }
+        import.account = Some(account);
+
         queries::list_subscriptions(&import.sides, &import.plan).await?;
         import.users = users::read(&import.sides, &import.plan).await?;
         Ok(import)
@@ -157,7 +163,7 @@ impl Import {
             plan,
             sees_all: true,
             is_from_gateway: false,
-            obstacles: Vec::new(),
+            account: None,
             queries,
             users: Vec::new(),
         })
@@ -222,7 +228,7 @@ impl Import {
             );
             self.sides.options.emit(Event::Note(&note));
         }
-        let mut report = self.report(partials);
+        let mut report = Report { is_dry_run: true, ..self.report(partials) };
         let probe = || dry_run::lacking_rights(&self.sides.client, &self.plan.schemas);
         report.obstacles.extend(self.sides.retry(probe).await?);
         Ok(report)
@@ -234,8 +240,7 @@ impl Import {
     /// A value that was written into Quorate stays. From the window of InfluxDB's last point on,
     /// the results of a continuous query are computed from the points of both sides.
     ///
-    /// Success does not mean that every value was copied: see [`Counts::missing`] and
-    /// [`Report::obstacles`].
+    /// Success does not mean that every value was copied: see [`Report::verdict`].
     ///
     /// # Errors
     /// If one of the sides refuses a request, or fails for more than a minute, or the cluster stays
@@ -255,12 +260,13 @@ impl Import {
         switch::find_shared_windows(sides, &self.plan, queries, &mut switches).await?;
         let Division { tables, tails } =
             switch::divide(sides, &self.plan, queries, &switches).await?;
-        let earlier = queries::prepare(sides, queries, &switches).await?;
+        let takeovers: Vec<_> = switches.iter().map(|switch| switch.start).collect();
+        let earlier = queries::prepare(sides, queries, &takeovers).await?;
         let mut partials = transfer(&self.sides, &tables, &state).await?;
         sides.source.check_at_rest().await?;
 
         // Compute those windows from the points of both sides, and only then copy the tails.
-        let created = queries::create(sides, queries, &switches).await?;
+        let created = queries::create(sides, queries, &takeovers).await?;
         let work =
             Recomputation { sides, queries, switches: &switches, earlier, created: &created };
         let Findings { failed, mut obstacles } = work.run().await?;
@@ -314,7 +320,11 @@ impl Import {
     fn report(&self, partials: Vec<TableCounts>) -> Report {
         let empty = |table: &Arc<Table>| {
             let MeasurementName { database, policy, measurement } = table.target.clone();
-            MeasurementReport { database, policy, measurement, counts: Counts::default() }
+            let times = match &table.origin {
+                Origin::Server(_) => None,
+                Origin::Files(extents) => extents.value_times(),
+            };
+            MeasurementReport { database, policy, measurement, counts: Counts::default(), times }
         };
         let mut measurements: Vec<_> = self.plan.tables.iter().map(empty).collect();
         for (index, counts) in partials {
@@ -323,9 +333,12 @@ impl Import {
             }
         }
         measurements.retain(|measurement| measurement.counts != Counts::default());
-        let mut obstacles = self.obstacles.clone();
+
+        let account = self.account.clone();
+        let mut obstacles =
+            account.as_ref().map(|account| account.left_out.clone()).unwrap_or_default();
         obstacles.extend(self.hidden_databases().map(str::to_owned));
-        Report { measurements, obstacles }
+        Report { measurements, obstacles, account, is_dry_run: false }
     }
 }
 

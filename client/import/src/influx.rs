@@ -7,9 +7,8 @@
 //! Invariants: every wait has a deadline. A connection is reused only after its response was read
 //! to the end.
 
-mod address;
+pub(crate) mod address;
 mod answer;
-pub mod fuzzing;
 mod msgpack;
 
 use std::{
@@ -248,17 +247,6 @@ fn check(response: &Response<Incoming>, format: &str) -> Result<(), Error> {
             None => format!("the server answers {status}"),
         }),
     })
-}
-
-/// Quotes a name as an identifier of InfluxQL.
-pub(crate) fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
-}
-
-/// Returns the name as text, if a statement can contain it. InfluxDB's parser replaces carriage
-/// returns and bytes that are not UTF-8, and stops at a zero byte.
-pub(crate) fn as_queryable(name: &[u8]) -> Option<&str> {
-    std::str::from_utf8(name).ok().filter(|name| !name.contains(['\r', '\0']))
 }
 
 #[cfg(test)]

@@ -32,35 +32,49 @@
 
 // Reading order: `import` runs the phases, on one of the two kinds of `source`. `influx` speaks to
 // a server, and `reader` divides every `SELECT` into statements that are small enough for it.
-// `files` reads a directory or a backup. Both give a `catalog`. `plan` decides what the cluster
-// gets, and `create` creates that. `transfer` does the other phases with `portions`, `copy` and
-// `compare`. `state` remembers the portions that were copied, and `checkpoints` the steps within
-// them. `dry_run` asks the cluster what it would refuse. `precedence` protects the values that were
-// written into Quorate. `queries` copies the continuous queries, `switch` finds where they take
-// over, and `recompute` computes those windows.
+// `files` opens a directory or a backup, whose `columns` are counted by `extent` and copied as
+// `rows`. Both sources give a `catalog`. `plan` decides what the cluster gets, `account` classifies
+// the files that it does not get, and `create` creates the schema. `transfer` does the other phases
+// with `portions`, `bundle`, `copy` and `compare`. `state` remembers the portions that were copied,
+// and `checkpoints` the steps within them. `dry_run` asks the cluster what it would refuse.
+// `precedence` protects the values that were written into Quorate. `queries` copies the continuous
+// queries, `switch` finds where they take over, and `recompute` computes those windows. The modules
+// depend on each other in one direction, in the order that `layers.rs` lists.
+mod account;
+mod bundle;
 mod catalog;
 mod checkpoints;
+mod columns;
 mod compare;
 mod copy;
 mod create;
 mod dry_run;
 mod error;
+mod extent;
 mod files;
 mod filling;
+#[doc(hidden)]
+pub mod fuzzing;
 mod gateway_check;
 mod groups;
+mod ids;
 mod import;
 mod influx;
+#[cfg(test)]
+mod layers;
 mod listeners;
+mod names;
 mod options;
 mod passwords;
 mod plan;
 mod portions;
 mod precedence;
 mod queries;
+mod quoting;
 mod reader;
 mod recompute;
 mod report;
+mod rows;
 mod source;
 mod span;
 mod state;
@@ -72,13 +86,11 @@ mod users;
 #[doc(inline)]
 pub use quorate_influxql::mixed_types::MixedTypes;
 
-#[doc(hidden)]
-pub use crate::influx::fuzzing;
 pub use crate::{
     error::{Error, Problem},
     files::InfluxFiles,
     import::Import,
     influx::Influx,
     options::{Event, ImportOptions, Phase},
-    report::{Counts, MeasurementReport, Report},
+    report::{Account, Counts, MeasurementReport, Report, Verdict},
 };

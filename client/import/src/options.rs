@@ -9,6 +9,9 @@ use quorate_influxql::mixed_types::MixedTypes;
 
 use crate::{error::Error, span::Span};
 
+/// The database of InfluxDB's own statistics.
+const INTERNAL: &str = "_internal";
+
 /// A phase of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -59,6 +62,7 @@ pub struct ImportOptions {
     pub(crate) fix_names: bool,
     pub(crate) state: Option<PathBuf>,
     pub(crate) again: bool,
+    pub(crate) accepts_remains: bool,
     pub(crate) keeps_passwords: bool,
     pub(crate) is_first_start: bool,
     pub(crate) jobs: usize,
@@ -77,6 +81,7 @@ impl Default for ImportOptions {
             fix_names: false,
             state: None,
             again: false,
+            accepts_remains: false,
             keeps_passwords: false,
             is_first_start: false,
             jobs: 4,
@@ -153,6 +158,14 @@ impl ImportOptions {
         self
     }
 
+    /// Accepts that the *remains* among [InfluxDB's files](crate::InfluxFiles) are not copied. Those
+    /// are the files that may have values which InfluxDB does not show either, such as a shard that
+    /// its metadata does not list. By default, they make the import incomplete.
+    pub fn accept_remains(mut self, accept: bool) -> Self {
+        self.accepts_remains = accept;
+        self
+    }
+
     /// Lets the users keep their passwords. Only [InfluxDB's files](crate::InfluxFiles) have them.
     /// By default, users are locked.
     ///
@@ -191,6 +204,14 @@ impl ImportOptions {
     pub fn on_event(mut self, callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
         self.observer = Arc::new(callback);
         self
+    }
+
+    /// Whether the import copies the database with this name in InfluxDB.
+    pub(crate) fn selects(&self, database: &str) -> bool {
+        if self.databases.is_empty() {
+            return database != INTERNAL;
+        }
+        self.databases.iter().any(|name| name == database)
     }
 
     pub(crate) fn emit(&self, event: Event<'_>) {

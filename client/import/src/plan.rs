@@ -9,7 +9,6 @@
 
 mod field;
 mod limits;
-mod names;
 #[cfg(test)]
 mod tests;
 
@@ -17,25 +16,23 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use humantime::format_duration;
-use quorate_influxql::mixed_types::{REMEDY as MIXED_TYPES, conflict};
+use quorate_influxql::{
+    continuous,
+    mixed_types::{REMEDY as MIXED_TYPES, conflict},
+};
 use quorate_protocol::{
     change::{NewField, PolicySpec},
     map::{self, ClusterMap},
     shell,
 };
 
-use self::names::{Names, fix_field, fix_label, fix_measurement, with_bytes_of};
-pub(crate) use self::{
-    field::Field,
-    limits::cut_to_fit,
-    names::{fix_measurement_bytes, fix_tag},
-};
+pub(crate) use self::{field::Field, limits::cut_to_fit};
 use crate::{
     catalog::{self, Origin},
     error::{Error, Problem},
-    influx::{as_queryable, quote},
+    names::{Names, fix_field, fix_label, fix_measurement, fix_tag, with_bytes_of},
     options::ImportOptions,
-    precedence::Superseded,
+    quoting::{as_queryable, quote},
     span::Span,
 };
 
@@ -101,6 +98,14 @@ impl Table {
     }
 }
 
+/// The results of a continuous query in Quorate that the results of InfluxDB may replace.
+#[derive(Clone, Debug)]
+pub(crate) struct Superseded {
+    pub(crate) query: Arc<continuous::Query>,
+    /// Only results before this time may be replaced.
+    pub(crate) before: i64,
+}
+
 /// A database as the cluster needs it.
 #[derive(Debug)]
 pub(crate) struct Schema {
@@ -117,6 +122,8 @@ pub(crate) struct Policy {
     /// Its name in InfluxDB.
     pub(crate) source: String,
     pub(crate) spec: PolicySpec,
+    /// How long the cluster keeps points, in nanoseconds; 0 for ever.
+    pub(crate) retention: u64,
     pub(crate) fields: Vec<NewField>,
 }
 
@@ -199,7 +206,12 @@ impl Planner<'_> {
                 new.extend(table.new_fields());
                 self.plan.tables.push(Arc::new(table));
             }
-            policies.push(Policy { source: policy.spec.name.clone(), spec, fields: new });
+            policies.push(Policy {
+                source: policy.spec.name.clone(),
+                spec,
+                retention,
+                fields: new,
+            });
         }
 
         self.default_policy(known, policies.first().map(|policy| &policy.spec));

@@ -10,20 +10,25 @@
 //! same data gives the same portions. A portion of a running InfluxDB lies within one shard group,
 //! where each field has one type.
 
+pub(crate) mod files;
+
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
 };
 
 use quorate_protocol::{placement::group_bounds, point::key::series_key, schema::FieldType};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     catalog::Origin,
     error::Error,
-    files::Extent,
-    influx::{Row, Token, quote},
-    plan::{Field, Table, fix_tag},
+    extent::Extent,
+    ids::{column, series},
+    influx::{Row, Token},
+    names::fix_tag,
+    plan::{Field, Table},
+    quoting::quote,
     reader::{Column, Reader, Scope},
     span::Span,
     tasks::Sides,
@@ -95,6 +100,11 @@ impl Portion {
         matches!(&self.selection, Selection::Server(scope) if scope.may_repeat_points())
     }
 
+    /// Whether it may replace results that a continuous query has computed in the cluster.
+    pub(crate) fn supersedes(&self) -> bool {
+        self.table.superseded.iter().any(|superseded| self.span.first < superseded.before)
+    }
+
     /// The shares that together have all columns.
     pub(crate) fn shares(&self) -> impl Iterator<Item = Share> + use<> {
         let divisor = match &self.selection {
@@ -112,14 +122,15 @@ impl Portion {
     }
 }
 
-/// Identifies a series by its key in Quorate.
-pub(crate) fn series(key: &[u8]) -> u64 {
-    xxh3_64(key)
-}
-
-/// Identifies one field of a series, by the field's name in InfluxDB.
-pub(crate) fn column(series: u64, field: &[u8]) -> u64 {
-    xxh3_64_with_seed(field, series)
+/// Names a table's source and target in the keys of the state file. A policy that is dropped and
+/// created again gets a new id, and thus new keys.
+pub(crate) fn identify(sides: &Sides, Table { source, target, .. }: &Table) -> String {
+    let map = sides.client.map();
+    let database = map.database_named(&target.database);
+    let policy = database.and_then(|database| database.policy_named(Some(&target.policy)));
+    let cluster = map.cluster.0;
+    let policy = policy.map_or(0, |policy| policy.id.0);
+    format!("{} {:?} {source} {cluster} {policy} {target}", sides.source, source.database)
 }
 
 /// Identifies the series that a row gets in Quorate.

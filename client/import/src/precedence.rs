@@ -17,7 +17,6 @@ use std::{
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_client::{Batch, Client, Point, Query};
-use quorate_influxql::continuous;
 use quorate_protocol::{
     hlc::MAX_CLOCK_SKEW_NS,
     id::Version,
@@ -26,11 +25,7 @@ use quorate_protocol::{
 };
 
 use crate::{
-    error::Error,
-    plan::Table,
-    portions::{self, Portion},
-    report::Counts,
-    span::Span,
+    bundle::Bundle, error::Error, ids, plan::Table, portions::Portion, report::Counts, span::Span,
     tasks::Sides,
 };
 
@@ -42,14 +37,6 @@ const IMPORT_MARK_MODULUS: u64 = 1 << 24;
 const IMPORT_MARK: u64 = 0x9e_3775;
 /// The maximum total size of the series keys whose values are read with one request.
 const KEY_BYTES: usize = 32 << 10;
-
-/// The results of a continuous query in Quorate that the results of InfluxDB may replace.
-#[derive(Clone, Debug)]
-pub(crate) struct Superseded {
-    pub(crate) query: Arc<continuous::Query>,
-    /// Only results before this time may be replaced.
-    pub(crate) before: i64,
-}
 
 /// The version that one attempt to copy a portion writes with, and the values of the cluster that
 /// it must not replace.
@@ -76,16 +63,13 @@ impl Precedence {
     /// be running.
     pub(crate) async fn read(
         sides: &Sides,
-        Portion { table, span, .. }: &Portion,
+        portion: &Portion,
         is_current: bool,
     ) -> Result<Self, Error> {
-        let supersedes = table.superseded.iter().any(|superseded| span.first < superseded.before);
-        let age = if is_current || supersedes { 0 } else { MAX_CLOCK_SKEW_NS };
-        let mut lowest = sides.version().0.saturating_sub(age);
+        let Portion { table, span, .. } = portion;
+        let mut lowest = lowest_version(sides, is_current || portion.supersedes());
         let mut guarded = HashMap::<u64, Span>::new();
-        // At a first start, the cluster holds only the values that earlier runs of the same import
-        // have written.
-        if sides.options.is_first_start && table.superseded.is_empty() {
+        if has_only_imported_values(sides, table) {
             return Ok(Self { table: Arc::clone(table), version: version_from(lowest), guarded });
         }
 
@@ -93,7 +77,7 @@ impl Precedence {
         let fields: BTreeSet<_> = targets.map(|name| &name[..]).collect();
         let mut answer = sides.client.query_versions(scan(table, *span)).await?;
         while let Some((key, rows)) = answer.try_next().await? {
-            let series = portions::series(&key);
+            let series = ids::series(&key);
             let columns: Vec<_> =
                 rows.columns.iter().filter(|column| fields.contains(&column.name[..])).collect();
             for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
@@ -113,7 +97,7 @@ impl Precedence {
 
     /// Whether a time lies within the range in which a series has values that must stay.
     fn is_guarded(&self, key: &[u8], time: i64) -> bool {
-        self.guarded.get(&portions::series(key)).is_some_and(|span| span.clip(time, time).is_some())
+        self.guarded.get(&ids::series(key)).is_some_and(|span| span.clip(time, time).is_some())
     }
 
     /// Removes the values that would replace a protected value of the cluster, and returns the
@@ -190,6 +174,56 @@ impl Precedence {
         }
         Ok(cells)
     }
+}
+
+/// Like [`Precedence::read`], for all portions of a bundle with one request. Returns their common
+/// version, and for each portion whether the cluster may have values in it that must stay.
+pub(crate) async fn read_bundle(
+    sides: &Sides,
+    bundle: &Bundle,
+) -> Result<(Version, Vec<bool>), Error> {
+    let portions = bundle.portions();
+    let mut lowest = lowest_version(sides, portions.iter().any(Portion::supersedes));
+    let mut guarded = vec![false; portions.len()];
+    if portions.iter().all(|portion| has_only_imported_values(sides, &portion.table)) {
+        return Ok((version_from(lowest), guarded));
+    }
+
+    let mut router = bundle.router();
+    let mut answer = sides.client.query_versions(bundle.query()).await?;
+    while let Some((key, rows)) = answer.try_next().await? {
+        let mut others = rows.times.len() as u64;
+        if let Some(position) = router.position_of(&key) {
+            let Portion { table, span, .. } = &portions[position];
+            let all = rows.times.iter().zip(&rows.versions);
+
+            for (&time, &version) in all.filter(|(time, _)| span.clip(**time, **time).is_some()) {
+                if is_replaceable(table, time, version) {
+                    lowest = lowest.max(version.0.saturating_add(1));
+                    others -= 1;
+                } else {
+                    guarded[position] = true;
+                }
+            }
+        }
+
+        if !router.allows(others) {
+            guarded.fill(true);
+            break;
+        }
+    }
+    Ok((version_from(lowest), guarded))
+}
+
+fn lowest_version(sides: &Sides, is_current: bool) -> u64 {
+    let age = if is_current { 0 } else { MAX_CLOCK_SKEW_NS };
+    sides.version().0.saturating_sub(age)
+}
+
+/// At a first start, the cluster holds only the values that earlier runs of the same import have
+/// written, and the results of the queries that they have created.
+fn has_only_imported_values(sides: &Sides, table: &Table) -> bool {
+    sides.options.is_first_start && table.superseded.is_empty()
 }
 
 /// Returns the earliest of these times at which the cluster has a value of a table that no import

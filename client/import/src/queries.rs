@@ -20,7 +20,6 @@ use crate::{
     options::Event,
     plan::{Field, Plan, Table},
     source::PlacedSubscription,
-    switch::Switch,
     tasks::Sides,
 };
 
@@ -196,25 +195,26 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
 }
 
 /// Drops the queries of an earlier import if InfluxDB has received more points since then. Those
-/// queries would treat the points that are about to be copied as late points.
+/// queries would treat the points that are about to be copied as late points. `takeovers` has the
+/// time from which Quorate computes each query.
 pub(crate) async fn prepare(
     sides: &Sides,
     queries: &[Query],
-    switches: &[Switch],
+    takeovers: &[Option<i64>],
 ) -> Result<ExistingQueries, Error> {
     let admin = sides.client.admin();
     let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
     let starts: Vec<_> = queries.iter().map(|query| Some(query.among(&known)?.from)).collect();
     let are_dropped = known.is_admin
-        && starts.iter().zip(switches).any(|(from, switch)| from.is_some() && switch.start > *from);
+        && starts.iter().zip(takeovers).any(|(from, takeover)| from.is_some() && takeover > from);
     if are_dropped {
         // The queries are dropped together, so that they are created again in their original order.
-        for ((query, from), switch) in queries.iter().zip(&starts).zip(switches) {
+        for ((query, from), takeover) in queries.iter().zip(&starts).zip(takeovers) {
             let ContinuousQuery { database, name, .. } = &query.statement;
             let edit = || Edit::DropQuery { database: database.clone(), name: name.clone() };
             // A query without a start is not dropped. It would be created again at the current
             // window and leave a gap, and no points are copied for it anyway.
-            if from.is_some() && switch.start.is_some() {
+            if from.is_some() && takeover.is_some() {
                 sides.retry(|| async { Ok(admin.define(edit()).await?) }).await?;
             }
         }
@@ -228,11 +228,11 @@ pub(crate) async fn prepare(
 pub(crate) async fn create(
     sides: &Sides,
     queries: &[Query],
-    switches: &[Switch],
+    takeovers: &[Option<i64>],
 ) -> Result<Vec<bool>, Error> {
     let engine = Engine::new(sides.client.clone(), Limits::default());
     let mut created = Vec::new();
-    for (Query { statement: query, .. }, Switch { start, .. }) in queries.iter().zip(switches) {
+    for (Query { statement: query, .. }, start) in queries.iter().zip(takeovers) {
         let attempt = || async {
             split_temporary_errors(
                 engine.create_continuous_query(query, sides.options.now(), *start).await,

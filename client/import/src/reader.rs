@@ -23,12 +23,9 @@ use crate::{
     error::Error,
     influx::{Answer, Influx, Row},
     span::Span,
-    tasks::Sides,
+    tasks::{MAX_CURSORS, Sides},
 };
 
-/// The maximum number of cursors that InfluxDB may have open for an import. A cursor on numbers
-/// takes about 20 kB.
-pub(crate) const MAX_CURSORS: usize = 1_280;
 /// The number of cursors of a typical statement. Larger statements are no faster.
 const STATEMENT_CURSORS: usize = MAX_CURSORS / 4;
 /// A cursor on strings counts as this many cursors, which allows for strings of about 130 bytes.

@@ -10,7 +10,8 @@ use quorate_influx_files::{ContinuousQuery, Grant, Subscription, User};
 use crate::{
     error::Error,
     files::Files,
-    influx::{Influx, Token, quote},
+    influx::{Influx, Token},
+    quoting::quote,
 };
 
 /// Where an import reads. It is displayed as its identity in the state file.

@@ -16,11 +16,11 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 pub(crate) use self::shared::find_shared_windows;
 use crate::{
-    catalog::{self, Origin},
+    catalog::Origin,
     error::Error,
     influx::Token,
-    plan::{Field, Plan, Table},
-    precedence::{self, Superseded},
+    plan::{Field, Plan, Superseded, Table},
+    precedence,
     queries::{self, Query},
     reader::Reader,
     span::Span,
@@ -238,7 +238,7 @@ async fn last_time_of(
 ) -> Result<Option<i64>, Error> {
     let extents = match &table.origin {
         Origin::Server(reader) => {
-            return catalog::server::last_time(sides, reader, table, fields, within).await;
+            return last_time_in_server(sides, reader, table, fields, within).await;
         }
         Origin::Files(extents) => extents,
     };
@@ -250,6 +250,34 @@ async fn last_time_of(
             && let Some(last) = extent.last_time(&table, span).await?
         {
             return Ok(Some(last));
+        }
+    }
+    Ok(None)
+}
+
+/// Like [`last_time_of`], for a running InfluxDB.
+async fn last_time_in_server(
+    sides: &Sides,
+    reader: &Arc<Reader>,
+    table: &Table,
+    fields: &[&Field],
+    within: Span,
+) -> Result<Option<i64>, Error> {
+    let columns: Vec<_> = fields.iter().map(|field| field.column()).collect();
+    let mut last = None;
+    for span in table.spans.iter().rev() {
+        let Some(span) = span.clip(within.first, within.last) else { continue };
+        for period in reader.periods(span).await?.into_iter().rev() {
+            let scope = reader.scope(sides, period).await?;
+            let mut read = scope.read(&columns, period.span, "* ORDER BY time DESC LIMIT 1");
+            while let Some(mut answer) = read.next(sides).await? {
+                while let Some(row) = answer.next().await? {
+                    last = last.max(Some(row.timed()?.0));
+                }
+            }
+            if last.is_some() {
+                return Ok(last);
+            }
         }
     }
     Ok(None)

@@ -18,11 +18,12 @@ use crate::{
     checkpoints::Checkpoints,
     error::Error,
     options::{Event, ImportOptions},
-    plan::Table,
-    reader::MAX_CURSORS,
     source::Source,
 };
 
+/// The maximum number of cursors that InfluxDB may have open for an import. A cursor on numbers
+/// takes about 20 kB.
+pub(crate) const MAX_CURSORS: usize = 1_280;
 /// How long a request is retried during an outage of InfluxDB or of the cluster.
 pub(crate) const OUTAGE_RETRY_LIMIT: Duration = Duration::from_secs(60);
 /// How long a statement that InfluxDB has refused is repeated. Most such errors are final, but a
@@ -80,17 +81,6 @@ impl Sides {
             skew,
             lead,
         })
-    }
-
-    /// Names a table's source and target in the keys of the state file. A policy that is dropped
-    /// and created again gets a new id, and thus new keys.
-    pub(crate) fn identify(&self, Table { source, target, .. }: &Table) -> String {
-        let map = self.client.map();
-        let database = map.database_named(&target.database);
-        let policy = database.and_then(|database| database.policy_named(Some(&target.policy)));
-        let cluster = map.cluster.0;
-        let policy = policy.map_or(0, |policy| policy.id.0);
-        format!("{} {:?} {source} {cluster} {policy} {target}", self.source, source.database)
     }
 
     /// The earliest time that a policy with this retention keeps now.

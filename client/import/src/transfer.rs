@@ -1,6 +1,7 @@
 //! The main loop of an import: it counts the values of InfluxDB, copies them, and compares the
 //! counts of both sides. The unit of work is a *portion*, which is the values of one *table* (a
-//! planned measurement) in a range of time. A *first-start* import fills a new cluster unattended.
+//! planned measurement) in a range of time. The small portions of a *bundle* share their requests.
+//! A *first-start* import fills a new cluster unattended.
 //!
 //! Invariants: a portion is skipped only if it was copied completely into the same policy, and the
 //! counts and sums of its series have since changed on neither side. Equal counts on both sides are
@@ -14,8 +15,9 @@ use quorate_protocol::cold::ColdSort;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
-    compare::{ClusterCounts, compare, compare_after, find},
-    copy::{Mode, copy},
+    bundle::{Bundle, bundle},
+    compare::{ClusterCounts, compare, compare_after, find, find_bundle},
+    copy::{Mode, copy, copy_bundle},
     error::Error,
     groups,
     options::{Event, Phase},
@@ -108,20 +110,50 @@ async fn copy_all(
     portions: &[Portion],
     state: &Arc<State>,
 ) -> Result<Vec<TableCounts>, Error> {
-    let mut due = portions.to_vec();
-    due.retain(|portion| !is_skipped(sides, portion, state));
-    let mode = if sides.options.again { Mode::Write } else { Mode::Resume };
+    // Bundling comes first, because it weighs the values that the cluster has already too.
+    let is_due = |portion: &Portion| !is_skipped(sides, portion, state);
+    let bundles = bundle(portions.to_vec()).into_iter();
+    let due: Vec<_> = bundles.filter_map(|bundle| bundle.filter(is_due)).collect();
+    let values = due.iter().map(|bundle| portions::values(bundle.portions())).sum();
 
-    let mut pool = begin(sides, Phase::Copying, portions::values(&due));
-    for portion in due {
-        let sides = Arc::clone(sides);
-        let state = Arc::clone(state);
-        let copy = async move {
-            Ok((portion.table.index, copy_portion(&sides, &portion, 0, mode, &state).await?))
-        };
-        pool.spawn(copy).await?;
+    let mut pool = begin(sides, Phase::Copying, values);
+    for bundle in due {
+        pool.spawn(copy_together(Arc::clone(sides), bundle, Arc::clone(state))).await?;
     }
-    pool.finish().await
+    Ok(pool.finish().await?.into_iter().flatten().collect())
+}
+
+/// Copies the portions of a bundle, together as far as possible, and records those that are
+/// complete in the state file.
+async fn copy_together(
+    sides: Arc<Sides>,
+    bundle: Bundle,
+    state: Arc<State>,
+) -> Result<Vec<TableCounts>, Error> {
+    let shared = copy_bundle(&sides, &bundle).await?;
+
+    let mut is_copied = shared.iter().map(Option::is_some);
+    if let Some(copied) = bundle.clone().filter(|_| is_copied.next() == Some(true)) {
+        sides.options.emit(Event::Advanced(portions::values(copied.portions())));
+        if sides.options.state.is_some() {
+            for (portion, found) in
+                copied.portions().iter().zip(find_bundle(&sides, &copied).await?)
+            {
+                record(&state, key(&sides, portion), &found)?;
+            }
+        }
+    }
+
+    let mode = if sides.options.again { Mode::Write } else { Mode::Resume };
+    let mut partials = Vec::new();
+    for (portion, counts) in bundle.portions().iter().zip(shared) {
+        let counts = match counts {
+            Some(counts) => counts,
+            None => copy_portion(&sides, portion, 0, mode, &state).await?,
+        };
+        partials.push((portion.table.index, counts));
+    }
+    Ok(partials)
 }
 
 /// Reads portions as a copy would, and returns only the refusals.
@@ -149,17 +181,10 @@ async fn compare_all(
     state: Option<&Arc<State>>,
 ) -> Result<Vec<(Portion, Counts)>, Error> {
     let mut pool = begin(sides, Phase::Comparing, portions::values(&portions));
-    for portion in portions {
-        let sides = Arc::clone(sides);
-        let state = state.cloned();
-        let comparison = async move {
-            let counts = compare_once(&sides, &portion, state.as_deref()).await?;
-            sides.options.emit(Event::Advanced(portion.values));
-            Ok((portion, counts))
-        };
-        pool.spawn(comparison).await?;
+    for bundle in bundle(portions) {
+        pool.spawn(compare_together(Arc::clone(sides), bundle, state.cloned())).await?;
     }
-    pool.finish().await
+    Ok(pool.finish().await?.into_iter().flatten().collect())
 }
 
 /// Reports the beginning of a phase, and returns a pool for its tasks.
@@ -202,46 +227,62 @@ async fn copy_portion(
         Selection::Files(_) => true,
     };
     if counts.refusal.is_none() && has_read_all && sides.options.state.is_some() {
-        // The first key shows a later run whether the cluster's values have changed since. The
-        // second key lets it skip the portion.
-        state.record(key_of_result(key, &find(sides, portion).await?))?;
-        state.record(key)?;
+        record(state, key, &find(sides, portion).await?)?;
     }
     Ok(counts)
 }
 
-/// Compares a portion, unless an earlier run of a first-start import has done so.
-async fn compare_once(
-    sides: &Arc<Sides>,
-    portion: &Portion,
-    state: Option<&State>,
-) -> Result<Counts, Error> {
-    if !sides.options.is_first_start {
-        return compare_portion(sides, portion, state).await;
-    }
+/// Records a portion that was copied completely, with what the cluster has in it now.
+fn record(state: &State, key: u64, found: &ClusterCounts) -> Result<(), Error> {
+    // The first key shows a later run whether the cluster's values have changed since. The second
+    // key lets it skip the portion.
+    state.record(key_of_result(key, found))?;
+    state.record(key)
+}
 
-    let key = key(sides, portion);
-    if let Some(recorded) = sides.checkpoints.get::<Recorded>(key) {
-        return Ok(recorded.into_counts());
+/// Compares the portions of a bundle, unless an earlier run of a first-start import has done so.
+async fn compare_together(
+    sides: Arc<Sides>,
+    bundle: Bundle,
+    state: Option<Arc<State>>,
+) -> Result<Vec<(Portion, Counts)>, Error> {
+    let is_first_start = sides.options.is_first_start;
+    let mut compared = Vec::new();
+
+    let due = bundle.filter(|portion| {
+        let earlier = || sides.checkpoints.get::<Recorded>(key(&sides, portion));
+        let Some(recorded) = is_first_start.then(earlier).flatten() else { return true };
+
+        sides.options.emit(Event::Advanced(portion.values));
+        compared.push((portion.clone(), recorded.into_counts()));
+        false
+    });
+    let Some(due) = due else { return Ok(compared) };
+
+    for (portion, found) in due.portions().iter().zip(find_bundle(&sides, &due).await?) {
+        let counts = compare_portion(&sides, portion, &found, state.as_deref()).await?;
+        if is_first_start {
+            sides.checkpoints.record(key(&sides, portion), &Recorded::of(&counts))?;
+        }
+        sides.options.emit(Event::Advanced(portion.values));
+        compared.push((portion.clone(), counts));
     }
-    let counts = compare_portion(sides, portion, state).await?;
-    sides.checkpoints.record(key, &Recorded::of(&counts))?;
-    Ok(counts)
+    Ok(compared)
 }
 
 async fn compare_portion(
     sides: &Arc<Sides>,
     portion: &Portion,
+    found: &ClusterCounts,
     state: Option<&State>,
 ) -> Result<Counts, Error> {
-    let found = find(sides, portion).await?;
-    let counts = compare(sides, portion, &found).await?;
+    let counts = compare(sides, portion, found).await?;
     let Some(state) = state else { return Ok(counts) };
 
     // Counts alone would miss a value that was deleted in the cluster, if its series has received
     // another value there.
     let has_changed =
-        is_skipped(sides, portion, state) && !state.has(key_of_result(key(sides, portion), &found));
+        is_skipped(sides, portion, state) && !state.has(key_of_result(key(sides, portion), found));
     if !has_changed && counts.missing == 0 {
         return Ok(counts);
     }
@@ -265,5 +306,5 @@ fn key_of_result(key: u64, found: &ClusterCounts) -> u64 {
 
 /// Identifies a portion in the state file.
 fn key(sides: &Sides, Portion { table, span, fingerprint, .. }: &Portion) -> u64 {
-    xxh3_64(format!("{} {span} {fingerprint}", sides.identify(table)).as_bytes())
+    xxh3_64(format!("{} {span} {fingerprint}", portions::identify(sides, table)).as_bytes())
 }

@@ -1,13 +1,18 @@
 //! Unpacks the TSM and tombstone files of a shard's tar archives into the temporary file.
 //!
-//! A name in an archive only gives a file's number, and never becomes a path. Of several runs of a
-//! backup, the newest copy of a file counts. Reading ends at the first damage. InfluxDB archives a
-//! tombstone before its TSM file, so no file that is kept has lost its deletions.
+//! A name in an archive only gives a file's number, and never becomes a path. Reading ends at the
+//! first damage. InfluxDB archives a tombstone before its TSM file, so no file that is kept has
+//! lost its deletions.
+//!
+//! A run with `-start` or `-end` saves only some blocks of a file, under the file's own name. So
+//! each distinct copy of a file is kept, with the deletions of its own run and of later ones.
 
 use std::{
-    collections::BTreeMap,
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     io::{self, BufRead, BufReader, Read},
+    ops::Range,
     sync::{Arc, atomic::AtomicBool},
 };
 
@@ -15,7 +20,7 @@ use flate2::bufread::MultiGzDecoder;
 use tar::EntryType;
 
 use crate::{
-    Error,
+    Error, PolicyName,
     error::poll,
     report::{Printable, Report},
     scratch::Scratch,
@@ -34,10 +39,44 @@ const MAX_EXTENSION_BYTES: u64 = 64 << 10;
 pub(crate) struct Archive {
     pub(crate) file: Arc<Listed>,
     pub(crate) is_gzip: bool,
+    /// The shard that its name or its manifest gives.
+    pub(crate) shard: u64,
 }
 
-/// Unpacks the archives of a shard, which are ordered from old to new. Returns its files in the
-/// order of their numbers.
+impl Archive {
+    /// The database and policy in the path of its first file, if it has one that can be read.
+    pub(crate) fn owner(&self) -> Option<PolicyName> {
+        let path = self.first_path().ok()??;
+        let mut components = path.rsplit(['/', '\\']).skip(2);
+
+        let policy = components.next()?;
+        Some(PolicyName::new(components.next()?, policy))
+    }
+
+    /// Whether it is sound and has no file, as for a shard without values.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.file.size > 0 && matches!(self.first_path(), Ok(None))
+    }
+
+    fn first_path(&self) -> io::Result<Option<String>> {
+        let file = BufReader::new(File::open(&self.file.path)?);
+        let reader: Box<dyn Read> =
+            if self.is_gzip { Box::new(MultiGzDecoder::new(file)) } else { Box::new(file) };
+
+        // The limit bounds the memory for a header with a long path.
+        let mut archive = tar::Archive::new(reader.take(2 * MAX_EXTENSION_BYTES));
+        for entry in archive.entries()? {
+            let entry = entry?;
+            if entry.header().entry_type() == EntryType::Regular {
+                return Ok(Some(String::from_utf8_lossy(&entry.path_bytes()).into_owned()));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Unpacks the archives of a shard, which are ordered from old to new. Returns its files, from
+/// the one that loses to the one that wins.
 pub(crate) fn unpack(
     archives: &[Archive],
     scratch: &mut Scratch,
@@ -46,7 +85,7 @@ pub(crate) fn unpack(
 ) -> Result<Vec<TsmFile>, Error> {
     let mut unpacker = Unpacker::new(scratch, stop);
 
-    // Beginning with the newest run saves the space for files that all runs have.
+    // Of equal copies of a file, only the first one that is read is kept.
     for archive in archives.iter().rev() {
         let path = &archive.file.path;
         if archive.file.size == 0 {
@@ -62,7 +101,8 @@ pub(crate) fn unpack(
         let mut failure = None;
         let reader =
             BufReader::with_capacity(BUFFER_BYTES, DiskReader { file, failure: &mut failure });
-        unpacker.read_archive(reader, archive.is_gzip, &path.display().to_string(), report)?;
+        let name = path.display().to_string();
+        unpacker.read_archive(reader, archive.is_gzip, Some(archive.shard), &name, report)?;
 
         if let Some(source) = failure {
             return Err(Error::io(path, source));
@@ -72,14 +112,41 @@ pub(crate) fn unpack(
     Ok(unpacker.finish())
 }
 
-/// The copies of one TSM file and its tombstone that are found so far.
+/// The copies of one TSM file and of its tombstone that are found so far, from new to old.
 #[derive(Default)]
 struct Found {
-    tsm: Option<NamedPlace>,
-    tombstone: Option<NamedPlace>,
-    /// The archive that had the whole TSM file. Older archives have nothing to add to it.
-    complete_in: Option<usize>,
-    has_cut_tombstone: bool,
+    tsm: Vec<Member>,
+    tombstones: Vec<Member>,
+    /// The age of the oldest run that has the TSM file.
+    oldest: usize,
+}
+
+/// A file of an archive.
+struct Member {
+    name: String,
+    /// Its place in the temporary file.
+    bytes: Range<u64>,
+    /// The position of its run, counted from the newest one.
+    age: usize,
+    is_cut: bool,
+}
+
+impl Member {
+    fn place(&self) -> NamedPlace {
+        NamedPlace { name: self.name.clone(), place: Place::Scratch(self.bytes.clone()) }
+    }
+}
+
+impl Found {
+    /// The tombstones for a copy of the TSM file. A tombstone only grows, so the newest one stands
+    /// for all later runs. Returns `None` if one is cut off, so that no deleted point returns.
+    fn tombstones_of(&self, copy: &Member) -> Option<Vec<NamedPlace>> {
+        let newest = self.tombstones.first().filter(|tombstone| tombstone.age < copy.age);
+        let own = self.tombstones.iter().find(|tombstone| tombstone.age == copy.age);
+
+        let both = newest.into_iter().chain(own);
+        both.map(|tombstone| (!tombstone.is_cut).then(|| tombstone.place())).collect()
+    }
 }
 
 /// Why the reading of an archive has ended early.
@@ -105,6 +172,8 @@ pub(crate) struct Unpacker<'a> {
     stop: &'a AtomicBool,
     files: BTreeMap<FileNumber, Found>,
     archives_read: usize,
+    /// The shard of the present archive, if it is known.
+    shard: Option<u64>,
     buffer: Vec<u8>,
 }
 
@@ -115,6 +184,7 @@ impl<'a> Unpacker<'a> {
             stop,
             files: BTreeMap::new(),
             archives_read: 0,
+            shard: None,
             buffer: vec![0; BUFFER_BYTES],
         }
     }
@@ -124,10 +194,12 @@ impl<'a> Unpacker<'a> {
         &mut self,
         mut reader: impl BufRead,
         is_gzip: bool,
+        shard: Option<u64>,
         name: &str,
         report: &mut Report,
     ) -> Result<(), Error> {
         self.archives_read += 1;
+        self.shard = shard;
         let result = if is_gzip {
             self.read_tar(&mut MultiGzDecoder::new(reader), name)
         } else {
@@ -148,11 +220,40 @@ impl<'a> Unpacker<'a> {
         }
     }
 
+    /// Returns the files from the one that loses to the one that wins. As in InfluxDB, the higher
+    /// number wins, and of two copies the newer run.
+    ///
+    /// A shard that was emptied or restored begins its numbers again. A run from then on wins over
+    /// all earlier runs.
     pub(crate) fn finish(self) -> Vec<TsmFile> {
-        let usable = self.files.into_values().filter(|found| !found.has_cut_tombstone);
-        usable
-            .filter_map(|found| Some(TsmFile { values: found.tsm?, tombstone: found.tombstone }))
-            .collect()
+        let restarts = self.restarts();
+        let mut ranked = Vec::new();
+
+        for (number, found) in &self.files {
+            for copy in &found.tsm {
+                let Some(tombstones) = found.tombstones_of(copy) else { continue };
+                let rank = (restarts.range(copy.age..).count(), *number, Reverse(copy.age));
+                ranked.push((rank, TsmFile { values: copy.place(), tombstones }));
+            }
+        }
+
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, file)| file).collect()
+    }
+
+    /// The ages of the runs that have a new file with a lower number than a file of an older run.
+    /// The output of a compaction does not count, because it takes the number of its inputs.
+    fn restarts(&self) -> BTreeSet<usize> {
+        let mut restarts = BTreeSet::new();
+        let mut oldest_above = 0;
+
+        for (number, found) in self.files.iter().rev().filter(|(_, found)| !found.tsm.is_empty()) {
+            if !number.is_compacted() && found.oldest < oldest_above {
+                restarts.insert(found.oldest);
+            }
+            oldest_above = oldest_above.max(found.oldest);
+        }
+        restarts
     }
 
     fn read_tar(&mut self, reader: &mut dyn Read, archive_name: &str) -> Result<(), Interruption> {
@@ -221,7 +322,8 @@ impl<'a> Unpacker<'a> {
     ) -> Result<(), Interruption> {
         let mut components = path.trim_end_matches('\0').rsplit(['/', '\\']);
         let file_name = components.next().unwrap_or_default();
-        if components.next().is_some_and(|directory| directory.ends_with(".tmp")) {
+        let directory = components.next().unwrap_or_default();
+        if directory.ends_with(".tmp") {
             return Ok(());
         }
 
@@ -229,35 +331,49 @@ impl<'a> Unpacker<'a> {
         let Some(number) = tombstone_number.or_else(|| FileNumber::parse(file_name, ".tsm")) else {
             return Ok(());
         };
-
-        // A tombstone only grows, so the newest one has all deletions.
-        let found = self.files.entry(number).or_default();
-        let is_superseded = found.complete_in.is_some_and(|archive| archive < self.archives_read);
-        if is_superseded || (tombstone_number.is_some() && found.tombstone.is_some()) {
-            return Ok(());
+        if let Ok(other) = directory.parse::<u64>()
+            && self.shard.is_some_and(|shard| shard != other)
+        {
+            return Err(io::Error::other(format!("it has the files of shard {other}")).into());
         }
 
+        // Each full run has the same files again, which must not take the space again.
+        let age = self.archives_read;
+        let copies = self.files.get(&number).filter(|_| tombstone_number.is_none());
+        let twin = copies.and_then(|found| {
+            found.tsm.iter().rfind(|copy| copy.bytes.end - copy.bytes.start == size)
+        });
+        let twin = twin.map(|copy| copy.bytes.clone());
+
         let start = self.scratch.len();
-        let result = self.copy(content, size);
+        let result = self.copy(content, size, twin.clone());
         let bytes = start..self.scratch.len();
-        let member = NamedPlace {
-            name: format!("{file_name} in {archive_name}"),
-            place: Place::Scratch(bytes),
-        };
+        let is_duplicate = twin.is_some() && bytes.is_empty();
+        let name = format!("{file_name} in {archive_name}");
+        let member = Member { name, bytes, age, is_cut: result.is_err() };
 
         let found = self.files.entry(number).or_default();
         if tombstone_number.is_some() {
-            found.tombstone = Some(member);
-            found.has_cut_tombstone = result.is_err();
-        } else {
-            // A file that is cut off may still have a part of its index.
-            found.tsm = Some(member);
-            found.complete_in = result.is_ok().then_some(self.archives_read);
+            found.tombstones.push(member);
+            return result;
+        }
+
+        // A file that is cut off may still have a part of its index.
+        found.oldest = age;
+        if !is_duplicate {
+            found.tsm.push(member);
         }
         result
     }
 
-    fn copy(&mut self, content: &mut dyn Read, size: u64) -> Result<(), Interruption> {
+    /// Appends a file to the temporary file, unless it equals the bytes at `twin`.
+    fn copy(
+        &mut self,
+        content: &mut dyn Read,
+        size: u64,
+        mut twin: Option<Range<u64>>,
+    ) -> Result<(), Interruption> {
+        let mut stored = Vec::new();
         let mut copied = 0;
 
         while copied < size {
@@ -268,10 +384,33 @@ impl<'a> Unpacker<'a> {
                 return Err(io::Error::other("it ends within a file").into());
             }
 
-            self.scratch.append(&self.buffer[..length])?;
+            if let Some(start) = twin.as_ref().map(|twin| twin.start) {
+                stored.resize(length, 0);
+                self.scratch.read_at(start + copied, &mut stored)?;
+                if stored != self.buffer[..length] {
+                    self.repeat(start..start + copied)?;
+                    twin = None;
+                }
+            }
+            if twin.is_none() {
+                self.scratch.append(&self.buffer[..length])?;
+            }
             copied += length as u64;
         }
 
+        Ok(())
+    }
+
+    /// Appends bytes that the temporary file has already.
+    fn repeat(&mut self, bytes: Range<u64>) -> Result<(), Error> {
+        let mut buffer = vec![0; BUFFER_BYTES];
+
+        for offset in bytes.clone().step_by(BUFFER_BYTES) {
+            poll(self.stop)?;
+            buffer.truncate((bytes.end - offset).min(BUFFER_BYTES as u64) as usize);
+            self.scratch.read_at(offset, &mut buffer)?;
+            self.scratch.append(&buffer)?;
+        }
         Ok(())
     }
 }

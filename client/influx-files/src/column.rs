@@ -218,10 +218,12 @@ impl Column {
         block.trim(pending.time.max(*self.wanted.start()), *self.wanted.end());
 
         let count = block.times.len();
-        block.trim(*self.set.times.start(), *self.set.times.end());
-        if block.times.len() < count && pending.is_first_visit {
+        let bounds = &self.set.bounds[part.table];
+        block.trim(*bounds.times.start(), *bounds.times.end());
+        if block.times.len() < count && pending.is_first_visit && !bounds.has_other_times {
             self.report.damage(format_args!(
-                "{} has values of {} {}, and those outside the times of its shard group are left out",
+                "{} has values of {} {}, and those outside the times of its shard group are left out; an import with \
+                 --recover-shards copies them",
                 table.name,
                 KeyName(&self.key),
                 Period(pending.entry.first..=pending.entry.last)

@@ -7,6 +7,9 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
+/// An error names all older sources only if there are at most this many.
+const MAX_NAMED_SOURCES: usize = 7;
+
 /// Why reading has failed. Each message names the cause and what to do.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -59,8 +62,16 @@ pub enum Error {
         /// A neighbouring path that does hold one.
         instead: Option<PathBuf>,
     },
+    /// The path holds several sources, such as one backup for each night.
+    #[error("{} has {} directories or backups of InfluxDB. {}", path.display(), sources.len(), choose(sources))]
+    SeveralSources {
+        /// The path that was given.
+        path: PathBuf,
+        /// The sources below it, from old to new.
+        sources: Vec<PathBuf>,
+    },
     /// The path holds the files of InfluxDB 2 or 3.
-    #[error("{} has the files of InfluxDB {version}, and only those of 1.x can be read. {}", path.display(), other_way(*version))]
+    #[error("{} has the files of InfluxDB {version}, and not those of 1.x. {}", path.display(), other_way(*version))]
     OtherVersion {
         /// The path that was given.
         path: PathBuf,
@@ -92,12 +103,25 @@ pub enum Error {
         wal: PathBuf,
     },
     /// The metadata or a manifest is damaged.
-    #[error("{} is damaged: {reason}. No value can be found without it, so use another copy or a backup", path.display())]
+    #[error(
+        "{} is damaged: {reason}. Use another copy of it, or import the shards without it with --recover-shards",
+        path.display()
+    )]
     Metadata {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
         reason: String,
+    },
+    /// The metadata or the manifest does not exist.
+    #[error(
+        "InfluxDB's metadata {} does not exist. Copy or name that file too, or import the shards without it with \
+         --recover-shards",
+        path.display()
+    )]
+    NoMetadata {
+        /// Where it was expected.
+        path: PathBuf,
     },
     /// One directory has the backups of several servers, whose shard ids mean different things.
     #[error(
@@ -129,6 +153,10 @@ impl Error {
         }
     }
 
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
+    }
+
     pub(crate) fn metadata(path: &Path, reason: impl ToString) -> Self {
         Self::Metadata { path: path.to_owned(), reason: reason.to_string() }
     }
@@ -157,10 +185,26 @@ fn redirect(instead: Option<&Path>) -> String {
     }
 }
 
+fn choose(sources: &[PathBuf]) -> String {
+    let names: Vec<_> = sources.iter().map(|source| source.display().to_string()).collect();
+    let Some((newest, older)) = names.split_last() else { return String::new() };
+
+    let others = match older {
+        [oldest, ..] if older.len() > MAX_NAMED_SOURCES => format!("the oldest is {oldest}"),
+        _ => format!("before it come {}", older.join(", ")),
+    };
+    format!(
+        "The newest is {newest}, and {others}. Give the path of one. If each has only a part of the history, import them all, \
+         from old to new"
+    )
+}
+
 fn other_way(version: u8) -> &'static str {
     match version {
         2 => {
-            "Start that InfluxDB, or load a backup into one with 'influx restore', and import from its URL, with a token as the password"
+            "An import with --recover-shards reads the shards in its directory engine, as docs/start/from-influxdb-2.md describes. \
+             Or start that InfluxDB, or load a backup into one with 'influx restore', and import from its URL, with a token as the \
+             password"
         }
         _ => "Export its points as line protocol, and load them with 'quorate write'",
     }

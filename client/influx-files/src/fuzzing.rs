@@ -54,7 +54,7 @@ pub fn shard(tsm: &[u8], tombstone: &[u8], wal: &[u8]) -> Result<Arc<OpenSet>, E
 
     let file = TsmFile {
         values: place("the TSM file", tsm)?,
-        tombstone: Some(place("the tombstone", tombstone)?),
+        tombstones: vec![place("the tombstone", tombstone)?],
     };
     let segment = place("the segment", wal)?;
 
@@ -72,7 +72,7 @@ pub fn archive(bytes: &[u8], is_gzip: bool) -> Result<Arc<OpenSet>, Error> {
     let mut opener = opener();
 
     let mut unpacker = Unpacker::new(&mut opener.store.scratch, &NEVER);
-    unpacker.read_archive(bytes, is_gzip, "the archive", &mut opener.report)?;
+    unpacker.read_archive(bytes, is_gzip, None, "the archive", &mut opener.report)?;
     for file in unpacker.finish() {
         opener.add_tsm(file);
     }

@@ -5,7 +5,7 @@
 //!
 //! A [`Source`] has the metadata, and a list of [`ShardSet`]s for each retention policy. An
 //! [`OpenSet`] gives [`Keys`] in order, and the [`Column`] of a key gives the values that InfluxDB
-//! would show for it. All calls block.
+//! would show for it. Every other file that can hold values is [`Unread`]. All calls block.
 //!
 //! The source is only read. An open set takes a bounded amount of memory and of file descriptors,
 //! however large its files are.
@@ -13,6 +13,7 @@
 mod archive;
 mod block;
 mod column;
+mod digest;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -34,6 +35,7 @@ mod table;
 mod tests;
 mod tombstone;
 mod tsm;
+mod unread;
 mod wal;
 
 pub use self::{
@@ -45,5 +47,6 @@ pub use self::{
     report::{Damage, Remark},
     series::SeriesName,
     set::{OpenSet, ShardSet},
-    source::{Directories, Kind, Source},
+    source::{Directories, Kind, Source, UnknownShards},
+    unread::{PolicyName, Reason, Unread},
 };

@@ -12,6 +12,8 @@ use prost::Message;
 pub struct Meta {
     /// The random number that identifies the installation.
     pub id: u64,
+    /// How often InfluxDB has changed the metadata. Of two versions, the later one has more.
+    pub changes: u64,
     /// All databases, including `_internal`.
     pub databases: Vec<Database>,
     /// All users.
@@ -50,6 +52,9 @@ pub struct Policy {
     pub subscriptions: Vec<Subscription>,
     /// Its shard groups that are not deleted.
     pub groups: Vec<Group>,
+    /// The ids of the shards whose groups are marked as deleted. InfluxDB forgets them after two
+    /// weeks.
+    pub dropped_shards: Vec<u64>,
 }
 
 /// A shard group.
@@ -137,7 +142,7 @@ impl Meta {
 
         let databases = file.databases.into_iter().map(database).collect::<Result<_, _>>()?;
         let users = file.users.into_iter().map(user).collect();
-        Ok(Self { id, databases, users })
+        Ok(Self { id, changes: file.changes, databases, users })
     }
 }
 
@@ -161,7 +166,8 @@ fn policy(stored: wire::Policy) -> Result<Policy, String> {
             .map_err(|_| format!("the policy {:?} has a negative duration", stored.name))
     };
 
-    let live_groups = stored.groups.into_iter().filter(|group| group.deleted_at == 0);
+    let (live_groups, deleted_groups): (Vec<_>, Vec<_>) =
+        stored.groups.into_iter().partition(|group| group.deleted_at == 0);
     let subscriptions = stored.subscriptions.into_iter().map(|subscription| Subscription {
         name: subscription.name,
         to_all: subscription.mode == "ALL",
@@ -175,7 +181,8 @@ fn policy(stored: wire::Policy) -> Result<Policy, String> {
         future_limit_ns: duration(stored.future_limit)?,
         past_limit_ns: duration(stored.past_limit)?,
         subscriptions: subscriptions.collect(),
-        groups: live_groups.map(group).collect(),
+        groups: live_groups.into_iter().map(group).collect(),
+        dropped_shards: deleted_groups.iter().flat_map(dropped_shards).collect(),
         name: stored.name,
     })
 }
@@ -189,6 +196,14 @@ fn group(stored: wire::Group) -> Group {
     let last = stored.end.saturating_sub(1);
 
     Group { times: first..=last, shards: stored.shards.iter().map(|shard| shard.id).collect() }
+}
+
+fn dropped_shards(group: &wire::Group) -> Vec<u64> {
+    // `DROP SHARD` takes the shard out of its group. A single InfluxDB gives both the same id.
+    if group.shards.is_empty() {
+        return vec![group.id];
+    }
+    group.shards.iter().map(|shard| shard.id).collect()
 }
 
 fn user(stored: wire::User) -> User {
@@ -215,6 +230,8 @@ pub(crate) mod wire {
     #[derive(Message)]
     #[prost(skip_debug)]
     pub(crate) struct File {
+        #[prost(uint64, tag = "2")]
+        pub(crate) changes: u64,
         #[prost(uint64, optional, tag = "3")]
         pub(crate) id: Option<u64>,
         #[prost(message, repeated, tag = "5")]
@@ -260,6 +277,8 @@ pub(crate) mod wire {
     #[derive(Message)]
     #[prost(skip_debug)]
     pub(crate) struct Group {
+        #[prost(uint64, tag = "1")]
+        pub(crate) id: u64,
         #[prost(int64, tag = "2")]
         pub(crate) start: i64,
         #[prost(int64, tag = "3")]

@@ -26,24 +26,17 @@ impl fmt::Display for Damage {
 pub struct Remark {
     text: String,
     is_warning: bool,
-    may_hide_values: bool,
 }
 
 impl Remark {
     const fn new(text: String) -> Self {
-        Self { text, is_warning: false, may_hide_values: false }
+        Self { text, is_warning: false }
     }
 
     /// Whether the result may differ from what InfluxDB has shown.
     #[must_use]
     pub fn is_warning(&self) -> bool {
         self.is_warning
-    }
-
-    /// Whether it names a file that InfluxDB does not read, although nobody has deleted its values.
-    #[must_use]
-    pub fn may_hide_values(&self) -> bool {
-        self.may_hide_values
     }
 }
 
@@ -76,15 +69,6 @@ impl Report {
             self.remarks.push(Remark::new(text.to_string()));
         } else {
             self.unlisted_remarks += 1;
-        }
-    }
-
-    /// Adds a remark on a file whose values are not read. The last listed remark stands for those
-    /// that are only counted.
-    pub(crate) fn unread_file(&mut self, text: fmt::Arguments<'_>) {
-        self.remark(text);
-        if let Some(last) = self.remarks.last_mut() {
-            last.may_hide_values = true;
         }
     }
 
@@ -165,7 +149,7 @@ impl fmt::Display for Period {
     }
 }
 
-fn rfc3339(nanoseconds: i64) -> String {
+pub(crate) fn rfc3339(nanoseconds: i64) -> String {
     let moment = OffsetDateTime::from_unix_timestamp_nanos(nanoseconds.into()).ok();
     moment
         .and_then(|moment| moment.format(&Rfc3339).ok())

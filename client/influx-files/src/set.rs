@@ -15,12 +15,12 @@ use std::{
 use crate::{
     Damage, Error, Keys, Remark,
     archive::{self, Archive},
+    digest::Digest,
     error::poll,
     pages::Pages,
     report::{Period, Report},
     scratch::Scratch,
     sort::Limits,
-    source::Digest,
     store::{Listed, Place, Store},
     table::{Content, Table},
     tombstone::Deletions,
@@ -51,7 +51,8 @@ impl NamedPlace {
 #[derive(Clone, Debug)]
 pub(crate) struct TsmFile {
     pub(crate) values: NamedPlace,
-    pub(crate) tombstone: Option<NamedPlace>,
+    /// A file from a backup can have the tombstones of two runs.
+    pub(crate) tombstones: Vec<NamedPlace>,
 }
 
 /// A TSM file in a directory.
@@ -61,7 +62,7 @@ pub(crate) struct ListedTsm {
     pub(crate) tombstone: Option<Arc<Listed>>,
 }
 
-/// The files of a live shard. Each list goes from old to new.
+/// The files of a shard. Each list goes from old to new.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardFiles {
     pub(crate) tsm: Vec<ListedTsm>,
@@ -75,13 +76,32 @@ impl ShardFiles {
             self.tsm.iter().flat_map(|file| std::iter::once(&file.values).chain(&file.tombstone));
         tsm.chain(&self.wal).chain(self.archives.iter().map(|archive| &archive.file))
     }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.all().map(|file| file.size).fold(0, u64::saturating_add)
+    }
+
+    /// Only a WAL can be empty without being damaged.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tsm.is_empty() && self.archives.is_empty() && self.bytes() == 0
+    }
 }
 
-#[derive(Debug)]
+/// The times to which the values of a table are limited.
+#[derive(Clone, Debug)]
+pub(crate) struct Bounds {
+    pub(crate) times: RangeInclusive<i64>,
+    /// Whether values at other times have an account of their own. Otherwise they are damage.
+    pub(crate) has_other_times: bool,
+}
+
+#[derive(Clone, Debug)]
 pub(crate) struct Shard {
     pub(crate) id: u64,
     pub(crate) times: RangeInclusive<i64>,
     pub(crate) files: ShardFiles,
+    /// Whether the values that its files have at other times have an account of their own.
+    pub(crate) has_other_times: bool,
 }
 
 /// Shards of one policy that are read together, because they can have values for the same time.
@@ -116,6 +136,10 @@ impl ShardSet {
         sets
     }
 
+    pub(crate) fn of(shard: Shard) -> Self {
+        Self { times: shard.times.clone(), shards: [shard].into() }
+    }
+
     pub(crate) fn shards(&self) -> &[Shard] {
         &self.shards
     }
@@ -129,20 +153,18 @@ impl ShardSet {
     /// The size of its files.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.shards
-            .iter()
-            .flat_map(|shard| shard.files.all())
-            .map(|file| file.size)
-            .fold(0, u64::saturating_add)
+        self.shards.iter().map(|shard| shard.files.bytes()).fold(0, u64::saturating_add)
     }
 
-    /// A hash of its shards' ids, and of the names, sizes and modification times of its files.
+    /// A hash of its shards' ids and times, and of the names, sizes and modification times of its files.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut digest = Digest::default();
 
         for shard in self.shards.iter() {
             digest.add_number(shard.id);
+            digest.add_number(shard.times.start().cast_unsigned());
+            digest.add_number(shard.times.end().cast_unsigned());
             for file in shard.files.all() {
                 digest.add_file(file);
                 digest.add_time(file.modified);
@@ -187,12 +209,16 @@ impl ShardSet {
             for file in &shard.files.tsm {
                 opener.add_tsm(TsmFile {
                     values: NamedPlace::of(&file.values),
-                    tombstone: file.tombstone.as_ref().map(NamedPlace::of),
+                    tombstones: file.tombstone.iter().map(NamedPlace::of).collect(),
                 });
             }
 
             let segments: Vec<_> = shard.files.wal.iter().map(NamedPlace::of).collect();
             opener.add_wal(&segments)?;
+
+            let bounds =
+                Bounds { times: shard.times.clone(), has_other_times: shard.has_other_times };
+            opener.bounds.resize(opener.tables.len(), bounds);
         }
 
         opener.finish(self.times())
@@ -206,6 +232,7 @@ pub(crate) struct Opener<'a> {
     limits: Limits,
     stop: &'a AtomicBool,
     tables: Vec<Table>,
+    bounds: Vec<Bounds>,
     /// Each tombstone with the number of its table.
     tombstones: Vec<(usize, NamedPlace)>,
     has_sorted_wal: bool,
@@ -219,13 +246,14 @@ impl<'a> Opener<'a> {
             limits,
             stop,
             tables: Vec::new(),
+            bounds: Vec::new(),
             tombstones: Vec::new(),
             has_sorted_wal: false,
         }
     }
 
     pub(crate) fn add_tsm(&mut self, file: TsmFile) {
-        if let Some(tombstone) = file.tombstone {
+        for tombstone in file.tombstones {
             self.tombstones.push((self.tables.len(), tombstone));
         }
 
@@ -259,15 +287,17 @@ impl<'a> Opener<'a> {
         self.scan_indexes()?;
         self.read_tombstones()?;
         self.store.scratch.finish()?;
+        self.bounds
+            .resize(self.tables.len(), Bounds { times: times.clone(), has_other_times: false });
 
         Ok(Arc::new(OpenSet {
-            damage: self.report.take_damage(format_args!("the shards {}", Period(times.clone()))),
+            damage: self.report.take_damage(format_args!("the shards {}", Period(times))),
             remarks: self.report.into_remarks(),
             has_sorted_wal: self.has_sorted_wal,
             store: self.store,
             pages: Pages::new(),
             tables: self.tables,
-            times,
+            bounds: self.bounds,
             held_bytes: AtomicUsize::new(0),
         }))
     }
@@ -325,7 +355,8 @@ pub struct OpenSet {
     pub(crate) store: Store,
     pub(crate) pages: Pages,
     pub(crate) tables: Vec<Table>,
-    pub(crate) times: RangeInclusive<i64>,
+    /// The bounds of each table.
+    pub(crate) bounds: Vec<Bounds>,
     /// The memory of the overlapping blocks that all its columns hold decoded.
     pub(crate) held_bytes: AtomicUsize,
     damage: Vec<Damage>,

@@ -1,35 +1,31 @@
 //! A data directory or backup, as it was when it was opened: its metadata, and the files of each
 //! live shard.
 //!
-//! The metadata decides which shards exist. Files that it does not account for are named, and never
-//! read.
+//! The metadata decides which shards are live. Every other file that can hold values is named as
+//! [`Unread`], unless the caller recovers the shards that no metadata knows.
 
 mod backup;
 mod directory;
 mod files;
 pub(crate) mod legacy;
+mod listing;
 pub(crate) mod portable;
 mod recognise;
+mod strays;
+mod unknown;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     path::{Path, PathBuf},
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
+    sync::{Arc, atomic::AtomicBool},
+    time::SystemTime,
 };
 
-use xxhash_rust::xxh3::Xxh3Default;
-
+pub use self::listing::UnknownShards;
+use self::listing::{INTERNAL, Listing, LiveShard, UnknownShard};
 use crate::{
-    Error, Meta, Remark, ShardSet,
-    report::Report,
-    running,
-    set::{Shard, ShardFiles},
-    store::Listed,
+    Error, Meta, PolicyName, Remark, ShardSet, Unread, running, set::Shard, store::Listed,
 };
-
-/// The database in which InfluxDB keeps statistics about itself.
-const INTERNAL: &str = "_internal";
 
 /// The three directories of an InfluxDB, which can be configured apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,13 +81,13 @@ enum Location {
 }
 
 impl Location {
-    fn list(&self, report: &mut Report) -> Result<Listing, Error> {
+    fn list(&self, unknown: UnknownShards) -> Result<Listing, Error> {
         match self {
-            Self::Directory(directories) => directory::list(directories, report),
+            Self::Directory(directories) => directory::list(directories, unknown),
             Self::Portable { directory, manifest } => {
-                portable::list(directory, manifest.as_deref(), report)
+                portable::list(directory, manifest.as_deref(), unknown)
             }
-            Self::Legacy(directory) => legacy::list(directory, report),
+            Self::Legacy(directory) => legacy::list(directory, unknown),
         }
     }
 
@@ -105,38 +101,6 @@ impl Location {
     }
 }
 
-/// What each kind of source finds.
-struct Listing {
-    meta: Meta,
-    /// The files of the metadata and the manifests.
-    meta_files: Vec<Arc<Listed>>,
-    /// The files of live shards, by id.
-    shards: BTreeMap<u64, ShardFiles>,
-}
-
-impl Listing {
-    fn files(&self) -> impl Iterator<Item = &Arc<Listed>> {
-        self.meta_files.iter().chain(self.shards.values().flat_map(ShardFiles::all))
-    }
-
-    fn digest(&self) -> u64 {
-        let mut digest = Digest::default();
-        for file in &self.meta_files {
-            digest.add_file(file);
-        }
-
-        // The id stands for the shard's directory.
-        for (id, files) in &self.shards {
-            for file in files.all() {
-                digest.add_number(*id);
-                digest.add_file(file);
-            }
-        }
-
-        digest.finish()
-    }
-}
-
 /// The files of one InfluxDB 1.x. Nothing ever changes them.
 #[derive(Debug)]
 pub struct Source {
@@ -147,6 +111,10 @@ pub struct Source {
     files: Vec<Arc<Listed>>,
     digest: u64,
     remarks: Vec<Remark>,
+    unknown: UnknownShards,
+    /// The unknown shards that are not examined yet.
+    unexamined: Vec<UnknownShard>,
+    unread: Vec<Unread>,
 }
 
 impl Source {
@@ -158,7 +126,17 @@ impl Source {
     /// Fails if the path holds something else, and then names the right path if it is nearby. Also
     /// fails if the metadata is damaged, or if a needed file or directory cannot be read.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        Self::open_location(recognise::recognise(path)?)
+        Self::open_with(path, UnknownShards::LeaveOut)
+    }
+
+    /// Like [`Self::open`], with a choice for the shards that no metadata knows. To recover them,
+    /// the path may also be the directory `engine` of InfluxDB 2.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::open`].
+    pub fn open_with(path: &Path, unknown: UnknownShards) -> Result<Self, Error> {
+        Self::open_location(recognise::recognise(path, unknown)?, unknown)
     }
 
     /// Opens directories that may lie apart.
@@ -167,47 +145,123 @@ impl Source {
     ///
     /// Fails if the metadata is damaged, or if a needed file or directory cannot be read.
     pub fn open_directories(directories: &Directories) -> Result<Self, Error> {
-        Self::open_location(Location::Directory(directories.clone()))
+        Self::open_directories_with(directories, UnknownShards::LeaveOut)
     }
 
-    fn open_location(location: Location) -> Result<Self, Error> {
-        let mut report = Report::default();
-        let mut listing = location.list(&mut report)?;
+    /// Like [`Self::open_directories`], with a choice for the shards that no metadata knows.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::open_directories`].
+    pub fn open_directories_with(
+        directories: &Directories,
+        unknown: UnknownShards,
+    ) -> Result<Self, Error> {
+        Self::open_location(Location::Directory(directories.clone()), unknown)
+    }
+
+    fn open_location(location: Location, unknown: UnknownShards) -> Result<Self, Error> {
+        let mut listing = location.list(unknown)?;
         let files = listing.files().cloned().collect();
         let digest = listing.digest();
 
-        let mut sets: HashMap<_, HashMap<_, _>> = HashMap::new();
-        for database in &listing.meta.databases {
-            for policy in &database.policies {
-                let mut shards = Vec::new();
-                for group in &policy.groups {
-                    for &id in &group.shards {
-                        let files = listing.shards.remove(&id).filter(|files| {
-                            // Only a WAL can be empty without being damaged.
-                            files.wal.iter().any(|file| file.size > 0)
-                                || !files.tsm.is_empty()
-                                || !files.archives.is_empty()
-                        });
-                        if let Some(files) = files {
-                            shards.push(Shard { id, times: group.times.clone(), files });
-                        }
-                    }
-                }
-
-                sets.entry(database.name.clone())
-                    .or_default()
-                    .insert(policy.name.clone(), ShardSet::join(shards));
+        let shared = listing.unknown.iter().filter(|shard| shard.live_times.is_some());
+        let shared: BTreeSet<_> = shared.map(|shard| shard.id).collect();
+        let mut live = BTreeMap::<PolicyName, Vec<Shard>>::new();
+        for LiveShard { id, owner, times } in LiveShard::all(&listing.meta) {
+            if let Some(files) = listing.shards.remove(&id).filter(|files| !files.is_empty()) {
+                let shard = Shard { id, times, files, has_other_times: shared.contains(&id) };
+                live.entry(owner).or_default().push(shard);
             }
         }
 
-        Ok(Self {
+        listing.unknown.retain(|shard| shard.owner.database != INTERNAL && !shard.files.is_empty());
+        if unknown == UnknownShards::Recover {
+            listing.report.warn(format_args!(
+                "shards that no metadata knows are imported too, so data that was dropped in InfluxDB can return; a policy \
+                 that the metadata lacks gets no retention"
+            ));
+        }
+
+        let mut source = Self {
             location,
             meta: listing.meta,
-            sets,
+            sets: HashMap::new(),
             files,
             digest,
-            remarks: report.into_remarks(),
-        })
+            remarks: listing.report.into_remarks(),
+            unknown,
+            unexamined: listing.unknown,
+            unread: listing.unread,
+        };
+        source.add_shards(live);
+        Ok(source)
+    }
+
+    fn add_shards(&mut self, shards: BTreeMap<PolicyName, Vec<Shard>>) {
+        for (PolicyName { database, policy }, mut shards) in shards {
+            let sets = self.sets.entry(database).or_default().entry(policy).or_default();
+            shards.extend(sets.iter().flat_map(ShardSet::shards).cloned());
+            *sets = ShardSet::join(shards);
+        }
+    }
+
+    /// Reads the shards that no metadata knows, in the databases that `is_wanted` accepts. Those
+    /// without a value need no account. The others stay [unread](Self::unread), or join the sets if
+    /// they are recovered. `advance` gets the bytes of each finished shard, and those of all.
+    ///
+    /// # Errors
+    ///
+    /// As for [`ShardSet::open`].
+    pub fn examine_unknown(
+        &mut self,
+        is_wanted: &dyn Fn(&str) -> bool,
+        advance: &mut dyn FnMut(u64, u64),
+        scratch: &Path,
+        stop: &AtomicBool,
+    ) -> Result<(), Error> {
+        let wanted = self.unexamined.iter().filter(|shard| is_wanted(&shard.owner.database));
+        let total_bytes = wanted.map(|shard| shard.files.bytes()).fold(0, u64::saturating_add);
+        let mut recovered = BTreeMap::<PolicyName, Vec<Shard>>::new();
+        let mut unread = Vec::new();
+
+        for shard in &self.unexamined {
+            let is_recovered = self.unknown == UnknownShards::Recover;
+            if !is_wanted(&shard.owner.database) {
+                // The name must be known, so that a user who has mistyped it is told the right one.
+                if is_recovered {
+                    unknown::add_policy(&mut self.meta, &shard.owner);
+                }
+                unread.push(shard.left_out());
+                continue;
+            }
+
+            if is_recovered {
+                let parts = shard.recover(&mut unread, scratch, stop)?;
+                if !parts.is_empty() {
+                    unknown::add_policy(&mut self.meta, &shard.owner);
+                    recovered.entry(shard.owner.clone()).or_default().extend(parts);
+                }
+            } else if !shard.is_empty(scratch, stop)? {
+                unread.push(shard.left_out());
+            }
+            advance(shard.files.bytes(), total_bytes);
+        }
+
+        self.unexamined.clear();
+        self.unread.extend(unread);
+        self.add_shards(recovered);
+        Ok(())
+    }
+
+    /// The files and shards that are in no set. `_internal` needs no account, and has no entries.
+    #[must_use]
+    pub fn unread(&self) -> Vec<Unread> {
+        let unexamined = self.unexamined.iter().map(UnknownShard::left_out);
+        let mut all: Vec<_> = self.unread.iter().cloned().chain(unexamined).collect();
+
+        all.retain(|entry| entry.owner.as_ref().is_none_or(|owner| owner.database != INTERNAL));
+        all
     }
 
     /// What the source is.
@@ -235,13 +289,13 @@ impl Source {
         self.location.roots().into_iter().any(|root| path.starts_with(files::resolve(root)))
     }
 
-    /// The warnings, and then a bounded list of the files that are left out.
+    /// The warnings, and then a bounded list of notes.
     #[must_use]
     pub fn remarks(&self) -> &[Remark] {
         &self.remarks
     }
 
-    /// The live shards of a policy that have files. The sets are disjoint, and in the order of
+    /// The shards of a policy that are read. The sets are disjoint, and in the order of
     /// time.
     #[must_use]
     pub fn shard_sets(&self, database: &str, policy: &str) -> &[ShardSet] {
@@ -332,65 +386,11 @@ impl Source {
             }
         }
 
-        let listing = self.location.list(&mut Report::default())?;
+        let listing = self.location.list(self.unknown)?;
         let mut known = self.files.iter().peekable();
         match listing.files().find(|file| known.next_if_eq(file).is_none()) {
             Some(file) => Err(Error::Changed { path: file.path.clone() }),
             None => Ok(()),
         }
     }
-}
-
-/// A hash that is the same on all hosts and in all versions, because callers store it.
-#[derive(Default)]
-pub(crate) struct Digest(Xxh3Default);
-
-impl Digest {
-    pub(crate) fn add_number(&mut self, number: u64) {
-        self.0.update(&number.to_be_bytes());
-    }
-
-    /// Adds the last part of a file's path, and its size.
-    pub(crate) fn add_file(&mut self, file: &Listed) {
-        let name = file.path.file_name().unwrap_or_default().as_encoded_bytes();
-
-        self.add_number(name.len() as u64);
-        self.0.update(name);
-        self.add_number(file.size);
-    }
-
-    pub(crate) fn add_time(&mut self, time: Option<SystemTime>) {
-        let since_epoch =
-            time.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-        self.0.update(&since_epoch.as_nanos().to_be_bytes());
-    }
-
-    pub(crate) fn finish(&self) -> u64 {
-        self.0.digest()
-    }
-}
-
-/// A shard of a group that is not deleted.
-#[derive(Clone, Copy)]
-struct LiveShard<'a> {
-    database: &'a str,
-    policy: &'a str,
-    id: u64,
-}
-
-fn live_shards(meta: &Meta) -> Vec<LiveShard<'_>> {
-    let mut shards = Vec::new();
-
-    for database in &meta.databases {
-        for policy in &database.policies {
-            let ids = policy.groups.iter().flat_map(|group| &group.shards);
-            shards.extend(ids.map(|&id| LiveShard {
-                database: &database.name,
-                policy: &policy.name,
-                id,
-            }));
-        }
-    }
-
-    shards
 }

@@ -1,5 +1,6 @@
 //! Tests of the whole crate, on files that InfluxDB has written and on generated ones.
 
+mod account;
 mod backups;
 mod damage;
 mod directories;
@@ -188,6 +189,10 @@ fn tombstone(ranges: &[(i64, i64)]) -> Vec<u8> {
 
 fn remarks(source: &Source) -> Vec<String> {
     source.remarks().iter().map(ToString::to_string).collect()
+}
+
+fn unread(source: &Source) -> Vec<String> {
+    source.unread().iter().map(ToString::to_string).collect()
 }
 
 /// Asserts that there is one sentence for each of `parts`, and that it contains that part.

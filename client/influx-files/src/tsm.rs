@@ -38,6 +38,11 @@ impl FileNumber {
         let (generation, sequence) = name.strip_suffix(suffix)?.split_once('-')?;
         Some(Self { generation: generation.parse().ok()?, sequence: sequence.parse().ok()? })
     }
+
+    /// Whether a compaction has written the file. It may then replace any file with a lower number.
+    pub(crate) const fn is_compacted(self) -> bool {
+        self.sequence > 1
+    }
 }
 
 /// Verifies a block, and replaces `block` with its values, whose times are then strictly ascending.

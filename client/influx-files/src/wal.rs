@@ -100,7 +100,13 @@ impl<'a> Segment<'a> {
             has_skipped_data = false;
         }
 
-        if position > valid_end {
+        // A torn first write still begins with the kind of its entry.
+        let first_byte = self.window.get(self.store, self.place, 0, 1)?.first().copied();
+        if valid_end == 0 && has_skipped_data && first_byte.and_then(Kind::from_number).is_none() {
+            report.damage(format_args!(
+                "{name} is no segment of a WAL, so the writes that it should have are left out"
+            ));
+        } else if position > valid_end {
             report.remark(format_args!(
                 "{name} ends with {} bytes of an unfinished write, which InfluxDB drops too",
                 position - valid_end

@@ -114,22 +114,15 @@ impl Kind {
                  the manual has the steps in docs/using/from-influxdb.md#without-a-running-influxdb"
             )
         };
-        let influx2_advice = |what: &str, way: &str| {
-            format!(
-                "it holds {what}, which only InfluxDB reads; {way}, and then run 'quorate import influx URL'; \
-                 the manual has the steps in docs/using/from-influxdb.md#from-influxdb-2"
-            )
-        };
 
         match self {
-            Self::Influx2Data => influx2_advice(
-                "data files of InfluxDB 2",
-                "start a temporary InfluxDB 2 on a copy of them",
-            ),
-            Self::Influx2Backup => influx2_advice(
-                "a backup of InfluxDB 2",
-                "load it into a temporary InfluxDB 2 with 'influx restore DIR'",
-            ),
+            Self::Influx2Data => "it holds data files of InfluxDB 2; run 'quorate import influx DIR --recover-shards --dry-run', \
+                                  where DIR is the directory engine; the manual has the steps in docs/start/from-influxdb-2.md"
+                .to_owned(),
+            Self::Influx2Backup => "it holds a backup of InfluxDB 2, which only InfluxDB reads; load it into a temporary InfluxDB 2 \
+                                    with 'influx restore DIR', and then run 'quorate import influx URL'; the manual has the steps in \
+                                    docs/using/from-influxdb.md#from-influxdb-2"
+                .to_owned(),
             Self::PortableBackup => influx1_advice("a backup of InfluxDB", "its .manifest file"),
             Self::LegacyBackup => influx1_advice("a backup of InfluxDB", "its file meta.00"),
             Self::Data => influx1_advice("data files of InfluxDB", "meta, data and wal"),

@@ -41,6 +41,7 @@ Examples:
   quorate import influx http://localhost:8086              all databases except _internal
   quorate import influx /var/lib/influxdb --passwords      the directory of a stopped InfluxDB
   quorate import influx ./saved                            a portable or legacy backup
+  quorate import influx ./influxdb --recover-shards        a directory that has lost its meta.db
   quorate import influx http://localhost:8086 --database old --as new
   INFLUX_USERNAME=admin INFLUX_PASSWORD=... quorate import influx https://db:8086 --ca ca.pem
 
@@ -56,8 +57,8 @@ time ranges that have changed, and deletes nothing. A running InfluxDB counts an
 hour, so an overwritten string or boolean, or a point that has moved within its hour, needs --again.
 
 At the end the import compares the counts of each series and field. The exit code is 1 if Quorate lacks
-a value, if a continuous query fails in that window, if a file is damaged or changes meanwhile, or if the
-user is not an admin of InfluxDB and --database does not name the databases.";
+a value, if a continuous query fails in that window, if a file or shard is left out, missing, damaged or
+changes meanwhile, or if the user is not an admin of InfluxDB and --database does not name the databases.";
 
 /// Copy data from another system
 #[derive(Debug, Subcommand)]
@@ -93,6 +94,10 @@ pub(crate) struct FromInflux {
     /// Replace characters that Quorate does not allow in names with '_'
     #[arg(long)]
     fix_names: bool,
+    /// Succeed although files are left out that InfluxDB does not show either, such as the remains
+    /// of a dropped database
+    #[arg(long)]
+    accept_remains: bool,
     /// Import the users' passwords too, which works only from files; all senders must then log in
     #[arg(long)]
     passwords: bool,
@@ -131,6 +136,7 @@ impl FromInflux {
             .with(self.to.map(time), ImportOptions::to)
             .with(self.mixed_types.map(MixedTypes::from), ImportOptions::mixed_types)
             .fix_names(self.fix_names)
+            .accept_remains(self.accept_remains)
             .passwords(self.passwords)
             .jobs(self.jobs.into())
             .with(self.state.clone().or_else(|| default_state(is_recorded)), ImportOptions::state)
@@ -174,7 +180,8 @@ impl FromInflux {
         let counts = ended.map_err(|error| report::failure(error, json, resumes))?;
 
         let source = if plan.is_from_gateway() { "the Quorate gateway" } else { "InfluxDB" };
-        report::print(&counts, source, started.elapsed(), self.dry_run, json)?;
+        let shows_times = self.dry_run && self.source.recover_shards;
+        report::print(&counts, source, started.elapsed(), self.dry_run, shows_times, json)?;
         if digest.is_some() {
             report::tell_how_to_keep_expired(&counts, self.dry_run);
         }

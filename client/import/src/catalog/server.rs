@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{
     error::Error,
-    influx::{Influx, Row, Token, as_queryable, quote},
+    influx::{Influx, Row, Token},
     options::{Event, ImportOptions},
-    plan::{Field, Table},
+    quoting::{as_queryable, quote},
     reader::{Column, Reader, Scope, Shards, key},
     span::Span,
     tasks::Sides,
@@ -381,34 +381,6 @@ async fn last_in(
         }
     }
     Ok(last)
-}
-
-/// The time of the latest value that any of these fields has within a span.
-pub(crate) async fn last_time(
-    sides: &Sides,
-    reader: &Arc<Reader>,
-    table: &Table,
-    fields: &[&Field],
-    within: Span,
-) -> Result<Option<i64>, Error> {
-    let columns: Vec<_> = fields.iter().map(|field| field.column()).collect();
-    let mut last = None;
-    for span in table.spans.iter().rev() {
-        let Some(span) = span.clip(within.first, within.last) else { continue };
-        for period in reader.periods(span).await?.into_iter().rev() {
-            let scope = reader.scope(sides, period).await?;
-            let mut read = scope.read(&columns, period.span, "* ORDER BY time DESC LIMIT 1");
-            while let Some(mut answer) = read.next(sides).await? {
-                while let Some(row) = answer.next().await? {
-                    last = last.max(Some(row.timed()?.0));
-                }
-            }
-            if last.is_some() {
-                return Ok(last);
-            }
-        }
-    }
-    Ok(None)
 }
 
 #[cfg(test)]

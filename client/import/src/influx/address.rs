@@ -7,21 +7,21 @@ use percent_encoding::percent_decode_str;
 use quorate_influxql::admin::DestinationUrl;
 
 /// The parts of a URL. It has no `Debug`, because of the password.
-pub(super) struct Address {
-    pub(super) is_https: bool,
+pub(crate) struct Address {
+    pub(crate) is_https: bool,
     /// The host and the port as the URL spells them.
-    pub(super) authority: String,
+    pub(crate) authority: String,
     /// A name or an IP address, without brackets.
-    pub(super) host: String,
-    pub(super) port: u16,
+    pub(crate) host: String,
+    pub(crate) port: u16,
     /// The path before `/query`, without a final slash. A proxy may need one.
-    pub(super) path: String,
-    pub(super) user: Option<String>,
-    pub(super) password: Option<String>,
+    pub(crate) path: String,
+    pub(crate) user: Option<String>,
+    pub(crate) password: Option<String>,
 }
 
 impl Address {
-    pub(super) fn parse(url: &str) -> Result<Self, String> {
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
         Self::parse_components(url).ok_or_else(|| {
             "the URL must have the form http://HOST:8086 or https://HOST:8086, without \
              parameters; INFLUX_USERNAME and INFLUX_PASSWORD give the credentials"

@@ -51,7 +51,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    pub(super) fn new(pieces: BoxStream<'static, Result<Bytes, Error>>) -> Self {
+    pub(crate) fn new(pieces: BoxStream<'static, Result<Bytes, Error>>) -> Self {
         let tokens = Tokens::new(pieces);
         Self { tokens, open: Vec::new(), is_complete: false, row: Row::default() }
     }

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use quorate_influxql::mixed_types::{MixedTypes, Targets};
 use quorate_protocol::{point::Value, schema::FieldType};
 
-use super::names::{Names, with_bytes_of};
 use crate::{
-    influx::{Token, quote},
+    influx::Token,
+    names::{Names, with_bytes_of},
+    quoting::quote,
     reader::Column,
 };
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::key::Tags;
-use crate::influx::{as_queryable, quote};
+use crate::quoting::{as_queryable, quote};
 
 /// In InfluxDB's conditions, these tag keys have a special meaning, as does `time` in upper or
 /// lower case.

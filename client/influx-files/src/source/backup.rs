@@ -1,89 +1,129 @@
 //! What both kinds of backup share: the newest metadata decides which shards are live, and each of
 //! those gets the archives of all runs.
+//!
+//! Invariant: a backup answers only for the archives that its runs name, because a run may have
+//! saved a single database or shard.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet},
+    fmt, mem,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
-use super::{INTERNAL, Listing, files};
-use crate::{Error, Meta, archive::Archive, report::Report, set::ShardFiles, store::Listed};
+use super::{
+    files::{self, Child},
+    listing::{INTERNAL, Listing, LiveShard, UnknownShard, UnknownShards, dropped_shards},
+    strays,
+};
+use crate::{Error, Meta, PolicyName, Reason, Unread, archive::Archive, set::ShardFiles};
 
 /// An archive, and the shard that it claims to have.
 pub(super) struct Claim {
     pub(super) path: PathBuf,
     pub(super) shard: u64,
-    /// `DATABASE.POLICY`, which is all that the name of a legacy archive tells.
-    pub(super) owner: String,
+    /// Whether its run has saved only this shard, without naming a database.
+    pub(super) is_single: bool,
 }
 
 /// Collects the runs of a backup, from old to new.
-#[derive(Default)]
 pub(super) struct Runs {
-    pub(super) meta_files: Vec<Arc<Listed>>,
+    pub(super) listing: Listing,
     pub(super) claims: Vec<Claim>,
-    newest: Option<(PathBuf, Meta)>,
+    unknown: UnknownShards,
+    is_gzip: bool,
+    /// The file of the metadata in the listing.
+    newest: Option<PathBuf>,
+    /// The shards that the metadata of any run lists as live.
+    ever_live: BTreeMap<u64, PolicyName>,
 }
 
 impl Runs {
+    pub(super) fn new(unknown: UnknownShards, is_gzip: bool) -> Self {
+        Self {
+            listing: Listing::default(),
+            claims: Vec::new(),
+            unknown,
+            is_gzip,
+            newest: None,
+            ever_live: BTreeMap::new(),
+        }
+    }
+
     /// Reads the metadata of a run. `decode` knows how its file wraps `meta.db`.
     pub(super) fn add_meta(
         &mut self,
         path: &Path,
         decode: fn(&[u8]) -> Result<Meta, String>,
     ) -> Result<(), Error> {
-        let (file, bytes) = files::read_metadata(path)?;
-        let meta = decode(&bytes).map_err(|reason| Error::metadata(path, reason))?;
-
-        if let Some((first, _)) = self.newest.take_if(|(_, older)| older.id != meta.id) {
+        let Some(meta) = self.listing.read_metadata(path, decode, self.unknown)? else {
+            return Ok(());
+        };
+        if let Some(first) = self.newest.take_if(|_| self.listing.meta.id != meta.id) {
             return Err(Error::MixedBackups { first, second: path.to_owned() });
         }
+        self.ever_live
+            .extend(LiveShard::all(&meta).into_iter().map(|shard| (shard.id, shard.owner)));
 
-        self.meta_files.push(file);
-        self.newest = Some((path.to_owned(), meta));
+        // The counter decides, and not the name. Older metadata under a newer name would make all
+        // later shards look dropped.
+        if meta.changes >= self.listing.meta.changes {
+            self.listing.meta = meta;
+            self.newest = Some(path.to_owned());
+        }
         Ok(())
     }
 
+    /// Examines a file or directory that is no archive of a run.
+    pub(super) fn add_other_file(&mut self, child: &Child) {
+        if child.name.ends_with(".pending") && !strays::is_clutter(&child.name) {
+            self.listing.report.remark(format_args!(
+                "{} is left out, because its run of the backup has not finished",
+                child.path.display()
+            ));
+        } else {
+            self.listing.unread.extend(strays::elsewhere(child));
+        }
+    }
+
     /// `way_out` says how to read a single run.
-    pub(super) fn finish(
-        self,
-        directory: &Path,
-        is_gzip: bool,
-        way_out: &str,
-        report: &mut Report,
-    ) -> Result<Listing, Error> {
-        let Some((_, meta)) = self.newest else {
+    pub(super) fn finish(mut self, directory: &Path, way_out: &str) -> Result<Listing, Error> {
+        if self.newest.is_none() && self.unknown == UnknownShards::LeaveOut {
             return Err(Error::metadata(directory, "the backup has no file with metadata"));
-        };
+        }
 
-        let live: HashMap<_, _> =
-            super::live_shards(&meta).into_iter().map(|shard| (shard.id, shard)).collect();
-        let mut shards: BTreeMap<u64, ShardFiles> = BTreeMap::new();
+        let mut claims = BTreeMap::<u64, Vec<Claim>>::new();
+        for claim in mem::take(&mut self.claims) {
+            claims.entry(claim.shard).or_default().push(claim);
+        }
+
         let mut has_several_runs = false;
-
-        for claim in self.claims {
-            let Some(shard) = live
-                .get(&claim.shard)
-                .filter(|shard| claim.owner == format!("{}.{}", shard.database, shard.policy))
-            else {
-                report.remark(format_args!(
-                    "{} is left out, because InfluxDB has dropped its shard",
-                    claim.path.display()
-                ));
+        let mut with_single_shards = BTreeSet::new();
+        let mut with_absent_shards = BTreeSet::new();
+        for shard in LiveShard::all(&self.listing.meta) {
+            let Some(own) = claims.remove(&shard.id) else {
+                with_absent_shards.insert(shard.owner.database);
                 continue;
             };
 
-            let file = match files::list_readable(&claim.path) {
-                Err(_) if shard.database == INTERNAL => continue,
-                result => result?,
-            };
-
-            let archives = &mut shards.entry(claim.shard).or_default().archives;
-            has_several_runs |= !archives.is_empty() && shard.database != INTERNAL;
-            archives.push(Archive { file, is_gzip });
+            has_several_runs |= own.len() > 1 && !shard.is_internal();
+            self.add_live(&shard, &own)?;
+            if own.iter().any(|claim| claim.is_single) {
+                with_single_shards.insert(shard.owner.database);
+            }
         }
 
+        let mut dropped = mem::take(&mut self.ever_live);
+        dropped.extend(dropped_shards(&self.listing.meta));
+        for (id, own) in claims {
+            has_several_runs |= self.add_other(id, &own, dropped.get(&id))?;
+        }
+
+        let report = &mut self.listing.report;
+        for database in with_single_shards.intersection(&with_absent_shards) {
+            report.remark(format_args!(
+                "this backup has the policies of database {database:?}, but only some of its shards"
+            ));
+        }
         if has_several_runs {
             report.warn(format_args!(
                 "{} has several runs of a backup, and all are read, so points that were deleted between them may return; {way_out}",
@@ -91,6 +131,97 @@ impl Runs {
             ));
         }
 
-        Ok(Listing { meta, meta_files: self.meta_files, shards })
+        Ok(self.listing)
     }
+
+    fn add_live(&mut self, shard: &LiveShard, claims: &[Claim]) -> Result<(), Error> {
+        let mut files = ShardFiles::default();
+        for claim in claims {
+            match self.list_archive(claim) {
+                Ok(archive) => files.archives.push(archive),
+                Err(_) if shard.is_internal() => {}
+                Err(error) if error.is_not_found() => {
+                    let missing = missing_archive(&claim.path, shard);
+                    self.listing.unread.push(shard.claim(missing));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+
+        match files.archives.iter().find_map(|archive| Some((archive, archive.owner()?))) {
+            Some((archive, named)) => {
+                let path = archive.file.path.clone();
+                self.listing.add_live(shard, files, &path, named, self.unknown);
+            }
+            None => {
+                self.listing.shards.insert(shard.id, files);
+            }
+        }
+        Ok(())
+    }
+
+    /// Classifies the archives of a shard that is not live. `dropped_from` is the policy in which a
+    /// shard with this id was dropped. Returns whether several of them are read.
+    fn add_other(
+        &mut self,
+        id: u64,
+        claims: &[Claim],
+        dropped_from: Option<&PolicyName>,
+    ) -> Result<bool, Error> {
+        let is_recovered = self.unknown == UnknownShards::Recover;
+        let mut by_owner = BTreeMap::<PolicyName, Vec<Archive>>::new();
+
+        for claim in claims {
+            let archive = self.list_archive(claim);
+            let named = archive.as_ref().ok().and_then(Archive::owner);
+            if let Some(owner) = dropped_from
+                && named.as_ref().is_none_or(|named| named == owner)
+            {
+                self.listing.add_dropped(&claim.path, owner);
+                continue;
+            }
+
+            match (archive, named) {
+                (Ok(archive), Some(named)) => by_owner.entry(named).or_default().push(archive),
+                (Ok(archive), None) if archive.is_empty() => {}
+                (Ok(_), None) => {
+                    let text = format!(
+                        "{} is left out, because it is damaged, and no metadata lists its shard; use another copy of it",
+                        claim.path.display()
+                    );
+                    self.listing.unread.push(Unread::new(Reason::Remains, text));
+                }
+                (Err(error), _) if error.is_not_found() => {
+                    self.listing.unread.push(missing_archive(&claim.path, &format!("shard {id}")));
+                }
+                (Err(error), _) if is_recovered => return Err(error),
+                (Err(error), _) => self.listing.unread.push(strays::unreadable(&error)),
+            }
+        }
+
+        let mut has_several_runs = false;
+        for (owner, archives) in by_owner {
+            let Some(path) = archives.first().map(|archive| archive.file.path.clone()) else {
+                continue;
+            };
+            has_several_runs |= is_recovered && archives.len() > 1 && owner.database != INTERNAL;
+
+            let files = ShardFiles { archives, ..ShardFiles::default() };
+            self.listing.unknown.push(UnknownShard { id, path, owner, files, live_times: None });
+        }
+        Ok(has_several_runs)
+    }
+
+    fn list_archive(&self, claim: &Claim) -> Result<Archive, Error> {
+        let file = files::list_readable(&claim.path)?;
+        Ok(Archive { file, is_gzip: self.is_gzip, shard: claim.shard })
+    }
+}
+
+fn missing_archive(path: &Path, shard: &dyn fmt::Display) -> Unread {
+    let text = format!(
+        "{} is missing, although a run of the backup names it for {shard}; copy that archive too",
+        path.display()
+    );
+    Unread::new(Reason::Missing, text)
 }

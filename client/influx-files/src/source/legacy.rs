@@ -6,14 +6,14 @@
 use std::path::Path;
 
 use super::{
-    Listing,
     backup::{Claim, Runs},
     files,
+    listing::{Listing, UnknownShards},
+    strays,
 };
 use crate::{
     Error, Meta,
     input::{Input, Malformed},
-    report::Report,
 };
 
 const MAGIC: u64 = 0x5959_0101;
@@ -36,7 +36,8 @@ fn meta_content(mut input: Input<'_>) -> Result<&[u8], Malformed> {
     input.bytes(length)
 }
 
-pub(super) fn list(directory: &Path, report: &mut Report) -> Result<Listing, Error> {
+pub(super) fn list(directory: &Path, unknown: UnknownShards) -> Result<Listing, Error> {
+    let mut runs = Runs::new(unknown, false);
     let mut metas = Vec::new();
     let mut claims = Vec::new();
 
@@ -45,40 +46,34 @@ pub(super) fn list(directory: &Path, report: &mut Report) -> Result<Listing, Err
             metas.push((run, child.path));
         } else if let Some(numbered) = parse_archive_name(&child.name, &child.path) {
             claims.push(numbered);
-        } else if child.name.ends_with(".pending") {
-            report.remark(format_args!(
-                "{} is left out, because its run of the backup has not finished",
-                child.path.display()
-            ));
+        } else {
+            runs.add_other_file(&child);
         }
     }
 
     metas.sort_unstable();
     claims.sort_by_key(|(run, _)| *run);
 
-    let mut runs = Runs::default();
     for (_, path) in &metas {
         runs.add_meta(path, decode_meta)?;
     }
     runs.claims.extend(claims.into_iter().map(|(_, claim)| claim));
 
-    runs.finish(
-        directory,
-        false,
-        "to read only one run, copy its files into a directory of their own",
-        report,
-    )
+    runs.finish(directory, "to read only one run, copy its files into a directory of their own")
+}
+
+pub(super) fn is_archive_name(name: &str) -> bool {
+    parse_archive_name(name, Path::new(name)).is_some()
 }
 
 /// Returns the run and the shard of an archive. The names of databases and policies may have dots,
-/// so it reads from the right.
+/// so it reads from the right. Both are empty after `influxd backup -shard ID` without `-db`.
 fn parse_archive_name(name: &str, path: &Path) -> Option<(u64, Claim)> {
-    let (rest, run) = name.rsplit_once('.')?;
-    let (owner, shard) = rest.rsplit_once('.')?;
+    let (rest, run) = name.rsplit_once('.').filter(|_| !strays::is_clutter(name))?;
+    let (owner, shard) = rest.rsplit_once('.').filter(|(owner, _)| owner.contains('.'))?;
 
-    let claim =
-        Claim { path: path.to_owned(), shard: parse_digits(shard, 5)?, owner: owner.to_owned() };
-    Some((parse_digits(run, 2)?, claim))
+    let shard = parse_digits(shard, 5)?;
+    Some((parse_digits(run, 2)?, Claim { path: path.to_owned(), shard, is_single: owner == "." }))
 }
 
 fn parse_digits(text: &str, min_digits: usize) -> Option<u64> {

@@ -7,11 +7,13 @@ use prost::Message;
 use serde::Deserialize;
 
 use super::{
-    Listing,
     backup::{Claim, Runs},
-    files,
+    files::{self, Child},
+    legacy,
+    listing::{Listing, UnknownShards},
+    strays,
 };
-use crate::{Error, Meta, report::Report};
+use crate::{Error, Meta, Reason, Unread};
 
 #[derive(Deserialize)]
 pub(crate) struct Manifest {
@@ -29,8 +31,8 @@ struct MetaEntry {
 
 #[derive(Deserialize)]
 struct ArchiveEntry {
+    /// It is empty after `influxd backup -shard ID` without `-db`.
     database: String,
-    policy: String,
     #[serde(rename = "shardID")]
     shard: u64,
     #[serde(rename = "fileName")]
@@ -72,58 +74,78 @@ pub(super) fn is_manifest_name(name: &str) -> bool {
     name.ends_with(".manifest") && !name.starts_with('.')
 }
 
+/// The shard of an archive with a name such as `20190321T110811Z.s12.tar.gz`.
+pub(super) fn archive_shard(name: &str) -> Option<u64> {
+    let (_, shard) = name.strip_suffix(".tar.gz")?.rsplit_once(".s")?;
+    shard.parse().ok().filter(|_| !strays::is_clutter(name))
+}
+
 /// Lists the run of `only`, or all runs in the directory.
 pub(super) fn list(
     directory: &Path,
     only: Option<&Path>,
-    report: &mut Report,
+    unknown: UnknownShards,
 ) -> Result<Listing, Error> {
-    let children =
-        if only.is_some() { Vec::new() } else { files::children(directory)?.unwrap_or_default() };
-    let manifests = children
-        .iter()
-        .filter(|child| is_manifest_name(&child.name))
-        .map(|child| child.path.as_path());
+    let children = match only {
+        Some(_) => files::children(directory).ok().flatten().unwrap_or_default(),
+        None => files::children(directory)?.unwrap_or_default(),
+    };
+    let all = children.iter().filter(|child| is_manifest_name(&child.name));
+    let all: Vec<_> = all.map(|child| child.path.as_path()).collect();
 
-    let mut runs = Runs::default();
+    let mut runs = Runs::new(unknown, true);
     let mut named = HashSet::new();
 
-    for path in manifests.chain(only) {
-        let (file, bytes) = files::read_metadata(path)?;
-        let manifest = Manifest::decode(&bytes).map_err(|reason| Error::metadata(path, reason))?;
-
-        runs.meta_files.push(file);
+    for path in only.as_ref().map_or(&all[..], std::slice::from_ref) {
+        let Some(manifest) = runs.listing.read_metadata(path, Manifest::decode, unknown)? else {
+            continue;
+        };
         if !manifest.meta.file_name.is_empty() {
             runs.add_meta(&directory.join(&manifest.meta.file_name), decode_meta)?;
         }
 
         for archive in manifest.files.unwrap_or_default() {
             let path = directory.join(&archive.file_name);
+            let is_single = archive.database.is_empty();
             if named.insert(archive.file_name) {
-                runs.claims.push(Claim {
-                    path,
-                    shard: archive.shard,
-                    owner: format!("{}.{}", archive.database, archive.policy),
-                });
+                runs.claims.push(Claim { path, shard: archive.shard, is_single });
             }
         }
     }
 
-    for child in
-        children.iter().filter(|child| !child.name.starts_with('.') && !named.contains(&child.name))
-    {
-        if child.name.ends_with(".tar.gz") || child.name.ends_with(".pending") {
-            report.remark(format_args!(
-                "{} is left out, because no finished run of the backup lists it",
-                child.path.display()
-            ));
-        } else if super::legacy::meta_number(&child.name) == Some(0) {
-            report.warn(format_args!(
-                "{} belongs to a legacy backup, which is left out; to import it, move its files into a directory of their own",
-                child.path.display()
-            ));
+    if only.is_none() {
+        for child in children.iter().filter(|child| !named.contains(&child.name)) {
+            add_unnamed(child, &mut runs, unknown);
         }
+        if unknown == UnknownShards::Recover {
+            // The name of an archive begins with the time of its run.
+            runs.claims.sort_by(|left, right| left.path.cmp(&right.path));
+        }
+    } else if all.len() > 1 {
+        let text = format!("the other runs in {}", directory.display());
+        runs.listing.unread.push(Unread::new(Reason::OtherRun, text));
     }
 
-    runs.finish(directory, true, "to read only one run, give the path of its manifest", report)
+    runs.finish(directory, "to read only one run, give the path of its manifest")
+}
+
+/// Classifies a file that no manifest names.
+fn add_unnamed(child: &Child, runs: &mut Runs, unknown: UnknownShards) {
+    let path = child.path.display();
+
+    let text = match archive_shard(&child.name) {
+        Some(shard) if unknown == UnknownShards::Recover => {
+            runs.claims.push(Claim { path: child.path.clone(), shard, is_single: false });
+            return;
+        }
+        Some(_) => format!(
+            "{path} is left out, because no finished run of the backup lists it; if its manifest is lost, an import with \
+             --recover-shards copies it"
+        ),
+        None if legacy::is_archive_name(&child.name) => format!(
+            "{path} belongs to a legacy backup, which is left out; to import it, move its files into a directory of their own"
+        ),
+        None => return runs.add_other_file(child),
+    };
+    runs.listing.unread.push(Unread::new(Reason::Remains, text));
 }

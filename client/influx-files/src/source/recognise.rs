@@ -4,44 +4,96 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use super::{
-    Directories, Location,
-    files::{self, Child},
-    legacy, portable,
+    Directories, Location, directory, files, legacy, listing::UnknownShards, portable, strays,
 };
-use crate::Error;
+use crate::{Error, report::rfc3339};
 
 /// A file of a shard's index lies this far below the directory of its server.
 const MAX_LEVELS_UP: usize = 7;
 
-/// The search below a path goes this deep, and visits this many directories.
+/// The search below a path goes this deep. It gives up after this many directories, unless it has
+/// found a source.
 const MAX_LEVELS_DOWN: usize = 3;
 const MAX_VISITS: usize = 500;
 
 enum Finding {
     Readable(Location),
+    /// Shards of InfluxDB 1.x whose metadata should be at this path.
+    WithoutMetadata(Location, PathBuf),
+    /// The directory `engine` of InfluxDB 2.
+    Engine(Directories),
     OtherVersion(u8),
 }
 
-pub(super) fn recognise(path: &Path) -> Result<Location, Error> {
+impl Finding {
+    /// Returns the source at `path`, or why it cannot be read.
+    fn accept(self, path: &Path, unknown: UnknownShards) -> Result<Location, Error> {
+        let is_recovered = unknown == UnknownShards::Recover;
+        match self {
+            Self::Readable(location) => Ok(location),
+            Self::WithoutMetadata(location, _) if is_recovered => Ok(location),
+            Self::WithoutMetadata(_, path) => Err(Error::NoMetadata { path }),
+            Self::Engine(directories) if is_recovered => Ok(Location::Directory(directories)),
+            Self::Engine(_) => Err(Error::OtherVersion { path: path.to_owned(), version: 2 }),
+            Self::OtherVersion(version) => {
+                Err(Error::OtherVersion { path: path.to_owned(), version })
+            }
+        }
+    }
+
+    fn is_backup(&self) -> bool {
+        match self {
+            Self::Readable(location) | Self::WithoutMetadata(location, _) => {
+                !matches!(location, Location::Directory(_))
+            }
+            Self::Engine(_) | Self::OtherVersion(_) => false,
+        }
+    }
+}
+
+pub(super) fn recognise(path: &Path, unknown: UnknownShards) -> Result<Location, Error> {
     let metadata = fs::metadata(path).map_err(|source| Error::io(path, source))?;
     let finding = if metadata.is_dir() { examine_directory(path)? } else { examine_manifest(path) };
-
-    match finding {
-        Some(Finding::Readable(location)) => Ok(location),
-        Some(Finding::OtherVersion(version)) => {
-            Err(Error::OtherVersion { path: path.to_owned(), version })
-        }
-        None => Err(match search_nearby(path, metadata.is_dir()) {
-            Some((path, Finding::OtherVersion(version))) => Error::OtherVersion { path, version },
-            Some((instead, Finding::Readable(_))) => {
-                Error::Unrecognised { path: path.to_owned(), instead: Some(instead) }
-            }
-            None => Error::Unrecognised { path: path.to_owned(), instead: None },
-        }),
+    if let Some(finding) = finding {
+        return finding.accept(path, unknown);
     }
+
+    // The search looks below the path first, because an unrelated source may lie above it.
+    let mut nearby = if metadata.is_dir() { search_below(path) } else { Vec::new() };
+    if nearby.len() > 1 {
+        let mut sources: Vec<_> = nearby.into_iter().map(|(source, _)| source).collect();
+        sources.sort_by_cached_key(|source| (written_at(source), source.clone()));
+        return Err(Error::SeveralSources { path: path.to_owned(), sources });
+    }
+
+    let Some((instead, finding)) = nearby.pop().or_else(|| search_above(path)) else {
+        return Err(Error::Unrecognised { path: path.to_owned(), instead: None });
+    };
+    match finding.accept(&instead, unknown) {
+        Err(error @ Error::OtherVersion { .. }) => Err(error),
+        _ => Err(Error::Unrecognised { path: path.to_owned(), instead: Some(instead) }),
+    }
+}
+
+/// When a source was last written, in the form of a manifest's name. Only such a name survives a
+/// copy, so the times of files count just for the other kinds of source.
+fn written_at(source: &Path) -> String {
+    let children = files::children(source).ok().flatten().unwrap_or_default();
+    if let Some(manifest) = children.iter().rfind(|child| portable::is_manifest_name(&child.name)) {
+        return manifest.name.clone();
+    }
+
+    let metas = children.into_iter().filter(|child| legacy::meta_number(&child.name).is_some());
+    let metas = metas.map(|child| child.path).chain([source.join("meta/meta.db")]);
+    let modified = metas.filter_map(|path| files::stat(&path).ok()?.modified).max();
+
+    let since_epoch = modified.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let nanoseconds = i64::try_from(since_epoch.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
+    rfc3339(nanoseconds - nanoseconds % 1_000_000_000).replace(['-', ':'], "")
 }
 
 fn examine_manifest(path: &Path) -> Option<Finding> {
@@ -83,7 +135,10 @@ fn examine_directory(path: &Path) -> Result<Option<Finding>, Error> {
         return Ok(Some(Finding::Readable(Location::Legacy(path.to_owned()))));
     }
 
-    if has("influxd.bolt") || path.join("engine/data").is_dir() {
+    if path.join("engine/data").is_dir() {
+        return Ok(Some(Finding::Engine(Directories::below(&path.join("engine")))));
+    }
+    if has("influxd.bolt") {
         return Ok(Some(Finding::OtherVersion(2)));
     }
     let has_catalog = has("catalog") || has("catalogs") || has("_catalog_checkpoint");
@@ -95,6 +150,22 @@ fn examine_directory(path: &Path) -> Result<Option<Finding>, Error> {
             || has("_catalog_checkpoint"))
     {
         return Ok(Some(Finding::OtherVersion(3)));
+    }
+
+    let directories = Directories::below(path);
+    if has("data") && files::resolve(path).ends_with("engine") {
+        return Ok(Some(Finding::Engine(directories)));
+    }
+    if directory::has_shards(&directories.data) || directory::has_shards(&directories.wal) {
+        return Ok(Some(Finding::WithoutMetadata(Location::Directory(directories), meta)));
+    }
+    if children.iter().any(|child| portable::archive_shard(&child.name).is_some()) {
+        let location = Location::Portable { directory: path.to_owned(), manifest: None };
+        return Ok(Some(Finding::WithoutMetadata(location, path.join("*.manifest"))));
+    }
+    if children.iter().any(|child| legacy::is_archive_name(&child.name)) {
+        let location = Location::Legacy(path.to_owned());
+        return Ok(Some(Finding::WithoutMetadata(location, path.join("meta.00"))));
     }
 
     Ok(None)
@@ -112,12 +183,6 @@ fn is_manifest_of_version_2(path: &Path) -> bool {
         .is_ok_and(|keys| keys.kv.is_some() || keys.buckets.is_some())
 }
 
-/// Looks below the path first, because an unrelated source may lie above it.
-fn search_nearby(path: &Path, is_directory: bool) -> Option<(PathBuf, Finding)> {
-    let below = if is_directory { search_below(path) } else { None };
-    below.or_else(|| search_above(path))
-}
-
 fn search_above(path: &Path) -> Option<(PathBuf, Finding)> {
     let path = files::resolve(path);
 
@@ -125,9 +190,7 @@ fn search_above(path: &Path) -> Option<(PathBuf, Finding)> {
         let Ok(Some(finding)) = examine_directory(ancestor) else { continue };
 
         // A backup has no subdirectories.
-        let is_backup =
-            matches!(finding, Finding::Readable(Location::Portable { .. } | Location::Legacy(_)));
-        if !is_backup || level == 1 {
+        if !finding.is_backup() || level == 1 {
             return Some((ancestor.to_owned(), finding));
         }
     }
@@ -135,26 +198,35 @@ fn search_above(path: &Path) -> Option<(PathBuf, Finding)> {
     None
 }
 
-/// A breadth-first search, so that the nearest source is named.
-fn search_below(path: &Path) -> Option<(PathBuf, Finding)> {
+/// Returns all sources on the nearest level that has one, by a breadth-first search.
+fn search_below(path: &Path) -> Vec<(PathBuf, Finding)> {
     let mut level = vec![path.to_owned()];
+    let mut found = Vec::new();
     let mut visits = 0;
 
     for _ in 0..MAX_LEVELS_DOWN {
-        let children = level
-            .iter()
-            .filter_map(|directory| files::children(directory).ok().flatten())
-            .flatten();
-        let directories = children.map(|Child { path, .. }| path).filter(|path| path.is_dir());
-        level = directories.take(MAX_VISITS - visits).collect();
-        visits += level.len();
+        let parents = std::mem::take(&mut level);
+        let children = parents.iter().filter_map(|parent| files::children(parent).ok().flatten());
 
-        for directory in &level {
-            if let Ok(Some(finding)) = examine_directory(directory) {
-                return Some((directory.clone(), finding));
+        for child in children.flatten() {
+            if !child.path.is_dir() || strays::is_clutter(&child.name) {
+                continue;
             }
+
+            visits += 1;
+            if visits > MAX_VISITS && found.is_empty() {
+                return found;
+            }
+            match examine_directory(&child.path) {
+                Ok(Some(finding)) => found.push((child.path, finding)),
+                _ => level.push(child.path),
+            }
+        }
+
+        if !found.is_empty() {
+            break;
         }
     }
 
-    None
+    found
 }

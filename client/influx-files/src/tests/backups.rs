@@ -7,10 +7,10 @@ use tempfile::TempDir;
 
 use super::{
     FIRST_TOMBSTONE, FIRST_TSM, Reading, assert_sentences, integers, one_key, remarks, tombstone,
-    tsm,
+    tsm, unread,
     writer::{self, put},
 };
-use crate::{Error, Source, fuzzing};
+use crate::{Error, Reason, Source, fuzzing};
 
 const SECOND_TSM: &str = "000000002-000000001.tsm";
 
@@ -69,12 +69,95 @@ fn all_runs_of_a_portable_backup_are_read_unless_a_manifest_is_named() {
 
     assert_eq!(read(backup.path()).contents, one_key(integers([1, 2, 7, 8], 1)));
     let source = Source::open(backup.path()).unwrap();
-    assert_sentences(&remarks(&source), &["several runs", "no finished run", "dropped its shard"]);
-    assert!(source.remarks()[0].is_warning() && !source.remarks()[1].is_warning());
+    assert_sentences(&remarks(&source), &["several runs"]);
+    assert!(source.remarks()[0].is_warning());
+    assert_sentences(&unread(&source), &["no finished run", "does not list its shard"]);
 
     let manifest = backup.path().join("20240101T000000Z.manifest");
     assert_eq!(read(&manifest).contents, one_key(integers(1..5, 1)));
-    assert_sentences(&remarks(&Source::open(&manifest).unwrap()), &[]);
+    let source = Source::open(&manifest).unwrap();
+    assert_sentences(&remarks(&source), &[]);
+    assert_sentences(&unread(&source), &["the other runs"]);
+}
+
+#[test]
+fn a_shard_is_dropped_if_only_an_older_run_lists_it() {
+    // The counter of changes tells which metadata is older, whatever the names of the runs say.
+    for (changes, reasons) in [(2, &[Reason::Dropped][..]), (0, &[])] {
+        let backup = TempDir::new().unwrap();
+        put_portable_run(backup.path(), "1", 1, &tar(&[(FIRST_TSM, values(0..5))]));
+
+        let without_shard = [writer::meta("db", &[]), writer::number_field(2, changes)].concat();
+        put(&backup.path().join("2.meta"), &writer::bytes_field(1, &without_shard));
+        put(&backup.path().join("2.manifest"), br#"{"meta": {"fileName": "2.meta"}}"#);
+
+        let entries = Source::open(backup.path()).unwrap().unread();
+        assert_eq!(entries.iter().map(|entry| entry.reason).collect::<Vec<_>>(), reasons);
+    }
+}
+
+fn read_runs(runs: &[Vec<u8>]) -> Reading {
+    let backup = TempDir::new().unwrap();
+    for (number, archive) in runs.iter().enumerate() {
+        put_portable_run(backup.path(), &number.to_string(), 1, archive);
+    }
+    read(backup.path())
+}
+
+#[test]
+fn each_run_may_have_another_part_of_one_file() {
+    let reading = read_runs(&[
+        tar(&[(FIRST_TSM, values(0..4)), (SECOND_TSM, tsm(&one_key(integers([3], 2)), 10))]),
+        tar(&[(FIRST_TOMBSTONE, tombstone(&[(1, 1)])), (FIRST_TSM, values(3..7))]),
+        tar(&[(FIRST_TSM, tsm(&one_key(integers(6..10, 3)), 10))]),
+    ]);
+
+    // The later tombstone reaches the first run, and the second file still overwrites the first.
+    let parts = [integers([0, 2], 1), integers([3], 2), integers([4, 5], 1), integers(6..10, 3)];
+    assert_eq!(reading.contents, one_key(parts.concat()));
+}
+
+#[test]
+fn large_copies_of_one_size_are_compared_to_their_end() {
+    // The two files differ only in the last key of their indexes.
+    let with_last_key = |last: &[u8]| {
+        let keys = (0..3_000).map(|key| format!("a{key:04}#!~#v").into_bytes());
+        keys.chain([last.to_vec()]).map(|key| (key, integers([1], 1))).collect::<super::Contents>()
+    };
+    let mut both = with_last_key(b"x#!~#v");
+    let old = tsm(&both, 10);
+    let new = tsm(&with_last_key(b"y#!~#v"), 10);
+    assert!(old.len() == new.len() && old.len() > 128 << 10);
+
+    let runs = [old.clone(), old, new].map(|file| tar(&[(FIRST_TSM, file)]));
+    let reading = read_runs(&runs);
+    both.extend(with_last_key(b"y#!~#v"));
+    assert_eq!((reading.contents, reading.damage), (both, Vec::new()));
+}
+
+#[test]
+fn a_run_whose_numbers_begin_again_wins() {
+    let reading = read_runs(&[
+        tar(&[("000000004-000000002.tsm", values(0..3))]),
+        tar(&[(FIRST_TSM, tsm(&one_key(integers([1], 2)), 10))]),
+    ]);
+
+    assert_eq!(
+        reading.contents,
+        one_key([integers([0], 1), integers([1], 2), integers([2], 1)].concat())
+    );
+}
+
+#[test]
+fn a_missing_archive_is_named_and_the_others_are_read() {
+    let backup = TempDir::new().unwrap();
+    let [full, partial] = two_runs();
+    put_portable_run(backup.path(), "1", 1, &full);
+    put_portable_run(backup.path(), "2", 1, &partial);
+    fs::remove_file(backup.path().join("1.s1.tar.gz")).unwrap();
+
+    assert_eq!(read(backup.path()).contents, one_key(integers(7..9, 1)));
+    assert_sentences(&unread(&Source::open(backup.path()).unwrap()), &["1.s1.tar.gz is missing"]);
 }
 
 #[test]
@@ -120,8 +203,8 @@ fn a_backup_that_cannot_be_whole_is_an_error() {
         Source::open(backup.path()).unwrap_err()
     };
 
-    let error = open_after(|backup| fs::remove_file(backup.join("1.s1.tar.gz")).unwrap());
-    assert!(matches!(error, Error::Io { .. }), "{error}");
+    let error = open_after(|backup| fs::remove_file(backup.join("1.meta")).unwrap());
+    assert!(matches!(error, Error::NoMetadata { .. }), "{error}");
 
     let error = open_after(|backup| {
         put(&backup.join("2.manifest"), br#"{"meta": {"fileName": "../2.meta"}}"#)

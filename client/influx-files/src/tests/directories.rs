@@ -3,7 +3,7 @@
 use std::{fs, path::Path, sync::atomic::AtomicBool};
 
 use super::{
-    FIRST_TSM, KEY, Reading, Server, assert_sentences, fixtures, integers, one_key, remarks, tsm,
+    FIRST_TSM, KEY, Reading, Server, assert_sentences, fixtures, integers, one_key, tsm, unread,
     writer::{self, put, wal_write},
 };
 use crate::{Directories, Error, Source};
@@ -45,7 +45,24 @@ fn a_neighbouring_path_names_the_right_one() {
             }
         }
     }
+
+    for other in ["portable", "legacy"] {
+        fs::remove_dir_all(root.join(other)).unwrap();
+    }
     check(Path::new(""), "directory");
+}
+
+#[test]
+fn of_several_backups_the_newest_is_named() {
+    let root = tempfile::tempdir().unwrap();
+    for night in 0..600 {
+        // The names of the directories have another order than the runs.
+        put(&root.path().join(format!("night-{night}/2024{night:04}T000000Z.manifest")), b"{}");
+    }
+
+    let said = Source::open(root.path()).unwrap_err().to_string();
+    let newest = format!("The newest is {},", root.path().join("night-599").display());
+    assert!(said.contains("has 600 ") && said.contains(&newest), "{said}");
 }
 
 #[test]
@@ -73,29 +90,35 @@ fn later_versions_are_refused() {
 }
 
 #[test]
-fn leftovers_and_dropped_shards_are_not_read() {
+fn leftovers_and_unknown_shards_are_not_read() {
     let server = filled_server();
     for leftover in [
         "000000002-000000001.tsm.tmp",
         "9.tmp/000000003-000000001.tsm",
         "000000004-000000001.tsm.bad",
+        "000000006-000000001.tsm.orig",
     ] {
         server.put_data(leftover, &small_tsm(9));
     }
-    for dropped in ["db/autogen/7", "db/old/8", "gone/autogen/9", "_internal/monitor/10"] {
-        put(&server.path(format!("data/{dropped}/{FIRST_TSM}")), &small_tsm(9));
+    for unknown in ["db/autogen/7", "db/old/8", "gone/autogen/9", "_internal/monitor/10"] {
+        put(&server.path(format!("data/{unknown}/{FIRST_TSM}")), &small_tsm(9));
     }
     server.put_data("000000005-000000001.tombstone", &super::tombstone(&[(0, 9)]));
     put(&server.path("data/db/_series/00/0000"), b"series");
+    put(&server.path("data/db/notes"), b"no values");
+    put(&server.path("data/db/saved"), &small_tsm(9));
 
     assert_eq!(server.read().contents, one_key(integers([1, 2], 1)));
     assert_sentences(
-        &remarks(&server.open().unwrap()),
+        &unread(&server.open().unwrap()),
         &[
-            ".tsm.bad is left out",
+            "db/saved is left out",
+            "has the name 000000004-000000001.tsm",
+            ".tsm.orig is left out",
+            "000000005-000000001.tsm is missing",
             "db/autogen/7 is left out",
-            "db/old is left out",
-            "gone is left out",
+            "db/old/8 is left out",
+            "gone/autogen/9 is left out",
         ],
     );
 }
@@ -131,7 +154,9 @@ fn a_missing_directory_is_an_error_and_an_empty_one_a_warning() {
         assert_eq!(Reading::of(&source, "db", "autogen").contents, one_key(integers([1, 2], 1)));
 
         fs::create_dir(server.path(missing)).unwrap();
-        assert!(server.open().unwrap().remarks()[0].is_warning());
+        let source = server.open().unwrap();
+        assert!(source.remarks()[0].is_warning());
+        assert_sentences(&unread(&source), &["lacks the directory"]);
     }
 }
 

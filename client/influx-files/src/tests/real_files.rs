@@ -9,7 +9,7 @@ use std::{
 use serde::Deserialize;
 
 use super::{
-    Reading, assert_sentences, fixtures, remarks, unpack,
+    Reading, assert_sentences, fixtures, remarks, unpack, unread,
     writer::{Point, Value},
 };
 use crate::{Grant, Kind, SeriesName, Source, series};
@@ -89,6 +89,7 @@ fn each_kind_of_source_has_the_values_that_influxdb_has_returned() {
         let source = Source::open(&fixtures.path().join(path)).unwrap();
         assert_eq!(source.kind(), kind);
         assert_sentences(&remarks(&source), &[]);
+        assert_sentences(&unread(&source), &[]);
 
         let mut found = read_all(&source);
         let answers: Vec<Answer> =
@@ -223,7 +224,9 @@ fn the_files_of_other_projects_have_the_expected_totals() {
         // An archive has either one source with its own name, or several.
         let (archive, directory) = set.split_once('/').unwrap_or((set, set));
         let unpacked = unpack(&read(&data.join(format!("{archive}.tar.gz"))));
-        let columns = read_all(&Source::open(&unpacked.path().join(directory)).unwrap());
+        let source = Source::open(&unpacked.path().join(directory)).unwrap();
+        assert_sentences(&unread(&source), &[]);
+        let columns = read_all(&source);
 
         let of_set = || expected.iter().filter(|totals| totals.set == set);
         for totals in of_set() {

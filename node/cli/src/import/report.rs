@@ -1,10 +1,11 @@
 //! Prints the result of an import, or why it failed.
 //!
-//! Invariant: every problem and every missing value comes with the way out.
+//! Invariants: every problem and every missing value comes with the way out. The last line, the
+//! JSON and the exit code all follow the verdict of the report.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_import::{Counts, Error, MeasurementReport, Problem, Report};
+use quorate_import::{Account, Counts, Error, MeasurementReport, Problem, Report, Verdict};
 use quorate_protocol::shell;
 use serde_json::{Value, json};
 
@@ -13,18 +14,23 @@ use crate::{
     output::Output,
     table::{Table, count, grouped, round},
     tell,
+    time::format_time,
 };
 
 pub(super) const RESUMES: &str = "the same command continues the import";
 /// Three names and four numbers do not fit into 80 columns.
 const TABLE_WIDTH: usize = 160;
+/// The width of the two columns with times.
+const TIMES_WIDTH: usize = 64;
 
-/// Prints the counts by measurement, and their sum.
+/// Prints the counts by measurement, and their sum. `shows_times` adds the first and the last time
+/// of each measurement, by which a user recognises a database that has only an id.
 pub(super) fn print(
     report: &Report,
     source: &str,
     took: Duration,
     is_dry_run: bool,
+    shows_times: bool,
     json: bool,
 ) -> Result<(), Fail> {
     let mut out = Output::new();
@@ -33,7 +39,10 @@ pub(super) fn print(
 
     if json {
         let measurements: Vec<Value> = report.measurements.iter().map(describe).collect();
-        let head = json!({ "seconds": round(seconds, 3), "measurements": measurements, "obstacles": report.obstacles });
+        let mut head = json!({ "seconds": round(seconds, 3), "measurements": measurements, "obstacles": report.obstacles });
+        if let Some(account) = &report.account {
+            head["account"] = describe_account(account, report.verdict(), is_dry_run);
+        }
         out.json(&with_counts(head, &total))?;
         return out.flush();
     }
@@ -53,18 +62,29 @@ pub(super) fn print(
     }
 
     if !report.measurements.is_empty() {
-        out.table(&table(report))?;
+        out.table(&table(report, shows_times))?;
     }
 
     let influx = values(total.influx);
     let copied = values(total.copied);
-    out.line(&match total.missing {
-        missing if is_dry_run => {
-            format!("dry run: {source} has {influx}, of which {} would be new here; nothing was changed", grouped(missing))
+    let others = if total.copied < total.influx {
+        " (the others were here already, or were computed here)"
+    } else {
+        ""
+    };
+    let new = grouped(total.missing);
+    out.line(&match report.verdict() {
+        Verdict::Incomplete if is_dry_run && report.account.as_ref().is_some_and(|account| !account.left_out.is_empty()) => {
+            format!("dry run: the files that can be read have {influx}, of which {new} would be new here; nothing was changed")
         }
-        0 if report.obstacles.is_empty() => {
-            let others = if total.copied < total.influx { " (the others were here already, or were computed here)" } else { "" };
+        _ if is_dry_run => {
+            format!("dry run: {source} has {influx}, of which {new} would be new here; nothing was changed")
+        }
+        Verdict::Complete | Verdict::CompleteWithinRetention => {
             format!("copied {copied} in {seconds:.1} s{others}; Quorate has all {influx} of {source}")
+        }
+        Verdict::Selection => {
+            format!("copied {copied} in {seconds:.1} s{others}; Quorate has all {influx} that were selected, but keep the files for the rest")
         }
         _ => format!("copied {copied} in {seconds:.1} s"),
     })?;
@@ -96,21 +116,51 @@ fn values(number: u64) -> String {
     count(usize::try_from(number).unwrap_or(usize::MAX), "value", "values")
 }
 
-fn table(report: &Report) -> Table {
-    let header =
-        ["database", "policy", "measurement", ">influxdb", ">quorate", ">missing", ">copied"];
-    let mut table = Table::new(&header).with_max_width(TABLE_WIDTH);
-    for MeasurementReport { database, policy, measurement, counts, .. } in &report.measurements {
-        let numbers = [counts.influx, counts.quorate, counts.missing, counts.copied].map(grouped);
-        table.row([database, policy, measurement].into_iter().chain(&numbers));
+fn table(report: &Report, shows_times: bool) -> Table {
+    let mut header =
+        vec!["database", "policy", "measurement", ">influxdb", ">quorate", ">missing", ">copied"];
+    let mut width = TABLE_WIDTH;
+    if shows_times {
+        header.extend(["first", "last"]);
+        width += TIMES_WIDTH;
+    }
+
+    let mut table = Table::new(&header).with_max_width(width);
+    for MeasurementReport { database, policy, measurement, counts, times, .. } in
+        &report.measurements
+    {
+        let mut cells =
+            [counts.influx, counts.quorate, counts.missing, counts.copied].map(grouped).to_vec();
+        if let Some(times) = times.as_ref().filter(|_| shows_times) {
+            cells.extend([*times.start(), *times.end()].map(format_time));
+        }
+        table.row([database, policy, measurement].into_iter().chain(&cells));
     }
     table
 }
 
 fn describe(report: &MeasurementReport) -> Value {
-    let MeasurementReport { database, policy, measurement, counts, .. } = report;
-    let names = json!({ "database": database, "policy": policy, "measurement": measurement });
+    let MeasurementReport { database, policy, measurement, counts, times, .. } = report;
+    let mut names = json!({ "database": database, "policy": policy, "measurement": measurement });
+    if let Some(times) = times {
+        names["first"] = format_time(*times.start()).into();
+        names["last"] = format_time(*times.end()).into();
+    }
     with_counts(names, counts)
+}
+
+fn describe_account(account: &Account, verdict: Verdict, is_dry_run: bool) -> Value {
+    let Account { dropped, not_selected, accepted, left_out, .. } = account;
+    let name = match verdict {
+        Verdict::Complete => "complete",
+        Verdict::CompleteWithinRetention => "complete_within_retention",
+        Verdict::Selection => "selection",
+        _ => "incomplete",
+    };
+    json!({
+        "verdict": name, "removable": verdict == Verdict::Complete && !is_dry_run, "dropped": dropped,
+        "not_selected": not_selected, "accepted": accepted, "left_out": left_out,
+    })
 }
 
 fn with_counts(mut object: Value, counts: &Counts) -> Value {
@@ -139,11 +189,9 @@ pub(super) fn verdict(report: &Report) -> Result<(), Fail> {
             ));
         }
     }
-    for obstacle in &report.obstacles {
-        tell(obstacle);
-    }
+    tell_obstacles(report);
     match report.total().missing {
-        0 if report.obstacles.is_empty() => Ok(()),
+        _ if report.verdict() != Verdict::Incomplete => Ok(()),
         0 => Err(Fail::failed("the copy may be incomplete")),
         missing => Err(Fail::failed(format!("the copy lacks {}", values(missing)))),
     }
@@ -159,13 +207,22 @@ pub(super) fn forecast(report: &Report) -> Result<(), Fail> {
             ));
         }
     }
-    for obstacle in &report.obstacles {
-        tell(obstacle);
-    }
-    if report.obstacles.is_empty() && report.total().refusal.is_none() {
+    tell_obstacles(report);
+    if report.verdict() != Verdict::Incomplete {
         return Ok(());
     }
     Err(Fail::failed("the import would not be complete"))
+}
+
+fn tell_obstacles(report: &Report) {
+    for obstacle in &report.obstacles {
+        tell(obstacle);
+    }
+    if report.account.as_ref().is_some_and(|account| account.has_remains) {
+        tell(
+            "note: if the files that InfluxDB does not show either are old remains, --accept-remains accepts that they are left out",
+        );
+    }
 }
 
 /// Prints the result of `--schema-only`.

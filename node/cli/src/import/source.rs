@@ -30,6 +30,10 @@ pub(super) struct SourceArgs {
     /// The directory with the WAL, if it is elsewhere [default: PATH/wal]
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
+    /// Also import the shards that no metadata knows, as after the loss of meta.db or from the
+    /// directory engine of InfluxDB 2; dropped data can return
+    #[arg(long)]
+    pub(super) recover_shards: bool,
     /// The user of InfluxDB; INFLUX_PASSWORD has the password, or INFLUX_PASSWORD_FILE names its
     /// file
     #[arg(long, env = "INFLUX_USERNAME", value_name = "NAME")]
@@ -57,6 +61,11 @@ impl SourceArgs {
                     "--meta-dir, --data-dir and --wal-dir name InfluxDB's files, and cannot be used with a URL",
                 ));
             }
+            if self.recover_shards {
+                return Err(Fail::usage(
+                    "--recover-shards reads InfluxDB's files, and cannot be used with a URL",
+                ));
+            }
             let influx = Influx::new(url, self.ca.as_deref()).map_err(Fail::usage)?;
             let password = secret::from_env(PASSWORD_VARIABLE)?;
             return Ok(Source::Server(Box::new(
@@ -70,11 +79,17 @@ impl SourceArgs {
         let files = if names_directories {
             let directory =
                 |named: &Option<PathBuf>, usual| named.clone().unwrap_or(root.join(usual));
-            InfluxFiles::open_directories(
-                directory(&self.meta_dir, "meta"),
-                directory(&self.data_dir, "data"),
-                directory(&self.wal_dir, "wal"),
-            )
+            let meta = directory(&self.meta_dir, "meta");
+            let data = directory(&self.data_dir, "data");
+            let wal = directory(&self.wal_dir, "wal");
+
+            if self.recover_shards {
+                InfluxFiles::recover_directories(meta, data, wal)
+            } else {
+                InfluxFiles::open_directories(meta, data, wal)
+            }
+        } else if self.recover_shards {
+            InfluxFiles::recover(root)
         } else {
             InfluxFiles::open(root)
         };
@@ -88,6 +103,9 @@ fn explain(error: Error) -> Fail {
     match &error {
         Error::Files(FileError::MissingDirectory { role, .. }) => {
             Fail::failed(format!("{error}. The flag for that is --{role}-dir"))
+        }
+        Error::Files(FileError::NoMetadata { path }) if path.ends_with("meta.db") => {
+            Fail::failed(format!("{error}. If it is elsewhere, name its directory with --meta-dir"))
         }
         Error::Files(FileError::Unrecognised { path, instead: None }) if path.is_file() => {
             Fail::foreign(path).unwrap_or_else(|| Fail::failed(&error))

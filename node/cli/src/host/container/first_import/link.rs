@@ -60,10 +60,6 @@ pub(super) struct Listing {
     /// The last write, in seconds since the Unix epoch.
     pub(super) modified_s: u64,
     pub(super) accounts: Accounts,
-    /// The signs that directories are missing or mounted elsewhere.
-    pub(super) gaps: Vec<String>,
-    /// Whether there is a file with values that InfluxDB has set aside.
-    pub(super) has_unread_files: bool,
 }
 
 /// The kinds of users that InfluxDB has.

@@ -14,7 +14,7 @@ use std::{
 
 use quorate_client::{Client, Env};
 use quorate_import::{Error, Event, Import, ImportOptions, InfluxFiles, MixedTypes};
-use quorate_influx_files::{Error as FileError, Meta, Remark, Source};
+use quorate_influx_files::{Error as FileError, Meta, Source};
 use quorate_memory::MutexExt;
 use quorate_transport::local_node::LocalNode;
 use rustix::process::geteuid;
@@ -132,15 +132,12 @@ async fn is_running_for_owner(host: &Host, directories: &InfluxDirectories) -> b
 
 fn listing(source: &Source) -> Listing {
     let modified = source.last_modified().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let warnings = source.remarks().iter().filter(|remark| remark.is_warning());
     Listing {
         value_bytes: source.value_bytes(),
         disk_bytes: source.disk_bytes(),
         digest: source.digest(),
         modified_s: modified.unwrap_or_default().as_secs(),
         accounts: accounts(source.meta()),
-        gaps: warnings.map(Remark::to_string).collect(),
-        has_unread_files: source.remarks().iter().any(Remark::may_hide_values),
     }
 }
 

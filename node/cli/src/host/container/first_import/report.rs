@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use quorate_import::{MeasurementReport, Report};
+use quorate_import::{MeasurementReport, Report, Verdict};
 
 use super::{
     files::InfluxDirectories,
@@ -17,8 +17,7 @@ use crate::table::{bytes, grouped, printable_lines};
 pub(super) fn outcome(files: Listing, counts: &Report, remarks: &[String]) -> Outcome {
     let total = counts.total();
     let values = total.influx.saturating_sub(total.missing);
-    let mut losses = losses(counts);
-    losses.extend(files.gaps.iter().cloned());
+    let losses = losses(counts);
 
     let mut report = format!(
         "The first start of this container has imported InfluxDB's files. Values copied: {}.\n",
@@ -44,7 +43,9 @@ pub(super) fn outcome(files: Listing, counts: &Report, remarks: &[String]) -> Ou
         }
     }
 
-    Outcome { files, values, expired: total.expired, is_complete: losses.is_empty(), report }
+    let is_complete =
+        matches!(counts.verdict(), Verdict::Complete | Verdict::CompleteWithinRetention);
+    Outcome { files, values, expired: total.expired, is_complete, report }
 }
 
 fn losses(report: &Report) -> Vec<String> {
@@ -98,10 +99,6 @@ pub(super) fn last_lines(
     );
     let advice = if !outcome.is_complete {
         format!("warning: {files}. Keep them, because they have values that could not be copied")
-    } else if outcome.files.has_unread_files {
-        format!(
-            "note: {files}. Keep the files that the report names as left out, if you may want to recover their values"
-        )
     } else if outcome.expired > 0 {
         format!(
             "note: {files}. They have the only copy of the values that are past their retention ({})",

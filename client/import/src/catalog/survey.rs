@@ -18,18 +18,15 @@ use quorate_protocol::growth::MOST_SERIES;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    Files, check_stop,
-    extent::Piece,
-    series::{Columns, count_column, series_id},
-};
+use super::{Tags, is_excluded, note_tag};
 use crate::{
-    catalog::{Tags, is_excluded, note_tag},
     checkpoints::Checkpoints,
+    columns::{Columns, count_column, series_id},
     error::Error,
+    extent::{PIECE_VALUES, Piece},
+    files::{Files, check_stop},
+    names::fix_measurement_bytes,
     options::{Event, ImportOptions},
-    plan::fix_measurement_bytes,
-    portions::PORTION_VALUES,
 };
 
 /// The maximum number of damaged places that are listed by name.
@@ -126,7 +123,7 @@ async fn read_stage(
 
 impl Stage {
     /// Decodes whole series from the key `first` on, until the stage's cost reaches
-    /// `PORTION_VALUES` or the set ends.
+    /// `PIECE_VALUES` or the set ends.
     fn read(
         open: &Arc<OpenSet>,
         first: &[u8],
@@ -151,7 +148,7 @@ impl Stage {
             // Only the first column of a series comes with a name. `read_series` takes the other
             // columns itself, so they get here only if the measurement is excluded.
             let Some(name) = name else { continue };
-            if stage.cost >= PORTION_VALUES {
+            if stage.cost >= PIECE_VALUES {
                 stage.next = Some(column.key().to_vec());
                 break;
             }

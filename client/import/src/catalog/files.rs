@@ -18,14 +18,15 @@ use quorate_influx_files::{self as format, Kind, ShardSet};
 use quorate_protocol::{cold::ColdSort, growth::MOST_SERIES, schema::FieldType};
 
 use super::{
-    Files,
-    extent::{Extent, Extents},
+    Database, Fields, Measurement, Origin, Policy, Tags, choose_databases, merge_tags, policy_spec,
     survey::{MAX_NAMED_DAMAGE, Stage, survey},
+    warn_of_write_limits,
 };
 use crate::{
-    catalog::{self, Database, Fields, Measurement, Origin, Policy, Tags},
     checkpoints::Checkpoints,
     error::Error,
+    extent::{Extent, Extents},
+    files::Files,
     options::{Event, ImportOptions, Phase},
     tasks::Pool,
 };
@@ -82,7 +83,7 @@ pub(crate) async fn read(
 
     let all = &files.meta().databases;
     let known = all.iter().map(|database| database.name.clone()).collect();
-    let names = catalog::choose_databases(known, options)?;
+    let names = choose_databases(known, options)?;
     let chosen: Vec<_> = all.iter().filter(|database| names.contains(&database.name)).collect();
     if chosen.is_empty() {
         options.emit(Event::Warning("these files have no database to copy"));
@@ -206,7 +207,7 @@ impl Collector<'_> {
                         collected.series += 1;
                     }
                 }
-                catalog::merge_tags(&mut collected.tags, surveyed.tags);
+                merge_tags(&mut collected.tags, surveyed.tags);
 
                 let extent = Extent {
                     files: Arc::clone(self.files),
@@ -221,14 +222,14 @@ impl Collector<'_> {
 
     /// Builds a policy from the surveys of its sets, and resets the collector for the next policy.
     fn policy(&mut self, database: &mut Database, policy: &format::Policy) -> Policy {
-        let spec = catalog::policy_spec(
+        let spec = policy_spec(
             policy.name.clone(),
             policy.retention_ns,
             policy.group_duration_ns,
             policy.replication,
         );
         if let Some(limits) = write_limits(policy) {
-            catalog::warn_of_write_limits(self.options, &database.name, &policy.name, &limits);
+            warn_of_write_limits(self.options, &database.name, &policy.name, &limits);
         }
 
         self.series.clear();

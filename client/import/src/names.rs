@@ -15,15 +15,15 @@ use quorate_protocol::{name, restore::RESTORING};
 const TRUNCATED_NAME_BYTES: usize = name::MAX_BYTES - 8;
 
 /// The names that are already in use in one scope, such as the fields of one measurement.
-pub(super) struct Names(HashSet<Vec<u8>>);
+pub(crate) struct Names(HashSet<Vec<u8>>);
 
 impl Names {
-    pub(super) fn new<'a>(taken: impl Iterator<Item = &'a [u8]>) -> Self {
+    pub(crate) fn new<'a>(taken: impl Iterator<Item = &'a [u8]>) -> Self {
         Self(taken.map(<[u8]>::to_vec).collect())
     }
 
     /// Appends `_` to `name` until it is unique, and then records and returns it.
-    pub(super) fn unused(&mut self, mut name: String) -> String {
+    pub(crate) fn unused(&mut self, mut name: String) -> String {
         while !self.0.insert(name.clone().into_bytes()) {
             name.push('_');
         }
@@ -33,7 +33,7 @@ impl Names {
 
 /// Turns the name of a database or retention policy into one that Quorate allows. Forbidden
 /// characters become `_`, and an overlong name is shortened.
-pub(super) fn fix_label(name: &str) -> String {
+pub(crate) fn fix_label(name: &str) -> String {
     let fix = |c: char| if name::is_printable(c) && !"/\\".contains(c) { c } else { '_' };
     let mut fixed =
         name.chars().map(fix).collect::<String>().replace(RESTORING, &RESTORING.replace('@', "_"));
@@ -45,7 +45,7 @@ pub(super) fn fix_label(name: &str) -> String {
     if fixed.is_empty() { "_".to_owned() } else { fixed }
 }
 
-pub(super) fn fix_measurement(name: &str) -> String {
+pub(crate) fn fix_measurement(name: &str) -> String {
     // Only ASCII is replaced, so the result is UTF-8.
     String::from_utf8_lossy(&fix_measurement_bytes(name.as_bytes())).into_owned()
 }
@@ -54,7 +54,7 @@ pub(crate) fn fix_measurement_bytes(name: &[u8]) -> Vec<u8> {
     fix(name, b"#\t\0", b"")
 }
 
-pub(super) fn fix_field(name: &str) -> String {
+pub(crate) fn fix_field(name: &str) -> String {
     String::from_utf8_lossy(&fix(name.as_bytes(), b"\t\0", b",= ")).into_owned()
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn fix_tag(name: &[u8]) -> Vec<u8> {
 /// Puts the bytes of `original` that are not UTF-8 back into a name that was planned for its lossy
 /// text. Planning only replaces ASCII characters and appends a suffix, so the replacement
 /// characters are still in their places.
-pub(super) fn with_bytes_of(original: &[u8], planned: &str) -> Bytes {
+pub(crate) fn with_bytes_of(original: &[u8], planned: &str) -> Bytes {
     let mut name = Vec::new();
     let mut rest = planned.as_bytes();
     for chunk in original.utf8_chunks().filter(|chunk| !chunk.invalid().is_empty()) {

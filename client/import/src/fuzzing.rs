@@ -9,8 +9,11 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use quorate_protocol::schema::FieldType::{Boolean, Float, Integer, String as Text, Unsigned};
 
-use super::{address::Address, answer::Answer};
-use crate::{error::Error, reader::key};
+use crate::{
+    error::Error,
+    influx::{Answer, address::Address},
+    reader::key,
+};
 
 /// Reads an answer that arrives in these pieces, and passes each row to `each`.
 ///

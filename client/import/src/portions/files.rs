@@ -1,84 +1,34 @@
-//! Records where the values of a measurement are in InfluxDB's files, and how many there are.
-//!
-//! The *survey* has decoded the files once, and has divided each measurement into *pieces* of whole
-//! series, each with its counts. A *table* is the measurement as the import has planned it, and a
-//! *column* is one field of one series.
+//! Counts the values that a *table*, which is a measurement as the import has planned it, has in
+//! an *extent*, which is that measurement in one set of InfluxDB's shards. A *column* is one field
+//! of one series.
 //!
 //! Invariant: the counts of the survey are used wherever they suffice. A piece is decoded again
 //! only if a time range covers just some of its values.
 
 use std::sync::{Arc, atomic::AtomicBool};
 
-use bytes::Bytes;
-use quorate_influx_files::{Block, Column, ShardSet};
-use serde::{Deserialize, Serialize};
+use quorate_influx_files::{Block, Column};
 
-use super::{
-    Files, check_stop,
-    series::{Columns, FieldCount, count_column, series_id},
-};
+use super::{Portion, Selection, Share, Tally};
 use crate::{
+    columns::{FieldCount, count_column, series_id},
     error::Error,
-    plan::{Table, fix_measurement_bytes},
-    portions::{self, PORTION_VALUES, Portion, Selection, Share, Tally},
+    extent::{Extent, PIECE_VALUES, Piece},
+    files::check_stop,
+    ids,
+    names::fix_measurement_bytes,
+    plan::Table,
     span::Span,
 };
-
-/// The values of one measurement in all shards of a policy.
-#[derive(Debug, Default)]
-pub(crate) struct Extents {
-    /// The extents are in order of time, and do not overlap.
-    pub(super) all: Vec<Arc<Extent>>,
-    /// The number of series. It is exact up to the limit that decides whether shard groups may
-    /// grow.
-    pub(crate) series: usize,
-}
-
-/// The values of one measurement in one set of shards.
-#[derive(Debug)]
-pub(crate) struct Extent {
-    pub(crate) files: Arc<Files>,
-    pub(super) set: ShardSet,
-    /// The measurement's name in InfluxDB.
-    pub(super) measurement: Bytes,
-    pub(super) pieces: Vec<Piece>,
-}
-
-/// A range of keys that has whole series of one measurement, and no others.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Piece {
-    pub(super) first: Box<[u8]>,
-    pub(super) last: Box<[u8]>,
-    /// The counts are sorted by field and type.
-    pub(super) counts: Vec<FieldCount>,
-}
 
 /// A slice of an extent that is copied as one unit. An interruption loses at most one step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Step {
     /// The position of its piece.
-    pub(super) piece: usize,
+    pub(crate) piece: usize,
     pub(crate) span: Span,
     /// A hash that changes if any value of its piece changes.
     pub(crate) fingerprint: u64,
-}
-
-impl Extents {
-    /// The times at which the measurement may have points.
-    pub(crate) fn spans(&self, within: Span) -> Vec<Span> {
-        let clip = |extent: &Arc<Extent>| {
-            let times = extent.set.times();
-            within.clip(*times.start(), *times.end())
-        };
-        self.all.iter().filter_map(clip).collect()
-    }
-
-    /// Returns the extent that contains `span`, which must lie within one of the
-    /// [spans](Self::spans).
-    pub(crate) fn at(&self, span: Span) -> Option<&Arc<Extent>> {
-        let position = self.all.partition_point(|extent| *extent.set.times().end() < span.first);
-        self.all.get(position)
-    }
 }
 
 impl Extent {
@@ -157,7 +107,7 @@ impl Extent {
             let mut tally = Tally::new();
             let mut block = Block::default();
             let mut add = |column: &mut Column, series| {
-                let id = portions::column(series, column.field());
+                let id = ids::column(series, column.field());
                 while share.has(id) && column.next_block(&mut block)? {
                     *tally.entry(id).or_default() += block.times.len() as u64;
                 }
@@ -214,7 +164,7 @@ impl Extent {
 
             // A piece ends after the series that fills it. So it is large, and must be divided by
             // time, only if a single series is dense.
-            let slices = Span { first, last }.divide(values.div_ceil(2 * PORTION_VALUES));
+            let slices = Span { first, last }.divide(values.div_ceil(2 * PIECE_VALUES));
             let wanted = slices.filter(|slice| slice.clip(span.first, span.last).is_some());
             steps.extend(wanted.map(|span| Step { piece: position, span, fingerprint }));
         }
@@ -271,12 +221,6 @@ impl Extent {
             }
         }
         Ok(())
-    }
-
-    /// The columns of a piece. This blocks.
-    pub(super) fn open(&self, piece: &Piece, stop: &AtomicBool) -> Result<Columns, Error> {
-        let open = self.files.open(&self.set, stop)?;
-        Ok(Columns::new(&open, &piece.first, Some(&piece.last))?)
     }
 }
 

@@ -11,11 +11,10 @@ use quorate_protocol::{point::key::series_key, schema::FieldType};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::check_stop;
-use crate::{plan::fix_tag, portions};
+use crate::{files::check_stop, ids, names::fix_tag};
 
 /// The columns in a range of keys. A *column* is one field of one series.
-pub(super) struct Columns {
+pub(crate) struct Columns {
     keys: Keys,
     /// The last key of the range, if it has an end.
     last: Option<Box<[u8]>>,
@@ -26,7 +25,7 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    pub(super) fn new(
+    pub(crate) fn new(
         open: &Arc<OpenSet>,
         first: &[u8],
         last: Option<&[u8]>,
@@ -36,7 +35,7 @@ impl Columns {
     }
 
     /// The next column, with the name of its series if that differs from the one before.
-    pub(super) fn next(&mut self) -> Result<Option<(Column, Option<SeriesName>)>, FileError> {
+    pub(crate) fn next(&mut self) -> Result<Option<(Column, Option<SeriesName>)>, FileError> {
         let Some(column) = self.take()? else { return Ok(None) };
         if column.series() == self.series {
             return Ok(Some((column, None)));
@@ -48,7 +47,7 @@ impl Columns {
     }
 
     /// The next column, unless it belongs to another series.
-    pub(super) fn next_of_series(&mut self) -> Result<Option<Column>, FileError> {
+    pub(crate) fn next_of_series(&mut self) -> Result<Option<Column>, FileError> {
         self.returned = self.take()?;
         Ok(self.returned.take_if(|column| column.series() == self.series))
     }
@@ -64,19 +63,19 @@ impl Columns {
 
 /// Statistics of the values of one type that a field has in some series.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct FieldCount {
+pub(crate) struct FieldCount {
     /// The field's name in InfluxDB.
-    pub(super) field: Arc<[u8]>,
-    pub(super) kind: FieldType,
+    pub(crate) field: Arc<[u8]>,
+    pub(crate) kind: FieldType,
     /// The number of series that have such values.
-    pub(super) columns: u32,
-    pub(super) values: u64,
-    pub(super) first: i64,
-    pub(super) last: i64,
-    /// A checksum of the counts; see [`portions::Portion::census`].
-    pub(super) census: u64,
+    pub(crate) columns: u32,
+    pub(crate) values: u64,
+    pub(crate) first: i64,
+    pub(crate) last: i64,
+    /// A checksum of the counts: the wrapping sum of the id of each value's column.
+    pub(crate) census: u64,
     /// The sum of a hash of each value, with its series, field and time.
-    pub(super) fingerprint: u64,
+    pub(crate) fingerprint: u64,
 }
 
 impl FieldCount {
@@ -91,7 +90,7 @@ impl FieldCount {
 
     /// Adds this count to the entry for the same field and type in a sorted list, or inserts it
     /// there.
-    pub(super) fn merge_into(self, counts: &mut Vec<Self>) {
+    pub(crate) fn merge_into(self, counts: &mut Vec<Self>) {
         let key = (&self.field, self.kind);
         match counts.binary_search_by(|count| (&count.field, count.kind).cmp(&key)) {
             Ok(position) => counts[position].add(&self),
@@ -101,7 +100,7 @@ impl FieldCount {
 }
 
 /// Identifies the series that these tags get in a measurement of Quorate.
-pub(super) fn series_id(measurement: &[u8], tags: &[(Vec<u8>, Vec<u8>)]) -> u64 {
+pub(crate) fn series_id(measurement: &[u8], tags: &[(Vec<u8>, Vec<u8>)]) -> u64 {
     let key = series_key(measurement, tags).or_else(|_| {
         let fixed: Vec<_> =
             tags.iter().map(|(key, value)| (fix_tag(key), fix_tag(value))).collect();
@@ -109,18 +108,18 @@ pub(super) fn series_id(measurement: &[u8], tags: &[(Vec<u8>, Vec<u8>)]) -> u64 
     });
     // The cluster cannot store a series with an invalid key, so all such series count as one
     // missing series.
-    portions::series(&key.unwrap_or_default())
+    ids::series(&key.unwrap_or_default())
 }
 
 /// Reads a column to its end, and returns a count for each type that it has.
-pub(super) fn count_column(
+pub(crate) fn count_column(
     column: &mut Column,
     series: u64,
     block: &mut Block,
     stop: &AtomicBool,
 ) -> Result<Vec<FieldCount>, FileError> {
     let field: Arc<[u8]> = column.field().into();
-    let id = portions::column(series, &field);
+    let id = ids::column(series, &field);
     let mut counts = Vec::new();
 
     while column.next_block(block)? {

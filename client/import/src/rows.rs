@@ -10,12 +10,10 @@ use bytes::Bytes;
 use quorate_influx_files::{Block, Column, Error as FileError, Values};
 use quorate_protocol::point::Value;
 
-use super::{
-    check_stop,
-    extent::{Extent, Step},
-    series::Columns,
+use crate::{
+    columns::Columns, error::Error, extent::Extent, files::check_stop, filling::Filling,
+    plan::Table, portions::files::Step, span::Span,
 };
-use crate::{error::Error, filling::Filling, plan::Table, span::Span};
 
 /// The maximum number of fields that are joined into one row.
 const MAX_JOINED_FIELDS: usize = 128;
@@ -74,18 +72,28 @@ impl Rows {
         let files = Arc::clone(&self.extent.files);
         let work = move |stop: &AtomicBool| {
             let mut filling = Filling::default();
-            while !filling.is_full() {
-                if self.cursors.is_empty() {
-                    if !self.begin_columns(stop)? {
-                        return Ok((filling, None));
-                    }
-                    filling.end_series();
-                }
-                self.push_row(&mut filling)?;
-            }
-            Ok((filling, Some(self)))
+            let has_more = self.add_to(&mut filling, stop)?;
+            Ok((filling, has_more.then_some(self)))
         };
         files.read(work).await
+    }
+
+    /// Adds rows to a batch until it is full, and returns whether there may be more. This blocks.
+    pub(crate) fn add_to(
+        &mut self,
+        filling: &mut Filling,
+        stop: &AtomicBool,
+    ) -> Result<bool, Error> {
+        while !filling.is_full() {
+            if self.cursors.is_empty() {
+                if !self.begin_columns(stop)? {
+                    return Ok(false);
+                }
+                filling.end_series();
+            }
+            self.push_row(filling)?;
+        }
+        Ok(true)
     }
 
     /// Takes the next columns of one series that have values. Returns false if there are none.

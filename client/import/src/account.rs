@@ -1,0 +1,86 @@
+//! Completes the account of an import of files. The reader of the files names each file and shard
+//! that it does not read, and this module decides what that means under the import's options.
+//!
+//! Invariant: a file or shard is left out unless the metadata proves that it was dropped, its times
+//! are past their retention, or an option of the user excludes it.
+
+use quorate_influx_files::{PolicyName, Reason, Unread};
+
+use crate::{
+    files::Files, options::ImportOptions, plan::Plan, report::Account, span::Span, tasks::Sides,
+};
+
+/// Each class names at most this many entries, and counts the rest.
+const MAX_NAMED_ENTRIES: usize = 100;
+
+/// Classifies all that the import does not copy from these files. `damage` has the places that the
+/// survey could not read.
+pub(crate) fn settle(sides: &Sides, files: &Files, plan: &Plan, damage: Vec<String>) -> Account {
+    let options = &sides.options;
+    let mut account = Account { not_selected: restrictions(files, options), ..Account::default() };
+    let mut has_remains = false;
+
+    for entry in files.source.unread() {
+        let times = options.span.clip(*entry.times.start(), *entry.times.end());
+        let is_wanted = times.is_some()
+            && entry.owner.as_ref().is_none_or(|owner| options.selects(&owner.database));
+
+        let class = match entry.reason {
+            Reason::Dropped if is_wanted => &mut account.dropped,
+            Reason::Dropped => continue,
+            _ if !is_wanted => &mut account.not_selected,
+            Reason::OtherRun => &mut account.not_selected,
+            Reason::Missing if is_expired(sides, plan, &entry) => &mut account.dropped,
+            Reason::Remains if options.accepts_remains => &mut account.accepted,
+            Reason::Remains | Reason::Missing => {
+                has_remains |= entry.reason == Reason::Remains;
+                &mut account.left_out
+            }
+        };
+        class.push(entry.to_string());
+    }
+
+    let Account { dropped, not_selected, accepted, left_out, .. } = &mut account;
+    for class in [dropped, not_selected, accepted, left_out] {
+        if class.len() > MAX_NAMED_ENTRIES {
+            let unnamed = class.split_off(MAX_NAMED_ENTRIES).len();
+            class.push(format!("further files and shards of this kind are not listed ({unnamed})"));
+        }
+    }
+
+    account.left_out.extend(damage);
+    account.has_remains = has_remains;
+    account
+}
+
+/// Describes each option that excludes a part of the files.
+fn restrictions(files: &Files, options: &ImportOptions) -> Vec<String> {
+    let mut restrictions = Vec::new();
+
+    let by_default = ImportOptions::default();
+    for database in &files.meta().databases {
+        if by_default.selects(&database.name) && !options.selects(&database.name) {
+            restrictions.push(format!("the database {:?}", database.name));
+        }
+    }
+    restrictions.extend(options.excluded.iter().map(|name| format!("the measurement {name:?}")));
+
+    if options.span.first > Span::ALL.first {
+        restrictions.push("the times before --from".to_owned());
+    }
+    if options.span.last < Span::ALL.last {
+        restrictions.push("the times from --to on".to_owned());
+    }
+    restrictions
+}
+
+/// Whether the cluster would keep none of the values that a shard may have had.
+fn is_expired(sides: &Sides, plan: &Plan, entry: &Unread) -> bool {
+    let Some(PolicyName { database, policy }) = &entry.owner else { return false };
+    let Some(schema) = plan.schemas.iter().find(|schema| schema.source == *database) else {
+        return false;
+    };
+
+    let planned = schema.policies.iter().find(|planned| planned.source == *policy);
+    planned.is_some_and(|planned| *entry.times.end() < sides.horizon(planned.retention))
+}

@@ -1,0 +1,28 @@
+//! Tests that the top-level modules of this crate depend on each other in one direction only.
+//!
+//! Invariant: a module imports only modules that stand after it in [`ORDER`].
+
+#[path = "../../../tests/layers.rs"]
+mod check;
+
+/// The modules from top to bottom, one layer on each line.
+#[rustfmt::skip]
+const ORDER: &[&str] = &[
+    "fuzzing", "import",
+    "recompute", "switch", "queries", "users", "passwords", "gateway_check", "listeners",
+    "transfer", "account",
+    "copy", "compare", "groups",
+    "precedence", "bundle", "rows", "filling",
+    "portions", "create", "dry_run",
+    "plan",
+    "catalog",
+    "extent", "columns", "reader",
+    "tasks",
+    "source", "files", "influx", "state", "checkpoints",
+    "options", "report", "error", "names", "quoting", "ids", "span",
+];
+
+#[test]
+fn modules_import_only_the_modules_below_them() {
+    check::assert_order(ORDER, &[]);
+}

@@ -1,0 +1,12 @@
+//! Puts InfluxDB's names into statements of InfluxQL, and into messages.
+
+/// Quotes a name as an identifier of InfluxQL.
+pub(crate) fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+}
+
+/// Returns the name as text, if a statement can contain it. InfluxDB's parser replaces carriage
+/// returns and bytes that are not UTF-8, and stops at a zero byte.
+pub(crate) fn as_queryable(name: &[u8]) -> Option<&str> {
+    std::str::from_utf8(name).ok().filter(|name| !name.contains(['\r', '\0']))
+}
