@@ -9,7 +9,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     dice::Dice,
     limit::{simulated, soak},
-    ql::{put, ql},
+    ql::{put, ql, try_ql},
 };
 
 const HOUR: i64 = 3_600;
@@ -18,6 +18,9 @@ const DAY: i64 = 24 * HOUR;
 const NEW_YEAR: i64 = 1_704_067_200;
 /// The days of the year before each month, and one month of 2023 before those.
 const MONTHS: [i64; 8] = [-31, 0, 31, 60, 91, 121, 152, 182];
+
+/// The time of a result that `fill(previous)` finds before the range.
+const BEFORE: i64 = 0;
 
 /// A name, the seconds by which the clock is ahead of UTC in winter, and when it is set forward by
 /// an hour.
@@ -100,6 +103,10 @@ struct Call {
     condition: Option<Condition>,
     /// In months if the windows are, and otherwise in hours.
     offset: i64,
+    /// Whether the call has `IGNORING host`.
+    ignores_host: bool,
+    /// Set if the call has `fill(previous)`: the hours that it looks before the range.
+    fill: Option<i64>,
 }
 
 impl Call {
@@ -108,11 +115,19 @@ impl Call {
             Windows::Months => &[0, 1, -1],
             _ => &[0, 0, 168, 24, 5, -48],
         };
+        let offset = dice.one(offsets).unwrap();
+        let fills: &[Option<i64>] = match windows {
+            Windows::None => &[None],
+            Windows::Months if offset != 0 => &[None, Some(0)],
+            _ => &[None, None, None, Some(0), Some(20), Some(200)],
+        };
         Self {
             function: dice.one(functions).unwrap(),
             other_measurement: dice.below(3) == 0,
             condition: dice.one(&CONDITIONS).filter(|_| dice.below(2) == 0),
-            offset: dice.one(offsets).unwrap(),
+            offset,
+            ignores_host: dice.below(4) == 0,
+            fill: dice.one(fills).unwrap(),
         }
     }
 
@@ -122,7 +137,13 @@ impl Call {
         let unit = if windows == Windows::Months { "mo" } else { "h" };
         let offset = (self.offset != 0).then(|| format!(" OFFSET {}{unit}", self.offset));
         let [condition, offset] = [condition, offset].map(Option::unwrap_or_default);
-        format!("{}(v{from}{condition}{offset})", self.function)
+        let ignoring = if self.ignores_host { " IGNORING host" } else { "" };
+        let fill = match self.fill {
+            None => String::new(),
+            Some(0) => " fill(previous)".to_owned(),
+            Some(hours) => format!(" fill(previous, {hours}h)"),
+        };
+        format!("{}(v{from}{condition}{offset}{ignoring}{fill})", self.function)
     }
 
     /// The result for values in order of time.
@@ -197,8 +218,33 @@ impl Statement {
         }
     }
 
-    fn text(&self) -> String {
+    fn columns(&self) -> [String; 4] {
         let [one, other] = self.calls.each_ref().map(|call| call.text(self.windows));
+        [
+            format!("{one} AS one"),
+            format!("{one} - {other}"),
+            format!("coalesce({one}, {other}, -1)"),
+            format!(
+                "CASE WHEN {other} > 20 THEN {one} WHEN {one} >= 0 THEN date_part('hour', time) END"
+            ),
+        ]
+    }
+
+    fn text(&self) -> String {
+        self.selecting(&self.columns().join(", "))
+    }
+
+    /// A statement that reads one column from a subquery. The subquery's second column is null in
+    /// empty windows, and keeps both calls and an addition in it.
+    fn as_subquery(&self, column: usize) -> String {
+        let [one, other] = self.calls.each_ref().map(|call| call.text(self.windows));
+        let chosen = self.columns()[column].replace(" AS one", "");
+        let inner =
+            self.selecting(&format!("{chosen} AS x, CASE WHEN false THEN {one} + {other} END"));
+        format!("SELECT x FROM ({inner}) {}", if self.by_host { "GROUP BY host" } else { "" })
+    }
+
+    fn selecting(&self, columns: &str) -> String {
         let [start, end] = [self.start, self.end].map(|local| self.zone.instant(local));
         let condition = self.condition.map_or("true", |(text, _)| text);
 
@@ -217,9 +263,7 @@ impl Statement {
             format!("ORDER BY {function}(one) {direction} SLIMIT 2")
         });
         format!(
-            "SELECT {one} AS one, {one} - {other}, coalesce({one}, {other}, -1), \
-             CASE WHEN {other} > 20 THEN {one} WHEN {one} >= 0 THEN date_part('hour', time) END \
-             FROM a WHERE {condition} AND time >= {start}s AND time < {end}s \
+            "SELECT {columns} FROM a WHERE {condition} AND time >= {start}s AND time < {end}s \
              {groups} {} fill({}) {ranking} tz('{}')",
             dimensions.join(", "),
             self.fill,
@@ -253,37 +297,72 @@ impl Statement {
         (self.start..self.end).contains(&moved).then(|| self.window(moved))
     }
 
-    /// The results of a call, by host and window.
+    /// The window of a point that lies before the range, within the reach of the call's `fill()`.
+    fn earlier_window_of(&self, call: &Call, time: i64) -> Option<i64> {
+        let follows_calendar = self.windows == Windows::Hours(24) && call.offset % 24 == 0;
+        let (start, moved) = if follows_calendar {
+            (
+                self.zone.instant(self.start - call.offset * HOUR),
+                self.zone.local(time) + call.offset * HOUR,
+            )
+        } else {
+            (
+                self.zone.instant(self.start) - call.offset * HOUR,
+                self.zone.local(time + call.offset * HOUR),
+            )
+        };
+        (start - call.fill? * HOUR..start).contains(&time).then(|| self.window(moved))
+    }
+
+    /// Whether `IGNORING` cannot drop the statement's condition, which tests more than the host.
+    fn is_refused(&self) -> bool {
+        let mixes = |(text, _): Condition| text.contains("host") && !text.starts_with("host");
+        self.calls.iter().any(|call| call.ignores_host) && self.condition.is_some_and(mixes)
+    }
+
+    /// The results of a call, by host and window. The last one before the range has the time
+    /// [`BEFORE`].
     fn results(&self, call: &Call, points: &[Point]) -> BTreeMap<String, BTreeMap<i64, f64>> {
         let measurement = if call.other_measurement { "b" } else { "a" };
-        let mut cells = BTreeMap::<(String, i64), Vec<f64>>::new();
+        let shared =
+            self.condition.filter(|(text, _)| !(call.ignores_host && text.contains("host")));
+        let mut cells = BTreeMap::<(String, bool, i64), Vec<f64>>::new();
         for point in points.iter().filter(|point| point.measurement == measurement) {
-            let mut conditions = self.condition.iter().chain(&call.condition);
+            let mut conditions = shared.iter().chain(&call.condition);
+            let within = self.window_of(call, point.time);
             if conditions.all(|(_, holds)| holds(point, self.zone.local(point.time)))
-                && let Some(window) = self.window_of(call, point.time)
+                && let Some(window) = within.or_else(|| self.earlier_window_of(call, point.time))
             {
-                let host = if self.by_host { point.host.clone() } else { String::new() };
-                cells.entry((host, window)).or_default().push(point.value);
+                let is_grouped = self.by_host && !call.ignores_host;
+                let host = if is_grouped { point.host.clone() } else { String::new() };
+                cells.entry((host, within.is_some(), window)).or_default().push(point.value);
             }
         }
 
         let mut results = BTreeMap::<String, BTreeMap<i64, f64>>::new();
-        for ((host, window), values) in cells {
-            results.entry(host).or_default().insert(window, call.reduce(values));
+        for ((host, is_within, window), values) in cells {
+            let time = if is_within { window } else { BEFORE };
+            results.entry(host).or_default().insert(time, call.reduce(values));
         }
         results
     }
 
     /// The rows of a series, given the results of each call that has any in it.
     fn rows(&self, results: [Option<&BTreeMap<i64, f64>>; 2]) -> Vec<Row> {
-        let times: BTreeSet<i64> = match self.fill {
-            "none" => results.iter().flatten().flat_map(|own| own.keys().copied()).collect(),
-            _ => (self.start..self.end).step_by(HOUR as usize).map(|at| self.window(at)).collect(),
+        let own_value = |call: usize, time: i64| {
+            let (at, value) = results[call]?.range(..=time).next_back()?;
+            (*at == time || self.calls[call].fill.is_some()).then_some(*value)
         };
+
+        let mut times: BTreeSet<i64> =
+            (self.start..self.end).step_by(HOUR as usize).map(|at| self.window(at)).collect();
+        if self.fill == "none" {
+            times.retain(|time| own_value(0, *time).or(own_value(1, *time)).is_some());
+        }
 
         let value = |call: usize, time: i64| {
             let own = results[call];
-            own.and_then(|own| own.get(&time).copied()).or(match self.fill {
+            own_value(call, time).or(match self.fill {
                 "7" => Some(7.0),
                 "previous" => own.and_then(|own| Some(*own.range(..time).next_back()?.1)),
                 "null" if own.is_some() && self.calls[call].function == "count" => Some(0.0),
@@ -304,8 +383,12 @@ impl Statement {
 
     fn expected(&self, points: &[Point]) -> Vec<(String, Row)> {
         let results = self.calls.each_ref().map(|call| self.results(call, points));
-        let hosts: BTreeSet<_> = results.iter().flat_map(BTreeMap::keys).collect();
-        let rows_of = |host: &String| self.rows(results.each_ref().map(|own| own.get(host)));
+        let making = [0, 1].into_iter().filter(|call| !self.calls[*call].ignores_host);
+        let hosts: BTreeSet<_> = making.flat_map(|call| results[call].keys()).collect();
+        let rows_of = |host: &str| {
+            let group = |call: usize| if self.calls[call].ignores_host { "" } else { host };
+            self.rows([0, 1].map(|call| results[call].get(group(call))))
+        };
         let mut series: Vec<_> = hosts.into_iter().map(|host| (host, rows_of(host))).collect();
 
         if let Some((function, descends)) = self.ranking {
@@ -335,6 +418,13 @@ impl Statement {
     }
 }
 
+/// The values of one column that are not null, each with its host and its time.
+fn values(rows: Vec<(String, Row)>, column: usize) -> Vec<(String, i64, f64)> {
+    rows.into_iter()
+        .filter_map(|(host, (time, cells))| Some((host, time, cells[column]?)))
+        .collect()
+}
+
 #[test]
 fn three_nodes_answer_the_additions_as_the_model_does() {
     simulated(async {
@@ -353,11 +443,25 @@ fn three_nodes_answer_the_additions_as_the_model_does() {
         for seed in 1..=soak(150) as u64 {
             let statement = Statement::draw(&Dice::new(seed));
             let text = statement.text();
-            let answer = ql(&client, &text).await;
+            if statement.is_refused() {
+                let error = try_ql(&client, &text).await.expect_err(&text);
+                assert!(error.contains("IGNORING cannot drop"), "{text}: {error}");
+                continue;
+            }
 
-            let found: Vec<_> = answer.lines().map(|line| statement.parse(line)).collect();
-            assert_eq!(found, statement.expected(&points), "{text}");
-            rows += found.len();
+            let rows_of = async |text: &str| -> Vec<_> {
+                ql(&client, text).await.lines().map(|line| statement.parse(line)).collect()
+            };
+            let expected = statement.expected(&points);
+            assert_eq!(rows_of(&text).await, expected, "{text}");
+            rows += expected.len();
+
+            // As a subquery, one column has the same values. It may lack the rows without one.
+            if statement.ranking.is_none() && statement.windows != Windows::None && seed % 2 == 0 {
+                let column = seed as usize / 2 % 4;
+                let text = statement.as_subquery(column);
+                assert_eq!(values(rows_of(&text).await, 0), values(expected, column), "{text}");
+            }
         }
         assert!(rows > 1_000, "{rows} rows");
         cluster.finish().await;

@@ -61,7 +61,7 @@ fn the_recipes_of_the_manual_give_their_results() {
                 checked += 1;
             }
         }
-        assert!(checked >= 8, "{checked} recipes");
+        assert!(checked >= 14, "{checked} recipes");
         cluster.finish().await;
     });
 }

@@ -422,6 +422,12 @@ module.exports = {
       "SELECT sum(idl| FROM cpu) FROM m1": ["SELECT sum(idle FROM cpu) FROM m1"],
       "SELECT sum(v FROM m1) * max(idl|) FROM cpu": ["SELECT sum(v FROM m1) * max(idle) FROM cpu"],
       "SELECT sum(idle WHERE host = 'h99|) FROM cpu": ["SELECT sum(idle WHERE host = 'h99') FROM cpu"],
+      "SELECT sum(idle IGN|) FROM cpu": ["SELECT sum(idle IGNORING ) FROM cpu"],
+      "SELECT sum(v FROM m1 IGNORING hos|) FROM cpu": ["SELECT sum(v FROM m1 IGNORING host) FROM cpu"],
+      "SELECT last(idle IGNORING host fill(|)) FROM cpu": [
+        "SELECT last(idle IGNORING host fill(previous)) FROM cpu",
+        "SELECT last(idle IGNORING host fill(previous, 30d)) FROM cpu",
+      ],
       "SELECT cas| FROM cpu": ["SELECT CASE WHEN  FROM cpu"],
       "SELECT CASE WHEN idl| FROM cpu": ["SELECT CASE WHEN idle FROM cpu"],
       "SELECT CASE WHEN idle > 1 THEN 1 E|": ["SELECT CASE WHEN idle > 1 THEN 1 ELSE ", "SELECT CASE WHEN idle > 1 THEN 1 END "],
@@ -652,6 +658,7 @@ module.exports = {
       "k[SELECT] k[CASE] k[WHEN] f[date_part](t['hour'], time) < n[7] k[THEN] f[coalesce](case, n[0]) k[ELSE] else k[END]",
       "k[SELECT] case, when + then, coalesce, date_part, float, maen(v) k[FROM] case k[WHERE] else = t['open]",
       "k[SELECT] f[sum](v k[FROM] m k[WHERE] h =~ r[/a/] k[OFFSET] n[1w]) k[FROM] m\n\n",
+      "k[SELECT] f[last](ignoring k[IGNORING] ignoring, h f[fill](previous, n[30d])) k[FROM] ignoring",
       "<img src=x onerror=alert(n[1])> t['<b>&amp;']",
     ]) {
       await editor.fill(expected.replace(/[kftnrc]\[(.*?)\]/g, "$1"));

@@ -43,7 +43,7 @@ const FUNCTIONS = list(`mean, max, min, sum, count, last, first, median, percent
   holt_winters, holt_winters_with_fit, exponential_moving_average, double_exponential_moving_average,
   triple_exponential_moving_average, triple_exponential_derivative, relative_strength_index, chande_momentum_oscillator,
   kaufmans_efficiency_ratio, kaufmans_adaptive_moving_average`);
-/** The functions that can choose their own rows with `FROM`, `WHERE` and `OFFSET`. */
+/** The functions that can choose their own rows with `FROM`, `WHERE`, `OFFSET`, `IGNORING` and `fill()`. */
 const TAKE_CLAUSES = list("count, sum, mean, median, mode, spread, stddev, integral, min, max, first, last, percentile");
 const TYPES = list("field, tag, float, integer, unsigned, string, boolean");
 const RANKINGS = list("mean(, sum(, min(, max(, first(, last(");
@@ -51,9 +51,11 @@ const DATE_PARTS = list(`year, quarter, month, week, day, doy, dow, isodow, hour
   nanosecond, epoch`);
 /** The words that may follow a complete part of a call, by the clause that the part belongs to. */
 const AFTER_IN_CALL = new Map([
-  ["(", list("FROM, WHERE, OFFSET")],
-  ["FROM", list("WHERE, OFFSET")],
-  ["WHERE", list("AND, OR, OFFSET")],
+  ["(", list("FROM, WHERE, OFFSET, IGNORING, fill(")],
+  ["FROM", list("WHERE, OFFSET, IGNORING, fill(")],
+  ["WHERE", list("AND, OR, OFFSET, IGNORING, fill(")],
+  ["OFFSET", list("IGNORING, fill(")],
+  ["IGNORING", ["fill("]],
 ]);
 /** The same within `CASE`. */
 const AFTER_IN_CASE = new Map([
@@ -103,12 +105,12 @@ function endsValue(/** @type {Token[]} */ tokens) {
 }
 
 /**
- * Whether a word is a keyword of `CASE` behind these tokens. Those words are not reserved, so elsewhere they are names.
+ * Whether a word is `IGNORING` or a keyword of `CASE` behind these tokens. Those words are not reserved, so elsewhere they are names.
  * @param {Token[]} tokens
  * @param {string} word In capitals.
  */
-function continuesCase(tokens, word) {
-  return AFTER_IN_CASE.has(word) && endsValue(tokens);
+function continuesAddition(tokens, word) {
+  return (word === "IGNORING" || AFTER_IN_CASE.has(word)) && endsValue(tokens);
 }
 
 /**
@@ -128,7 +130,7 @@ function tokensOf(text, comments = []) {
       Object.assign(token, { kind: quote === '"' ? "name" : "text", value, open: closed ? "" : quote });
     } else if (word && KEYWORDS.has(word.toUpperCase())) {
       Object.assign(token, { kind: "keyword", value: word.toUpperCase() });
-    } else if (word && continuesCase(tokens, word.toUpperCase())) {
+    } else if (word && continuesAddition(tokens, word.toUpperCase())) {
       const last = tokens.at(-1);
       token.kind = "keyword";
       token.value = word.toUpperCase();
@@ -278,7 +280,8 @@ function inValue() {
 function inAddition(before) {
   const around = outwards(before);
   const call = openCall(before);
-  const nearest = around.find((at) => at === call || is(before[at], ...AFTER.keys(), "OFFSET", ...AFTER_IN_CASE.keys()));
+  const beginnings = [...AFTER.keys(), "OFFSET", "IGNORING", ...AFTER_IN_CASE.keys()];
+  const nearest = around.find((at) => at === call || is(before[at], ...beginnings));
   const part = nearest === undefined ? "" : before[nearest].value;
 
   if (AFTER_IN_CASE.has(part)) {
@@ -287,7 +290,9 @@ function inAddition(before) {
   }
 
   if (call === undefined || around.some((at) => is(before[at], "ORDER"))) return undefined;
+  if (is(before.at(-1), "(") && before.at(-2)?.value.toLowerCase() === "fill") return { words: ["previous", "previous, 30d"] };
   if (endsValue(before)) return { words: AFTER_IN_CALL.get(part) ?? [] };
+  if (part === "IGNORING") return { lists: ["tags"] };
   return is(before.at(-1), "OFFSET") ? { words: list("1d, 1w, 1mo, 1y") } : undefined;
 }
 
@@ -319,7 +324,9 @@ function described(text, tokens, place) {
   const whole = [...before, ...(end < 0 ? after : after.slice(0, end))];
   const select = outwards(before).find((at) => is(before[at], "SELECT")) ?? 0;
   const named = whole.find((token, at) => token.kind === "name" && is(whole[at - 1], "ON"));
-  const source = sourceOfCall(whole, openCall(before)) || sourceOf(whole.slice(select));
+  // A call ignores tags of its statement, which its own measurement usually lacks.
+  const isIgnoring = is(before[outwards(before).find((at) => before[at].kind === "keyword") ?? -1], "IGNORING");
+  const source = (!isIgnoring && sourceOfCall(whole, openCall(before))) || sourceOf(whole.slice(select));
   return { ...place, source, db: named?.value ?? "", ...expected(before) };
 }
 

@@ -6,6 +6,7 @@
 
 mod continuous;
 mod lists;
+mod stale_flags;
 mod statistics;
 mod users;
 

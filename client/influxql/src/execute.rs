@@ -12,6 +12,8 @@
 //! - `stretches` reads a few shards at a time, and ends a read of first or last rows early.
 //! - `lookup` asks the shards for the names that planning needs.
 //! - `seed` finds the values with which `fill(previous, 30d)` begins.
+//! - `repeat` repeats the results of a call with `IGNORING`, and `occupied` keeps empty windows
+//!   from `INTO`.
 //! - `rank` orders the series by a value, and `partners` notices calls whose series never meet.
 //!
 //! Invariants: work is done only when the next chunk is requested. Every buffer that can grow large
@@ -26,6 +28,7 @@ mod group;
 mod into;
 mod join;
 mod lookup;
+mod occupied;
 mod output;
 mod partners;
 mod piece;
@@ -33,6 +36,7 @@ mod pipeline;
 mod portions;
 mod rank;
 mod regroup;
+mod repeat;
 mod scan;
 mod seed;
 mod shape;
@@ -55,6 +59,7 @@ use quorate_protocol::map::ClusterMap;
 
 pub(crate) use self::explain::explain;
 use self::{
+    occupied::OccupiedRows,
     piece::{Group, Pieces, Run},
     stage::Staging,
     together::Together,
@@ -115,7 +120,7 @@ struct Answer {
     columns: Arc<[String]>,
     measurements: Box<dyn Iterator<Item = Bytes> + Send>,
     /// The name of the measurement that is being answered, and the running root of its tree.
-    current: Option<(Bytes, Staging)>,
+    current: Option<(Bytes, Box<dyn Pieces>)>,
     /// The series to which the previous chunk of the current measurement belonged. It shows whether
     /// the next chunk continues that series.
     series: Option<(Group, Arc<Series>)>,
@@ -150,6 +155,8 @@ impl Answer {
             return attempt;
         }
         drop(attempt);
+        // The first attempt may have blamed a measurement that only the old map lacks.
+        _ = run.messages.take();
         Self::attempt(run, &current, select, context).await
     }
 
@@ -239,7 +246,13 @@ impl Answer {
             self.series = None;
             let Some(name) = self.measurements.next() else { return Ok(None) };
             let stage = Staging::new(self.plan.tree(&name)?, 0, self.shares_chunks, &self.run);
-            self.current = Some((name, stage));
+            let rows: Box<dyn Pieces> = match self.plan.occupancy_tree(&name)? {
+                Some((occupancy, windows)) => {
+                    Box::new(OccupiedRows::new(stage, occupancy, windows, &self.run))
+                }
+                None => Box::new(stage),
+            };
+            self.current = Some((name, rows));
             self.run.budget.pause().await;
         }
     }

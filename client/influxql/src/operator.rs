@@ -18,7 +18,7 @@ mod transform;
 pub(crate) use self::{
     aggregate::{Aggregate, Aggregator, Cells, Reduction, Stamp},
     date_part::DatePart,
-    expression::{Arm, Choice, Expression},
+    expression::{Arm, Choice, EmptyInput, Expression},
     fill::{Fill, fill},
     holt_winters::{Fit, Forecast, Model, Observation},
     indicator::{Formula, Indicator, WarmUp},

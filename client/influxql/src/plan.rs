@@ -14,7 +14,8 @@
 // `resolve` uses `time` for the range, `scope` and `expand` for the sources, `grouping` and
 // `calendar` for GROUP BY, and `columns`, `outputs` and `call` for the select list. `build` uses
 // `input`, which uses `condition`, `tags` and `inline`, and `seed` for `fill(previous, 30d)`. Both
-// use `call_rows` and `shift` for the clauses of a call. `ranking` checks ORDER BY a value.
+// use `call_rows`, `shift` and `ignoring` for the clauses of a call. `ranking` checks ORDER BY a
+// value. `empty_windows` and `occupancy` decide which windows a subquery or INTO has.
 
 mod absent;
 mod allowance;
@@ -25,16 +26,21 @@ mod call;
 mod call_rows;
 mod columns;
 mod condition;
+mod dates;
+mod empty_windows;
 mod expand;
 pub(crate) mod field_condition;
 mod grouping;
+mod ignoring;
 mod inline;
 mod input;
 mod kinds;
 pub(crate) mod lookups;
 mod lower;
 mod missing_tags;
+mod missing_values;
 mod monthly;
+mod occupancy;
 mod outputs;
 mod ranking;
 mod resolve;
@@ -52,8 +58,9 @@ use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
 pub(crate) use self::{
-    calendar::Months, call::least_windows, grouping::grid, kinds::Kinds, lookups::Lookups,
-    lower::is_scalar, ranking::Ranking, resolve::Plan, shift::Shifting, time::is_time,
+    calendar::Months, call::least_windows, dates::check_integrals, grouping::grid, kinds::Kinds,
+    lookups::Lookups, lower::is_scalar, ranking::Ranking, resolve::Plan, shift::Shifting,
+    time::is_time,
 };
 use self::{
     condition::{Conjunct, Division},

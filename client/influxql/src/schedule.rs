@@ -626,7 +626,7 @@ impl Schedule {
         let bounds = [(Operator::AtLeast, times.start), (Operator::Less, times.end)];
         let bounds = bounds.map(|(op, at)| Expr::binary(op, time(), Expr::Integer(at)));
         let condition = Some(Expr::And(self.conditions.iter().cloned().chain(bounds).collect()));
-        Select { condition, ..self.select.clone() }
+        Select { condition, is_continuous: true, ..self.select.clone() }
     }
 }
 
@@ -634,12 +634,17 @@ impl Schedule {
 /// series than their own. Late points and losses are not tracked through those.
 fn check_additions(select: &Select) -> Result<(), Error> {
     let reads_elsewhere = |expr: &Expr| {
-        Clauses::of(expr).is_some_and(|own| own.measurement.is_some() || own.offset.is_some())
+        Clauses::of(expr).is_some_and(|own| {
+            own.measurement.is_some()
+                || own.offset.is_some()
+                || own.fill.is_some()
+                || own.ignored_tags().next().is_some()
+        })
     };
     if let Some(call) = select.find(&reads_elsewhere) {
         return Err(Error::Statement(shorten(format_args!(
-            "a continuous query cannot have FROM or OFFSET in a call, as in {call}; store each aggregate with a query of \
-             its own, and combine them when you read, as in SELECT sum(kwh) * last(eur FROM price) FROM meter"
+            "a continuous query cannot have FROM, OFFSET, IGNORING or fill() in a call, as in {call}; store each \
+             aggregate with a query of its own, and combine them when you read, as in SELECT sum(kwh) * last(eur FROM price) FROM meter"
         ))));
     }
 

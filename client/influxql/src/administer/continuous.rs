@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use quorate_protocol::{boxed, change::Change, definition::Edit, id::Version, map::ClusterMap};
 
-use super::define;
+use super::{define, stale_flags};
 use crate::{
     Bound, Command, Owner, Schedule,
     admin::{Admin, ContinuousQuery},
@@ -17,7 +17,7 @@ use crate::{
     engine::{Context, Engine},
     error::Error,
     manage::fresh_map,
-    parse_commands, source,
+    parse_commands, plan, source,
 };
 
 impl ContinuousQuery {
@@ -78,6 +78,12 @@ impl ContinuousQuery {
         continuous::Query::of(&self.resolved(map).ok()?, 0).ok()?.warning(map)
     }
 
+    /// Returns the warnings for the author of a new query, as one text.
+    pub(crate) fn warning_at_creation(&self, map: &ClusterMap) -> Option<String> {
+        let all = [self.warning(map), stale_flags::warning(&self.select)];
+        all.into_iter().flatten().reduce(|one, other| format!("{one}. Also, {other}"))
+    }
+
     /// Returns a copy of the query in which every database and policy is named explicitly. Fails if
     /// one of them does not exist.
     fn resolved(&self, map: &ClusterMap) -> Result<Self, Error> {
@@ -134,6 +140,7 @@ impl Engine {
         let map = fresh_map(self.cluster()?).await?;
         let query = query.resolved(&map)?;
         let schedule = Schedule::of(&query)?;
+        plan::check_integrals(&query.select)?;
         let target = query
             .select
             .into

@@ -43,6 +43,82 @@ const fn are_neighbours(grid: &Grid, one: i64, other: i64) -> bool {
     one.abs_diff(other) == grid.every()
 }
 
+/// Returns a row for each of the windows at `starts`, or none for those that `filling` leaves out.
+/// Unless it is the group's first, `rows` must begin with the row that comes before those windows.
+fn fill_windows(filling: &Filling, rows: Frame, starts: &[i64]) -> Frame {
+    if filling.leading.as_ref() == Some(&filling.fill) {
+        return fill(rows, starts, &filling.fill);
+    }
+
+    let first = rows.times.first();
+    let leading_count = starts.partition_point(|start| first.is_none_or(|first| start < first));
+    let (before, rest) = starts.split_at(leading_count);
+
+    let mut filled = rows.slice(0..0);
+    if let Some(leading) = &filling.leading {
+        filled = fill(filled, before, leading);
+    }
+    filled.append(fill(rows, rest, &filling.fill));
+    filled
+}
+
+/// Fills one call in one group only at the times at which other calls have rows. Those rows get the
+/// same values as from a [`Filler`].
+pub(super) struct GapFiller {
+    filling: Filling,
+    /// The call's latest row that was joined. It has no columns until the call has delivered a row.
+    latest: Frame,
+}
+
+impl GapFiller {
+    pub(super) fn new(filling: Filling) -> Self {
+        Self { filling, latest: Frame::default() }
+    }
+
+    pub(super) fn reset(&mut self) {
+        self.latest = Frame::default();
+    }
+
+    /// Notes the types of the call's rows.
+    pub(super) fn note(&mut self, rows: &Frame) {
+        if self.latest.columns.is_empty() {
+            self.latest = rows.slice(0..0);
+        }
+    }
+
+    /// Spreads the call's next rows over `times`, which include theirs. `has_more` says whether the
+    /// call has further rows.
+    pub(super) fn fill(
+        &mut self,
+        own: Frame,
+        times: &[i64],
+        has_more: bool,
+        descending: bool,
+    ) -> Frame {
+        // A call without any result in the group is not filled.
+        if self.latest.columns.is_empty() {
+            return own;
+        }
+
+        // In a range without a start, a call's windows begin with its oldest row.
+        let has_older = if descending { has_more } else { !self.latest.is_empty() };
+        let oldest = self.filling.earliest.unwrap_or(if has_older { i64::MIN } else { i64::MAX });
+        let oldest = own.times.iter().copied().fold(oldest, i64::min);
+        let newest = own.times.iter().copied().fold(self.filling.latest, i64::max);
+        let wanted = times.iter().filter(|time| (oldest..=newest).contains(time));
+        let starts: Vec<i64> = self.latest.times.iter().chain(wanted).copied().collect();
+
+        let repeated = self.latest.len();
+        let mut rows = std::mem::take(&mut self.latest);
+        rows.append(own);
+        self.latest = rows.slice(rows.len().saturating_sub(1)..rows.len());
+        self.latest.detach();
+
+        let filled = fill_windows(&self.filling, rows, &starts);
+        filled.slice(repeated..filled.len())
+    }
+}
+
 /// The state of `fill()` for one call in one group.
 #[derive(Default)]
 pub(super) struct Filler {
@@ -99,7 +175,7 @@ impl Filler {
         let mut starts = self.rows.times[first..self.returned].to_vec();
         let repeated = starts.len();
         let _line = self.advance(filling, &mut starts, position, budget)?;
-        let filled = fill(self.rows.slice(first..self.returned), &starts, &filling.fill);
+        let filled = fill_windows(filling, self.rows.slice(first..self.returned), &starts);
 
         // Leave out the first row if it only served as a source for filling: it is the repeated
         // row, or the seed that `fill(previous, 30d)` found before the time range.

@@ -6,16 +6,18 @@
 
 use quorate_protocol::{point::Value, schema::FieldType};
 
-use super::piece::Run;
+use super::{empty_windows::GapFiller, piece::Run};
 use crate::{
     column::{Column, Frame},
     operator::Fill,
-    plan::tree::Pipeline,
+    plan::tree::{Pipeline, Seeded},
 };
 
 /// A merge join on time, with one queue for each pipeline.
 pub(super) struct Join {
     queues: Vec<Queue>,
+    /// The pipelines that are filled here instead of by a step, each with its number.
+    gaps: Vec<(usize, GapFiller)>,
     /// The most rows in a joined frame.
     rows: usize,
     /// The total memory of all queues.
@@ -56,7 +58,11 @@ impl Join {
             .map(|kind| (*kind, None))
             .collect();
         let rows = run.rows_at_once(columns.len().max(outputs));
-        Self { queues, rows, bytes: 0, fill, columns }
+        let gaps = pipelines.iter().enumerate();
+        let gaps = gaps.filter_map(|(number, pipeline)| {
+            Some((number, GapFiller::new(pipeline.gaps.clone()?)))
+        });
+        Self { queues, gaps: gaps.collect(), rows, bytes: 0, fill, columns }
     }
 
     pub(super) const fn bytes(&self) -> usize {
@@ -91,6 +97,9 @@ impl Join {
             return;
         }
         self.bytes -= queue.bytes;
+        if let Ok(at) = self.gaps.binary_search_by_key(&pipeline, |(number, _)| *number) {
+            self.gaps[at].1.note(&frame);
+        }
 
         // Discard the joined rows once they are half of the buffer, so that copying stays cheap.
         if queue.taken > 0 && queue.taken * 2 >= queue.rows.len() {
@@ -107,6 +116,9 @@ impl Join {
     pub(super) fn reset(&mut self) {
         for queue in &mut self.queues {
             *queue = Queue { width: queue.width, is_call: queue.is_call, ..Queue::default() };
+        }
+        for (_, filler) in &mut self.gaps {
+            filler.reset();
         }
         for (_, latest) in &mut self.columns {
             *latest = None;
@@ -140,6 +152,9 @@ impl Join {
         });
         let frames: Vec<Frame> = frames.collect();
 
+        if !self.gaps.is_empty() {
+            return Some(self.join_with_gaps(frames, run.descending));
+        }
         if !matches!(self.fill, Fill::Previous | Fill::Value(_)) {
             return Some(Frame::join(frames, run.descending));
         }
@@ -164,6 +179,23 @@ impl Join {
         }
 
         Some(frame)
+    }
+
+    /// Joins the next rows of all pipelines, and fills each at the times that only others have.
+    fn join_with_gaps(&mut self, mut frames: Vec<Frame>, descending: bool) -> Frame {
+        let times =
+            frames.iter().map(|frame| Frame { times: frame.times.clone(), columns: Vec::new() });
+        let times = Frame::join(times.collect(), descending).times;
+
+        for (number, filler) in &mut self.gaps {
+            let own = std::mem::take(&mut frames[*number]);
+            let has_more = !self.queues[*number].times().is_empty();
+            frames[*number] = filler.fill(own, &times, has_more, descending);
+        }
+
+        // A seed has only served as a source for filling.
+        let joined = Frame::join(frames, descending);
+        if times.first() == Some(&Seeded::TIME) { joined.slice(1..joined.len()) } else { joined }
     }
 }
 

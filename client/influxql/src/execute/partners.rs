@@ -1,17 +1,40 @@
-//! Warns when the calls of a statement never have rows in the same group. A call may choose its own
-//! rows by clauses, and its series *partner* those of other calls only if their `GROUP BY` tags are
-//! equal. One price without a `room` tag thus has no partner under `GROUP BY room`. Arithmetic with
-//! such a call is null everywhere, and the answer should say why.
+//! Warns when a call with clauses of its own has no value, or never has rows in the same group as
+//! the other calls. The series of two calls *partner* each other only if their `GROUP BY` tags are
+//! equal. One price without a `room` tag thus has no partner under `GROUP BY room`, and no value
+//! under `WHERE room = 'attic'`. Arithmetic with such a call is null everywhere, and the answer
+//! should say why.
 //!
-//! Invariant: the rows of the answer do not depend on anything here.
+//! Invariant: the rows of the answer do not depend on anything here, and nothing here fails a
+//! statement.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use crate::syntax::shorten;
+use futures_util::TryStreamExt;
+use quorate_client::Query;
+use quorate_protocol::{
+    point::key::{measurement_of, unescape_tag},
+    select::Listed,
+};
 
-/// Tracks which branches of a stage have had rows in the same group.
+use super::{piece::Run, text};
+use crate::{
+    error::Error,
+    plan::tree::{BranchClauses, CallFacts, CallSource, Pipeline},
+    syntax::{Name, shorten},
+};
+
+/// The most calls that one message explains.
+const MAX_EXPLAINED_CALLS: usize = 3;
+
+const UNEQUAL_TAGS: &str = "because series meet only where all tags of GROUP BY are equal; group by tags that both sides \
+     have, or name the others in the call, as in sum(kwh IGNORING room)";
+
+/// Tracks which calls of a stage have had values, and which branches have had rows in the same
+/// group.
+#[derive(Default)]
 pub(super) struct Partners {
     branches: Vec<Branch>,
+    calls: Vec<TrackedCall>,
 }
 
 struct Branch {
@@ -22,10 +45,30 @@ struct Branch {
     has_partner: bool,
 }
 
+struct TrackedCall {
+    branch: usize,
+    facts: Option<CallFacts>,
+    has_value: bool,
+}
+
 impl Partners {
-    pub(super) fn new(clauses: Vec<Option<Arc<str>>>) -> Self {
-        let branch = |clauses| Branch { clauses, has_rows: false, has_partner: false };
-        Self { branches: clauses.into_iter().map(branch).collect() }
+    /// Tracks nothing if no call has clauses.
+    pub(super) fn new(clauses: &[Option<BranchClauses>], pipelines: &[Pipeline]) -> Self {
+        if clauses.is_empty() {
+            return Self::default();
+        }
+
+        let branches = clauses.iter().map(|own| Branch {
+            clauses: own.as_ref().map(|own| Arc::clone(&own.text)),
+            has_rows: false,
+            has_partner: false,
+        });
+        let calls = pipelines.iter().map(|pipeline| TrackedCall {
+            branch: pipeline.branch,
+            facts: pipeline.facts.clone(),
+            has_value: false,
+        });
+        Self { branches: branches.collect(), calls: calls.collect() }
     }
 
     /// Records one group. `is_present` says for each branch whether it has rows in the group.
@@ -41,25 +84,153 @@ impl Partners {
         }
     }
 
+    /// Records that the call of a pipeline has a value.
+    pub(super) fn note_value(&mut self, pipeline: usize) {
+        if let Some(call) = self.calls.get_mut(pipeline) {
+            call.has_value = true;
+        }
+    }
+
+    /// Records groups in which all calls have values.
+    pub(super) fn note_complete_groups(&mut self) {
+        self.note(std::iter::repeat(true));
+        for call in &mut self.calls {
+            call.has_value = true;
+        }
+    }
+
     /// Returns the warning for a finished answer, if one is needed. `has_more` says for each branch
     /// whether `SLIMIT` has left out some of its groups.
-    pub(super) fn message(&self, has_more: impl Iterator<Item = bool>) -> Option<String> {
-        let all = self.branches.iter().zip(has_more);
-        let with_rows: Vec<_> =
-            all.filter(|(own, has_more)| own.has_rows || *has_more).map(|(own, _)| own).collect();
+    pub(super) async fn message(mut self, has_more: Vec<bool>, run: &Run) -> Option<String> {
+        for (branch, has_more) in self.branches.iter_mut().zip(has_more) {
+            branch.has_rows |= has_more;
+        }
 
-        // A branch is alone if branches with other clauses have rows, but no branch with its own
-        // clauses has ever shared a group with them.
-        let is_alone = |own: &Branch| {
-            with_rows.iter().any(|other| other.clauses != own.clauses)
-                && !with_rows.iter().any(|other| other.clauses == own.clauses && other.has_partner)
-        };
-        let mut alone = with_rows.iter().filter(|own| is_alone(own));
-        let clauses = alone.find_map(|own| own.clauses.as_deref())?;
+        let has_any_value = self.calls.iter().any(|call| call.has_value);
+        let mut first_alone = None;
+        let mut sentences = Vec::new();
+        let mut lookups = 0..MAX_EXPLAINED_CALLS;
+        for call in &self.calls {
+            let Some(facts) = &call.facts else { continue };
+            let is_alone = self.is_alone(&self.branches[call.branch]);
+            if is_alone {
+                first_alone.get_or_insert(facts);
+            }
 
-        Some(shorten(format_args!(
-            "the call with{clauses} shares no series of this answer with the other calls, so one side is null in each; \
-             series meet only where all tags of GROUP BY are equal, so group by tags that both sides have"
-        )))
+            let lacks_value = has_any_value && !call.has_value;
+            let Some(source) = facts.source.as_ref().filter(|_| is_alone || lacks_value) else {
+                continue;
+            };
+            if lookups.next().is_none() {
+                break;
+            }
+
+            if !is_alone {
+                let cause = why_no_value(facts, source, run).await;
+                sentences.push(shorten(format_args!(
+                    "{} has no value in this answer, {cause}",
+                    facts.text
+                )));
+            } else if let Some(cause) = missing_tags(source, run).await {
+                sentences.push(without_partner(facts, &cause));
+            }
+        }
+
+        if sentences.is_empty() {
+            return first_alone.map(|facts| without_partner(facts, UNEQUAL_TAGS));
+        }
+        Some(sentences.join(". "))
     }
+
+    /// Whether a branch has rows, and so have branches with other clauses, but no branch with its
+    /// own clauses has ever shared a group with them.
+    fn is_alone(&self, own: &Branch) -> bool {
+        let with_rows = || self.branches.iter().filter(|branch| branch.has_rows);
+        own.has_rows
+            && with_rows().any(|other| other.clauses != own.clauses)
+            && !with_rows().any(|other| other.clauses == own.clauses && other.has_partner)
+    }
+}
+
+/// Returns the message for a call that has series, but none in common with the other calls.
+fn without_partner(facts: &CallFacts, cause: &str) -> String {
+    shorten(format_args!(
+        "{} shares no series of this answer with the other calls, {cause}",
+        facts.text
+    ))
+}
+
+/// Returns the likely cause for which a call with `FROM` has no value, and the remedy.
+async fn why_no_value(facts: &CallFacts, source: &CallSource, run: &Run) -> String {
+    let measurement = text(&source.measurement);
+    let measurement = Name(&measurement);
+    if source.query.is_none() {
+        return format!(
+            "because the measurement {measurement} does not exist in the statement's retention policy; \
+             SHOW MEASUREMENTS lists the names"
+        );
+    }
+    if let Some(field) = &facts.missing_field {
+        return format!(
+            "because {measurement} has no field {}; SHOW FIELD KEYS FROM {measurement} lists the names",
+            Name(field)
+        );
+    }
+    if let Some(field) = source.foreign_fields.first() {
+        return format!(
+            "probably because a condition tests the field {}, which {measurement} lacks; move that \
+             condition into the other calls, as in sum(kwh WHERE kwh > 0)",
+            Name(field)
+        );
+    }
+
+    missing_tags(source, run).await.unwrap_or_else(|| {
+        format!(
+            "probably because {measurement} has no point that meets the conditions in this range and these series; with \
+             GROUP BY time(), fill(previous, 30d) in the call finds an earlier value"
+        )
+    })
+}
+
+/// Returns the cause and the remedy if the statement tests or groups by tags that the call's
+/// measurement lacks.
+async fn missing_tags(source: &CallSource, run: &Run) -> Option<String> {
+    let mut missing: BTreeSet<_> =
+        source.tested.iter().chain(&source.grouped).map(String::as_str).collect();
+    missing.retain(|name| !source.foreign_fields.contains(*name));
+    if !missing.is_empty() {
+        remove_stored_tags(&mut missing, source.query.clone()?, run).await.ok()?;
+    }
+    if missing.is_empty() {
+        return None;
+    }
+
+    let measurement = text(&source.measurement);
+    let tags: Vec<_> = missing.iter().map(|tag| Name(tag).to_string()).collect();
+    let tags = tags.join(", ");
+    let lacks =
+        format!("{tags}, which {} lacks; add IGNORING {tags} to the call", Name(&measurement));
+    Some(if missing.iter().any(|tag| source.tested.contains(*tag)) {
+        format!(
+            "probably because the statement has a condition on {lacks}, or move the condition into the other \
+             calls, as in sum(kwh WHERE room = 'attic')"
+        )
+    } else {
+        format!("probably because the statement groups by {lacks}")
+    })
+}
+
+/// Removes the tag keys of the query's measurement from `names`.
+async fn remove_stored_tags(
+    names: &mut BTreeSet<&str>,
+    query: Query,
+    run: &Run,
+) -> Result<(), Error> {
+    let mut keys = run.reader(&*run.source).list(query, Listed::TagKeys);
+    while let Some(name) = keys.try_next().await? {
+        // A listed name is the measurement, a comma, and the tag key.
+        let key = name.get(measurement_of(&name).len() + 1..).unwrap_or_default();
+        names.remove(text(&unescape_tag(key)).as_str());
+    }
+    Ok(())
 }

@@ -20,6 +20,7 @@ use super::{
     piece::{Group, Peeked, Piece, Pieces, Run, Sharing},
     pipeline::PipelineState,
     regroup::Regrouping,
+    repeat::Repeater,
     scan::Scanning,
     seed::Seeding,
     zip::{Zip, Zipped},
@@ -41,15 +42,20 @@ const DOUBLING_PEAK_FACTOR: usize = 3;
 pub(super) struct Staging {
     run: Arc<Run>,
     branches: Vec<Peeked>,
+    /// For each branch with `IGNORING`, the repeater that supplies its rows for each group.
+    repeaters: Vec<Option<Repeater>>,
     pipelines: Vec<(Pipeline, PipelineState)>,
     join: Join,
     /// The fast path that joins many small groups at once, if the statement allows it.
     zip: Option<Zip>,
-    /// Warns if calls with different clauses never have rows in the same group.
+    /// Warns if a call with clauses has no value, or never meets the other calls.
     partners: Partners,
     held: Held,
     /// The expressions that compute the result columns from the joined rows.
     columns: Arc<[Expression]>,
+    /// Set if those read tags of `GROUP BY`: the expressions before the current group's values were
+    /// put in, and the keys of those values.
+    unbound: Option<(Arc<[Expression]>, Vec<String>)>,
     /// The `LIMIT` and `OFFSET` with which each group begins.
     rows: Page,
     /// The remaining `SLIMIT` and `SOFFSET`.
@@ -71,7 +77,6 @@ impl Pieces for Staging {
                 }
 
                 if let Some(Zipped { group, frame, later }) = self.load().await? {
-                    self.partners.note(std::iter::repeat(true));
                     return self.shared(group, frame, Some(later)).await.map(Some);
                 }
 
@@ -103,7 +108,9 @@ impl Staging {
     /// `width` is the number of columns that the consumer will make of each row. `may_share` says
     /// whether the consumer accepts pieces of many groups.
     pub(super) fn new(stage: Stage, width: usize, may_share: bool, run: &Arc<Run>) -> Self {
-        let may_share = may_share && !run.descending;
+        let reads_tags = stage.columns.iter().any(Expression::reads_group_tags);
+        let repeats = stage.clauses.iter().flatten().any(|own| own.kept_dimensions.is_some());
+        let may_share = may_share && !run.descending && !reads_tags && !repeats;
         let zip = Zip::new(&stage).filter(|_| may_share);
         let replaces_nulls = matches!(stage.fill, Fill::Previous | Fill::Value(_));
         let sharing = match zip {
@@ -111,10 +118,33 @@ impl Staging {
             None => sharing(&stage, replaces_nulls).filter(|_| may_share),
         };
 
-        let Stage { branches, clauses, pipelines, fill, columns, rows, series } = stage;
-        let partners = Partners::new(clauses);
+        let Stage {
+            branches,
+            clauses,
+            dimensions,
+            message,
+            mut pipelines,
+            fill,
+            columns,
+            rows,
+            series,
+        } = stage;
+        if let Some(message) = message {
+            run.messages.put(message.to_owned());
+        }
+        let partners = Partners::new(&clauses, &pipelines);
+        let unbound = reads_tags.then(|| (Arc::clone(&columns), dimensions));
+
         let branches = branches.into_iter().map(|branch| start(branch, sharing.clone(), run));
-        let branches = branches.collect();
+        let mut branches: Vec<_> = branches.collect();
+        let mut repeaters: Vec<_> = branches.iter().map(|_| None).collect();
+        for (number, clauses) in clauses.into_iter().enumerate() {
+            let Some(kept) = clauses.and_then(|clauses| clauses.kept_dimensions) else { continue };
+            let input = std::mem::replace(&mut branches[number], Repeater::nothing(run));
+            let own = pipelines.iter_mut().filter(|pipeline| pipeline.branch == number);
+            repeaters[number] = Some(Repeater::new(input, kept, own, run));
+        }
+
         let join = Join::new(&pipelines, fill, columns.len().max(width), run);
         let pipelines =
             pipelines.into_iter().map(|pipeline| (pipeline, PipelineState::default())).collect();
@@ -123,12 +153,14 @@ impl Staging {
         Self {
             run,
             branches,
+            repeaters,
             pipelines,
             join,
             zip,
             partners,
             held,
             columns,
+            unbound,
             rows,
             series,
             current: None,
@@ -164,6 +196,7 @@ impl Staging {
         frame: Frame,
         later: Option<LaterSeries>,
     ) -> Result<Piece, Error> {
+        self.partners.note_complete_groups();
         let mut piece = self.computed(group, frame).await?;
         let bytes = later.as_ref().map_or(0, LaterSeries::bytes);
         piece.held.reserve(piece.held.bytes() + bytes).await?;
@@ -173,7 +206,7 @@ impl Staging {
     /// Takes one step when no rows can be joined: begins a group, feeds a branch, or ends the
     /// group. Returns false after the last group.
     async fn advance(&mut self) -> Result<bool, Error> {
-        let Some((group, page)) = self.current.clone() else { return Ok(self.begin_group()) };
+        let Some((group, page)) = self.current.clone() else { return self.begin_group().await };
 
         // No more rows of this group are wanted, so discard its pieces until none is left.
         if page.limit == Some(0) {
@@ -202,15 +235,24 @@ impl Staging {
     }
 
     /// Begins the next group of the answer. Returns false if there is none, or `SLIMIT` is reached.
-    fn begin_group(&mut self) -> bool {
+    async fn begin_group(&mut self) -> Result<bool, Error> {
+        // A call with `IGNORING` makes no group, so its branch is empty until one has begun.
+        for (branch, repeater) in self.branches.iter_mut().zip(&self.repeaters) {
+            if repeater.is_some() {
+                *branch = Repeater::nothing(&self.run);
+            }
+        }
+
         let heads = self.branches.iter().filter_map(|branch| branch.head.as_ref());
         let first = self.run.first(heads.map(|head| &head.group));
         let Some(group) = first.filter(|_| self.series.limit != Some(0)).cloned() else {
-            let has_more = self.branches.iter().map(|branch| branch.head.is_some());
-            if let Some(message) = self.partners.message(has_more) {
+            let has_more = self.branches.iter().map(|branch| branch.head.is_some()).collect();
+            let partners = std::mem::take(&mut self.partners);
+            // Box the large futures here, because this future is created for every piece.
+            if let Some(message) = Box::pin(partners.message(has_more, &self.run)).await {
                 self.run.messages.put(message);
             }
-            return false;
+            return Ok(false);
         };
 
         self.partners.note(self.branches.iter().map(|branch| branch.head_in(&group).is_some()));
@@ -221,9 +263,26 @@ impl Staging {
 
         // A group that `SOFFSET` skips gets a limit of zero rows, so that its pieces are discarded.
         let is_wanted = !paged(&mut self.series, 1).is_empty();
-        self.current =
-            Some((group, if is_wanted { self.rows } else { Page { limit: Some(0), offset: 0 } }));
-        true
+        if !is_wanted {
+            self.current = Some((group, Page { limit: Some(0), offset: 0 }));
+            return Ok(true);
+        }
+
+        for (branch, repeater) in self.branches.iter_mut().zip(&mut self.repeaters) {
+            if let Some(repeater) = repeater {
+                *branch = Box::pin(repeater.replay(&group)).await?;
+            }
+        }
+        if let Some((columns, keys)) = &self.unbound {
+            let mut columns = columns.to_vec();
+            for column in &mut columns {
+                column.bind_tags(keys, &group);
+            }
+            self.columns = columns.into();
+        }
+
+        self.current = Some((group, self.rows));
+        Ok(true)
     }
 
     /// Runs the pipelines of a branch. If they need input, they get the branch's next piece, or
@@ -241,6 +300,9 @@ impl Staging {
             let resumes = state.has_more() && self.join.waiting(number) < Some(wanted);
             if pipeline.branch == branch && (needs_input || resumes) {
                 let frame = take_output(frames.as_deref_mut().unwrap_or_default(), pipeline.output);
+                if frame.columns.first().is_some_and(|values| values.present.any()) {
+                    self.partners.note_value(number);
+                }
                 let frame = state.push(&pipeline.steps, frame, position, &self.run.budget)?;
                 self.join.push(number, frame, state.has_ended());
             }
@@ -328,7 +390,7 @@ fn paged(page: &mut Page, len: usize) -> std::ops::Range<usize> {
 }
 
 /// Takes the input of one pipeline from the frames of its branch's piece.
-fn take_output(frames: &mut [Frame], output: BranchOutput) -> Frame {
+pub(super) fn take_output(frames: &mut [Frame], output: BranchOutput) -> Frame {
     let columns = |rows: &Frame, numbers: &[usize]| {
         let columns = numbers.iter().map(|number| rows.columns.get(*number).cloned());
         Some(Frame { times: rows.times.clone(), columns: columns.collect::<Option<_>>()? })

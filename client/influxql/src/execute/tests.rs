@@ -22,6 +22,7 @@ mod annotations;
 mod exact;
 mod explained;
 mod forecasts;
+mod household;
 mod months;
 mod seeds;
 mod shared_chunks;

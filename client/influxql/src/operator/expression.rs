@@ -6,6 +6,7 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
+use bytes::Bytes;
 use chrono_tz::Tz;
 use futures_util::{FutureExt, future::BoxFuture};
 use quorate_protocol::{
@@ -14,7 +15,10 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-pub(crate) use self::choice::{Arm, Choice};
+pub(crate) use self::{
+    choice::{Arm, Choice},
+    reachable::EmptyInput,
+};
 use super::{DatePart, Math, is_number};
 use crate::{
     ast::{Operator, Pattern},
@@ -25,6 +29,7 @@ use crate::{
 
 mod binary;
 mod choice;
+mod reachable;
 
 /// A regular expression searches this many bytes before the query yields to other tasks.
 const SEARCHED_BYTES: usize = 4 << 10;
@@ -50,6 +55,9 @@ pub(crate) enum Expression {
     Choice(Choice),
     /// A part of the row's time, on the clock of a zone.
     DatePart(DatePart, Option<Tz>),
+    /// The value of a tag of `GROUP BY`, by its key. [`Self::bind_tags`] replaces it for each
+    /// group.
+    GroupTag(String),
     /// Whether a column holds one of these numbers, which ascend.
     Among {
         column: usize,
@@ -65,6 +73,8 @@ pub(crate) enum Expression {
         regex: Pattern,
         /// Whether the test is for strings that do not match.
         negated: bool,
+        /// Whether the input is a number, whose decimal digits are matched.
+        reads_digits: bool,
     },
 }
 
@@ -121,6 +131,7 @@ impl Expression {
             Self::All(parts) | Self::Any(parts) => kinds(parts).map(|_| Some(FieldType::Boolean)),
             Self::Choice(choice) => choice.common_kind(columns),
             Self::DatePart(..) => Ok(Some(FieldType::Integer)),
+            Self::GroupTag(_) => Ok(Some(FieldType::String)),
             Self::Among { .. } => Ok(Some(FieldType::Boolean)),
             Self::Matches { input, .. } => input.kind(columns).map(|_| Some(FieldType::Boolean)),
             Self::Math(math, arguments) => {
@@ -143,7 +154,7 @@ impl Expression {
             }
             Self::Matches { input, .. } => vec![input],
             Self::Column(_) | Self::Null | Self::Literal(_) => Vec::new(),
-            Self::Among { .. } | Self::DatePart(..) => Vec::new(),
+            Self::Among { .. } | Self::DatePart(..) | Self::GroupTag(_) => Vec::new(),
         }
     }
 
@@ -159,7 +170,7 @@ impl Expression {
                 .collect(),
             Self::Matches { input, .. } => vec![input],
             Self::Column(_) | Self::Null | Self::Literal(_) => Vec::new(),
-            Self::Among { .. } | Self::DatePart(..) => Vec::new(),
+            Self::Among { .. } | Self::DatePart(..) | Self::GroupTag(_) => Vec::new(),
         }
     }
 
@@ -176,6 +187,24 @@ impl Expression {
 
     pub(crate) fn reads_dates(&self) -> bool {
         matches!(self, Self::DatePart(..)) || self.children().into_iter().any(Self::reads_dates)
+    }
+
+    pub(crate) fn reads_group_tags(&self) -> bool {
+        matches!(self, Self::GroupTag(_)) || self.children().into_iter().any(Self::reads_group_tags)
+    }
+
+    /// Replaces each tag of `GROUP BY` with its value in one group. A missing tag becomes null.
+    pub(crate) fn bind_tags(&mut self, keys: &[String], values: &[Bytes]) {
+        if let Self::GroupTag(key) = self {
+            let value = keys.iter().position(|known| known == key).and_then(|at| values.get(at));
+            *self = match value {
+                Some(value) if !value.is_empty() => Self::Literal(Value::String(value.clone())),
+                _ => Self::Null,
+            };
+        }
+        for part in self.children_mut() {
+            part.bind_tags(keys, values);
+        }
     }
 
     /// Adds the numbers of the columns that the expression reads.
@@ -227,7 +256,9 @@ impl Expression {
             Self::Column(column) if *column < frame.columns.len() => {
                 return Ok(Cow::Borrowed(&frame.columns[*column]));
             }
-            Self::Column(_) | Self::Null => Column::nulls(FieldType::Float, frame.len()),
+            Self::Column(_) | Self::Null | Self::GroupTag(_) => {
+                Column::nulls(FieldType::Float, frame.len())
+            }
             Self::Literal(value) => Column::constant(value, frame.len()),
             _ => self.operation(frame, budget).await?,
         }))
@@ -277,12 +308,20 @@ impl Expression {
                     )
                     .into()
                 }
-                Self::Matches { input, regex, negated } => {
+                Self::Matches { input, regex, negated, reads_digits } => {
                     let input = input.column(frame, budget).await?;
                     let mut passes = vec![false; frame.len()];
                     let mut searched = 0;
                     for (row, passes) in passes.iter_mut().enumerate() {
-                        let Some(ValueRef::String(text)) = input.get(row) else { continue };
+                        let digits;
+                        let text: &[u8] = match input.get(row) {
+                            Some(ValueRef::String(text)) => text,
+                            Some(number) if *reads_digits => {
+                                digits = number.as_f64().map(|number| number.to_string());
+                                digits.as_deref().unwrap_or_default().as_bytes()
+                            }
+                            _ => continue,
+                        };
                         *passes = regex.finds(text) != *negated;
                         searched += text.len();
                         if searched >= SEARCHED_BYTES {
@@ -292,7 +331,7 @@ impl Expression {
                     }
                     Values::Boolean(passes).into()
                 }
-                Self::Column(_) | Self::Null | Self::Literal(_) => {
+                Self::Column(_) | Self::Null | Self::Literal(_) | Self::GroupTag(_) => {
                     self.column(frame, budget).await?.into_owned()
                 }
             };

@@ -17,6 +17,7 @@ use super::{
     call::Call,
     call_rows::CallRows,
     condition,
+    empty_windows::EmptyWindows,
     grouping::span,
     input::Input,
     outputs::Variables,
@@ -24,7 +25,7 @@ use super::{
     scope::{Role, Variable},
     shift::Shift,
     time::{ALWAYS, intersect},
-    tree::{BranchOutput, Filling, Node, Pipeline, Stage, Step, Work},
+    tree::{BranchClauses, BranchOutput, Filling, Node, Pipeline, Stage, Step, Work},
 };
 use crate::{
     ast::{self, Page},
@@ -46,6 +47,9 @@ pub(super) struct Demand<'a> {
     /// The per-call clauses of a branch, if it has any. The other fields already include their
     /// effect.
     pub(super) rows: Option<&'a CallRows>,
+    /// Whether the rows are those of the answer, so that a message may explain them. They are not
+    /// if they are read only to find seeds or the windows with points.
+    pub(super) is_explained: bool,
     pub(super) allowance: &'a Allowance,
 }
 
@@ -76,6 +80,7 @@ impl Plan {
             dimensions: Vec::new(),
             conditions: Vec::new(),
             rows: None,
+            is_explained: self.empty_windows != EmptyWindows::OnlyFindsPoints,
             allowance: &paid,
         })?;
         *held = Some(paid.into_held());
@@ -95,8 +100,11 @@ impl Plan {
             if needs.is_empty() { self.raw(&demand)? } else { self.computed(&needs, &demand)? };
         let mut clauses = Vec::new();
         if !self.call_rows.is_empty() {
-            let text = |need: &Need<'_>| Some(Arc::clone(&self.call_rows[need.rows?].text));
-            clauses.extend(needs.iter().map(text));
+            clauses.extend(needs.iter().map(|need| {
+                let rows = &self.call_rows[need.rows?];
+                let kept_dimensions = rows.ignored.kept_dimensions(&demand.dimensions);
+                Some(BranchClauses { text: Arc::clone(&rows.text), kept_dimensions })
+            }));
         }
 
         // Push `SLIMIT` down to the scans only if no call has its own clauses. Scans of different
@@ -113,7 +121,10 @@ impl Plan {
 
         let fill = self.filler().filter(|fill| *fill != Fill::Linear).unwrap_or(Fill::Null);
         let columns = Arc::clone(&self.outputs.expressions);
-        Ok(Stage { branches, clauses, pipelines, fill, columns, rows: self.rows, series })
+        let message = self.why_no_rows().filter(|_| demand.is_explained);
+        let dimensions = demand.dimensions;
+        let rows = self.rows;
+        Ok(Stage { branches, clauses, dimensions, message, pipelines, fill, columns, rows, series })
     }
 
     /// The dimensions of the statement, given those of the statement around it.
@@ -136,6 +147,8 @@ impl Plan {
             steps: Vec::new(),
             kinds,
             is_call: false,
+            gaps: None,
+            facts: None,
         };
         Ok((vec![node], vec![pipeline]))
     }
@@ -206,6 +219,7 @@ impl Plan {
             if shift.is_some() { self.grid(&read_times, &reading)? } else { grid.clone() };
 
         let variables = need.beside;
+        let source = self.call_source(&reading)?;
 
         let mut arguments = Variables::default();
         let mut reductions = Vec::new();
@@ -240,7 +254,13 @@ impl Plan {
             if call.gives_times {
                 steps.push(Step::GivePoints);
             }
-            steps.extend(self.filling(call, grid.as_ref(), &times).map(Step::Fill));
+
+            let mut gaps = self.filling(call, grid.as_ref(), &times);
+            if self.empty_windows != EmptyWindows::Omitted {
+                steps.extend(gaps.take().map(Step::Fill));
+            }
+            // The join pads with nulls by itself.
+            gaps.take_if(|gaps| gaps.fill == Fill::Null);
             steps.extend(self.transforming(
                 call,
                 self.reach_of(&times, demand),
@@ -250,7 +270,9 @@ impl Plan {
             let shown = variables.iter().filter(|_| call.monthly.is_none());
             let roles = [call.role()].into_iter().chain(shown.map(|variable| variable.role));
             let kinds = roles.map(Role::kind).collect();
-            pipelines.push((number, Pipeline { branch, output, steps, kinds, is_call: true }));
+            let facts = call.facts(source.as_ref()).filter(|_| demand.is_explained);
+            let pipeline = Pipeline { branch, output, steps, kinds, is_call: true, gaps, facts };
+            pipelines.push((number, pipeline));
         }
 
         let arguments = &arguments.list[..];
@@ -338,8 +360,11 @@ impl Plan {
                 Stamp::Point
             }
             _ if self.noting_points(call).is_some() => Stamp::Point,
-            // InfluxDB gives a total the start of its range, but an integral of floats the time 0.
-            Aggregate::Integral { .. } if call.input == FieldType::Float => Stamp::Window(0),
+            // InfluxDB gives a total the start of its range, but an integral of floats the time 0,
+            // where it meets no other call.
+            Aggregate::Integral { .. } if call.input == FieldType::Float && !self.has_addition => {
+                Stamp::Window(0)
+            }
             _ => Stamp::Window(if times.start == i64::MIN { 0 } else { times.start }),
         };
         Some(Reduction { aggregate, column, kind: call.input, stamp })
@@ -352,19 +377,25 @@ impl Plan {
         grid: Option<&Arc<Grid>>,
         times: &Range<i64>,
     ) -> Option<Filling> {
-        let fill = match (
-            call.aggregate.filter(|aggregate| aggregate.is_filled() && !call.gives_times)?,
-            self.filler()?,
-        ) {
-            (Aggregate::Count | Aggregate::CountDistinct, Fill::Null) => {
-                Fill::Value(Value::Integer(0))
-            }
-            (_, fill) => fill,
-        };
+        call.aggregate.filter(|aggregate| aggregate.is_filled() && !call.gives_times)?;
+
+        // The statement's fill applies to the windows that the call's own has left empty.
+        let leading = self.filler().map(|fill| match fill {
+            Fill::Null if call.is_count() => Fill::Value(Value::Integer(0)),
+            fill => fill,
+        });
+        let fill = if self.fills_itself(call) { Fill::Previous } else { leading.clone()? };
+
         let grid = Arc::clone(grid?);
         let earliest = (times.start > i64::MIN).then(|| grid.bounds(times.start).0);
         let latest = grid.bounds(times.end.saturating_sub(1)).0;
-        Some(Filling { fill, earliest, latest, grid, needs_earliest: self.fill_floor.is_some() })
+        let needs_earliest = self.fill_floor.is_some();
+        Some(Filling { fill, leading, earliest, latest, grid, needs_earliest })
+    }
+
+    /// Whether a call has its own `fill(previous)`.
+    pub(super) fn fills_itself(&self, call: &Call) -> bool {
+        call.rows.is_some_and(|rows| self.call_rows[rows].fill.is_some())
     }
 
     /// Converts the statement's `fill()` to the operator's form. `fill(none)` gives `None`.

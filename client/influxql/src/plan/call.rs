@@ -3,6 +3,8 @@
 //! Invariant: however calls are nested, they read one field, aggregate it at most once, and after
 //! that only transform it.
 
+use std::sync::Arc;
+
 use quorate_protocol::schema::FieldType;
 
 use super::{
@@ -17,7 +19,10 @@ use crate::{
     ast::Expr,
     error::Error,
     operator::{Aggregate, Formula, Transform},
-    syntax::additions::{Clauses, INSTEAD_OF_NOT, is_choice},
+    syntax::{
+        Name,
+        additions::{CASE, Clauses, INSTEAD_OF_NOT, is_choice},
+    },
 };
 
 const SECOND: i64 = 1_000_000_000;
@@ -43,6 +48,8 @@ pub(super) struct Call {
     pub(super) gives_times: bool,
     /// The index of the call's `CallRows` in its plan, if the call has its own clauses.
     pub(super) rows: Option<usize>,
+    /// The printed form of the call, if it has its own clauses.
+    pub(super) text: Option<Arc<str>>,
     result: FieldType,
 }
 
@@ -162,6 +169,21 @@ impl Call {
         self.aggregate.map_or(0, |_| lookback(&self.transforms))
     }
 
+    /// Whether the call is `count()`, which is zero in an empty window.
+    pub(super) const fn is_count(&self) -> bool {
+        matches!(self.aggregate, Some(Aggregate::Count | Aggregate::CountDistinct))
+    }
+
+    /// Turns the call into one that has a row wherever it reads a value: a plain count, or the raw
+    /// values if it does not aggregate.
+    pub(super) fn simplify_to_presence(&mut self) {
+        self.aggregate = self.aggregate.and(Some(Aggregate::Count));
+        self.result = if self.aggregate.is_some() { FieldType::Integer } else { self.input };
+        self.keys.clear();
+        self.transforms.clear();
+        self.monthly = None;
+    }
+
     /// Creates a call that only reads its argument. A name that is not a field can only hold
     /// strings, so it gives no values to a numeric function.
     fn reading(argument: Variable, result: impl Fn(FieldType) -> Option<FieldType>) -> Self {
@@ -179,6 +201,7 @@ impl Call {
             monthly: None,
             gives_times: false,
             rows: None,
+            text: None,
             result: input,
         }
     }
@@ -221,11 +244,44 @@ fn typed(function: &str, input: FieldType, result: Option<FieldType>) -> Result<
 fn variable(function: &str, argument: Option<&Expr>, scope: &Scope) -> Result<Variable, Error> {
     match argument {
         Some(Expr::Name { name, cast }) => Ok(scope.variable(name, *cast)),
+        Some(Expr::Call { name, arguments }) if name == CASE => {
+            refuse!(
+                "expected field argument in {function}(); {}",
+                instead_of_case(function, arguments, scope)
+            )
+        }
         Some(Expr::Call { .. } | Expr::Binary { .. }) => {
             refuse!("expected field argument in {function}(); compute the argument in a subquery")
         }
         _ => refuse!("expected field argument in {function}(); names take double quotes"),
     }
+}
+
+/// Returns the advice for a `CASE` with these parts as the argument of a function.
+fn instead_of_case(function: &str, parts: &[Expr], scope: &Scope) -> String {
+    let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if matches!(scope.role(name, *cast), Role::Field(_)));
+    let field = match parts.iter().find_map(|part| part.find(&is_field)) {
+        Some(field) => field.to_string(),
+        None => {
+            let mut fields =
+                scope.columns.iter().filter(|(_, role)| matches!(role, Role::Field(_)));
+            Name(fields.next().map_or("v", |(name, _)| name.as_str())).to_string()
+        }
+    };
+
+    let call = match parts {
+        [condition, value, ..]
+            if is_field(value) && matches!(function, "sum" | "mean" | "min" | "max") =>
+        {
+            format!("{function}({value} WHERE {condition})")
+        }
+        [condition, ..] => format!("count({field} WHERE {condition})"),
+        [] => format!("count({field})"),
+    };
+    format!(
+        "choose the rows in the call, as in {call}, or compute the CASE in a subquery that also selects a field, \
+         as in (SELECT CASE … END AS x, {field} FROM …)"
+    )
 }
 
 /// The transformation with this name, if it is one. `unit` is the default unit of a derivative.

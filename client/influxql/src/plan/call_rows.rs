@@ -1,5 +1,6 @@
-//! Resolves the clauses by which a call chooses its own rows: `FROM`, `WHERE` and `OFFSET`. They
-//! are an addition to InfluxQL, as in `last(eur FROM price)` or `sum(kwh OFFSET 1w)`.
+//! Resolves the clauses by which a call chooses its own rows: `FROM`, `WHERE`, `OFFSET`, `IGNORING`
+//! and `fill()`. They are an addition to InfluxQL, as in `last(eur FROM price)` or
+//! `sum(kwh OFFSET 1w)`.
 //!
 //! Invariants: a call reads only the database and the retention policy of its statement, so it
 //! needs no further rights. Calls with the same clauses share one [`CallRows`], and so can share a
@@ -11,11 +12,12 @@ use bytes::Bytes;
 
 use super::{
     absent,
-    allowance::{Allowance, SOURCE_COST},
+    allowance::{Allowance, NAME_BYTES, SOURCE_COST},
     build::Demand,
     condition::Conjunct,
     expand::Expansion,
     grouping::{Windows, is_pattern},
+    ignoring::IgnoredTags,
     refuse,
     resolve::Plan,
     scope::Scope,
@@ -25,7 +27,7 @@ use super::{
 use crate::{
     ast::{Expr, Input, Matcher, Measurement, Select},
     error::Error,
-    syntax::additions::Clauses,
+    syntax::additions::{CallFill, Clauses},
 };
 
 /// Describes the rows that the calls with one set of clauses read.
@@ -34,13 +36,15 @@ pub(super) struct CallRows {
     /// The printed form of the clauses, which identifies them.
     pub(super) text: Arc<str>,
     /// The measurement in the call's `FROM`.
-    measurement: Option<Bytes>,
+    pub(super) measurement: Option<Bytes>,
     /// The sources of that measurement.
     pub(super) scope: Option<Scope>,
     /// The conditions of the call. Once they are resolved, they begin with those of the statement.
-    conditions: Vec<Arc<Conjunct>>,
+    pub(super) conditions: Vec<Arc<Conjunct>>,
     /// The call's `OFFSET`.
     pub(super) shift: Option<Shift>,
+    pub(super) ignored: IgnoredTags,
+    pub(super) fill: Option<CallFill>,
 }
 
 impl CallRows {
@@ -66,6 +70,7 @@ impl CallRows {
             if all.iter().all(|known| *known.text != text) {
                 allowance
                     .spend(SOURCE_COST + windows.map_or(0, |windows| windows.cost(&(0..0), 2)))?;
+                allowance.hold(clauses.ignored_tags().map(|tag| NAME_BYTES + tag.len()).sum())?;
                 let condition_bytes = clauses.condition.map_or(0, Conjunct::most_bytes);
                 allowance.hold(2 * (size_of::<Self>() + text.len()) + condition_bytes)?;
                 all.push(Self::new(clauses, text.into(), clock, windows)?);
@@ -93,7 +98,12 @@ impl CallRows {
             measurement: clauses.measurement.map(|name| Bytes::from(name.to_owned())),
             scope: None,
             conditions: conditions.into_iter().map(Conjunct::new).collect::<Result<_, _>>()?,
-            shift: clauses.offset.map(|offset| Shift::new(offset, windows)).transpose()?,
+            shift: clauses
+                .offset
+                .map(|offset| Shift::new(offset, windows, clock.now))
+                .transpose()?,
+            ignored: IgnoredTags::new(clauses.ignored_tags()),
+            fill: clauses.fill,
         })
     }
 
@@ -101,6 +111,11 @@ impl CallRows {
     pub(super) fn widened(all: &[Self], times: &Range<i64>) -> Range<i64> {
         let earlier = all.iter().filter_map(|rows| Some(rows.shift?.earlier(times)));
         earlier.fold(times.clone(), |one, other| one.start.min(other.start)..one.end.max(other.end))
+    }
+
+    /// How far the call's own `fill(previous)` looks before the range, in ns.
+    pub(super) fn fill_reach(&self) -> Option<i64> {
+        self.fill?.reach
     }
 
     /// Finds the call's measurement, and resolves all conditions in it. The series and tags that
@@ -111,7 +126,7 @@ impl CallRows {
         expansion: &mut Expansion<'_>,
     ) -> Result<(), Error> {
         if let Some(measurement) = &self.measurement {
-            self.scope = Some(other_scope(measurement, statement, expansion)?);
+            self.scope = Some(other_scope(measurement, &self.ignored, statement, expansion)?);
         }
 
         let allowance = expansion.allowance;
@@ -120,7 +135,8 @@ impl CallRows {
             .spend(expansion.conditions.iter().map(|conjunct| 1 + conjunct.bytes / 128).sum())?;
         allowance.hold(size_of_val(expansion.conditions))?;
 
-        let all = expansion.conditions.iter().chain(&self.conditions);
+        let kept = self.ignored.kept_conditions(expansion, statement)?;
+        let all = kept.into_iter().chain(&self.conditions);
         let resolved = all.map(|conjunct| absent::resolved(Arc::clone(conjunct), scope, allowance));
         self.conditions = resolved.collect::<Result<_, _>>()?;
         Ok(())
@@ -130,6 +146,7 @@ impl CallRows {
 /// Returns the scope of the statement with `measurement` in place of the measurement that it names.
 fn other_scope(
     measurement: &[u8],
+    ignored: &IgnoredTags,
     statement: &mut Scope,
     expansion: &mut Expansion<'_>,
 ) -> Result<Scope, Error> {
@@ -150,7 +167,7 @@ fn other_scope(
     if select.group_by.iter().any(is_pattern) {
         scope.add_tag_keys(expansion)?;
         expansion.allowance.hold_names(&scope.tags)?;
-        statement.tags.extend(scope.tags.iter().cloned());
+        statement.tags.extend(scope.tags.iter().filter(|tag| !ignored.contains(tag)).cloned());
     }
     // The series have the statement's name, even if only the call's measurement exists.
     if !scope.measurements.is_empty() {
@@ -168,6 +185,9 @@ impl Plan {
         statement: &Demand<'a>,
     ) -> Demand<'a> {
         let mut demand = Demand { rows, ..statement.clone() };
+        if let Some(rows) = rows {
+            rows.ignored.remove_from(&mut demand);
+        }
         let conditions = rows.map_or(&self.conditions, |rows| &rows.conditions);
         demand.conditions.extend(conditions.iter().cloned());
 

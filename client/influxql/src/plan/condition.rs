@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    lower::{constant, date_part, is_scalar},
+    lower::{constant, date_part, is_scalar, lower},
     refuse,
     scope::Role,
     tags::TagTest,
@@ -27,6 +27,7 @@ use crate::{
     SeriesFilter,
     ast::{Cast, Expr, Operator, Pattern},
     error::Error,
+    operator::Expression,
     syntax::Size,
     syntax::additions::INSTEAD_OF_NOT,
 };
@@ -91,13 +92,18 @@ fn check(expr: &Expr) -> Result<(), Error> {
     }
 }
 
-/// Checks the calls of `date_part()` early. Lowering checks them too, but happens only for sources
+/// Checks a comparison with `date_part()` early. It is lowered again later, but only for sources
 /// that exist.
 fn check_dates(expr: &Expr) -> Result<(), Error> {
-    match expr {
-        Expr::Call { arguments, .. } if expr.is_date_part() => date_part(arguments, None).map(drop),
-        _ => expr.children().try_for_each(check_dates),
+    if expr.find(&Expr::is_date_part).is_none() {
+        return Ok(());
     }
+
+    let mut leaf = |part: &Expr| match part {
+        Expr::Call { arguments, .. } if part.is_date_part() => date_part(arguments, None),
+        _ => Ok(Expression::Null),
+    };
+    lower(expr, &mut leaf).map(drop)
 }
 
 /// Checks that an expression is true or false.

@@ -9,7 +9,13 @@ use std::collections::HashMap;
 use chrono_tz::Tz;
 use quorate_protocol::point::Value;
 
-use super::{condition::check_form, grouping::is_pattern, refuse, time::is_time};
+use super::{
+    condition::check_form,
+    dates::{compared_number, compared_pattern, is_date_number},
+    grouping::is_pattern,
+    refuse,
+    time::is_time,
+};
 use crate::{
     ast::{Expr, Operator},
     column::Frame,
@@ -61,16 +67,42 @@ pub(super) fn lower(
             None => leaf(expr)?,
         },
         Expr::Binary { op, left, right } => match &**right {
-            Expr::Regex(pattern) if op.compares() => Expression::Matches {
-                input: Box::new(lower(left, leaf)?),
-                regex: pattern.clone(),
-                negated: *op == Operator::MatchesNot,
-            },
+            Expr::Regex(pattern) if op.compares() => {
+                let reads_digits = is_date_number(left);
+                Expression::Matches {
+                    input: Box::new(lower(left, leaf)?),
+                    regex: if reads_digits {
+                        compared_pattern(pattern, left)?
+                    } else {
+                        pattern.clone()
+                    },
+                    negated: *op == Operator::MatchesNot,
+                    reads_digits,
+                }
+            }
+            _ if op.compares() => {
+                let one = compared(left, right, leaf)?;
+                Expression::Binary(*op, Box::new(one), Box::new(compared(right, left, leaf)?))
+            }
             _ => {
                 Expression::Binary(*op, Box::new(lower(left, leaf)?), Box::new(lower(right, leaf)?))
             }
         },
     })
+}
+
+/// Lowers one side of a comparison with `other`.
+fn compared(
+    side: &Expr,
+    other: &Expr,
+    leaf: &mut impl FnMut(&Expr) -> Result<Expression, Error>,
+) -> Result<Expression, Error> {
+    match side {
+        Expr::Text(text) if is_date_number(other) => {
+            compared_number(text, other).map(Expression::Literal)
+        }
+        _ => lower(side, leaf),
+    }
 }
 
 /// Lowers `CASE` or `coalesce`.

@@ -20,7 +20,7 @@ use super::{
     time::is_time,
 };
 use crate::{
-    ast::{Expr, Field, Fill, Select},
+    ast::{Cast, Expr, Field, Fill, Select},
     error::Error,
     operator::{Aggregate, Expression},
     syntax::additions::{Clauses, is_choice},
@@ -68,6 +68,26 @@ pub(super) struct OutputContext<'a> {
     pub(super) call_rows: &'a [CallRows],
     pub(super) windows: Option<Windows>,
     pub(super) zone: Option<Tz>,
+    /// The tag keys of `GROUP BY`, in order.
+    pub(super) tags: &'a [String],
+    /// Whether `GROUP BY` has a wildcard or a regular expression.
+    pub(super) groups_by_pattern: bool,
+}
+
+impl OutputContext<'_> {
+    /// Returns the value of a name that is the same in all rows of a group, if it is such a tag.
+    fn group_tag(&self, name: &String, cast: Option<Cast>) -> Option<Expression> {
+        if matches!(self.scope.role(name, cast), Role::Field(_)) {
+            return None;
+        }
+        if self.tags.binary_search(name).is_ok() {
+            return Some(Expression::GroupTag(name.clone()));
+        }
+
+        // A pattern expands only to the tags that the range has, and others are missing everywhere.
+        let is_known = self.scope.tags.contains(name) || self.scope.column(name).is_some();
+        (self.groups_by_pattern && !is_known).then_some(Expression::Null)
+    }
 }
 
 impl Outputs {
@@ -115,6 +135,12 @@ impl Outputs {
             }
             Expr::Call { arguments, .. } if expr.is_date_part() => date_part(arguments, zone),
             Expr::Name { name, cast } => {
+                if has_choice
+                    && !outputs.calls.is_empty()
+                    && let Some(tag) = context.group_tag(name, *cast)
+                {
+                    return Ok(tag);
+                }
                 let number = outputs.variables.number(scope.variable(name, *cast));
                 Ok(Expression::Column(outputs.calls.len() + number))
             }
@@ -168,7 +194,7 @@ impl Outputs {
         let has_variables = !self.variables.list.is_empty();
         if has_variables && self.calls.iter().any(|call| call.rows.is_some()) {
             refuse!(
-                "a call with FROM, WHERE or OFFSET cannot stand beside a plain field or tag; put tags into GROUP BY, \
+                "a call with clauses cannot stand beside a plain field or tag; put tags into GROUP BY, \
                  and fields into calls such as last(field)"
             );
         }
@@ -212,6 +238,7 @@ impl Outputs {
 
                     let mut call = Call::new(name, arguments, own_scope.unwrap_or(scope), windows)?;
                     call.rows = rows;
+                    call.text = rows.map(|_| expr.to_string().into());
                     self.calls.push(call);
                 }
                 Ok(())

@@ -18,6 +18,8 @@ use super::{
     call_rows::CallRows,
     columns::{Columns, selects_tags},
     condition::Conjunct,
+    dates,
+    empty_windows::{Destination, EmptyWindows},
     expand::Expansion,
     grouping::{self, Windows, is_pattern},
     lookups::Lookups,
@@ -51,8 +53,7 @@ pub(crate) struct Plan {
     pub(crate) ranking: Option<Ranking>,
     /// The sources in `FROM`, and what the names of the statement mean in them.
     pub(super) scope: Scope,
-    /// The distinct sets of clauses (`FROM`, `WHERE`, `OFFSET`) by which calls choose their own
-    /// rows.
+    /// The distinct sets of clauses by which calls choose their own rows.
     pub(super) call_rows: Vec<CallRows>,
     pub(super) zone: Option<Tz>,
     pub(super) outputs: Outputs,
@@ -62,6 +63,12 @@ pub(crate) struct Plan {
     pub(super) conditions: Vec<Arc<Conjunct>>,
     pub(super) windows: Option<Windows>,
     pub(super) fill: Fill,
+    pub(super) empty_windows: EmptyWindows,
+    /// Whether the statement has a form that InfluxDB lacks, and so need not copy its quirks.
+    pub(super) has_addition: bool,
+    /// If `INTO` must leave out some rows of the statement, the plan that finds the windows with
+    /// points.
+    pub(super) occupancy: Option<Box<Self>>,
     /// How far `fill(previous)` looks before the range, in ns.
     pub(super) fill_reach: Option<i64>,
     /// The time before which that look-back reads nothing.
@@ -83,6 +90,8 @@ struct Inherited<'a> {
     /// The same times, widened by the windows that functions look back at.
     reach: Range<i64>,
     is_subquery: bool,
+    /// Whether the outermost statement is a run of a continuous query.
+    is_continuous: bool,
     windows: Option<Windows>,
     descending: bool,
     allowance: &'a Allowance,
@@ -95,17 +104,32 @@ impl Plan {
         setting: PlanContext<'_>,
         lookups: &mut Lookups,
     ) -> Result<Self, Error> {
+        // A continuous query is checked when it is created, so that a stored one keeps running.
+        if !select.is_continuous {
+            dates::check_integrals(select)?;
+        }
+
         let descending = select.order == Some(Order::Descending);
         let allowance = Allowance::new(setting.budget);
         let inherited = Inherited {
             times: ALWAYS,
             reach: ALWAYS,
             is_subquery: false,
+            is_continuous: select.is_continuous,
             windows: None,
             descending,
             allowance: &allowance,
         };
-        let mut plan = Self::resolve(select, select.into.is_none(), &inherited, setting, lookups)?;
+        let destination =
+            if select.into.is_some() { Destination::Stored } else { Destination::Shown };
+        let mut plan = Self::resolve(select, destination, &inherited, setting, lookups)?;
+
+        if destination == Destination::Stored && plan.needs_occupancy() {
+            let mut occupancy = Self::resolve(select, destination, &inherited, setting, lookups)?;
+            occupancy.simplify_to_occupancy();
+            plan.occupancy = Some(Box::new(occupancy));
+        }
+
         plan._held = Some(allowance.into_held());
         Ok(plan)
     }
@@ -115,11 +139,10 @@ impl Plan {
         &self.scope.measurements
     }
 
-    /// Resolves a statement. `shown` says whether its rows are returned to the caller. If they are
-    /// not, rows of only nulls are useless and are not produced.
+    /// Resolves a statement or a subquery.
     fn resolve(
         select: &Select,
-        shown: bool,
+        destination: Destination,
         outer: &Inherited<'_>,
         setting: PlanContext<'_>,
         lookups: &mut Lookups,
@@ -127,7 +150,7 @@ impl Plan {
         if select.order.is_some_and(|order| (order == Order::Descending) != outer.descending) {
             refuse!("subqueries must be ordered in the same direction as the query itself");
         }
-        if select.ranking.is_some() && (!shown || outer.descending) {
+        if select.ranking.is_some() && (destination != Destination::Shown || outer.descending) {
             refuse!(
                 "only the outermost SELECT without INTO can have ORDER BY a value; top() selects the greatest values \
                  elsewhere, as in SELECT top(s, room, 5) FROM (SELECT sum(kwh) AS s FROM meter GROUP BY room)"
@@ -161,7 +184,8 @@ impl Plan {
         let mut call_rows = CallRows::all(select, clock, windows, outer.allowance)?;
         reach = CallRows::widened(&call_rows, &reach);
         let fill_reach = select.fill_reach();
-        if let Some(look_back) = fill_reach.filter(|_| !reach.is_empty()) {
+        let longest_reach = fill_reach.max(call_rows.iter().filter_map(CallRows::fill_reach).max());
+        if let Some(look_back) = longest_reach.filter(|_| !reach.is_empty()) {
             reach.start = reach.start.saturating_sub(look_back);
         }
 
@@ -195,18 +219,19 @@ impl Plan {
         outer.allowance.spend(COLUMN_COST * (columns.fields.len() + tags.len()))?;
 
         let zone = select.zone;
-        let output_context = OutputContext { scope: &scope, call_rows: &call_rows, windows, zone };
+        let output_context = OutputContext {
+            scope: &scope,
+            call_rows: &call_rows,
+            windows,
+            zone,
+            tags: &tags,
+            groups_by_pattern: groups_all,
+        };
         let outputs = Outputs::new(&columns.fields, output_context)?;
         outputs.check(select, windows)?;
-        if fill_reach.is_some() {
+        seed::check_calls(&call_rows, outer.descending)?;
+        if longest_reach.is_some() {
             seed::check(&outputs, windows, outer.descending)?;
-        }
-
-        let fill = if select.fill == Fill::Null && !shown { Fill::None } else { select.fill };
-        if let Some(windows) =
-            windows.filter(|_| outputs.calls.iter().any(|call| call.aggregate.is_some()))
-        {
-            windows.check(&inherited.times, &scope, fill != Fill::None, setting.budget.limits())?;
         }
 
         let names = columns.names();
@@ -237,7 +262,10 @@ impl Plan {
             times,
             conditions,
             windows,
-            fill,
+            fill: select.fill,
+            empty_windows: EmptyWindows::AsFilled,
+            has_addition: select.has_addition(),
+            occupancy: None,
             fill_reach,
             fill_floor: fill_reach.and(setting.fill_floor),
             rows: select.rows,
@@ -246,6 +274,7 @@ impl Plan {
             _held: None,
             tree_held: Mutex::default(),
         };
+        plan.settle_empty_windows(destination, outer.is_continuous, &inherited.times)?;
         plan.trace_months(outer.allowance)?;
         Ok(plan)
     }
@@ -268,7 +297,13 @@ impl Plan {
             match input {
                 Input::Measurement(stored) => scope.add_stored(stored, lists_all, expansion)?,
                 Input::Subquery(inner) => {
-                    let plan = Self::resolve(inner, false, inherited, setting, expansion.lookups)?;
+                    let plan = Self::resolve(
+                        inner,
+                        Destination::OuterStatement,
+                        inherited,
+                        setting,
+                        expansion.lookups,
+                    )?;
                     inherited.allowance.spend(plan.measurements().len())?;
                     inherited.allowance.hold(NAME_BYTES * plan.measurements().len())?;
                     inherited.allowance.hold_names(plan.names.iter().chain(&plan.tags))?;

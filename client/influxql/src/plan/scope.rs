@@ -19,7 +19,7 @@ use super::{
     time::intersect,
 };
 use crate::{
-    ast::{self, Cast, Fill},
+    ast::{self, Cast},
     error::Error,
     source,
 };
@@ -170,7 +170,7 @@ impl Scope {
         }
         self.tags.extend(plan.tags.iter().cloned());
         let times = intersect(times, &plan.times);
-        let is_filled = plan.windows.is_some() && plan.fill != Fill::None;
+        let is_filled = plan.windows.is_some() && plan.makes_empty_windows();
         let covered =
             |extent| if is_filled { span(&times, extent) } else { intersect(&times, extent) };
         self.widen(plan.scope.extent.as_ref().map(covered));

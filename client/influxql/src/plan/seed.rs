@@ -12,6 +12,7 @@
 
 use super::{
     build::Demand,
+    call_rows::CallRows,
     grouping::Windows,
     input::Input,
     outputs::Outputs,
@@ -48,12 +49,24 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Refuses `fill(previous)` in a call of a descending statement.
+pub(super) fn check_calls(call_rows: &[CallRows], descending: bool) -> Result<(), Error> {
+    if descending && call_rows.iter().any(|rows| rows.fill.is_some()) {
+        refuse!(
+            "a call cannot have fill(previous) with ORDER BY time DESC, because it would repeat the later window; \
+             remove ORDER BY"
+        );
+    }
+    Ok(())
+}
+
 impl Plan {
-    /// Builds the node of a branch, with seeds if the statement asks for them. The statement's
+    /// Builds the node of a branch, with seeds if the statement or the calls ask for them. The statement's
     /// range begins at `start`, whereas the branch may also read some earlier windows for its
     /// transformations.
     pub(super) fn seeded(&self, input: Input<'_>, start: i64) -> Result<Node, Error> {
-        let Some(look_back) = self.fill_reach else { return input.node(self) };
+        let own_reach = input.demand.rows.and_then(CallRows::fill_reach);
+        let Some(look_back) = self.fill_reach.max(own_reach) else { return input.node(self) };
         let Work::Reduce { reductions, beside, .. } = &input.work else { return input.node(self) };
 
         let Input { arguments, variables, .. } = input;
@@ -66,7 +79,10 @@ impl Plan {
             return input.node(self);
         }
 
-        let demand = self.demand_for(times, &Demand { floor: i64::MIN, ..input.demand.clone() });
+        let demand = self.demand_for(
+            times,
+            &Demand { floor: i64::MIN, is_explained: false, ..input.demand.clone() },
+        );
         let reduce = |reductions: &[Reduction], grid| {
             let work =
                 Work::Reduce { reductions: reductions.to_vec(), grid, beside: beside.clone() };

@@ -25,6 +25,8 @@ pub(super) struct Shift {
     offset: Offset,
     /// The windows, if the offset follows their calendar.
     calendar: Option<Windows>,
+    /// The time at which a range without an end ends.
+    now: i64,
 }
 
 /// The step that moves the results of a call to the times of its statement.
@@ -36,7 +38,7 @@ pub(crate) struct Shifting {
 }
 
 impl Shift {
-    pub(super) fn new(offset: Offset, windows: Option<Windows>) -> Result<Self, Error> {
+    pub(super) fn new(offset: Offset, windows: Option<Windows>, now: i64) -> Result<Self, Error> {
         let months = windows.and_then(|windows| windows.months);
         let calendar = match (offset, months) {
             (Offset::Months(count), Some(months)) if count % months.count() == 0 => windows,
@@ -54,7 +56,7 @@ impl Shift {
                 windows.zone.is_some() && windows.every % DAY == 0 && ns % windows.every == 0
             }),
         };
-        Ok(Self { offset, calendar })
+        Ok(Self { offset, calendar, now })
     }
 
     /// Returns how much earlier the call's windows begin than those of the statement, or 0 if they
@@ -71,13 +73,14 @@ impl Shift {
         }
     }
 
-    /// The times that the call reads for a range of its statement. An open end stays open.
+    /// The times that the call reads for a range of its statement. A range without an end ends at
+    /// `now()`, or the call would read a longer time than its statement, up to the present.
     pub(super) fn earlier(self, times: &Range<i64>) -> Range<i64> {
-        match times.end {
-            _ if times.is_empty() => times.clone(),
-            i64::MAX => self.earlier_time(times.start)..i64::MAX,
-            end => self.earlier_time(times.start)..self.earlier_time(end - 1).saturating_add(1),
+        let end = if times.end == i64::MAX { self.now.saturating_add(1) } else { times.end };
+        if end <= times.start {
+            return times.start..end;
         }
+        self.earlier_time(times.start)..self.earlier_time(end - 1).saturating_add(1)
     }
 
     /// Moves one time back by the offset.

@@ -38,7 +38,11 @@ pub(crate) struct Stage {
     pub(crate) branches: Vec<Node>,
     /// For each branch, the clauses by which its calls choose their own rows. The list is empty if
     /// no call does.
-    pub(crate) clauses: Vec<Option<Arc<str>>>,
+    pub(crate) clauses: Vec<Option<BranchClauses>>,
+    /// The tag keys by which the rows are grouped.
+    pub(crate) dimensions: Vec<String>,
+    /// A message that says why the statement can have no rows.
+    pub(crate) message: Option<&'static str>,
     /// One pipeline for each call, or a single one for raw rows.
     pub(crate) pipelines: Vec<Pipeline>,
     /// The fill for the nulls that remain after the join.
@@ -48,6 +52,42 @@ pub(crate) struct Stage {
     pub(crate) rows: Page,
     /// `SLIMIT` and `SOFFSET`, unless the scans apply them.
     pub(crate) series: Page,
+}
+
+/// The clauses that the calls of one branch have.
+#[derive(Debug)]
+pub(crate) struct BranchClauses {
+    /// The printed form of the clauses.
+    pub(crate) text: Arc<str>,
+    /// With `IGNORING`, the positions of the stage's dimensions by which the branch is grouped. The
+    /// stage repeats its rows in each group that has the same values there.
+    pub(crate) kept_dimensions: Option<Vec<usize>>,
+}
+
+/// What a message needs to know of a call with clauses, in case the call has no value or meets no
+/// other.
+#[derive(Clone, Debug)]
+pub(crate) struct CallFacts {
+    /// The printed form of the call.
+    pub(crate) text: Arc<str>,
+    /// The measurement in the call's `FROM`, which all calls of its branch share.
+    pub(crate) source: Option<Arc<CallSource>>,
+    /// The call's argument, if that measurement has no such field.
+    pub(crate) missing_field: Option<String>,
+}
+
+/// The measurement in the `FROM` of a call, and the tags that the statement expects it to have.
+#[derive(Debug)]
+pub(crate) struct CallSource {
+    pub(crate) measurement: Bytes,
+    /// The query for all its series, or `None` if it does not exist.
+    pub(crate) query: Option<Query>,
+    /// The names that the statement's conditions test, and that are no fields of the measurement.
+    pub(crate) tested: BTreeSet<String>,
+    /// Those of the names that are fields of the statement's own measurement.
+    pub(crate) foreign_fields: BTreeSet<String>,
+    /// The tags by which the call is grouped.
+    pub(crate) grouped: Vec<String>,
 }
 
 /// The steps that one call's values pass between its branch and the join.
@@ -60,6 +100,11 @@ pub(crate) struct Pipeline {
     pub(crate) kinds: Vec<Option<FieldType>>,
     /// Whether the first column is the result of a call.
     pub(crate) is_call: bool,
+    /// The filling that the join applies in place of a step. It fills only the windows in which
+    /// another pipeline has a row, and so makes no empty window.
+    pub(crate) gaps: Option<Filling>,
+    /// Set if the call has its own clauses, and the answer may get a message about it.
+    pub(crate) facts: Option<CallFacts>,
 }
 
 /// The output of a branch that a pipeline consumes.
@@ -113,6 +158,9 @@ impl LocalMonths {
 #[derive(Clone, Debug)]
 pub(crate) struct Filling {
     pub(crate) fill: Fill,
+    /// The fill of the windows before a group's first row, or `None` if they get no rows. It
+    /// differs from `fill` only for a call with its own `fill(previous)`, in an ascending answer.
+    pub(crate) leading: Option<Fill>,
     pub(crate) grid: Arc<Grid>,
     /// The start of the earliest window. Without one, each group begins with its earliest row.
     pub(crate) earliest: Option<i64>,

@@ -1,6 +1,6 @@
 //! Represents Quorate's additions to InfluxQL expressions in the syntax tree: `CASE`, and the
-//! clauses `FROM`, `WHERE` and `OFFSET` inside a call, as in `last(eur FROM price)`. It also
-//! recognises the added functions `coalesce` and `date_part`.
+//! clauses `FROM`, `WHERE`, `OFFSET`, `IGNORING` and `fill()` inside a call, as in
+//! `last(eur FROM price)`. It also recognises the added functions `coalesce` and `date_part`.
 //!
 //! [`Expr`] is a released enum and cannot get new variants, so the new syntax is stored as calls
 //! with names in upper case. The arguments of `CASE` alternate between conditions and values, with
@@ -27,6 +27,8 @@ pub(crate) const INSTEAD_OF_NOT: &str =
 const FROM: &str = "FROM";
 const WHERE: &str = "WHERE";
 const OFFSET: &str = "OFFSET";
+pub(super) const IGNORING: &str = "IGNORING";
+pub(super) const FILL: &str = "FILL";
 
 /// How much earlier a call reads. A negative offset reads later points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,12 +37,53 @@ pub(crate) enum Offset {
     Months(i64),
 }
 
+/// The `fill(previous)` of one call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CallFill {
+    /// How far it looks before the range, in ns.
+    pub(crate) reach: Option<i64>,
+}
+
 /// The clauses by which a call chooses its own rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Clauses<'a> {
     pub(crate) measurement: Option<&'a str>,
     pub(crate) condition: Option<&'a Expr>,
     pub(crate) offset: Option<Offset>,
+    /// The tags after `IGNORING`, as texts.
+    ignored: &'a [Expr],
+    pub(crate) fill: Option<CallFill>,
+}
+
+/// The clauses of a call while the parser collects them.
+#[derive(Default)]
+pub(super) struct ParsedClauses {
+    pub(super) measurement: Option<String>,
+    pub(super) condition: Option<Expr>,
+    pub(super) offset: Option<Offset>,
+    pub(super) ignored: Option<Vec<String>>,
+    pub(super) fill: Option<CallFill>,
+}
+
+impl ParsedClauses {
+    /// The arguments that stand for these clauses.
+    pub(super) fn into_arguments(self) -> impl Iterator<Item = Expr> {
+        let offset = self.offset.map(|offset| match offset {
+            Offset::Nanoseconds(ns) => Expr::Duration(ns),
+            Offset::Months(months) => Expr::Integer(months),
+        });
+
+        let all = [
+            (FROM, self.measurement.map(|name| vec![Expr::Text(name)])),
+            (WHERE, self.condition.map(|condition| vec![condition])),
+            (OFFSET, offset.map(|offset| vec![offset])),
+            (IGNORING, self.ignored.map(|tags| tags.into_iter().map(Expr::Text).collect())),
+            (FILL, self.fill.map(|fill| fill.reach.into_iter().map(Expr::Duration).collect())),
+        ];
+        all.into_iter().filter_map(|(name, arguments)| {
+            Some(Expr::Call { name: name.to_owned(), arguments: arguments? })
+        })
+    }
 }
 
 impl<'a> Clauses<'a> {
@@ -53,6 +96,9 @@ impl<'a> Clauses<'a> {
                 (WHERE, [condition]) => clauses.condition = Some(condition),
                 (OFFSET, [Expr::Duration(ns)]) => clauses.offset = Some(Offset::Nanoseconds(*ns)),
                 (OFFSET, [Expr::Integer(months)]) => clauses.offset = Some(Offset::Months(*months)),
+                (IGNORING, tags) => clauses.ignored = tags,
+                (FILL, []) => clauses.fill = Some(CallFill { reach: None }),
+                (FILL, [Expr::Duration(ns)]) => clauses.fill = Some(CallFill { reach: Some(*ns) }),
                 _ => break,
             }
             arguments = before;
@@ -67,20 +113,11 @@ impl<'a> Clauses<'a> {
         (plain.len() < arguments.len()).then_some(clauses)
     }
 
-    /// The arguments that stand for these clauses.
-    pub(super) fn arguments(
-        measurement: Option<String>,
-        condition: Option<Expr>,
-        offset: Option<Offset>,
-    ) -> impl Iterator<Item = Expr> {
-        let offset = offset.map(|offset| match offset {
-            Offset::Nanoseconds(ns) => Expr::Duration(ns),
-            Offset::Months(months) => Expr::Integer(months),
-        });
-
-        let all = [(FROM, measurement.map(Expr::Text)), (WHERE, condition), (OFFSET, offset)];
-        all.into_iter().filter_map(|(name, value)| {
-            Some(Expr::Call { name: name.to_owned(), arguments: vec![value?] })
+    /// The tags after `IGNORING`.
+    pub(crate) fn ignored_tags(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.ignored.iter().filter_map(|tag| match tag {
+            Expr::Text(name) => Some(name.as_str()),
+            _ => None,
         })
     }
 }
@@ -95,8 +132,17 @@ impl Display for Clauses<'_> {
             write!(f, " WHERE {condition}")?;
         }
         match self.offset {
-            Some(Offset::Nanoseconds(ns)) => write!(f, " OFFSET {}", Expr::Duration(ns)),
-            Some(Offset::Months(months)) => write!(f, " OFFSET {months}mo"),
+            Some(Offset::Nanoseconds(ns)) => write!(f, " OFFSET {}", Expr::Duration(ns))?,
+            Some(Offset::Months(months)) => write!(f, " OFFSET {months}mo")?,
+            None => {}
+        }
+        for (position, tag) in self.ignored_tags().enumerate() {
+            let before = if position == 0 { " IGNORING " } else { ", " };
+            write!(f, "{before}{}", Name(tag))?;
+        }
+        match self.fill.map(|fill| fill.reach) {
+            Some(Some(ns)) => write!(f, " fill(previous, {})", Expr::Duration(ns)),
+            Some(None) => f.write_str(" fill(previous)"),
             None => Ok(()),
         }
     }
@@ -104,7 +150,7 @@ impl Display for Clauses<'_> {
 
 /// Whether a call with this name is a clause of the call around it.
 pub(crate) fn is_clause(name: &str) -> bool {
-    matches!(name, FROM | WHERE | OFFSET)
+    matches!(name, FROM | WHERE | OFFSET | IGNORING | FILL)
 }
 
 /// Whether a call with this name chooses one of several values.
@@ -149,15 +195,30 @@ impl Expr {
 }
 
 impl Select {
+    /// Whether the statement or one of its subqueries has any form that InfluxDB lacks. Only such a
+    /// statement may depart from InfluxDB's rules.
+    pub(crate) fn has_addition(&self) -> bool {
+        let mut exprs = self.fields.iter().map(|field| &field.expr).chain(&self.condition);
+        self.calendar.is_some()
+            || self.ranking.is_some()
+            || self.fill_reach().is_some()
+            || exprs.any(|expr| expr.find(&Expr::is_addition).is_some())
+            || self.subqueries().any(Self::has_addition)
+    }
+
+    /// The subqueries in `FROM`.
+    pub(crate) fn subqueries(&self) -> impl Iterator<Item = &Self> {
+        self.from.iter().filter_map(|input| match input {
+            Input::Subquery(inner) => Some(&**inner),
+            Input::Measurement(_) => None,
+        })
+    }
+
     /// The first expression in the columns or the conditions of the statement and its subqueries
     /// that passes a test.
     pub(crate) fn find(&self, test: &impl Fn(&Expr) -> bool) -> Option<&Expr> {
         let mut own = self.fields.iter().map(|field| &field.expr).chain(&self.condition);
-        own.find_map(|expr| expr.find(test)).or_else(|| {
-            self.from.iter().find_map(|input| match input {
-                Input::Subquery(inner) => inner.find(test),
-                Input::Measurement(_) => None,
-            })
-        })
+        own.find_map(|expr| expr.find(test))
+            .or_else(|| self.subqueries().find_map(|inner| inner.find(test)))
     }
 }

@@ -75,6 +75,10 @@ pub struct Select {
     pub series: Page,
     /// The zone of `tz()`.
     pub zone: Option<Tz>,
+    /// Whether the statement is a run of a continuous query, which has its own rule for empty
+    /// windows. This is no part of the statement's text.
+    #[doc(hidden)]
+    pub is_continuous: bool,
 }
 
 impl Select {
@@ -248,8 +252,9 @@ pub enum Expr {
     ///
     /// Names in upper case stand for syntax. The arguments of `CASE` are its conditions and values
     /// in turn, and then the value of `ELSE`. The clauses of a call are its last arguments: `FROM`
-    /// with a text, `WHERE` with a condition, and `OFFSET` with a duration or an integer number of
-    /// months.
+    /// with a text, `WHERE` with a condition, `OFFSET` with a duration or an integer number of
+    /// months, `IGNORING` with a text for each tag, and `FILL` with the duration of
+    /// `fill(previous)`, if it has one.
     Call {
         /// The name of the function, in lower case.
         name: String,

@@ -215,6 +215,16 @@ impl Pattern {
         }
     }
 
+    /// Whether the expression may match some text that has only digits.
+    pub(crate) fn may_match_digits(&self) -> bool {
+        match &self.0.test {
+            Test::List(list) => {
+                list.texts().any(|text| text.bytes().all(|byte| byte.is_ascii_digit()))
+            }
+            Test::Automaton(automaton) => automaton.may_match_digits(),
+        }
+    }
+
     /// The most steps that a search takes for each byte of a text.
     pub(crate) fn steps_per_byte(&self) -> usize {
         match &self.0.test {

@@ -84,7 +84,8 @@ fn find_scans<'s>(
 
     let mut nodes: Vec<_> = stage.branches.iter().enumerate().rev().collect();
     while let Some((branch, node)) = nodes.pop() {
-        let clauses = stage.clauses.get(branch).and_then(Option::as_deref).or(outer_clauses);
+        let own = stage.clauses.get(branch).and_then(Option::as_ref);
+        let clauses = own.map(|clauses| &*clauses.text).or(outer_clauses);
         match node {
             Node::Scan(scan) => {
                 let reader = if has_calls { Reader::Calls } else { later };

@@ -20,7 +20,7 @@ async fn meters() -> Arc<Watched> {
 }
 
 /// The rows of a statement as text, and its message.
-async fn run(
+pub(super) async fn run(
     source: &Arc<Watched>,
     limits: Limits,
     text: &str,
@@ -65,6 +65,8 @@ fn additions_print_as_they_parse() {
         "SELECT CASE WHEN a > 1 AND b < 2 THEN -1 WHEN c = 'x' THEN coalesce(a, b) ELSE 0 END / 2 FROM m",
         "SELECT CASE WHEN when = case THEN (case) WHEN then > 1 THEN then ELSE else END FROM m",
         "SELECT case, case - when, date_part, coalesce AS having FROM join GROUP BY then",
+        "SELECT last(v FROM p WHERE x > 1 OFFSET 1d IGNORING a, \"b c\" fill(previous, 3d)) * percentile(v, 9 fill(previous)) FROM m",
+        "SELECT ignoring, sum(fill IGNORING ignoring, fill fill(previous)) FROM ignoring GROUP BY ignoring",
         "SELECT max(v) FROM m GROUP BY h ORDER BY mean(max) DESC SLIMIT 1 TZ('Asia/Tokyo')",
         "SELECT 2 * max(v) FROM m GROUP BY h ORDER BY (2 * max(v)) ASC",
     ] {
@@ -164,6 +166,43 @@ async fn a_refusal_shows_a_form_that_works() {
         ("SELECT v, coalesce(host, 0) FROM m", "coalesce(v, 0)"),
         ("SELECT coalesce(*, 0) FROM m", "name each field"),
         ("SELECT sum(coalesce(v, 0)) FROM m", "in a subquery"),
+        (
+            "SELECT sum(CASE WHEN host = 'h1' THEN 1 ELSE 0 END) FROM m",
+            "count(big WHERE host = 'h1')",
+        ),
+        ("SELECT sum(CASE WHEN host = 'h1' THEN v END) FROM m", "sum(v WHERE host = 'h1')"),
+        ("SELECT sum(v) * CASE WHEN host = 'h1' THEN 2 END FROM m", "put tags into GROUP BY"),
+        ("SELECT v FROM absent WHERE date_part('dow', time) = 'Monday'", "= 1 for Monday"),
+        ("SELECT v FROM m WHERE date_part('dow', time) != ''", "= 1 for Monday"),
+        ("SELECT v FROM m WHERE date_part('dow', time) =~ /^(Sat|Sun)$/", "= 1 for Monday"),
+        ("SELECT v FROM m WHERE date_part('dow', time) !~ /^$/", "= 1 for Monday"),
+        (
+            "SELECT v, CASE WHEN date_part('dow', time) =~ /1.*day/ THEN 1 END FROM m",
+            "= 1 for Monday",
+        ),
+        ("SELECT integral(v WHERE date_part('hour', time) < 6) FROM m", "subquery of hours"),
+        ("SELECT integral(v) FROM m WHERE date_part('hour', time) < 6", "subquery of hours"),
+        (
+            "SELECT integral(v) FROM (SELECT v FROM m WHERE date_part('hour', time) < 6)",
+            "subquery of hours",
+        ),
+        ("SELECT sum(v IGNORING host) FROM m WHERE host = 'h1' OR v > 1", "joins host with v"),
+        (
+            "SELECT sum(v IGNORING host) FROM m WHERE host = 'h1' OR zone = 'z'",
+            "joins host with zone",
+        ),
+        ("SELECT sum(v IGNORING big) FROM m WHERE big > 0", "sum(kwh WHERE kwh > 0)"),
+        ("SELECT sum(v IGNORING *) FROM m", "IGNORING room, floor"),
+        ("SELECT sum(v IGNORING time) FROM m", "IGNORING room, floor"),
+        ("SELECT percentile(v IGNORING host, 95) FROM m", "integral(v, 1h OFFSET 1w)"),
+        ("SELECT difference(last(v) fill(previous)) FROM m", "difference(last(v FROM other))"),
+        ("SELECT sum(v fill(0)) FROM m GROUP BY time(1m)", "coalesce(sum(kwh), 0)"),
+        ("SELECT integral(v fill(previous)) FROM m GROUP BY time(1m)", "in a subquery"),
+        ("SELECT last(v fill(previous, 1d)) FROM m", "GROUP BY time(1m)"),
+        (
+            "SELECT last(v fill(previous)) FROM m GROUP BY time(1m) ORDER BY time DESC",
+            "remove ORDER BY",
+        ),
         ("SHOW TAG KEYS WHERE coalesce(host, 'a') = 1", "WHERE host = 'a'"),
         ("DELETE WHERE date_part('hour', time) = 7", "WHERE host = 'a'"),
     ] {
@@ -174,6 +213,8 @@ async fn a_refusal_shows_a_form_that_works() {
     for select in [
         "sum(v OFFSET 1h) INTO t FROM m GROUP BY time(1h)",
         "sum(x) INTO t FROM (SELECT last(eur FROM price) AS x FROM m) GROUP BY time(1h)",
+        "sum(v) / sum(v IGNORING host) INTO t FROM m GROUP BY time(1h), host",
+        "last(v fill(previous)) INTO t FROM m GROUP BY time(1h)",
         "sum(v) INTO t FROM m GROUP BY time(1h), * ORDER BY max(sum)",
     ] {
         let text = format!("CREATE CONTINUOUS QUERY c ON db BEGIN SELECT {select} END");
@@ -189,7 +230,7 @@ async fn series_without_any_partner_get_a_message() {
         ("SELECT sum(v) * last(eur FROM price) FROM m GROUP BY host", true),
         ("SELECT sum(v) * last(eur FROM price) FROM m GROUP BY host SLIMIT 1", true),
         ("SELECT sum(v) * last(eur FROM price) FROM m", false),
-        ("SELECT sum(v) * last(eur FROM absent) FROM m GROUP BY host", false),
+        ("SELECT sum(v) * last(eur FROM price IGNORING host) FROM m GROUP BY host", false),
         ("SELECT sum(v) / sum(v WHERE host = 'h2') FROM m GROUP BY host", false),
     ] {
         let (_, message) = run(&source, Limits::default(), text).await.unwrap();
@@ -210,15 +251,39 @@ async fn a_ranking_holds_only_the_series_that_it_keeps() {
 }
 
 #[tokio::test]
+async fn repeated_results_count_as_memory() {
+    let mut batch = Batch::new();
+    for (host, step) in (0..200).flat_map(|host| (0..100).map(move |step| (host, step))) {
+        let point = Point::builder("m").tag("cpu", "0").tag("host", format!("h{host}"));
+        batch.push(&point.field("v", 1.0).at(step * SECOND).unwrap());
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    let source = Watched::new(memory, u32::MAX);
+
+    let little = || Limits { memory_bytes: 320 << 10, ..Limits::default() };
+    let text = |tag: &str| {
+        format!(
+            "SELECT sum(v) / sum(v IGNORING {tag}) FROM m WHERE time >= 0 AND time < 100s GROUP BY time(1s), cpu, host"
+        )
+    };
+
+    // Without the first tag, all groups of the call are held. Otherwise one is enough.
+    let error = run(&source, little(), &text("cpu")).await.unwrap_err();
+    assert!(matches!(error, Error::Limit { limit: Limit::Memory, .. }), "{error}");
+    run(&source, little(), &text("other")).await.unwrap();
+}
+
+#[tokio::test]
 async fn explain_shows_that_nodes_aggregate_the_rows_of_each_call() {
-    let text = "EXPLAIN SELECT sum(v) * last(eur FROM price OFFSET 1m) AS c, count(v WHERE date_part('hour', time) = 0) \
+    let text = "EXPLAIN SELECT sum(v) * last(eur FROM price OFFSET 1m IGNORING host fill(previous)) AS c, count(v WHERE date_part('hour', time) = 0) \
                 FROM m GROUP BY time(1m), host ORDER BY max(c) SLIMIT 2";
     let (plan, _) = run(&meters().await, Limits::default(), text).await.unwrap();
 
     assert_eq!(plan.matches("NODES COMPUTE: the aggregates of each group").count(), 2, "{plan}");
     for line in [
         "SERIES ORDERED BY: max(c), which reads all and holds the best 2",
-        "READ: db.autogen.price; FOR CALLS WITH: FROM price OFFSET 1m",
+        "READ: db.autogen.price; FOR CALLS WITH: FROM price OFFSET 1m IGNORING host fill(previous)",
         "PUSHDOWN LIMITED BY: date_part() in a condition",
     ] {
         assert!(plan.contains(line), "{plan}");

@@ -57,7 +57,10 @@ fn null_is_false_in_lists_and_patterns() {
     let columns = [sparse(&[None, Some(true), Some(true)]), texts(&["a", "b"]).take(&[1, 0, 2])];
     let input = Box::new(Expression::Column(1));
     let regex = crate::Pattern::new("a").unwrap();
-    let parts = vec![Expression::Column(0), Expression::Matches { input, regex, negated: true }];
+    let parts = vec![
+        Expression::Column(0),
+        Expression::Matches { input, regex, negated: true, reads_digits: false },
+    ];
     assert_eq!(evaluated(&Expression::All(parts.clone()), &columns), full(&[false; 3]));
     assert_eq!(evaluated(&Expression::Any(parts), &columns), full(&[true; 3]));
 }

@@ -4,10 +4,12 @@
 //! Invariants: an addition begins only where InfluxDB reports an error, so no word becomes
 //! reserved. A refusal shows a form that works.
 
+use std::time::Duration;
+
 use super::{Parsed, Parser, expression::Tree};
 use crate::syntax::{
-    additions::{CASE, Clauses, INSTEAD_OF_NOT, Offset},
-    ast::{Expr, Field, Matcher, Measurement, Order, Ranking},
+    additions::{CASE, CallFill, FILL, IGNORING, INSTEAD_OF_NOT, Offset, ParsedClauses},
+    ast::{Cast, Expr, Field, Fill, Matcher, Measurement, Order, Ranking},
     duration,
     token::{Keyword, Kind, Symbol, Token},
 };
@@ -80,21 +82,33 @@ impl Parser<'_, '_> {
     /// Reads the end of a call, and adds its clauses to its arguments.
     pub(super) fn end_call(&mut self, function: &str, arguments: &mut Vec<Tree>) -> Parsed<()> {
         use Keyword::{From, Offset, Where};
-        if arguments.is_empty() || !matches!(self.next.kind, Kind::Keyword(From | Where | Offset)) {
+        if arguments.is_empty() || !self.is_at_call_clause() {
             return self.expect_symbol(Symbol::Close);
         }
 
         // Prepare this error now. If the call does not end after its clauses, they are those of the
         // statement, and a parenthesis is missing here.
         let unclosed = self.unexpected(")");
-        let source = self.after_keyword(From, Self::measurement)?;
-        let condition = self.after_keyword(Where, Self::tree)?;
-        let offset = self.after_keyword(Offset, Self::offset)?;
-        if matches!(self.next.kind, Kind::Keyword(From | Where)) && source.is_none() {
-            return Err(
-                self.advised(")", "the clauses of a call must be in the order FROM, WHERE, OFFSET")
-            );
+        let mut clauses = ParsedClauses::default();
+        let mut source = None;
+        let mut condition = None;
+        let mut fill = None;
+        while self.is_at_call_clause() {
+            if source.is_none() && self.accept(From) {
+                source = Some(self.measurement()?);
+            } else if condition.is_none() && self.accept(Where) {
+                condition = Some(self.tree()?);
+            } else if clauses.offset.is_none() && self.accept(Offset) {
+                clauses.offset = Some(self.offset()?);
+            } else if clauses.ignored.is_none() && self.accept_word(IGNORING) {
+                clauses.ignored = Some(self.ignored_tags()?);
+            } else if fill.is_none() && self.is_at_word(FILL) {
+                fill = Some(self.fill()?);
+            } else {
+                break;
+            }
         }
+
         if self.is_before_argument() {
             return Err(self.advised(
                 ")",
@@ -111,12 +125,62 @@ impl Parser<'_, '_> {
         }
 
         self.check_takes_clauses(function, arguments)?;
-        let measurement = source.map(|source| self.bare_name(source)).transpose()?;
+        clauses.measurement = source.map(|source| self.bare_name(source)).transpose()?;
+        clauses.fill =
+            fill.map(|(fill, reach)| self.call_fill(function, fill, reach)).transpose()?;
 
         let height = 1 + condition.as_ref().map_or(1, |condition| condition.height);
-        let clauses = Clauses::arguments(measurement, condition.map(|tree| tree.expr), offset);
-        arguments.extend(clauses.map(|expr| Tree { expr, height }));
+        clauses.condition = condition.map(|tree| tree.expr);
+        arguments.extend(clauses.into_arguments().map(|expr| Tree { expr, height }));
         Ok(())
+    }
+
+    fn is_at_call_clause(&self) -> bool {
+        use Keyword::{From, Offset, Where};
+        matches!(self.next.kind, Kind::Keyword(From | Where | Offset))
+            || self.is_at_word(IGNORING)
+            || (self.is_at_word(FILL)
+                && self.lexer.clone().token().kind == Kind::Symbol(Symbol::Open))
+    }
+
+    /// Parses the tags after `IGNORING`.
+    fn ignored_tags(&mut self) -> Parsed<Vec<String>> {
+        const FORM: &str = "IGNORING takes the names of tags, as in sum(kwh IGNORING room, floor)";
+
+        let mut tags = Vec::new();
+        loop {
+            if self.next.kind != Kind::Name || self.is_at_word("time") {
+                return Err(self.advised("identifier", FORM));
+            }
+            let name = self.name()?;
+            let Expr::Name { name, cast: None | Some(Cast::Tag) } = self.reference(name)? else {
+                return Err(self.refuse(FORM));
+            };
+            tags.push(name);
+
+            if self.is_before_argument() || !self.accept(Symbol::Comma) {
+                return Ok(tags);
+            }
+        }
+    }
+
+    /// Checks the `fill()` in a call of `function`.
+    fn call_fill(&self, function: &str, fill: Fill, reach: Option<Duration>) -> Parsed<CallFill> {
+        if fill != Fill::Previous {
+            return Err(self.refuse(
+                "a call takes only fill(previous), as in last(eur fill(previous, 30d)); for a number, \
+                 write coalesce(sum(kwh), 0), and put any other fill() behind GROUP BY",
+            ));
+        }
+        if function == "integral" {
+            return Err(self.refuse(
+                "integral() is never filled; fill the values in a subquery, as in SELECT integral(w) FROM \
+                 (SELECT last(w) AS w FROM lamp GROUP BY time(10s) fill(previous, 1d)) WHERE time > now() - 1d",
+            ));
+        }
+
+        let reach = reach.map(|reach| i64::try_from(reach.as_nanos()).unwrap_or(i64::MAX));
+        Ok(CallFill { reach })
     }
 
     /// Whether a comma and a number or duration come next. No clause of a statement has those.
@@ -131,7 +195,7 @@ impl Parser<'_, '_> {
     fn check_takes_clauses(&self, function: &str, arguments: &[Tree]) -> Parsed<()> {
         if !TAKE_CLAUSES.contains(&function) {
             return Err(self.refuse(format!(
-                "{function}() takes no FROM, WHERE or OFFSET; put them into an aggregate, as in \
+                "{function}() takes no FROM, WHERE, OFFSET, IGNORING or fill(); put them into an aggregate, as in \
                  difference(last(v FROM other)) or count(distinct(v) WHERE v > 0), or into a subquery"
             )));
         }
@@ -139,7 +203,7 @@ impl Parser<'_, '_> {
         let is_pattern = |expr: &Expr| matches!(expr, Expr::Wildcard(_) | Expr::Regex(_));
         if arguments.iter().any(|argument| argument.expr.find_in_values(&is_pattern).is_some()) {
             return Err(self.refuse(
-                "a call with FROM, WHERE or OFFSET takes no wildcard; name each field, as in mean(v WHERE v > 0)",
+                "a call with clauses takes no wildcard; name each field, as in mean(v WHERE v > 0)",
             ));
         }
         Ok(())

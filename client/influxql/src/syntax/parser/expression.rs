@@ -240,7 +240,7 @@ impl Parser<'_, '_> {
     }
 
     /// The rest of a field's or tag's name, in which dots need no quotes, and its cast.
-    fn reference(&mut self, mut name: String) -> Parsed<Expr> {
+    pub(super) fn reference(&mut self, mut name: String) -> Parsed<Expr> {
         while self.accept(Symbol::Dot) {
             name.push('.');
             name.push_str(&self.name()?);

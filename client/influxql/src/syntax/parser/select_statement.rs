@@ -53,6 +53,7 @@ impl Parser<'_, '_> {
             rows: self.page(Keyword::Limit, Keyword::Offset)?,
             series: self.page(Keyword::Slimit, Keyword::Soffset)?,
             zone: self.zone()?,
+            is_continuous: false,
         })
     }
 
@@ -144,7 +145,7 @@ impl Parser<'_, '_> {
     }
 
     /// The kind of `fill()`, and how far it looks before the range.
-    fn fill(&mut self) -> Parsed<(Fill, Option<Duration>)> {
+    pub(super) fn fill(&mut self) -> Parsed<(Fill, Option<Duration>)> {
         const WORDS: [(&str, Fill); 4] = [
             ("null", Fill::Null),
             ("none", Fill::None),

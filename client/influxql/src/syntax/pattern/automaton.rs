@@ -6,17 +6,17 @@
 //!
 //! Invariant: an automaton has one cache, and never uses more than [`Automaton::bytes`].
 
-use std::{error::Error, sync::Mutex};
+use std::{collections::HashSet, error::Error, sync::Mutex};
 
 use quorate_memory::MutexExt;
 use regex_automata::{
     Input,
     hybrid::dfa::{self, DFA},
     nfa::thompson::{
-        self, NFA, WhichCaptures,
+        self, NFA, State, WhichCaptures,
         pikevm::{self, PikeVM},
     },
-    util::syntax,
+    util::{look::Look, syntax},
 };
 
 use super::{Fault, list::SPECIAL};
@@ -41,6 +41,14 @@ pub(super) struct Automaton {
     caches: Mutex<(Option<dfa::Cache>, Option<pikevm::Cache>)>,
     /// The capacity of the DFA's cache.
     capacity: usize,
+}
+
+/// A place in a text of at least one digit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum DigitPlace {
+    Start,
+    AfterDigit,
+    End,
 }
 
 impl Automaton {
@@ -88,6 +96,50 @@ impl Automaton {
 
     pub(super) fn states(&self) -> usize {
         self.simulation.get_nfa().states().len()
+    }
+
+    /// Whether some text of digits leads to a match, by a depth-first search of the NFA. Assertions
+    /// other than those of the text's ends count as true.
+    pub(super) fn may_match_digits(&self) -> bool {
+        let nfa = self.simulation.get_nfa();
+        let mut unvisited = vec![(nfa.start_unanchored(), DigitPlace::Start)];
+        let mut visited = HashSet::new();
+
+        while let Some((id, place)) = unvisited.pop() {
+            if !visited.insert((id, place)) {
+                continue;
+            }
+
+            let state = nfa.state(id);
+            match state {
+                State::Match { .. } => return true,
+                State::Look { look: Look::Start, .. } if place != DigitPlace::Start => {}
+                State::Look { look: Look::End, .. } if place == DigitPlace::Start => {}
+                State::Look { look: Look::End, next } => unvisited.push((*next, DigitPlace::End)),
+                State::Look { next, .. } | State::Capture { next, .. } => {
+                    unvisited.push((*next, place))
+                }
+                State::Union { alternates } => {
+                    unvisited.extend(alternates.iter().map(|next| (*next, place)))
+                }
+                State::BinaryUnion { alt1, alt2 } => {
+                    unvisited.extend([(*alt1, place), (*alt2, place)])
+                }
+                _ if place == DigitPlace::End => {}
+                _ => {
+                    let targets = (b'0'..=b'9').filter_map(|digit| match state {
+                        State::ByteRange { trans } => {
+                            trans.matches_byte(digit).then_some(trans.next)
+                        }
+                        State::Sparse(transitions) => transitions.matches_byte(digit),
+                        State::Dense(transitions) => transitions.matches_byte(digit),
+                        _ => None,
+                    });
+                    unvisited.extend(targets.map(|next| (next, DigitPlace::AfterDigit)));
+                }
+            }
+        }
+        false
     }
 
     /// Returns the maximum memory of the automaton, with full caches. The tables of a cache double

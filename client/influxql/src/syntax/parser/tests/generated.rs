@@ -105,6 +105,7 @@ fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
             rows,
             series,
             zone,
+            is_continuous: false,
         },
     )
 }

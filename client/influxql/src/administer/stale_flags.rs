@@ -1,0 +1,52 @@
+//! Warns of a `CASE` in a continuous query that can turn from a value into null.
+//!
+//! Invariant: a query never stores a null, so the value of an earlier run stays if a late point
+//! makes the column null.
+
+use crate::{
+    ast::{Expr, Select},
+    plan::is_scalar,
+    syntax::{
+        additions::{CASE, COALESCE},
+        shorten,
+    },
+};
+
+/// Returns the warning for the statement of a continuous query, if it needs one.
+pub(super) fn warning(select: &Select) -> Option<String> {
+    let case = in_select(select)?;
+    Some(shorten(format_args!(
+        "{case} can be null, and a null is not stored, so an old value stays if a late point changes the \
+         outcome; give the CASE an ELSE with a value, as in CASE WHEN mean(t) > 30 THEN 1 ELSE 0 END"
+    )))
+}
+
+fn in_select(select: &Select) -> Option<&Expr> {
+    // A late point changes no other point, so a `CASE` on single stored points keeps its outcome.
+    let reads_rows = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if !is_scalar(name));
+    let has_subquery = select.subqueries().next().is_some();
+    let columns = select.fields.iter().map(|field| &field.expr);
+    let mut changing = columns.filter(|column| has_subquery || column.find(&reads_rows).is_some());
+
+    changing.find_map(nullable_case).or_else(|| select.subqueries().find_map(in_select))
+}
+
+/// Finds a `CASE` that can choose null, and so make the whole expression null.
+fn nullable_case(expr: &Expr) -> Option<&Expr> {
+    let is_null = |value: &Expr| matches!(value, Expr::Name { name, cast: None } if name.eq_ignore_ascii_case("null"));
+
+    match expr {
+        Expr::Call { name, arguments } if name == CASE => {
+            let mut values = arguments.chunks(2).filter_map(<[Expr]>::last);
+            let lacks_else = arguments.len().is_multiple_of(2);
+            if lacks_else || values.clone().any(is_null) {
+                Some(expr)
+            } else {
+                values.find_map(nullable_case)
+            }
+        }
+        Expr::Call { name, arguments } if name == COALESCE => nullable_case(arguments.last()?),
+        Expr::Call { name, .. } if !is_scalar(name) => None,
+        _ => expr.children().find_map(nullable_case),
+    }
+}

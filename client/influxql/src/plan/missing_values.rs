@@ -1,0 +1,93 @@
+//! Gathers what a message needs to say why a statement has no rows, or why a call has no value.
+//!
+//! Invariant: nothing here changes a row of the answer.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_client::Query;
+
+use super::{
+    build::Demand,
+    call::Call,
+    input::NAME,
+    resolve::Plan,
+    scope::{Origin, Role},
+    time::is_time,
+    tree::{CallFacts, CallSource},
+};
+use crate::{ast::Expr, error::Error, operator::Expression};
+
+const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING makes none; add a call without it, \
+     as in sum(kwh) / sum(kwh IGNORING room), or take the tag out of WHERE and GROUP BY instead";
+
+const ONLY_TAGS: &str = "the statement has no rows, because its CASE or coalesce() reads no field; select a field beside it, \
+     or count with a condition in the call, as in count(ms WHERE status = '500')";
+
+impl Plan {
+    /// Returns the reason if the statement's additions keep it from ever having a row.
+    pub(super) fn why_no_rows(&self) -> Option<&'static str> {
+        let calls = &self.outputs.calls;
+        if !calls.is_empty() {
+            let ignores = |call: &Call| {
+                call.rows.is_some_and(|rows| !self.call_rows[rows].ignored.is_empty())
+            };
+            return calls.iter().all(ignores).then_some(ONLY_IGNORING);
+        }
+
+        let chooses =
+            self.outputs.expressions.iter().any(|column| matches!(column, Expression::Choice(_)));
+        let reads_field = self.outputs.inputs().any(|role| matches!(role, Role::Field(_)));
+        let is_stored =
+            self.scope.origins.iter().all(|origin| matches!(origin, Origin::Stored(..)));
+        (chooses && is_stored && !reads_field).then_some(ONLY_TAGS)
+    }
+
+    /// Describes the measurement of a branch, if its calls have `FROM`.
+    pub(super) fn call_source(
+        &self,
+        reading: &Demand<'_>,
+    ) -> Result<Option<Arc<CallSource>>, Error> {
+        let Some(scope) = reading.rows.and_then(|rows| rows.scope.as_ref()) else {
+            return Ok(None);
+        };
+        let measurement = reading.measurement.clone();
+        let query = match &scope.origins[..] {
+            [Origin::Stored(query, found)] if !found.is_empty() => {
+                Some(Query { measurement: Some(measurement.clone()), ..Query::clone(query) })
+            }
+            _ => None,
+        };
+
+        let mut tested = BTreeSet::new();
+        let mut unvisited: Vec<&Expr> =
+            reading.conditions.iter().map(|conjunct| &conjunct.expr).collect();
+        while let Some(expr) = unvisited.pop() {
+            if let Expr::Name { name, .. } = expr
+                && !is_time(expr)
+                && name != NAME
+                && scope.column(name).is_none()
+            {
+                tested.insert(name.clone());
+            }
+            unvisited.extend(expr.children());
+        }
+        reading.allowance.hold_names(tested.iter().chain(&tested).chain(&reading.dimensions))?;
+
+        let foreign_fields =
+            tested.iter().filter(|name| self.scope.column(name).is_some()).cloned().collect();
+        let grouped = reading.dimensions.clone();
+        Ok(Some(Arc::new(CallSource { measurement, query, tested, foreign_fields, grouped })))
+    }
+}
+
+impl Call {
+    /// Describes the call, if it has clauses. `source` is that of its branch.
+    pub(super) fn facts(&self, source: Option<&Arc<CallSource>>) -> Option<CallFacts> {
+        let is_missing = !matches!(self.argument.role, Role::Field(_));
+        Some(CallFacts {
+            text: self.text.clone()?,
+            source: source.cloned(),
+            missing_field: is_missing.then(|| self.argument.name.clone()),
+        })
+    }
+}
