@@ -60,7 +60,7 @@ impl Join {
         let rows = run.rows_at_once(columns.len().max(outputs));
         let gaps = pipelines.iter().enumerate();
         let gaps = gaps.filter_map(|(number, pipeline)| {
-            Some((number, GapFiller::new(pipeline.gaps.clone()?)))
+            Some((number, GapFiller::new(*pipeline.gaps.clone()?)))
         });
         Self { queues, gaps: gaps.collect(), rows, bytes: 0, fill, columns }
     }

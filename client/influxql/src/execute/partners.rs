@@ -47,7 +47,7 @@ struct Branch {
 
 struct TrackedCall {
     branch: usize,
-    facts: Option<CallFacts>,
+    facts: Option<Arc<CallFacts>>,
     has_value: bool,
 }
 

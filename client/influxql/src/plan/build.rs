@@ -260,7 +260,7 @@ impl Plan {
                 steps.extend(gaps.take().map(Step::Fill));
             }
             // The join pads with nulls by itself.
-            gaps.take_if(|gaps| gaps.fill == Fill::Null);
+            let gaps = gaps.filter(|gaps| gaps.fill != Fill::Null).map(Box::new);
             steps.extend(self.transforming(
                 call,
                 self.reach_of(&times, demand),
@@ -270,7 +270,7 @@ impl Plan {
             let shown = variables.iter().filter(|_| call.monthly.is_none());
             let roles = [call.role()].into_iter().chain(shown.map(|variable| variable.role));
             let kinds = roles.map(Role::kind).collect();
-            let facts = call.facts(source.as_ref()).filter(|_| demand.is_explained);
+            let facts = call.facts(source.as_ref()).filter(|_| demand.is_explained).map(Arc::new);
             let pipeline = Pipeline { branch, output, steps, kinds, is_call: true, gaps, facts };
             pipelines.push((number, pipeline));
         }

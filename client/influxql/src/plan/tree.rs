@@ -66,7 +66,7 @@ pub(crate) struct BranchClauses {
 
 /// What a message needs to know of a call with clauses, in case the call has no value or meets no
 /// other.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct CallFacts {
     /// The printed form of the call.
     pub(crate) text: Arc<str>,
@@ -102,9 +102,9 @@ pub(crate) struct Pipeline {
     pub(crate) is_call: bool,
     /// The filling that the join applies in place of a step. It fills only the windows in which
     /// another pipeline has a row, and so makes no empty window.
-    pub(crate) gaps: Option<Filling>,
+    pub(crate) gaps: Option<Box<Filling>>,
     /// Set if the call has its own clauses, and the answer may get a message about it.
-    pub(crate) facts: Option<CallFacts>,
+    pub(crate) facts: Option<Arc<CallFacts>>,
 }
 
 /// The output of a branch that a pipeline consumes.
