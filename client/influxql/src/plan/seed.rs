@@ -61,9 +61,9 @@ pub(super) fn check_calls(call_rows: &[CallRows], descending: bool) -> Result<()
 }
 
 impl Plan {
-    /// Builds the node of a branch, with seeds if the statement or the calls ask for them. The statement's
-    /// range begins at `start`, whereas the branch may also read some earlier windows for its
-    /// transformations.
+    /// Builds the node of a branch, with seeds if the statement or the calls ask for them. The
+    /// statement's range begins at `start`, whereas the branch may also read some earlier windows
+    /// for its transformations.
     pub(super) fn seeded(&self, input: Input<'_>, start: i64) -> Result<Node, Error> {
         let own_reach = input.demand.rows.and_then(CallRows::fill_reach);
         let Some(look_back) = self.fill_reach.max(own_reach) else { return input.node(self) };
