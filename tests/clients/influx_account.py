@@ -125,6 +125,9 @@ def shards_that_meta_db_does_not_know_are_recovered(volume: Path) -> None:
     check(source, "older", "selection", "--accept-remains")
     assert_has("older", week(0))
 
+    # Only the WAL of the dropped shard is left. The advice for a directory that is lost for good must work.
+    (lost,) = re.findall(r"lacks the directory (.*), so", check(source, "older", "incomplete", "--recover-shards"))
+    Path(lost).mkdir()
     assert "can return" in check(source, "older", "complete", "--recover-shards")
     assert_has("older", ALL_WEEKS + week(3))
 
@@ -148,6 +151,19 @@ def small_measurements_keep_the_rules_of_large_ones(volume: Path) -> None:
     quorate("ql", "small", 'DELETE FROM "door 3"')
     quorate(*command, "--again")
     assert_has("small", ALL_WEEKS.replace(first, own) + later)
+
+
+def a_refused_value_concerns_only_its_own_measurement(directory: Path) -> None:
+    """The client refuses the long string, and the node the points in the future."""
+    with influxd(directory, auth=False, more=STILL) as server:
+        server.run("CREATE DATABASE home")
+        server.write("home", week(0) + b'long s="%s" %d\n' % (b"x" * (2**20 + 1), START))
+        server.write("home", b"late v=1 4300000000000000000\nlater v=1 4300000000000000001")
+
+    report = json.loads(quorate("import", "influx", str(directory), "--database", "home", "--as", "refused", "--json", code=1).stdout)
+    refused = {entry["measurement"] for entry in report["measurements"] if entry["refusal"] and entry["missing"]}
+    assert refused == {"long", "late", "later"} and report["account"]["verdict"] == "incomplete", report
+    assert_has("refused", week(0))
 
 
 def the_recipe_for_influxdb_2_works(root: Path, gateway: str) -> None:
@@ -192,4 +208,5 @@ def the_account_decides(root: Path) -> None:
     each_class_has_its_verdict(volume)
     shards_that_meta_db_does_not_know_are_recovered(volume)
     small_measurements_keep_the_rules_of_large_ones(volume)
+    a_refused_value_concerns_only_its_own_measurement(root / "refused")
     backups_of_ranges_are_joined(root)

@@ -150,7 +150,7 @@ def a_damaged_block_is_named_and_the_rest_is_copied(volume: Path) -> None:
 def a_missing_database_and_an_empty_archive_are_named(root: Path) -> None:
     with copy_of(root / "volume") as copy:
         shutil.rmtree(copy / "data/old")
-        assert b"data/old/autogen/" in quorate("import", "influx", str(copy), "--dry-run", code=1).stderr
+        assert re.search(b"past its retention: .*data/old/autogen/", quorate("import", "influx", str(copy), "--dry-run").stderr)
         assert b"data/old/autogen/" in import_home(copy, "partial", "--dry-run", "--json").stdout
 
     with copy_of(root / "legacy") as copy:

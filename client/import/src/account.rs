@@ -4,7 +4,7 @@
 //! Invariant: a file or shard is left out unless the metadata proves that it was dropped, its times
 //! are past their retention, or an option of the user excludes it.
 
-use quorate_influx_files::{PolicyName, Reason, Unread};
+use quorate_influx_files::{Policy, PolicyName, Reason, Unread};
 
 use crate::{
     files::Files, options::ImportOptions, plan::Plan, report::Account, span::Span, tasks::Sides,
@@ -30,7 +30,10 @@ pub(crate) fn settle(sides: &Sides, files: &Files, plan: &Plan, damage: Vec<Stri
             Reason::Dropped => continue,
             _ if !is_wanted => &mut account.not_selected,
             Reason::OtherRun => &mut account.not_selected,
-            Reason::Missing if is_expired(sides, plan, &entry) => &mut account.dropped,
+            Reason::Missing if is_expired(sides, plan, &entry) => {
+                account.dropped.push(format!("this is past its retention: {entry}"));
+                continue;
+            }
             Reason::Remains if options.accepts_remains => &mut account.accepted,
             Reason::Remains | Reason::Missing => {
                 has_remains |= entry.reason == Reason::Remains;
@@ -59,8 +62,13 @@ fn restrictions(files: &Files, options: &ImportOptions) -> Vec<String> {
 
     let by_default = ImportOptions::default();
     for database in &files.meta().databases {
-        if by_default.selects(&database.name) && !options.selects(&database.name) {
-            restrictions.push(format!("the database {:?}", database.name));
+        let name = &database.name;
+        let has_shards = |policy: &Policy| !files.source.shard_sets(name, &policy.name).is_empty();
+        if by_default.selects(name)
+            && !options.selects(name)
+            && database.policies.iter().any(has_shards)
+        {
+            restrictions.push(format!("the database {name:?}"));
         }
     }
     restrictions.extend(options.excluded.iter().map(|name| format!("the measurement {name:?}")));

@@ -254,11 +254,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_leave_its_quotes() {
-        assert_eq!(quote("a\\\"; DROP DATABASE x\n"), r#""a\\\"; DROP DATABASE x\n""#);
-    }
-
-    #[test]
     fn the_password_goes_only_into_the_request() {
         let influx = Influx::new("http://me:p%40ss@db:8086/in/", None).unwrap();
         let influx = influx.credentials(Some("other".to_owned()), Some("other".to_owned()));

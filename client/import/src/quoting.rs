@@ -10,3 +10,13 @@ pub(crate) fn quote(name: &str) -> String {
 pub(crate) fn as_queryable(name: &[u8]) -> Option<&str> {
     std::str::from_utf8(name).ok().filter(|name| !name.contains(['\r', '\0']))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_leave_its_quotes() {
+        assert_eq!(quote("a\\\"; DROP DATABASE x\n"), r#""a\\\"; DROP DATABASE x\n""#);
+    }
+}

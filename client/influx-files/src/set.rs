@@ -156,7 +156,8 @@ impl ShardSet {
         self.shards.iter().map(|shard| shard.files.bytes()).fold(0, u64::saturating_add)
     }
 
-    /// A hash of its shards' ids and times, and of the names, sizes and modification times of its files.
+    /// A hash of its shards' ids and times, and of the names, sizes and modification times of its
+    /// files.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut digest = Digest::default();

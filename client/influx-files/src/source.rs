@@ -232,7 +232,7 @@ impl Source {
                 if is_recovered {
                     unknown::add_policy(&mut self.meta, &shard.owner);
                 }
-                unread.push(shard.left_out());
+                unread.push(shard.unwanted());
                 continue;
             }
 

@@ -81,7 +81,7 @@ impl Runs {
                 child.path.display()
             ));
         } else {
-            self.listing.unread.extend(strays::elsewhere(child));
+            self.listing.unread.extend(strays::beside_backup(child));
         }
     }
 

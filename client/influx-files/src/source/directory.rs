@@ -200,6 +200,7 @@ impl Lister<'_> {
 
         let mut subdirectories = Vec::new();
         for child in children.into_iter().flatten() {
+            // Only root may list `lost+found`, which the root of a file system always has.
             let is_special = ["_series", "lost+found"].contains(&child.name.as_str());
             if is_special || strays::is_clutter(&child.name) || child.path.is_file() {
                 strays.extend(strays::elsewhere(&child));
@@ -219,11 +220,14 @@ impl Lister<'_> {
             && self.roots.contains(&files::resolve(path))
     }
 
-    /// Examines only the files beside `meta.db`, because that directory may be the whole volume.
+    /// Examines what lies beside `meta.db`, except the ways to `data` and `wal`.
     fn search_meta_directory(&mut self) {
         let children = files::children(&self.directories.meta).ok().flatten().unwrap_or_default();
-        for child in children.iter().filter(|child| child.path.is_file()) {
-            self.listing.unread.extend(strays::elsewhere(child));
+        for child in children {
+            let path = files::resolve(&child.path);
+            if !self.roots.iter().any(|root| root.starts_with(&path)) {
+                self.listing.unread.extend(strays::elsewhere(&child));
+            }
         }
     }
 

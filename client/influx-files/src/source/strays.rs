@@ -15,8 +15,9 @@ use flate2::read::GzDecoder;
 use super::files::{self, Child};
 use crate::{Error, Reason, Unread, tsm::FileNumber, wal};
 
-/// The search goes this many directories deep.
-const MAX_DEPTH: usize = 5;
+/// The search goes this many directories deep beside a backup, which may lie in a large tree of
+/// unrelated files. It has no limit in the directories of a server.
+const MAX_BACKUP_DEPTH: usize = 2;
 
 const TSM_MAGIC: [u8; 4] = [0x16, 0xd1, 0x16, 0xd1];
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
@@ -79,21 +80,23 @@ fn is_expendable(name: &str) -> bool {
 pub(super) fn in_shard(child: &Child) -> Vec<Unread> {
     let mut strays = Vec::new();
     if !INDEXES.contains(&child.name.as_str()) {
-        search(child, |_| Ok(true), MAX_DEPTH, &mut strays);
+        search(child, true, usize::MAX, &mut strays);
     }
     strays
 }
 
 /// The strays at or below `child`, which lies outside all shards. There, a file counts only if it
-/// looks like one with values.
+/// is seen to begin like one with values.
 pub(super) fn elsewhere(child: &Child) -> Vec<Unread> {
     let mut strays = Vec::new();
-    search(child, looks_like_values, MAX_DEPTH, &mut strays);
+    search(child, false, usize::MAX, &mut strays);
+    strays
+}
 
-    // Only root may list this directory, which the root of a file system always has.
-    if child.name == "lost+found" && child.path.read_dir().is_err() {
-        strays.clear();
-    }
+/// Like [`elsewhere`], for a file or directory that lies beside the archives of a backup.
+pub(super) fn beside_backup(child: &Child) -> Vec<Unread> {
+    let mut strays = Vec::new();
+    search(child, false, MAX_BACKUP_DEPTH, &mut strays);
     strays
 }
 
@@ -102,12 +105,7 @@ pub(super) fn unreadable(error: &Error) -> Unread {
     Unread::new(Reason::Remains, error)
 }
 
-fn search(
-    child: &Child,
-    may_have_values: fn(&Child) -> io::Result<bool>,
-    depth: usize,
-    strays: &mut Vec<Unread>,
-) {
+fn search(child: &Child, is_in_shard: bool, depth: usize, strays: &mut Vec<Unread>) {
     // The target of a link does not go when the source is removed, and may lie in a loop.
     let Ok(metadata) = child.path.symlink_metadata() else { return };
     if is_expendable(&child.name) || metadata.is_symlink() {
@@ -118,21 +116,19 @@ fn search(
         match files::children(&child.path) {
             Ok(children) => {
                 for inner in children.iter().flatten() {
-                    search(inner, may_have_values, depth - 1, strays);
+                    search(inner, is_in_shard, depth - 1, strays);
                 }
             }
-            Err(error) => strays.push(unreadable(&error)),
+            Err(error) if is_in_shard => strays.push(unreadable(&error)),
+            Err(_) => {}
         }
     }
 
     // A TSM file is never empty, so an empty one has lost its values.
     let has_tsm_name = child.name.ends_with(".tsm") || child.name.ends_with(".tsm.bad");
-    if metadata.is_file() && (metadata.len() > 0 || has_tsm_name) {
-        match may_have_values(child) {
-            Ok(true) => strays.push(describe(child)),
-            Ok(false) => {}
-            Err(source) => strays.push(unreadable(&Error::io(&child.path, source))),
-        }
+    let has_content = metadata.is_file() && (metadata.len() > 0 || has_tsm_name);
+    if has_content && (is_in_shard || looks_like_values(child).unwrap_or(false)) {
+        strays.push(describe(child));
     }
 }
 

@@ -25,7 +25,7 @@ struct Content {
 }
 
 impl UnknownShard {
-    /// The entry for this shard while it is not read.
+    /// The entry for this shard if it is not recovered.
     pub(super) fn left_out(&self) -> Unread {
         let path = self.path.display();
         let text = match &self.live_times {
@@ -40,6 +40,11 @@ impl UnknownShard {
             ),
         };
         Unread::new(Reason::Remains, text).of(&self.owner)
+    }
+
+    /// The entry for this shard if the caller does not want its database.
+    pub(super) fn unwanted(&self) -> Unread {
+        Unread::new(Reason::Remains, self.path.display()).of(&self.owner)
     }
 
     /// Whether the files are proved to have no unknown value. Reading ends at the first one.

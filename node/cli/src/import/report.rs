@@ -84,7 +84,7 @@ pub(super) fn print(
             format!("copied {copied} in {seconds:.1} s{others}; Quorate has all {influx} of {source}")
         }
         Verdict::Selection => {
-            format!("copied {copied} in {seconds:.1} s{others}; Quorate has all {influx} that were selected, but keep the files for the rest")
+            format!("copied {copied} in {seconds:.1} s{others}; Quorate has all {influx} of the selection; keep the files for the rest")
         }
         _ => format!("copied {copied} in {seconds:.1} s"),
     })?;
