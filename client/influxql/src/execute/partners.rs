@@ -206,6 +206,14 @@ async fn missing_tags(source: &CallSource, run: &Run) -> Option<String> {
     }
 
     let measurement = text(&source.measurement);
+    if let Some(tag) = missing.iter().find(|tag| source.tested_by_call.contains(**tag)) {
+        return Some(format!(
+            "probably because its own WHERE tests {}, which {} lacks; take that condition out of the call",
+            Name(tag),
+            Name(&measurement)
+        ));
+    }
+
     let tags: Vec<_> = missing.iter().map(|tag| Name(tag).to_string()).collect();
     let tags = tags.join(", ");
     let lacks =

@@ -41,6 +41,8 @@ pub(super) struct CallRows {
     pub(super) scope: Option<Scope>,
     /// The conditions of the call. Once they are resolved, they begin with those of the statement.
     pub(super) conditions: Vec<Arc<Conjunct>>,
+    /// How many of the conditions are the call's own.
+    pub(super) own_condition_count: usize,
     /// The call's `OFFSET`.
     pub(super) shift: Option<Shift>,
     pub(super) ignored: IgnoredTags,
@@ -97,6 +99,7 @@ impl CallRows {
             text,
             measurement: clauses.measurement.map(|name| Bytes::from(name.to_owned())),
             scope: None,
+            own_condition_count: conditions.len(),
             conditions: conditions.into_iter().map(Conjunct::new).collect::<Result<_, _>>()?,
             shift: clauses
                 .offset

@@ -9,9 +9,10 @@ use quorate_client::Query;
 use super::{
     build::Demand,
     call::Call,
+    condition::Conjunct,
     input::NAME,
     resolve::Plan,
-    scope::{Origin, Role},
+    scope::{Origin, Role, Scope},
     time::is_time,
     tree::{CallFacts, CallSource},
 };
@@ -58,25 +59,25 @@ impl Plan {
             _ => None,
         };
 
-        let mut tested = BTreeSet::new();
-        let mut unvisited: Vec<&Expr> =
-            reading.conditions.iter().map(|conjunct| &conjunct.expr).collect();
-        while let Some(expr) = unvisited.pop() {
-            if let Expr::Name { name, .. } = expr
-                && !is_time(expr)
-                && name != NAME
-                && scope.column(name).is_none()
-            {
-                tested.insert(name.clone());
-            }
-            unvisited.extend(expr.children());
-        }
-        reading.allowance.hold_names(tested.iter().chain(&tested).chain(&reading.dimensions))?;
+        let conditions = &reading.conditions;
+        let own_count = reading.rows.map_or(0, |rows| rows.own_condition_count);
+        let tested = tested_tags(conditions, scope);
+        let tested_by_call =
+            tested_tags(&conditions[conditions.len().saturating_sub(own_count)..], scope);
+        let names = tested.iter().chain(&tested).chain(&tested_by_call);
+        reading.allowance.hold_names(names.chain(&reading.dimensions))?;
 
         let foreign_fields =
             tested.iter().filter(|name| self.scope.column(name).is_some()).cloned().collect();
         let grouped = reading.dimensions.clone();
-        Ok(Some(Arc::new(CallSource { measurement, query, tested, foreign_fields, grouped })))
+        Ok(Some(Arc::new(CallSource {
+            measurement,
+            query,
+            tested,
+            foreign_fields,
+            tested_by_call,
+            grouped,
+        })))
     }
 }
 
@@ -90,4 +91,21 @@ impl Call {
             missing_field: is_missing.then(|| self.argument.name.clone()),
         })
     }
+}
+
+/// Returns the names in some conditions that can only be tags in `scope`.
+fn tested_tags(conditions: &[Arc<Conjunct>], scope: &Scope) -> BTreeSet<String> {
+    let mut tested = BTreeSet::new();
+    let mut unvisited: Vec<&Expr> = conditions.iter().map(|conjunct| &conjunct.expr).collect();
+    while let Some(expr) = unvisited.pop() {
+        if let Expr::Name { name, .. } = expr
+            && !is_time(expr)
+            && name != NAME
+            && scope.column(name).is_none()
+        {
+            tested.insert(name.clone());
+        }
+        unvisited.extend(expr.children());
+    }
+    tested
 }

@@ -82,10 +82,12 @@ pub(crate) struct CallSource {
     pub(crate) measurement: Bytes,
     /// The query for all its series, or `None` if it does not exist.
     pub(crate) query: Option<Query>,
-    /// The names that the statement's conditions test, and that are no fields of the measurement.
+    /// The names that the call's conditions test, and that are no fields of the measurement.
     pub(crate) tested: BTreeSet<String>,
     /// Those of the names that are fields of the statement's own measurement.
     pub(crate) foreign_fields: BTreeSet<String>,
+    /// Those of the names that the call's own `WHERE` tests, which `IGNORING` would not drop.
+    pub(crate) tested_by_call: BTreeSet<String>,
     /// The tags by which the call is grouped.
     pub(crate) grouped: Vec<String>,
 }

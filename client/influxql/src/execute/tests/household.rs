@@ -270,6 +270,7 @@ async fn a_message_names_the_call_without_a_value_and_the_cause() {
         ("last(eur FROM price)", "WHERE kwh > 0", "tests the field kwh"),
         ("last(eur FROM price)", "WHERE time >= 130s", "fill(previous, 30d)"),
         ("last(eur FROM price IGNORING room)", "WHERE floor = 'low' GROUP BY room", "has no point"),
+        ("last(eur FROM price WHERE room = 'attic')", "", "its own WHERE tests room"),
         ("last(eur FROM prize)", "GROUP BY room", "the measurement prize does not exist"),
         ("last(usd FROM price)", "", "price has no field usd"),
     ] {
