@@ -16,9 +16,9 @@ ONBUILD COPY quorate /quorate
 FROM ${PROGRAM} AS program
 
 FROM ${BASE_IMAGE}
-# Health checks use curl, also those of Compose files for InfluxDB. Subscriptions and imports over HTTPS need the roots.
+# The health checks and scripts of InfluxDB's services call curl, wget or influx. Subscriptions and imports over HTTPS need the roots.
 RUN apt-get update \
- && apt-get install -y --no-install-recommends ca-certificates curl \
+ && apt-get install -y --no-install-recommends ca-certificates curl influxdb-client wget \
  && rm -rf /var/lib/apt/lists/* \
  && groupadd --gid 1500 quorate \
  && useradd --uid 1500 --gid 1500 --no-create-home quorate \
@@ -31,7 +31,8 @@ VOLUME /var/lib/influxdb
 USER 1500:1500
 EXPOSE 8086 7100/udp
 # Proxies drop an unhealthy container, so the check passes while queries work, also with a full disk.
-# The first start may import years of InfluxDB's points. The start period ends with the first check that passes.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=24h CMD ["curl", "-fsS", "--noproxy", "*", "http://127.0.0.1:7180/ready"]
+# The first start may import years of InfluxDB's points. A service's own check inherits the start period, so that is short, and
+# this check waits instead.
+HEALTHCHECK --interval=10s --timeout=24h --start-period=30s CMD ["quorate", "container", "--health-check"]
 ENTRYPOINT ["quorate"]
 CMD ["container"]

@@ -25,6 +25,13 @@ def as_user(user: int) -> str:
     return f"setpriv --reuid {user} --regid {user} --clear-groups ./program container"
 
 
+def mount_program(test: unittest.TestCase, host: Host) -> None:
+    """Gives the host the `./program` of `as_user`, because other users may not be able to reach the directory of the build."""
+    host.run("chmod 755 .; touch program")
+    subprocess.run(["mount", "--bind", (host.home / "bin/quorate").resolve(), host.home / "program"], check=True)
+    test.addCleanup(subprocess.run, ["umount", "--lazy", host.home / "program"], check=True)
+
+
 def wait_healthy(host: Host, process: subprocess.Popen[bytes]) -> None:
     """Waits until the health check passes, and the gateway listens."""
 
@@ -117,11 +124,11 @@ class Container(unittest.TestCase):
         host = Host(self, "n1")
         host.run("""mkdir scripts; echo '-- Nothing yet.' > scripts/1.iql; echo '# DDL' > scripts/2.iql; touch scripts/3.iql""")
         (host.home / "scripts/4.iql").write_text("CREATE USER tel WITH PASSWORD 's'\nGRANT ALL ON \"my-db\" TO tel\n")
-        command = [*ENTRYPOINT, "influxd", "-config", "/etc/influxdb/influxdb.conf", "--scripts", "scripts"]
+        command = [*ENTRYPOINT, "influxd", "-pidfile", "p", "-config", "/etc/influxdb/influxdb.conf", "--scripts", "scripts"]
         process = host.start(command, **OPEN, INFLUXDB_DB='"my-db"', INFLUXDB_DATA_DIR="/data")
         wait_healthy(host, process)
         self.assertIn('"my-db","ALL', host.run("curl -fg [::1]:8086/query -d 'q=SHOW GRANTS FOR tel'"))
-        self.assertRegex(host.log(), "(?s)-config has no effect.*whatever INFLUXDB_DATA_DIR says")
+        self.assertRegex(host.log(), "(?s)-pidfile has no effect.*whatever INFLUXDB_DATA_DIR says")
         self.assertIn("THP_enabled:\t0", Path(f"/proc/{process.pid}/status").read_text())
         host.refuses("quorate influxd backup /backup", "quorate backup")
 
@@ -176,10 +183,8 @@ class Container(unittest.TestCase):
     def test_root_takes_the_files_of_any_owner(self) -> None:
         host = Host(self, "n1")
         host.env |= OPEN | {"QUORATE_DIR": "volume/quorate", "QUORATE_UID": "1500"}
-        host.run("chmod 755 .; install -d -o 1000 -g 1000 -m 750 volume; touch outside program")
-        # Other users may not be able to reach the directory of the build.
-        subprocess.run(["mount", "--bind", (host.home / "bin/quorate").resolve(), host.home / "program"], check=True)
-        self.addCleanup(subprocess.run, ["umount", "--lazy", host.home / "program"], check=True)
+        host.run("install -d -o 1000 -g 1000 -m 750 volume; touch outside")
+        mount_program(self, host)
         for user in [1000, 0, 1500]:
             process = host.start(as_user(user).split())
             wait_healthy(host, process)

@@ -12,7 +12,7 @@ import time
 import unittest
 from pathlib import Path
 
-from container import CMD, ENTRYPOINT, OPEN, stop, wait_healthy
+from container import CMD, ENTRYPOINT, HEALTH, OPEN, stop, wait_healthy
 from hosts import Host, main, wait_until
 
 START = [*ENTRYPOINT, *CMD, "--scripts", "scripts"]
@@ -57,9 +57,10 @@ def notices(host: Host) -> dict[str, str]:
     return {it["reason"]: it["detail"] for it in warnings if not it["reason"].startswith("disk_")}
 
 
-def paste(host: Host, message: str, words: str) -> None:
-    """Runs the last command of a message that has these words."""
-    host.run([line for line in re.findall(r"'docker exec CONTAINER ([^']*)'", message) if words in line][-1])
+def paste(host: Host, message: str, words: str, flags: str = "") -> str:
+    """Runs the last command of a message that has these words, and returns all that it prints."""
+    line = [line for line in re.findall(r"'docker exec CONTAINER ([^']*)'", message) if words in line][-1]
+    return host.run(f"{line} {flags} 2>&1")
 
 
 class FirstImport(unittest.TestCase):
@@ -136,6 +137,91 @@ class FirstImport(unittest.TestCase):
         for flags in [f"--from {NOW - 2 * HOUR + 1}000000000", "", "--again"]:
             host.run(f"quorate import influx volume --mixed-types float {flags}")
             self.assertEqual(ask(host, "SELECT sum FROM hourly"), results, flags)
+
+    def test_users_whose_logins_have_changed_in_influxdb_are_named_and_can_be_replaced(self) -> None:
+        host = self.host
+        influxd = start_influxd(host)
+        ask(host, "CREATE USER gone WITH PASSWORD 'old'")
+        ask(host, "CREATE USER same WITH PASSWORD 'old'")
+        stop(influxd)
+        process = self.serve()
+        ask(host, "CREATE USER own WITH PASSWORD 'old'")
+        ask(host, "SET PASSWORD FOR gone = 'changed'")
+        stop(process)
+
+        influxd = start_influxd(host)
+        for statement in ["SET PASSWORD FOR admin = 'new'", "GRANT READ ON home TO sender", "DROP USER gone"]:
+            ask(host, statement)
+        stop(influxd)
+
+        self.serve()
+        notice = notices(host)["influxdb_newer"]
+        for message in [notice, paste(host, notice, "import influx")]:
+            self.assertRegex(message, '(?s)"admin" has another password.*"gone" was imported.*"sender" has other grants')
+            self.assertNotRegex(message, '"(own|same)" (has|was)')
+
+        command = "quorate import influx volume --mixed-types float --replace-user admin --replace-user"
+        host.refuses(f"{command} own", "InfluxDB has no such user")
+        self.assertEqual(ask(host, "SHOW GRANTS FOR sender"), [["home", "WRITE"]])
+        flags = "--replace-user admin --replace-user sender --replace-user gone"
+        self.assertNotIn("keep the logins", paste(host, notice, "import influx", flags))
+        wait_until("the end of the old password", lambda: not host.succeeds("curl -f -u admin:old 'localhost:8086/query?q=SHOW+USERS'"))
+        self.assertEqual(ask(host, "SHOW GRANTS FOR sender", "admin:new"), [["home", "READ"]])
+        self.assertCountEqual([name for name, _ in ask(host, "SHOW USERS", "admin:new")], ["admin", "sender", "own", "same"])
+
+    def test_a_pending_import_begins_afresh_on_changed_files_unless_a_gateway_has_served(self) -> None:
+        host = self.host
+
+        def interrupt() -> None:
+            """Leaves the files of a first start that was killed after it had copied everything."""
+            host.run("rm -rf volume/quorate")
+            process = host.start(START, **OPEN)
+            wait_until("the record", lambda: host.succeeds("grep home volume/quorate/import-state-first-start.attempt"))
+            host.run("ln -f volume/quorate/import-state-first-start.attempt volume/attempt")
+            wait_healthy(host, process)
+            host.run("quorate db create own; quorate ql \"CREATE USER own WITH PASSWORD 'p'\"")
+            stop(process)
+            host.run("""mv volume/attempt volume/quorate/import-state-first-start.attempt; cd volume/quorate
+                echo '{"stage": "pending"}' > first-start-import.json; sed -i 's/"is_finished": true/"is_finished": false/' host.json""")
+
+        def change(*statements: str) -> None:
+            influxd = start_influxd(host)
+            for statement in statements:
+                ask(host, statement)
+            stop(influxd)
+
+        interrupt()
+        change("DROP MEASUREMENT aaa", "DROP USER sender")
+        process = self.serve(**OPEN)
+        self.assertIn('the databases "home" and the users "admin", "sender"', host.log())
+        self.assertEqual(ask(host, "SELECT v FROM aaa"), [])
+        self.assertEqual(len(ask(host, "SELECT v FROM mixed")), 2)
+        self.assertCountEqual(ask(host, "SHOW DATABASES"), [["home"], ["own"]])
+        self.assertCountEqual(ask(host, "SHOW USERS"), [["admin", True], ["own", False]])
+        stop(process)
+
+        interrupt()
+        process = host.start(["quorate", "node", "--config", "volume/quorate/node.toml", "--certs", "volume/quorate/certs"])
+        wait_healthy(host, process)
+        write(host, ["served v=1 1"])
+        stop(process)
+        change("DROP MEASUREMENT mixed")
+        self.serve(**OPEN)
+        self.assertIn("a gateway has served", host.log())
+        self.assertEqual(ask(host, "SELECT v FROM served"), [[1, 1]])
+
+    def test_the_directories_of_the_file_are_imported_and_those_of_influxdb_2_are_named(self) -> None:
+        host = self.host
+        host.run("cd volume; mkdir db; mv meta data wal db; touch influxd.bolt")
+        (host.home / "conf").write_text('[meta]\ndir = "volume/db/meta"\n[data]\ndir = "volume/db/data"\nwal-dir = "volume/db/wal"\n')
+        variables = OPEN | {"INFLUXDB_CONFIG_PATH": "conf"}
+        message = host.attempt(" ".join(START), **variables, INFLUXDB_OPENTSDB_ENABLED="true", QUORATE_FIRST_START_IMPORT_SPACE="2GiB").stderr
+        self.assertRegex(message, "(?s)InfluxDB 2.*from-influxdb-2.md.*cannot import them yet.*OpenTSDB.*may need 2.0 GiB")
+
+        # One run of the health check outlasts the import.
+        host.start(START, **variables)
+        host.run(" ".join(HEALTH))
+        self.assertEqual(ask(host, "SELECT v FROM aaa"), [[1, 1]])
 
     def test_files_that_may_have_more_values_are_not_offered_for_removal(self) -> None:
         self.host.run("for shard in volume/data/home/autogen/*; do touch $shard/000000009-000000001.tsm.bad; done")

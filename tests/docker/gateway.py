@@ -6,6 +6,7 @@ Invariant: every point has a value that follows from its series and time, and `L
 import base64
 import http.client
 import json
+import ssl
 import threading
 import time
 import urllib.parse
@@ -21,10 +22,15 @@ INTERRUPTED = threading.Event()
 class Gateway:
     port: int
     password: str = "secret"
+    is_secure: bool = False
 
     def send(self, path: str, body: str | None = None, seconds: float = 60, **parameters: str) -> tuple[int, str]:
         """A broken connection counts as 503."""
         link = http.client.HTTPConnection("127.0.0.1", self.port, timeout=seconds)
+        if self.is_secure:
+            context = ssl.create_default_context()
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            link = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=seconds, context=context)
         headers = {"Authorization": "Basic " + base64.b64encode(f"admin:{self.password}".encode()).decode()}
         try:
             link.request("GET" if body is None else "POST", f"{path}?{urllib.parse.urlencode(parameters)}", body, headers)

@@ -36,8 +36,8 @@ use crate::{
 const HIDDEN_DATABASES_MESSAGE: &str = "InfluxDB may have more databases than it shows this user; log in as an admin of \
                       InfluxDB, or name each database with --database";
 
-const NO_PASSWORDS: &str = "a running InfluxDB reveals no passwords; for --passwords, name its \
-                            directory or a backup instead of its URL";
+const NO_PASSWORDS: &str = "a running InfluxDB reveals no passwords; for --passwords or \
+                            --replace-user, name its directory or a backup instead of its URL";
 
 /// An import that has passed its check.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct Import {
     /// import.
     account: Option<Account>,
     queries: Vec<queries::Query>,
-    users: Vec<users::User>,
+    users: users::Users,
 }
 
 impl Import {
@@ -68,7 +68,7 @@ impl Import {
         options: ImportOptions,
     ) -> Result<Self, Error> {
         check(&options)?;
-        if options.keeps_passwords {
+        if options.keeps_passwords || !options.replaced_users.is_empty() {
             return Err(Error::Options(NO_PASSWORDS.to_owned()));
         }
         let influx = Arc::new(influx);
@@ -165,7 +165,7 @@ impl Import {
             is_from_gateway: false,
             account: None,
             queries,
-            users: Vec::new(),
+            users: users::Users::default(),
         })
     }
 
@@ -220,9 +220,10 @@ impl Import {
         let partials = transfer::forecast(&self.sides, &tables).await?;
         self.sides.source.check_at_rest().await?;
 
-        if !self.queries.is_empty() || !self.users.is_empty() {
+        users::warn_of_differences(&self.sides, &self.users).await?;
+        if !self.queries.is_empty() || !self.users.copied.is_empty() {
             let queries = self.queries.len();
-            let users = self.users.len();
+            let users = self.users.copied.len();
             let note = format!(
                 "the import also copies continuous queries ({queries}) and users ({users})"
             );

@@ -9,7 +9,7 @@ mod check;
 #[rustfmt::skip]
 const ORDER: &[&str] = &[
     "fuzzing", "import",
-    "recompute", "switch", "queries", "users", "passwords", "gateway_check", "listeners",
+    "recompute", "switch", "queries", "users", "logins", "passwords", "gateway_check", "listeners",
     "transfer", "account",
     "copy", "compare", "groups",
     "precedence", "bundle", "rows", "filling",

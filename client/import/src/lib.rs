@@ -63,6 +63,7 @@ mod influx;
 #[cfg(test)]
 mod layers;
 mod listeners;
+mod logins;
 mod names;
 mod options;
 mod passwords;
@@ -86,6 +87,8 @@ mod users;
 #[doc(inline)]
 pub use quorate_influxql::mixed_types::MixedTypes;
 
+#[doc(hidden)]
+pub use crate::logins::Logins;
 pub use crate::{
     error::{Error, Problem},
     files::InfluxFiles,

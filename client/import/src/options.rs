@@ -10,7 +10,7 @@ use quorate_influxql::mixed_types::MixedTypes;
 use crate::{error::Error, span::Span};
 
 /// The database of InfluxDB's own statistics.
-const INTERNAL: &str = "_internal";
+pub(crate) const INTERNAL: &str = "_internal";
 
 /// A phase of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +64,8 @@ pub struct ImportOptions {
     pub(crate) again: bool,
     pub(crate) accepts_remains: bool,
     pub(crate) keeps_passwords: bool,
+    pub(crate) replaced_users: Vec<String>,
+    pub(crate) imported_users: Vec<String>,
     pub(crate) is_first_start: bool,
     pub(crate) jobs: usize,
     pub(crate) env: Env,
@@ -83,6 +85,8 @@ impl Default for ImportOptions {
             again: false,
             accepts_remains: false,
             keeps_passwords: false,
+            replaced_users: Vec::new(),
+            imported_users: Vec::new(),
             is_first_start: false,
             jobs: 4,
             env: Env::system(),
@@ -172,6 +176,22 @@ impl ImportOptions {
     /// Once a user has a password, gateways ask every sender to log in, unless they are open.
     pub fn passwords(mut self, keep: bool) -> Self {
         self.keeps_passwords = keep;
+        self
+    }
+
+    /// Gives these users InfluxDB's password and grants, in the place of those that they have in
+    /// Quorate. An imported user whom InfluxDB has dropped is dropped. Only
+    /// [InfluxDB's files](crate::InfluxFiles) have the passwords. By default, a user who has a
+    /// password is not changed, and a warning names it if it differs. This is `--replace-user`.
+    pub fn replace_users(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.replaced_users = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Names the users that an earlier import of the same source has created.
+    #[doc(hidden)]
+    pub fn imported_users(mut self, names: Vec<String>) -> Self {
+        self.imported_users = names;
         self
     }
 

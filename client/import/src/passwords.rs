@@ -74,6 +74,11 @@ pub(crate) fn parse(text: &str, stamp: [u8; 32]) -> Result<PasswordHash, &'stati
     Ok(PasswordHash::from_bcrypt(hash.cost, hash.salt, &hash.digest, stamp))
 }
 
+/// The salt of a hash as InfluxDB stores it.
+pub(crate) fn salt(text: &str) -> Option<[u8; 16]> {
+    Bcrypt::from_text(text).map(|hash| hash.salt)
+}
+
 /// The names of the members that are not known to verify bcrypt hashes. A member that is down is
 /// among them, because it may come back with an older version and then refuse the right passwords.
 pub(crate) async fn older_members(client: &Client) -> Result<Vec<String>, Error> {

@@ -3,25 +3,39 @@
 //! A *locked* user has no password, and so cannot log in.
 //!
 //! Invariants: a user is locked, and does not make the cluster require logins, unless an import of
-//! files was asked to keep the passwords. A user who has a password in Quorate is not changed, so
-//! the password comes after the grants. No hash appears in a message.
+//! files was asked to keep the passwords. A user who has a password in Quorate is changed only if
+//! the options name it, so the password of any other comes after its grants. Every user whose login
+//! still differs is named. No hash appears in a message.
 
 use std::fmt;
 
 use quorate_influxql::Name;
 use quorate_protocol::{
+    code::Code,
     cold::ColdSort,
     definition::{Edit, PasswordHash},
     grant::Access,
+    restore::Metadata,
 };
 use tokio::task::spawn_blocking;
 
-use crate::{error::Error, options::Event, passwords, plan::Plan, source::Source, tasks::Sides};
+use crate::{
+    error::Error, logins::Logins, options::Event, passwords, plan::Plan, source::Source,
+    tasks::Sides,
+};
 
 const FIRST_PASSWORD: &str = "--passwords sets the first passwords of this cluster, so all senders \
                               and dashboards must then log in, except at a gateway with --open";
 const NO_ADMIN: &str = "; none of these users is an admin, so create one in 'quorate ql' if you need \
                         one over HTTP";
+
+/// The users of InfluxDB.
+#[derive(Debug, Default)]
+pub(crate) struct Users {
+    pub(crate) copied: Vec<User>,
+    /// All of them, for the comparison with the cluster.
+    logins: Logins,
+}
 
 #[derive(Debug)]
 pub(crate) struct User {
@@ -31,6 +45,8 @@ pub(crate) struct User {
     is_demoted: bool,
     /// The grants, with the names that their databases have in Quorate.
     grants: Vec<(String, Access)>,
+    /// Whether the user gets InfluxDB's login even if it has one in Quorate.
+    is_replaced: bool,
     /// The hash of the password that the user keeps.
     hash: Option<Hash>,
 }
@@ -47,10 +63,15 @@ impl fmt::Debug for Hash {
 
 /// Reads all users. An import of selected databases takes only the users with grants in them, and
 /// makes no user an admin.
-pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error> {
+pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Users, Error> {
     let takes_all = sides.options.databases.is_empty();
+    let all = sides.source.users().await?;
+    let names = plan.schemas.iter().map(|schema| (schema.source.as_str(), schema.name.as_str()));
+    let logins = Logins::new(&all, &names.collect::<Vec<_>>(), takes_all);
+    check_replaced(sides, &logins).await?;
+
     let mut users = Vec::new();
-    for listed in sides.source.users().await? {
+    for listed in all {
         let mut grants = Vec::new();
         for grant in &listed.grants {
             let access = Access { read: grant.read, write: grant.write };
@@ -60,27 +81,96 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error>
             }
         }
 
+        let is_replaced = sides.options.replaced_users.contains(&listed.name);
         users.push(User {
             name: listed.name,
             admin: listed.is_admin && takes_all,
             is_demoted: listed.is_admin && !takes_all,
             grants,
-            hash: sides.options.keeps_passwords.then_some(Hash(listed.hash)),
+            is_replaced,
+            hash: (sides.options.keeps_passwords || is_replaced).then_some(Hash(listed.hash)),
         });
     }
 
     warn_of_losses(sides, &users);
-    users.retain(|user| takes_all || !user.grants.is_empty());
-    if sides.options.keeps_passwords && !users.is_empty() {
+    users.retain(|user| takes_all || user.is_replaced || !user.grants.is_empty());
+    if users.iter().any(|user| user.hash.is_some()) {
         check_passwords(sides, &mut users).await?;
     }
-    Ok(users)
+    Ok(Users { copied: users, logins })
+}
+
+/// Refuses to replace a user whom InfluxDB neither has nor has dropped.
+async fn check_replaced(sides: &Sides, logins: &Logins) -> Result<(), Error> {
+    let options = &sides.options;
+    for name in options.replaced_users.iter().filter(|name| !logins.has(name)) {
+        let cluster = export_metadata(sides).await?;
+        let mut users = cluster.definitions.iter().filter_map(|definition| definition.as_user());
+        let is_droppable = match users.find(|user| user.rights.name == *name) {
+            Some(user) => logins.has_dropped(user, &options.imported_users),
+            // The same command may have dropped the user already.
+            None => options.imported_users.contains(name),
+        };
+        if !is_droppable {
+            return Err(Error::Options(format!(
+                "--replace-user {name:?}: InfluxDB has no such user, and Quorate has none that an import of all \
+                 databases would take for dropped; check the name, or use DROP USER in 'quorate ql'"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Only the metadata for a backup has the hashes of the passwords.
+async fn export_metadata(sides: &Sides) -> Result<Metadata, Error> {
+    let timeout = sides.client.options().timeout;
+    sides.retry(|| async { Ok(sides.client.admin().export_metadata(timeout).await?) }).await
+}
+
+/// Names each user whose login in Quorate differs from that in InfluxDB.
+pub(crate) async fn warn_of_differences(sides: &Sides, users: &Users) -> Result<(), Error> {
+    if users.copied.is_empty() && users.logins.databases.is_empty() {
+        return Ok(());
+    }
+    let cluster = match export_metadata(sides).await {
+        // Such a client changes no user either.
+        Err(Error::Client(error))
+            if [Code::Unauthorised, Code::Unsupported].contains(&error.code()) =>
+        {
+            return Ok(());
+        }
+        exported => exported?,
+    };
+
+    let imported = &sides.options.imported_users;
+    let lines = users.logins.differences(&cluster.definitions, &cluster.databases, imported);
+    if lines.is_empty() {
+        return Ok(());
+    }
+
+    let remedy = match sides.source {
+        Source::Server(_) => "Use GRANT, REVOKE or DROP USER in 'quorate ql' to follow InfluxDB",
+        Source::Files(_) => {
+            "Add --replace-user NAME for each one who is to get InfluxDB's password and grants, or to be dropped as there"
+        }
+    };
+    sides.options.emit(Event::Warning(&format!(
+        "these users keep the logins that they have in Quorate. {remedy}:\n  {}",
+        lines.join("\n  ")
+    )));
+    Ok(())
 }
 
 /// Withholds the passwords if a member cannot verify them. Otherwise it warns if they will make the
 /// gateways require logins.
 async fn check_passwords(sides: &Sides, users: &mut [User]) -> Result<(), Error> {
     let older = sides.retry(|| passwords::older_members(&sides.client)).await?;
+    if !older.is_empty() && users.iter().any(|user| user.is_replaced) {
+        return Err(Error::Options(format!(
+            "--replace-user needs all nodes up and at 0.1.9 or later; upgrade or start {}",
+            older.join(", ")
+        )));
+    }
     if !older.is_empty() {
         sides.options.emit(Event::Warning(&format!(
             "the users stay locked, because these nodes are down or older than 0.1.9, and may not be \
@@ -96,7 +186,7 @@ async fn check_passwords(sides: &Sides, users: &mut [User]) -> Result<(), Error>
     // At a first start, the container prints its own message about logins.
     let known = sides.retry(|| async { Ok(sides.client.admin().definitions().await?) }).await?;
     if !sides.options.is_first_start && known.users().all(|user| user.is_locked()) {
-        let has_admin = users.iter().any(|user| user.admin);
+        let has_admin = users.iter().any(|user| user.admin && user.hash.is_some());
         let further = if has_admin { "" } else { NO_ADMIN };
         sides.options.emit(Event::Warning(&format!("{FIRST_PASSWORD}{further}")));
     }
@@ -146,9 +236,64 @@ fn warn_of_losses(sides: &Sides, users: &[User]) {
     }
 }
 
+/// Creates and replaces the users, and names those whose logins still differ.
+pub(crate) async fn create(sides: &Sides, users: &Users) -> Result<(), Error> {
+    create_missing(sides, &users.copied).await?;
+    for name in &sides.options.replaced_users {
+        replace(sides, users, name).await?;
+    }
+    warn_of_differences(sides, users).await
+}
+
+/// Gives a user InfluxDB's login, or drops it as InfluxDB has. A refusal is an error, because the
+/// old password may have leaked.
+async fn replace(sides: &Sides, users: &Users, name: &str) -> Result<(), Error> {
+    let own = || name.to_owned();
+    let drop = Edit::DropUser { name: own() };
+    let Some(user) = users.copied.iter().find(|user| user.name == name) else {
+        return apply(sides, &[drop], &format!("the user {name:?} is dropped, as in InfluxDB"))
+            .await;
+    };
+
+    let known = sides.retry(|| async { Ok(sides.client.admin().definitions().await?) }).await?;
+    let exists = known.users().any(|present| present.rights.name == name);
+    let Some(password) = password_of(sides, user, false).await? else {
+        // Only a new user can be without a password.
+        let mut all = vec![drop];
+        all.extend(edits(user, true, None));
+        return apply(sides, &all, &format!("the user {name:?} has InfluxDB's grants now")).await;
+    };
+
+    let all = if exists {
+        // The password comes first, so that the old one never has the new rights.
+        let mut all = vec![Edit::SetPassword { name: own(), password }];
+        if users.logins.is_whole {
+            all.push(Edit::SetAdmin { name: own(), admin: user.admin });
+        }
+        for database in users.logins.databases.iter().cloned() {
+            let grant = user.grants.iter().find(|(granted, _)| *granted == database);
+            let added = grant.map_or(Access::NONE, |(_, access)| *access);
+            all.push(Edit::SetAccess { name: own(), database, removed: Access::ALL, added });
+        }
+        all
+    } else {
+        edits(user, true, Some(password))
+    };
+    apply(sides, &all, &format!("the user {name:?} has InfluxDB's password and grants now")).await
+}
+
+/// Applies edits that must succeed, and then says so.
+async fn apply(sides: &Sides, edits: &[Edit], note: &str) -> Result<(), Error> {
+    if let Some(refusal) = sides.retry(|| define(sides, edits)).await? {
+        return Err(refusal.into());
+    }
+    sides.options.emit(Event::Note(note));
+    Ok(())
+}
+
 /// Creates the users, and prints the statements that unlock the users without a password. A user
 /// whom the cluster refuses causes a warning.
-pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
+async fn create_missing(sides: &Sides, users: &[User]) -> Result<(), Error> {
     if users.is_empty() {
         return Ok(());
     }
@@ -156,7 +301,7 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
     let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
 
     // The first password makes the gateways require logins, so an admin must get it.
-    let mut users: Vec<_> = users.iter().collect();
+    let mut users: Vec<_> = users.iter().filter(|user| !user.is_replaced).collect();
     users.cold_sort_by_key(|user| !user.admin);
 
     let mut locked = Vec::new();

@@ -6,17 +6,26 @@
 mod offline;
 pub(crate) mod progress;
 
-use std::{num::NonZeroU64, path::PathBuf, time::Instant};
+use std::{
+    env,
+    io::ErrorKind,
+    num::NonZeroU64,
+    path::{Path, PathBuf},
+    time::Instant,
+};
 
 use clap::Args;
 use quorate_backup::{BackupOptions, Error, LostShard, Snapshot};
 use quorate_client::{Client, Env};
+use quorate_protocol::name::shell_word;
+use rustix::process::geteuid;
 use serde_json::{Value, json};
 
 use self::progress::Meter;
 use crate::{
     connect::Connect,
     fail::Fail,
+    host::handover::NodeUser,
     output::Output,
     table::{bytes, count, counted},
     tell,
@@ -80,15 +89,54 @@ pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
     let ended = args.connect.with(&env, backup).await;
     meter.clear();
     let seconds = began.elapsed().as_secs_f64();
-    match ended? {
+
+    let ended = ended?;
+    if !matches!(ended, Err(Error::Foreign(_) | Error::OtherCluster(_))) {
+        hand_over(&dir);
+    }
+    match ended {
         Ok(snapshot) => report(&snapshot, seconds, args.connect.json),
         Err(Error::Incomplete(snapshot)) => {
             // A closed standard output must not hide the loss.
             let _ = report(&snapshot, seconds, args.connect.json);
             Err(Error::Incomplete(snapshot).into())
         }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(explain(error)),
     }
+}
+
+/// Lets the node's user continue a backup that root has written in a container, now or earlier.
+fn hand_over(dir: &Path) {
+    if let Some(user) = NodeUser::for_root()
+        && quorate_backup::list(dir).is_ok()
+        && let Ok(dir) = dir.canonicalize()
+    {
+        user.take(&dir);
+    }
+}
+
+/// Adds the remedy for a directory that this user may not use.
+pub(crate) fn explain(error: Error) -> Fail {
+    let is_denied =
+        matches!(&error, Error::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied);
+    let user = geteuid();
+    if !is_denied || user.is_root() {
+        return error.into();
+    }
+
+    let Some(node_user) = NodeUser::of_container() else {
+        return Fail::failed(format!(
+            "{error}; run the command as the owner of the backup's directory, or give that to the user {} with 'chown -R'",
+            user.as_raw()
+        ));
+    };
+    let words = env::args_os().skip(1).map(|word| shell_word(&word.to_string_lossy()).into_owned());
+    Fail::failed(format!(
+        "{error}; a backup by root gives its directory to the node's user {}, and so does 'chown -R' outside the \
+         container. To run this command as root, use 'docker exec -u 0 CONTAINER quorate {}'",
+        node_user.uid,
+        words.collect::<Vec<_>>().join(" ")
+    ))
 }
 
 fn report(snapshot: &Snapshot, seconds: f64, json: bool) -> Result<(), Fail> {

@@ -8,7 +8,7 @@
 //! directory use its own files, `launcher` sees through a copied script of an earlier release, and
 //! `running` finds the processes of nodes. `own_node` keeps the commands of a copy from its
 //! original, and `take_over` lets a copy replace that. `pods` has the operator's steps for
-//! Kubernetes.
+//! Kubernetes. `handover` gives what root creates in a container to the node's user.
 //!
 //! Invariants: `host.json` is the first file of a node to be written, and marks the directory as
 //! ours. A directory that has a node's files without it is left untouched. Every later step can be
@@ -17,6 +17,7 @@
 mod addresses;
 pub(crate) mod container;
 pub(crate) mod extend;
+pub(crate) mod handover;
 pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
@@ -126,6 +127,12 @@ impl Host {
         let is_named = named.is_some();
         let dir = named.unwrap_or_else(|| SYSTEM_DIR.into());
         Ok(Self { dir: std::path::absolute(&dir).map_err(unusable(&dir))?, is_named })
+    }
+
+    /// The directory of a node's configuration file.
+    fn of_config(file: Option<&Path>) -> Option<Self> {
+        let file = std::path::absolute(file?).ok()?;
+        Some(Self { dir: file.parent()?.to_owned(), is_named: true })
     }
 
     /// Whether `quorate init`, `quorate join` or a container has set the directory up.

@@ -48,9 +48,9 @@ Examples:
 The import copies databases, retention policies, field types, points, continuous queries and users from
 InfluxDB 1.4 or a later 1.x, and changes nothing there. Users are locked until they get a password, unless
 --passwords takes theirs from the files. Subscriptions are only listed. Databases, policies and users that
-exist in Quorate keep their settings. A value that was written into Quorate stays: the import replaces
-only values that an import has written. From the window of InfluxDB's last point on, Quorate computes the
-results of continuous queries itself.
+exist in Quorate keep their settings; the import names each user whose login differs, for --replace-user.
+A value that was written into Quorate stays: the import replaces only values that an import has written.
+From the window of InfluxDB's last point on, Quorate computes the results of continuous queries itself.
 
 Run the same command again to continue after an interruption, or to catch up. The import copies only the
 time ranges that have changed, and deletes nothing. A running InfluxDB counts and sums each series by the
@@ -101,6 +101,10 @@ pub(crate) struct FromInflux {
     /// Import the users' passwords too, which works only from files; all senders must then log in
     #[arg(long)]
     passwords: bool,
+    /// Give this user InfluxDB's password and grants instead of those in Quorate, or drop it if
+    /// InfluxDB has; works only from files, and may be repeated
+    #[arg(long, value_name = "NAME")]
+    replace_user: Vec<String>,
     /// How many queries InfluxDB gets at once, or how many parts of its files are copied at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: u8,
@@ -138,6 +142,7 @@ impl FromInflux {
             .fix_names(self.fix_names)
             .accept_remains(self.accept_remains)
             .passwords(self.passwords)
+            .replace_users(&self.replace_user)
             .jobs(self.jobs.into())
             .with(self.state.clone().or_else(|| default_state(is_recorded)), ImportOptions::state)
             .again(self.again)
@@ -148,12 +153,15 @@ impl FromInflux {
         let json = self.connect.json;
         let started = Instant::now();
         let progress = Progress::new(json);
-        let options = progress.follow(self.options(env));
+        let mut options = progress.follow(self.options(env));
 
         let digest = match &source {
             Source::Server(_) => None,
             Source::Files(files) => Some(files.digest()),
         };
+        if let Some(digest) = digest.filter(|_| !self.connect.seeds.are_given()) {
+            options = options.imported_users(notices::imported_users(digest));
+        }
         let plan = match source {
             Source::Server(influx) => Plan::plan(*influx, client, options).await,
             Source::Files(files) => Plan::plan_files(*files, client, options).await,

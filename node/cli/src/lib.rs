@@ -71,6 +71,7 @@ use quorate_client::Env;
 use quorate_protocol::hello::MINOR;
 
 use fail::Fail;
+use host::handover::Handover;
 
 const EXAMPLES: &str = "\
 Start a node on this machine; it prints what to try next:
@@ -181,8 +182,9 @@ pub fn main() -> ExitCode {
     };
 
     let matches = help::grouped(Cli::command()).try_get_matches_from(&line);
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
+    let parsed = matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (cli, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => {
             let error = help::wrapped(query::influxql::add_tip(error, &line));
             if !(error.use_stderr() && logging::tell_journald(&error.render().to_string())) {
@@ -207,8 +209,15 @@ pub fn main() -> ExitCode {
         logging::start_queue();
     }
 
-    let code =
-        exit_code(logging::start(cli.log.as_deref(), default).and_then(|()| run(cli.command)));
+    // A node's files belong to the user who runs it.
+    let runs_node = matches!(cli.command, Command::Container(_) | Command::Node(_));
+    let handover = if runs_node { None } else { Handover::prepare(&matches) };
+    let ended = logging::start(cli.log.as_deref(), default).and_then(|()| run(cli.command));
+    if let Some(handover) = handover {
+        handover.finish();
+    }
+
+    let code = exit_code(ended);
     logging::finish();
     code
 }

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     files,
-    host::container::notices,
+    host::container::{first_import, notices},
     http::{self, Http, Subject},
     memory::Memory,
     serving::Serving,
@@ -293,8 +293,11 @@ async fn run_once(
     if let Some(notice) = notice {
         node.report_host(notice);
     }
-    if let Some(http) = http {
-        http.watch(Subject::Node(node.view()));
+    if settings.hosted.gateway.is_some()
+        && let Err(why) = first_import::record_gateway(args.serving.config.as_deref())
+    {
+        node.shutdown().await;
+        return Err(why);
     }
 
     let mut gateway = match settings.hosted.start(&node, &certs, env, plain_cubic).await {
@@ -304,6 +307,10 @@ async fn run_once(
             return Err(why);
         }
     };
+    // `/ready` must not pass before the gateway listens.
+    if let Some(http) = http {
+        http.watch(Subject::Node(node.view()));
+    }
     if let (Some(http), Some(gateway)) = (http, &gateway) {
         http.share_with(gateway);
     }

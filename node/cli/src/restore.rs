@@ -10,7 +10,7 @@ use quorate_client::{Client, Env};
 use serde_json::json;
 
 use crate::{
-    backup::{began, parse_byte_rate, progress::Meter, warn_of_lost},
+    backup::{began, explain, parse_byte_rate, progress::Meter, warn_of_lost},
     confirm::confirm,
     connect::Connect,
     fail::Fail,
@@ -80,7 +80,7 @@ async fn restore(client: &Client, args: &RestoreArgs) -> Result<(), Fail> {
         with_grants: args.with_grants,
         transfer: meter.transfer(args.rate),
     };
-    let restore = Restore::prepare(client, &args.dir, options).await?;
+    let restore = Restore::prepare(client, &args.dir, options).await.map_err(explain)?;
     announce(&restore, args)?;
     let number = restore.snapshot().number;
     let began = Instant::now();

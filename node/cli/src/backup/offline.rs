@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use quorate_backup::{Damage, Error, Verified};
 use serde_json::{Value, json};
 
-use super::{began, document, progress::Meter};
+use super::{began, document, explain, progress::Meter};
 use crate::{
     fail::Fail,
     output::Output,
@@ -68,7 +68,7 @@ pub(super) fn run(command: Upkeep) -> Result<(), Fail> {
 }
 
 fn list(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
-    let snapshots = quorate_backup::list(dir)?;
+    let snapshots = quorate_backup::list(dir).map_err(explain)?;
     let mut table = Table::new(&[">snapshot", "began", ">values", ">size", ">copied", "databases"]);
 
     for snapshot in snapshots.values().flatten() {
@@ -106,7 +106,7 @@ fn verify(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
     let meter = Meter::new();
     let verified = quorate_backup::verify(dir, |progress| meter.show(progress));
     meter.clear();
-    let verified = verified?;
+    let verified = verified.map_err(explain)?;
     let printed = if json { out.json(&verdict(&verified)) } else { describe(&verified, out) };
     if !verified.damage.is_empty() {
         return Err(Fail::failed(
@@ -169,7 +169,7 @@ fn prune(
             "{damage}, so nothing was removed; 'quorate backup verify' names the broken snapshots; to give them \
              up, delete their files in snapshots/"
         )),
-        other => other.into(),
+        other => explain(other),
     })?;
     for number in &pruned.last_complete {
         tell(&format!("note: snapshot {number} stays, because the later ones are incomplete"));

@@ -3,6 +3,7 @@
 //! Invariant: an address that cannot work is refused before the node has any data.
 
 use std::{
+    fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket},
     path::PathBuf,
 };
@@ -176,7 +177,7 @@ impl Host {
         &self,
         advertised: &Advertised,
         listen: SocketAddr,
-        gateway: SocketAddr,
+        gateway: impl fmt::Display,
     ) -> String {
         let settings = [
             ("data", self.data().to_string_lossy().into_owned()),

@@ -1,18 +1,27 @@
 //! `quorate container`: the entry point of the image. It sets a directory up at the first start,
 //! and then becomes its node.
 //!
+//! `configuration` reads InfluxDB's file and variables, `endpoints` and `listeners` turn them into
+//! settings, and `service` decides which of them count. `health` is the image's health check.
+//!
 //! Invariants: no gateway listens before the import, the databases, users and scripts of the first
 //! start are done. The node does not start while nobody could log in. No file outside the directory
 //! is changed, so those of an InfluxDB beside it stay.
 
+mod configuration;
 mod earlier_cluster;
-pub(super) mod first_import;
+mod endpoints;
+mod findings;
+pub(crate) mod first_import;
 mod first_start;
+mod health;
 mod influxd;
+mod last_start;
 mod listeners;
 mod pod;
+mod service;
 mod variables;
-mod volume;
+pub(super) mod volume;
 
 use std::{
     env,
@@ -28,9 +37,10 @@ use quorate_certs::authority::DEFAULT_CLUSTER;
 use quorate_client::Env;
 use quorate_memory::Machine;
 
+pub(super) use self::last_start::LAST_START;
 pub(crate) use self::{first_import::notices, influxd::command_line};
 use self::{
-    first_import::{FirstImport, Reader},
+    first_import::{FirstImport, InfluxDirectories, Reader},
     variables::{Setup, Variables},
 };
 use super::{
@@ -69,15 +79,22 @@ The first start creates what the variables of InfluxDB's image ask for, and runs
                                                      settings, such as _DATABASE
 With _FILE after its name, a variable names a file with the value. A missing password is generated and printed.
 
+InfluxDB's configuration is in its variables, and in /etc/influxdb/influxdb.conf or the file of -config or
+INFLUXDB_CONFIG_PATH. The container follows its directories, HTTP address, HTTPS, authentication and
+listeners. Other settings on who can connect, such as OpenTSDB or a Unix socket, stop a first start.
+  QUORATE_ACCEPT_CONFIG_DIFFERENCES=true   start without following those
+  QUORATE_ADOPT_INFLUXDB_CONFIG=true       follow the configuration on a volume
+                                           that has served under 0.1.9 or earlier
+
 If the first start finds the files of an InfluxDB 1.x, it imports them instead, with their users and
-passwords. It then runs no script, and creates only the users that are missing. It follows
-INFLUXDB_META_DIR, _DATA_DIR and _DATA_WAL_DIR.
+passwords. It then runs no script, and creates only the users that are missing.
   QUORATE_FIRST_START_IMPORT=false         do not import, or end an unfinished
                                            import
   QUORATE_FIRST_START_IMPORT_SPACE=500MiB  the free space to ask for, instead of
                                            the estimate
 
-The gateway serves plain HTTP on port 8086. Variables such as QUORATE__MEMORY change settings.
+By default, the gateway serves plain HTTP on port 8086. Variables such as QUORATE__MEMORY change settings,
+and win over InfluxDB's.
 The command 'influxd' of InfluxDB's image means this command.";
 
 /// Run a node in a container, with the variables of InfluxDB's image
@@ -110,8 +127,16 @@ pub(crate) struct Container {
     scripts: PathBuf,
     /// If the command starts as root, it gives the directory to this user and group, and runs as
     /// them
-    #[arg(long, env = "QUORATE_UID", value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, env = volume::UID_VARIABLE, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     uid: Option<u32>,
+    /// InfluxDB's configuration file, as its -config names it [default: $INFLUXDB_CONFIG_PATH, or
+    /// /etc/influxdb/influxdb.conf]
+    #[arg(long, value_name = "FILE", overrides_with = "influxdb_config")]
+    influxdb_config: Option<PathBuf>,
+    /// Start nothing, but exit with 0 if the container serves; this waits while it starts or
+    /// imports
+    #[arg(long)]
+    health_check: bool,
     /// Flags of InfluxDB's server that were left out
     #[arg(long, hide = true, value_name = "FLAG")]
     ignored: Vec<String>,
@@ -122,33 +147,45 @@ pub(crate) struct Container {
 
 pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
     let host = Host::at(Some(args.dir.clone()))?;
+    if args.health_check {
+        return health::check().await;
+    }
     if args.reader {
         return first_import::serve(&host, &env).await;
     }
 
     let mut next = Command::new(env::current_exe().map_err(unusable(Path::new("this program")))?);
-    let reader = Reader::new(&host)?;
     if let Some(uid) = args.uid.filter(|_| rustix::process::geteuid().is_root()) {
-        if FirstImport::root_lacks_capabilities(&args, &host) {
-            let mut import = FirstImport::new(&host, Reader::new(&host)?);
-            import.decide(&args, &Variables::read(&host.dir)?, &env).await?;
+        let directories =
+            InfluxDirectories::of_configuration(&host, args.influxdb_config.as_deref());
+        if FirstImport::root_lacks_capabilities(&args, &host, &directories) {
+            let variables = Variables::read(&args, &host)?;
+            let mut import = FirstImport::new(&host, &variables)?;
+            import.decide(&args, &variables, &env).await?;
             import.close();
         }
 
         volume::hand_over(&host.dir, uid)?;
-        if FirstImport::needs_reader(&args, &host) {
-            reader.pass_on(&mut next)?;
+        if FirstImport::needs_reader(&args, &host, &directories) {
+            Reader::new(&host, &directories)?.pass_on(&mut next)?;
         }
         next.args(command_line()?.iter().skip(1)).env(volume::WAS_ROOT, "1").uid(uid).gid(uid);
     } else {
         // The first process of a container ignores the signals that it does not handle.
         let stop = Stop::within(USUAL_LIMIT, false)?;
-        let mut import = FirstImport::new(&host, reader);
+        for flag in &args.ignored {
+            tell(&format!(
+                "warning: InfluxDB's {flag} has no effect; variables such as QUORATE__MEMORY change settings"
+            ));
+        }
+        let variables = Variables::read(&args, &host)?;
+        let mut import = FirstImport::new(&host, &variables)?;
         let record = tokio::select! {
             () = stop.wanted() => return Ok(()),
-            record = prepare(&args, &host, &mut import, &env) => record?,
+            record = prepare(&args, &host, &variables, &mut import, &env) => record?,
         };
 
+        variables.service.begin(&host)?;
         import.close();
         Reader::withhold_from(&mut next);
         next.arg("node")
@@ -164,22 +201,18 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
 async fn prepare(
     args: &Container,
     host: &Host,
+    variables: &Variables,
     import: &mut FirstImport,
     env: &Env,
 ) -> Result<Record, Fail> {
-    for flag in &args.ignored {
-        tell(&format!(
-            "warning: InfluxDB's {flag} has no effect; variables such as QUORATE__MEMORY change settings"
-        ));
-    }
-    let variables = Variables::read(&host.dir)?;
-    import.decide(args, &variables, env).await?;
+    import.decide(args, variables, env).await?;
     volume::warn_of_mounts(&host.dir);
     volume::check(host)?;
     volume::check_disk(host)?;
+    variables.service.check()?;
 
     if let (Some(dir), None) = (&args.invitations, &args.advertise) {
-        return pod::prepare(args, dir, host, &variables, import, env).await;
+        return pod::prepare(args, dir, host, variables, import, env).await;
     }
 
     let (_lock, earlier) = host.lock()?;
@@ -218,13 +251,13 @@ async fn prepare(
                 (record, advertised)
             }
             (None, earlier) => {
-                return found(args, host, earlier, &variables, import, &advertised, env).await;
+                return found(args, host, earlier, variables, import, &advertised, env).await;
             }
         }
     };
 
     variables.note_that_they_are_unused("this node has joined a cluster");
-    configure(host, &advertised, &variables).map(|()| record)
+    configure(host, &advertised, variables).map(|()| record)
 }
 
 /// Waits while the directory of an invitation is there, and the file is not. Another container may
@@ -296,7 +329,7 @@ async fn start_first(
     let is_open = hosted.gateway_settings.open;
     if record.is_finished && (is_open || record.is_closed) {
         variables.note_that_they_are_unused("the first start is over");
-        import.warn_of_passwords(is_open);
+        import.warn_of_passwords(&variables.service);
         return Ok(record);
     }
 
@@ -329,18 +362,21 @@ async fn start_first(
         return Err(variables::nobody_can_log_in());
     }
 
-    import.warn_of_passwords(is_open);
+    import.warn_of_passwords(&variables.service);
     Ok(record)
 }
 
 fn configure(host: &Host, advertised: &Advertised, variables: &Variables) -> Result<(), Fail> {
-    let (listen, gateway) = wildcards(advertised);
+    let service = &variables.service;
+    let (listen, usual) = wildcards(advertised);
+    let gateway = service.endpoints.address.clone().unwrap_or_else(|| usual.into());
+
+    service.remember(host)?;
     host.configure(Some(format!(
-        "# Each start writes this file again. Variables such as QUORATE__MEMORY override it.\n{}\
-         http = \"127.0.0.1:7180\"\ngateway_settings.plain = true\ngateway_settings.open = {}\n{}",
+        "# Each start writes this file again. Variables such as QUORATE__MEMORY override it.\n{}http = \"{}\"\n{}",
         host.common_settings(advertised, listen, gateway),
-        variables.is_open,
-        variables.listeners.settings
+        health::ADDRESS,
+        service.settings()
     )))
 }
 

@@ -21,7 +21,8 @@ use quorate_node::tools::{CLUSTER_FILE, DataError, Files, Inventory, Owner, fina
 use quorate_protocol::{name::shell_word, shell};
 
 use super::{
-    ADMIN, DIALLED, DIR_VARIABLE, Host, IMPORT_STATE, RECORD, Record, container::first_import,
+    ADMIN, DIALLED, DIR_VARIABLE, Host, IMPORT_STATE, RECORD, Record,
+    container::{LAST_START, first_import},
     service::PUBLIC_CA,
 };
 use crate::{
@@ -296,6 +297,7 @@ impl Host {
             "certs" | ADMIN => Owner::Mixed(of_holder),
             "pki" => Owner::Mixed(of_authority),
             RECORD | DIALLED | "node.toml" | CLUSTER_FILE | first_import::REPORT => Owner::Quorate,
+            LAST_START => Owner::Quorate,
             "node.pid" | "node.log" => Owner::own_if(was_set_up),
             name if name.starts_with(IMPORT_STATE) => Owner::Quorate,
             name if name.starts_with(first_import::notices::PREFIX) => Owner::own_if(was_set_up),

@@ -79,7 +79,6 @@ pub(crate) fn open<T>(
     read: impl Fn(&str) -> Result<T, Problem>,
 ) -> Result<T, Fail> {
     let shown = file.unwrap_or(Path::new("")).display();
-    let variables = variables::all();
     let text = file.map(fs::read_to_string).transpose();
     let text = text
         .map_err(|error| Fail::failed(format!("cannot read {shown}: {error}")))?
@@ -88,11 +87,21 @@ pub(crate) fn open<T>(
         Some(_) => Fail::usage(format!("{shown} line {line}: {message}")),
         None => Fail::usage(message),
     })?;
-    if variables.is_empty() {
+    if variables::all().is_empty() {
         return Ok(settings);
     }
+    with_variables(&text, read)
+}
+
+/// Applies the variables of the environment to the text of a valid file, and parses the result with
+/// `read`.
+pub(crate) fn with_variables<T>(
+    text: &str,
+    read: impl Fn(&str) -> Result<T, Problem>,
+) -> Result<T, Fail> {
     let read = |text: &str| read(text).map_err(|problem| problem.message);
-    read(&variables::apply(&text, &variables, |text| read(text).map(drop))?).map_err(Fail::usage)
+    read(&variables::apply(text, &variables::all(), |text| read(text).map(drop))?)
+        .map_err(Fail::usage)
 }
 
 /// Reads a node's file. `memory` and `has_gateway` say what the flags have set.

@@ -3,13 +3,14 @@
 //!
 //! `files` finds InfluxDB's directories, and `check` says what the service lacks. `reader` is the
 //! process that reads the files, and `link` talks to it. `ledger` records how far the import has
-//! come, `progress` and `report` tell the user, and `notices` lets the node show what is left to
+//! come, `attempt` discards a pending one whose files have changed, `progress` and `report` tell the user, and `notices` lets the node show what is left to
 //! do.
 //!
 //! Invariants: the import begins only on a volume where no node has run, and is recorded as pending
 //! before the node first starts. While it is pending, no gateway starts. Once it has ended, nothing
 //! but a command imports again.
 
+mod attempt;
 mod check;
 mod files;
 mod ledger;
@@ -33,22 +34,24 @@ use quorate_node::NodeConfig;
 use tokio::time::sleep;
 
 pub(in crate::host) use self::ledger::{REPORT, mark_reset};
-pub(super) use self::{files::VARIABLES, link::Reader, reader::serve};
+pub(super) use self::{files::InfluxDirectories, link::Reader, reader::serve};
 use self::{
-    files::{InfluxDirectories, Scope},
+    files::Scope,
     ledger::{Ledger, Stage},
     link::{Outcome, Survey},
     notices::Kind,
 };
 use super::{
-    Container, earlier_cluster,
-    variables::{self, AUTHENTICATION, Variables},
+    Container,
+    configuration::{keys::AUTHENTICATION, own_switch},
+    earlier_cluster,
+    service::Service,
+    variables::Variables,
 };
 use crate::{
     fail::Fail,
     host::{Host, write},
     http::{Http, Subject},
-    secret,
     table::bytes,
     tell,
 };
@@ -83,28 +86,37 @@ pub(super) struct FirstImport {
 }
 
 impl FirstImport {
-    pub(super) fn new(host: &Host, reader: Reader) -> Self {
-        Self {
+    pub(super) fn new(host: &Host, variables: &Variables) -> Result<Self, Fail> {
+        let directories = variables.service.directories.clone();
+        Ok(Self {
             host: host.clone(),
-            directories: InfluxDirectories::of(host),
-            reader,
+            reader: Reader::new(host, &directories)?,
+            directories,
             ledger: None,
             task: Task::Nothing,
             progress: Arc::new(Mutex::new("starting the node".to_owned())),
-        }
+        })
     }
 
     /// Whether this start may read InfluxDB's files, so that root must leave a reader behind.
-    pub(super) fn needs_reader(args: &Container, host: &Host) -> bool {
+    pub(super) fn needs_reader(
+        args: &Container,
+        host: &Host,
+        directories: &InfluxDirectories,
+    ) -> bool {
         let may_read = if host.has_run() { Ledger::exists(host) } else { founds(args) };
-        may_read && InfluxDirectories::of(host).exist()
+        may_read && directories.exist()
     }
 
     /// Whether root would fail to hand an import on to the node's user. [`Self::decide`] then says
     /// all that is missing.
-    pub(super) fn root_lacks_capabilities(args: &Container, host: &Host) -> bool {
+    pub(super) fn root_lacks_capabilities(
+        args: &Container,
+        host: &Host,
+        directories: &InfluxDirectories,
+    ) -> bool {
         !host.has_run()
-            && Self::needs_reader(args, host)
+            && Self::needs_reader(args, host, directories)
             && !check::capabilities_to_add().is_empty()
     }
 
@@ -116,8 +128,8 @@ impl FirstImport {
         variables: &Variables,
         env: &Env,
     ) -> Result<(), Fail> {
-        let is_on = secret::from_env(SWITCH)?
-            .map_or(Ok(true), |value| variables::switch(SWITCH, &value))?;
+        let is_on = own_switch(SWITCH)?.unwrap_or(true);
+        self.directories.warn_of_version_2();
 
         // The checks that follow explain a directory that this user cannot read.
         let Ok(record) = self.host.record() else { return Ok(()) };
@@ -206,9 +218,18 @@ impl FirstImport {
         let Survey::Stopped(now) = self.reader.survey().await? else { return Ok(()) };
         let Some(ledger) = &mut self.ledger else { return Ok(()) };
 
-        // A removed file changes only the digest, and a copy of the volume only the times.
-        if now.digest == ledger.digest || now.modified_s <= ledger.modified_s {
-            return Ok(());
+        // A removed file changes only the digest, and a copy of the volume only the times. A new
+        // password changes only the content of `meta.db`.
+        let has_new_files = now.digest != ledger.digest && now.modified_s > ledger.modified_s;
+        let has_new_meta = ledger.meta_digest.is_some_and(|digest| digest != now.meta_digest);
+        if !has_new_files && !has_new_meta {
+            if ledger.meta_digest.is_some() {
+                return Ok(());
+            }
+            // 0.1.9 has recorded neither of these.
+            ledger.meta_digest = Some(now.meta_digest);
+            ledger.logins = Some(now.logins);
+            return ledger.save(&self.host);
         }
 
         if !notices::is_raised(&self.host, Kind::Newer) {
@@ -251,16 +272,14 @@ impl FirstImport {
         Ok(())
     }
 
-    /// Serves `/ready` while a due import runs.
-    pub(super) async fn serve_progress(&self, config: &NodeConfig) -> Result<Option<Http>, Fail> {
-        if !self.is_due() {
-            return Ok(None);
-        }
-
+    /// Serves `/ready` during the first start, so that the health check waits for its end.
+    pub(super) async fn serve_progress(&self, config: &NodeConfig) -> Result<Http, Fail> {
         let http =
             Http::start(config.http, config.http_limits.clone()).await.map_err(Fail::failed)?;
-        http.watch(Subject::Importing(Arc::clone(&self.progress)));
-        Ok(Some(http))
+        if self.is_due() {
+            http.watch(Subject::Importing(Arc::clone(&self.progress)));
+        }
+        Ok(http)
     }
 
     /// Does the task of this start, with the node at this address.
@@ -364,8 +383,8 @@ impl FirstImport {
     }
 
     /// Warns the user of a closed gateway who has never chosen that.
-    pub(super) fn warn_of_passwords(&self, is_open: bool) {
-        if self.is_used_volume() && !is_open && !secret::is_set(AUTHENTICATION) {
+    pub(super) fn warn_of_passwords(&self, service: &Service) {
+        if self.is_used_volume() && !service.is_open && !service.has_chosen_logins {
             tell(&format!(
                 "warning: senders and dashboards now need their passwords, although InfluxDB may have checked none. \
                  {AUTHENTICATION} decides whether Quorate checks them, and setting it ends this warning"
@@ -376,6 +395,18 @@ impl FirstImport {
     /// Ends the reader, so that no process of root stays beside the node.
     pub(super) fn close(self) {
         self.reader.close();
+    }
+}
+
+/// Records that a node with this configuration file starts its gateway although an import is
+/// pending. Only a node that was started by hand does that.
+pub(crate) fn record_gateway(config: Option<&Path>) -> Result<(), Fail> {
+    let Some(host) = Host::of_config(config) else { return Ok(()) };
+    match Ledger::load(&host) {
+        Ok(Some(ledger)) if ledger.stage == Stage::Pending => {
+            Ledger { has_served: true, ..ledger }.save(&host)
+        }
+        _ => Ok(()),
     }
 }
 

@@ -121,7 +121,8 @@ pub(super) async fn run(
 
         // The scripts come first, because they may create these with other settings.
         if !record.is_finished {
-            for (section, database, policy) in variables.listeners.places(gateway) {
+            for (section, database, policy) in variables.service.endpoints.listeners.places(gateway)
+            {
                 // In InfluxDB, only Graphite's listener makes its new policy the default, also in
                 // an existing database.
                 create_place(&client, database, policy, section == "graphite").await?;

@@ -23,12 +23,11 @@ pub(crate) fn command_line() -> Result<Vec<OsString>, Fail> {
     translate(env::args_os().collect())
 }
 
-/// The name of the server's flag in a word such as `-config` or `--config=FILE`, and whether the
-/// word has the value.
-fn flag(word: &OsString) -> Option<(&str, bool)> {
+/// The name of the server's flag in a word such as `-config` or `--config=FILE`.
+fn flag(word: &OsString) -> Option<&str> {
     let word = word.to_str()?.strip_prefix('-')?.trim_start_matches('-');
-    let (name, has_value) = word.split_once('=').map_or((word, false), |(name, _)| (name, true));
-    FLAGS.contains(&name).then_some((name, has_value))
+    let name = word.split_once('=').map_or(word, |(name, _)| name);
+    FLAGS.contains(&name).then_some(name)
 }
 
 fn translate(line: Vec<OsString>) -> Result<Vec<OsString>, Fail> {
@@ -49,12 +48,20 @@ fn translate(line: Vec<OsString>) -> Result<Vec<OsString>, Fail> {
     words.next_if(|word| word == "run");
     let mut line = vec!["quorate".into(), "container".into()];
     while let Some(word) = words.next() {
-        let Some((name, has_value)) = flag(&word) else {
+        let Some(name) = flag(&word) else {
             line.push(word);
             continue;
         };
-        line.push(format!("--ignored=-{name}").into());
-        words.next_if(|_| !has_value);
+        let attached =
+            word.to_str().and_then(|word| word.split_once('=')).map(|(_, path)| path.into());
+        let path = attached.or_else(|| words.next()).unwrap_or_default();
+        if name != "config" {
+            line.push(format!("--ignored=-{name}").into());
+        } else if !path.is_empty() {
+            let mut option = OsString::from("--influxdb-config=");
+            option.push(path);
+            line.push(option);
+        }
     }
     Ok(line)
 }
@@ -72,7 +79,11 @@ mod tests {
         for (line, flags) in [
             ("quorate influxd", ""),
             ("/usr/bin/influxd run", ""),
-            ("quorate -config /etc/influxdb/influxdb.conf", " --ignored=-config"),
+            (
+                "quorate -config /etc/influxdb/influxdb.conf",
+                " --influxdb-config=/etc/influxdb/influxdb.conf",
+            ),
+            ("influxd --config=a=b -config=", " --influxdb-config=a=b"),
             ("quorate /usr/bin/influxd run --pidfile=p --dir d", " --ignored=-pidfile --dir d"),
         ] {
             assert_eq!(read(line).unwrap(), format!("quorate container{flags}"));

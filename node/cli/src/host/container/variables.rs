@@ -1,19 +1,17 @@
-//! Reads the variables of InfluxDB's image.
+//! Reads the variables of InfluxDB's image that name a database and users. `service` reads those of
+//! InfluxDB itself.
 //!
-//! Invariants: only an explicit `false` turns authentication off. A variable of that image that has
-//! no effect here is named in the log, without its value. Only a start that creates the database
-//! and the users reads the files of their names and passwords, because a recreated container may
-//! lack those files.
+//! Invariant: only a start that creates the database and the users reads the files of their names
+//! and passwords, because a recreated container may lack those files.
 
-use std::{env, path::Path};
+use std::env;
 
 use quorate_client::Access;
 
-use super::{first_import, listeners::Listeners, volume};
-use crate::{fail::Fail, secret, tell};
+use super::{Container, configuration::keys::AUTHENTICATION, service::Service};
+use crate::{fail::Fail, host::Host, secret, tell};
 
 const DATABASE: &str = "INFLUXDB_DB";
-pub(super) const AUTHENTICATION: &str = "INFLUXDB_HTTP_AUTH_ENABLED";
 /// The variables of each user's name and password, and its rights in the database. The admin comes
 /// first, and has all rights.
 const USERS: [(&str, &str, Option<Access>); 4] = [
@@ -26,8 +24,7 @@ const USERS: [(&str, &str, Option<Access>); 4] = [
 /// The variables that count at every start.
 pub(super) struct Variables {
     pub(super) has_users: bool,
-    pub(super) is_open: bool,
-    pub(super) listeners: Listeners,
+    pub(super) service: Service,
 }
 
 /// The database and the users that the variables ask for.
@@ -64,7 +61,7 @@ impl Setup {
 }
 
 impl Variables {
-    pub(super) fn read(dir: &Path) -> Result<Self, Fail> {
+    pub(super) fn read(args: &Container, host: &Host) -> Result<Self, Fail> {
         for (name, password, _) in USERS {
             // A stored password stays as it is, because senders that share the variable may send
             // the line break too.
@@ -81,42 +78,17 @@ impl Variables {
         }
 
         let has_users = USERS.iter().any(|(name, ..)| secret::is_set(name));
-        let is_open = match secret::from_env(AUTHENTICATION)? {
-            Some(value) => !switch(AUTHENTICATION, &value)?,
-            None if !has_users => false,
-            None => {
-                tell(&format!(
-                    "note: unlike InfluxDB, Quorate checks passwords unless {AUTHENTICATION} is false"
-                ));
-                false
-            }
-        };
-
-        let listeners = Listeners::read()?;
         let known = USERS.iter().flat_map(|(name, password, _)| [*name, *password]);
-        let known = known.chain([DATABASE, AUTHENTICATION]);
-        let known: Vec<_> = known.chain(listeners.known.iter().map(String::as_str)).collect();
-        let is_ignored = |name: &String| {
-            name.starts_with("INFLUXDB_") && !known.contains(&name.trim_end_matches("_FILE"))
-        };
-        let ignored: Vec<_> = env::vars_os()
-            .filter_map(|(name, _)| name.into_string().ok())
-            .filter(is_ignored)
-            .collect();
-
-        let mut useless = ignored.clone();
-        useless.retain(|name| !first_import::VARIABLES.contains(&name.as_str()));
-        if !useless.is_empty() {
+        let known: Vec<_> = known.chain([DATABASE]).collect();
+        let service =
+            Service::read(args, host, |name| known.contains(&name.trim_end_matches("_FILE")))?;
+        if has_users && !service.has_chosen_logins {
             tell(&format!(
-                "warning: these variables have no effect: {}; see 'quorate container --help'",
-                useless.join(", ")
+                "note: unlike InfluxDB, Quorate checks passwords unless {AUTHENTICATION} is false"
             ));
         }
-        if let Some(name) = ignored.iter().find(|name| name.ends_with("_DIR")) {
-            tell(&format!("warning: whatever {name} says, {}", volume::place(dir)));
-        }
 
-        Ok(Self { has_users, is_open, listeners })
+        Ok(Self { has_users, service })
     }
 
     /// Says why this start creates nothing that the variables name.
@@ -127,15 +99,6 @@ impl Variables {
                  CREATE USER or SET PASSWORD in 'quorate ql'"
             ));
         }
-    }
-}
-
-/// Reads the value of a variable that is true or false.
-pub(super) fn switch(name: &str, value: &str) -> Result<bool, Fail> {
-    match value.to_lowercase().as_str() {
-        "false" | "f" | "0" => Ok(false),
-        "true" | "t" | "1" => Ok(true),
-        other => Err(Fail::usage(format!("{name} is {other:?}; set it to true or false"))),
     }
 }
 

@@ -19,6 +19,7 @@ use rustix::{
     process::geteuid,
 };
 
+use super::LAST_START;
 use crate::{
     fail::Fail,
     host::{ADMIN, Host, RECORD},
@@ -29,9 +30,12 @@ use crate::{
 /// The variable by which root tells the process that follows it that the files were handed over.
 pub(super) const WAS_ROOT: &str = "QUORATE_WAS_ROOT";
 
+/// The variable that names the node's user. The image sets it.
+pub(in crate::host) const UID_VARIABLE: &str = "QUORATE_UID";
+
 /// Calls `visit` with an entry and all that is in it, a directory before its content. An entry that
 /// is gone is skipped.
-fn walk(
+pub(in crate::host) fn walk(
     path: &Path,
     visit: &impl Fn(&Path, &Metadata) -> io::Result<()>,
 ) -> Result<(), (PathBuf, io::Error)> {
@@ -51,19 +55,21 @@ fn walk(
     }
 }
 
+/// Gives an entry to this user and group. This follows no link.
+pub(in crate::host) fn give(path: &Path, found: &Metadata, uid: u32, gid: u32) -> io::Result<()> {
+    if (found.uid(), found.gid()) == (uid, gid) {
+        return Ok(());
+    }
+    match lchown(path, Some(uid), Some(gid)) {
+        // A file may be mounted there, and `check` says whether that matters.
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(()),
+        given => given,
+    }
+}
+
 /// Gives the directory and everything in it to this user and group.
 pub(super) fn hand_over(dir: &Path, uid: u32) -> Result<(), Fail> {
-    let give = |path: &Path, found: &Metadata| {
-        if (found.uid(), found.gid()) == (uid, uid) {
-            return Ok(());
-        }
-        match lchown(path, Some(uid), Some(uid)) {
-            // A file may be mounted there, and the check that follows says whether that matters.
-            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(()),
-            given => given,
-        }
-    };
-
+    let give = |path: &Path, found: &Metadata| give(path, found, uid, uid);
     let top = || {
         fs::create_dir_all(dir)?;
         let real = dir.canonicalize()?;
@@ -155,7 +161,9 @@ pub(super) fn obstacle(host: &Host) -> Option<Obstacle> {
     let checked = access(nearest, all | Access::EXEC_OK)
         .map_err(|error| (nearest.to_owned(), error.into()))
         .and_then(|()| {
-            [RECORD, "node.toml", "cluster.json", "certs", ADMIN].iter().try_for_each(read)
+            [RECORD, LAST_START, "node.toml", "cluster.json", "certs", ADMIN]
+                .iter()
+                .try_for_each(read)
         })
         .and_then(|()| walk(&host.data(), &needs(all)));
     let (path, error) = checked.err()?;

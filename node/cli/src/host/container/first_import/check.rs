@@ -4,7 +4,7 @@
 //! edit is enough. It suggests turning authentication off only if InfluxDB had no admin, which
 //! proves that InfluxDB checked no passwords.
 
-use std::{env, fs, path::Path};
+use std::{fs, path::Path};
 
 use bytesize::ByteSize;
 use rustix::{fs::statvfs, process::geteuid};
@@ -21,7 +21,9 @@ use crate::{
         Host,
         container::{
             Container,
-            variables::{AUTHENTICATION, Setup, Variables},
+            configuration::keys::AUTHENTICATION,
+            findings::Findings,
+            variables::{Setup, Variables},
             volume,
         },
     },
@@ -39,18 +41,6 @@ const NODE_BYTES: u64 = 256 << 20;
 const CAPABILITIES: [(&str, u32); 4] =
     [("CHOWN", 0), ("DAC_OVERRIDE", 1), ("SETGID", 6), ("SETUID", 7)];
 
-/// What keeps the import from running, and the additions to the service that remove it.
-#[derive(Default)]
-struct Findings {
-    obstacles: Vec<String>,
-    needs_root: bool,
-    capabilities: Vec<&'static str>,
-    /// Variables, as `NAME=VALUE`.
-    variables: Vec<String>,
-    /// A mount, as `VOLUME:PATH`.
-    mount: Option<String>,
-}
-
 /// Fails unless the import can run, and somebody can log in afterwards.
 pub(super) fn everything(
     args: &Container,
@@ -59,7 +49,7 @@ pub(super) fn everything(
     variables: &Variables,
     survey: &Survey,
 ) -> Result<(), Fail> {
-    let mut findings = Findings::default();
+    let mut findings = variables.service.findings.clone();
     findings.check_files(survey);
     findings.check_directory(host);
     if !host.has_run() {
@@ -83,7 +73,14 @@ pub(super) fn everything(
     if findings.obstacles.is_empty() {
         return Ok(());
     }
-    Err(Fail::failed(findings.message(directories)))
+
+    let head = format!(
+        "{directories} has the files of an InfluxDB, and this container cannot import them yet"
+    );
+    let tail = format!(
+        "InfluxDB's files are unchanged. To start without importing them, set {SWITCH}=false."
+    );
+    Err(Fail::failed(findings.message(&head, &tail)))
 }
 
 impl Findings {
@@ -179,12 +176,13 @@ impl Findings {
 
     /// This comes last, because one of its remarks only accompanies other obstacles.
     fn check_logins(&mut self, accounts: Accounts, variables: &Variables) {
-        let is_open = variables.is_open || is_opened_by_setting();
-        if is_open || accounts.has_admin {
+        // A file that cannot be read may have the answer.
+        let service = &variables.service;
+        if service.is_open || service.lacks_file || accounts.has_admin {
             return;
         }
 
-        if secret::is_set(AUTHENTICATION) {
+        if service.has_chosen_logins {
             if !accounts.has_user && !variables.has_users {
                 self.obstacles.push("InfluxDB had no user, so nobody could log in".to_owned());
                 self.variables.push("INFLUXDB_ADMIN_USER=admin".to_owned());
@@ -205,59 +203,6 @@ impl Findings {
         self.obstacles.push(remark.to_owned());
         self.variables.push(format!("{AUTHENTICATION}=false"));
     }
-
-    fn message(&self, directories: &InfluxDirectories) -> String {
-        let mut text = format!(
-            "{directories} has the files of an InfluxDB, and this container cannot import them yet:\n"
-        );
-        for obstacle in &self.obstacles {
-            text += &format!("  * {obstacle}\n");
-        }
-
-        let (lines, flags) = self.additions();
-        if !lines.is_empty() {
-            text += "Add these lines to the service in its Compose file:\n\n";
-            for line in lines {
-                text += &format!("    {line}\n");
-            }
-            text += &format!("\nWith 'docker run', add '{}'. ", flags.join(" "));
-        }
-
-        text + &format!(
-            "InfluxDB's files are unchanged. To start without importing them, set {SWITCH}=false."
-        )
-    }
-
-    /// The additions as lines of a Compose file, and as flags of `docker run`.
-    fn additions(&self) -> (Vec<String>, Vec<String>) {
-        let mut lines = Vec::new();
-        let mut flags = Vec::new();
-        if self.needs_root {
-            lines.push("user: root".to_owned());
-            flags.push("--user 0".to_owned());
-        }
-
-        let capabilities: Vec<_> = self.capabilities.iter().map(ToString::to_string).collect();
-        for (key, flag, values) in [
-            ("cap_add", "--cap-add", &capabilities[..]),
-            ("environment", "-e", &self.variables[..]),
-            ("volumes", "-v", self.mount.as_slice()),
-        ] {
-            if !values.is_empty() {
-                lines.push(format!("{key}:"));
-            }
-            for value in values {
-                lines.push(format!("  - {value}"));
-                flags.push(format!("{flag} {value}"));
-            }
-        }
-        (lines, flags)
-    }
-}
-
-/// Whether the variable of the gateway's own setting turns authentication off.
-fn is_opened_by_setting() -> bool {
-    env::var("QUORATE__GATEWAY_SETTINGS__OPEN").is_ok_and(|value| value == "true")
 }
 
 /// The capabilities that root needs for the import, and would not have in this container.

@@ -1,21 +1,38 @@
 //! Finds the directories of the InfluxDB that has used a container's volume, and words the command
 //! that imports them.
 //!
-//! Invariant: the directories are those that InfluxDB's image would use with the same variables.
+//! Invariant: the directories are those that InfluxDB's image would use with the same configuration.
 
 use std::{
-    env, fmt, io,
+    fmt, fs, io,
     path::{Path, PathBuf},
+    process::Command,
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use quorate_influx_files::{Directories, Error, Source};
 use quorate_protocol::shell;
 
-use crate::{host::Host, tell, time::format_time};
+use crate::{
+    fail::Fail,
+    host::{
+        Host,
+        container::{
+            configuration::{Configuration, Layer, Setting, file},
+            last_start::LastStart,
+            volume,
+        },
+    },
+    tell,
+    time::format_time,
+};
 
 /// InfluxDB's variables for its directories `meta`, `data` and `wal`.
-pub(in crate::host::container) const VARIABLES: [&str; 3] =
+pub(super) const VARIABLES: [&str; 3] =
     ["INFLUXDB_META_DIR", "INFLUXDB_DATA_DIR", "INFLUXDB_DATA_WAL_DIR"];
+
+/// Where the image of InfluxDB 2 has its volume.
+const VOLUME_OF_VERSION_2: &str = "/var/lib/influxdb2";
 
 /// The points that a suggested command copies.
 #[derive(Clone, Copy)]
@@ -26,37 +43,115 @@ pub(super) enum Scope {
 }
 
 /// Where InfluxDB's files are, if there are any.
-pub(super) struct InfluxDirectories {
+#[derive(Clone)]
+pub(in crate::host::container) struct InfluxDirectories {
     /// The directory that has Quorate's own, and by default InfluxDB's.
     volume: PathBuf,
     pub(super) paths: Directories,
 }
 
 impl InfluxDirectories {
+    /// The directories for a process beside the container's first one, which lacks its `-config`.
     pub(super) fn of(host: &Host) -> Self {
+        match LastStart::load(host) {
+            Ok(Some(last)) => {
+                Self::of_layers(host, vec![Layer::of_variables(), last.variables, last.file])
+            }
+            _ => Self::of_configuration(host, None),
+        }
+    }
+
+    /// The directories of the variables, and of the file if it can be read. `flag` is the value of
+    /// `-config`. Root uses these, because the node's user cannot change them.
+    pub(in crate::host::container) fn of_configuration(host: &Host, flag: Option<&Path>) -> Self {
+        let file = file::read(&file::path(flag)).ok().flatten().unwrap_or_default();
+        Self::of_layers(host, vec![Layer::of_variables(), file])
+    }
+
+    fn of_layers(host: &Host, layers: Vec<Layer>) -> Self {
+        let config = Configuration::new(layers);
+        Self::named(host, VARIABLES.map(|name| config.find(&[name.to_owned()]).ok().flatten()))
+    }
+
+    /// The directories of a start. It warns if they suggest that Quorate's data is in them.
+    pub(in crate::host::container) fn take(
+        host: &Host,
+        config: &mut Configuration,
+    ) -> Result<Self, Fail> {
+        let [meta, data, wal] = VARIABLES.map(|name| config.take(name));
+        let settings = [meta?, data?, wal?];
+
+        let directories = Self::named(host, settings.clone());
+        let mut named = settings.iter().flatten();
+        if let Some(outside) =
+            named.find(|setting| !Path::new(&setting.value).starts_with(&directories.volume))
+        {
+            tell(&format!(
+                "warning: whatever {} says, {}",
+                outside.label,
+                volume::place(&host.dir)
+            ));
+        }
+        Ok(directories)
+    }
+
+    fn named(host: &Host, settings: [Option<Setting>; 3]) -> Self {
         let volume = host.dir.parent().unwrap_or(&host.dir).to_owned();
         let mut paths = Directories::below(&volume);
 
         let named = [&mut paths.meta, &mut paths.data, &mut paths.wal];
-        for (variable, path) in VARIABLES.into_iter().zip(named) {
-            // An empty variable has no absolute form, and counts as unset.
-            if let Some(Ok(set)) = env::var_os(variable).map(std::path::absolute) {
+        for (setting, path) in settings.into_iter().zip(named) {
+            if let Some(Ok(set)) = setting.map(|setting| std::path::absolute(setting.value)) {
                 *path = set;
             }
         }
         Self { volume, paths }
     }
 
+    /// Gives these directories to a child process.
+    pub(super) fn pass_to(&self, child: &mut Command) {
+        let Directories { meta, data, wal } = &self.paths;
+        for (variable, path) in VARIABLES.into_iter().zip([meta, data, wal]) {
+            child.env(variable, path).env_remove(format!("{variable}_FILE"));
+        }
+    }
+
     pub(super) fn meta_file(&self) -> PathBuf {
         self.paths.meta.join("meta.db")
     }
 
+    /// A digest of the content of `meta.db`.
+    pub(super) fn meta_digest(&self) -> u64 {
+        let hash = digest(&SHA256, &fs::read(self.meta_file()).unwrap_or_default());
+        hash.as_ref().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    }
+
     /// Whether an InfluxDB has run here. A directory `meta` that this user may not enter counts
-    /// too.
+    /// too, and so does a configured one that it cannot reach.
     pub(super) fn exist(&self) -> bool {
         self.meta_file().try_exists().unwrap_or_else(|error| {
-            error.kind() == io::ErrorKind::PermissionDenied && self.paths.meta.is_dir()
+            let is_configured = self.paths.meta != Directories::below(&self.volume).meta;
+            error.kind() == io::ErrorKind::PermissionDenied
+                && (is_configured || self.paths.meta.is_dir())
         })
+    }
+
+    /// Says that the files of an InfluxDB 2 are not imported.
+    pub(super) fn warn_of_version_2(&self) {
+        for place in [&self.volume, Path::new(VOLUME_OF_VERSION_2)] {
+            // The image of InfluxDB 2 lets only its own user enter its volume.
+            let has = |name| {
+                place.join(name).try_exists().unwrap_or(place == Path::new(VOLUME_OF_VERSION_2))
+            };
+            if has("influxd.bolt") || has("engine/data") {
+                tell(&format!(
+                    "warning: {} has the files of InfluxDB 2, which are not imported, and stay unchanged; the manual has \
+                     the steps in docs/start/from-influxdb-2.md",
+                    place.display()
+                ));
+                return;
+            }
+        }
     }
 
     /// Warns of points without the file that says which databases they belong to.

@@ -7,9 +7,10 @@
 //! Invariant: the file outlives `quorate reset`, so a volume is never imported twice without a
 //! command.
 
-use std::{fs, io, path::PathBuf};
+use std::{fs, io, path::PathBuf, time::UNIX_EPOCH};
 
 use quorate_client::Env;
+use quorate_import::Logins;
 use serde::{Deserialize, Serialize};
 
 use super::{files::InfluxDirectories, link::Listing};
@@ -52,15 +53,39 @@ pub(super) struct Ledger {
     /// The time from which the notice of newer points asks for them.
     #[serde(default)]
     pub(super) newer_from_s: u64,
+    /// The digest of the content of `meta.db` among those files. 0.1.9 has not recorded it.
+    #[serde(default)]
+    pub(super) meta_digest: Option<u64>,
+    /// The users that those files have.
+    #[serde(default)]
+    pub(super) logins: Option<Logins>,
+    /// Whether a gateway has served while the import was pending.
+    #[serde(default)]
+    pub(super) has_served: bool,
 }
 
 impl Ledger {
     pub(super) const fn at(stage: Stage) -> Self {
-        Self { stage, users: Vec::new(), digest: 0, modified_s: 0, newer_from_s: 0 }
+        Self {
+            stage,
+            users: Vec::new(),
+            digest: 0,
+            modified_s: 0,
+            newer_from_s: 0,
+            meta_digest: None,
+            logins: None,
+            has_served: false,
+        }
     }
 
     pub(super) fn exists(host: &Host) -> bool {
         host.dir.join(LEDGER).exists()
+    }
+
+    /// When the file was written, in seconds since the Unix epoch.
+    pub(super) fn saved_s(host: &Host) -> Option<u64> {
+        let modified = fs::metadata(host.dir.join(LEDGER)).ok()?.modified().ok()?;
+        Some(modified.duration_since(UNIX_EPOCH).ok()?.as_secs())
     }
 
     pub(super) fn load(host: &Host) -> Result<Option<Self>, Fail> {
@@ -81,6 +106,8 @@ impl Ledger {
     /// Remembers the present files, to notice when InfluxDB writes again.
     pub(super) fn saw(&mut self, files: &Listing, env: &Env) {
         self.digest = files.digest;
+        self.meta_digest = Some(files.meta_digest);
+        self.logins = Some(files.logins.clone());
         // A time in the future would hide all writes until then.
         self.modified_s = files.modified_s.min(env.unix_time().as_secs());
     }

@@ -20,10 +20,12 @@ use std::{
     process::{Command, Stdio},
 };
 
+use quorate_import::Logins;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
+use super::files::InfluxDirectories;
 use crate::{fail::Fail, host::Host};
 
 /// The variable by which root tells the process that follows it the id of the reader. Standard
@@ -57,6 +59,9 @@ pub(super) struct Listing {
     pub(super) value_bytes: u64,
     pub(super) disk_bytes: u64,
     pub(super) digest: u64,
+    /// A digest of the content of `meta.db`, whose size a new password does not change.
+    pub(super) meta_digest: u64,
+    pub(super) logins: Logins,
     /// The last write, in seconds since the Unix epoch.
     pub(super) modified_s: u64,
     pub(super) accounts: Accounts,
@@ -127,6 +132,7 @@ struct Process {
 /// The reader of a host's volume. It starts at the first request, unless root has left one.
 pub(in crate::host::container) struct Reader {
     dir: PathBuf,
+    directories: InfluxDirectories,
     /// The user and group of a reader that is still to start, if they are not those of this
     /// process.
     owner: Option<(u32, u32)>,
@@ -135,18 +141,31 @@ pub(in crate::host::container) struct Reader {
 
 impl Reader {
     /// The reader that root has left, or else one of this user.
-    pub(in crate::host::container) fn new(host: &Host) -> Result<Self, Fail> {
+    pub(in crate::host::container) fn new(
+        host: &Host,
+        directories: &InfluxDirectories,
+    ) -> Result<Self, Fail> {
         let pid = env::var(READER_PID).ok().and_then(|pid| Pid::from_raw(pid.parse().ok()?));
         let process = match pid {
             Some(pid) => Some(Process { pid, socket: stdin_socket().map_err(broken)? }),
             None => None,
         };
-        Ok(Self { dir: host.dir.clone(), owner: None, process })
+        Ok(Self { dir: host.dir.clone(), directories: directories.clone(), owner: None, process })
     }
 
     /// A reader that runs as this user and group.
-    pub(super) fn of_user(host: &Host, uid: u32, gid: u32) -> Self {
-        Self { dir: host.dir.clone(), owner: Some((uid, gid)), process: None }
+    pub(super) fn of_user(
+        host: &Host,
+        directories: &InfluxDirectories,
+        uid: u32,
+        gid: u32,
+    ) -> Self {
+        Self {
+            dir: host.dir.clone(),
+            directories: directories.clone(),
+            owner: Some((uid, gid)),
+            process: None,
+        }
     }
 
     /// Starts the reader now, for the program that replaces this process.
@@ -167,6 +186,7 @@ impl Reader {
         let (socket, theirs) = UnixStream::pair()?;
         let mut command = Command::new(env::current_exe()?);
         command.args(["container", "--reader", "--dir"]).arg(&self.dir);
+        self.directories.pass_to(&mut command);
         if let Some((uid, gid)) = self.owner {
             command.uid(uid).gid(gid);
         }

@@ -1,10 +1,11 @@
-//! The notices of the first-start import. Each is a file in the node's directory, whose text the
+//! The notices of the first-start import and of InfluxDB's configuration. Each is a file in the node's directory, whose text the
 //! node shows.
 //!
 //! Invariant: a notice lasts as long as its file, also across restarts. The user ends it by
 //! removing the file, and an import that has copied what was missing does that too.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     time::Duration,
@@ -33,15 +34,18 @@ pub(super) enum Kind {
     Incomplete,
     /// InfluxDB has written since then.
     Newer,
+    /// The container does not follow InfluxDB's configuration. Each start decides that again.
+    Configuration,
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 2] = [Self::Incomplete, Self::Newer];
+    pub(super) const ALL: [Self; 3] = [Self::Incomplete, Self::Newer, Self::Configuration];
 
     const fn name(self) -> &'static str {
         match self {
             Self::Incomplete => "import_incomplete",
             Self::Newer => "influxdb_newer",
+            Self::Configuration => "influxdb_config",
         }
     }
 
@@ -52,6 +56,18 @@ impl Kind {
 
 pub(super) fn raise(host: &Host, kind: Kind, text: &str) -> Result<(), Fail> {
     write(&kind.file(&host.dir), text)
+}
+
+/// Raises the notice of the configuration, or ends it if the text is empty.
+pub(in crate::host::container) fn set_for_configuration(
+    host: &Host,
+    text: &str,
+) -> Result<(), Fail> {
+    if text.is_empty() {
+        end(host, Kind::Configuration)
+    } else {
+        raise(host, Kind::Configuration, text)
+    }
 }
 
 pub(super) fn is_raised(host: &Host, kind: Kind) -> bool {
@@ -69,27 +85,35 @@ pub(super) fn end(host: &Host, kind: Kind) -> Result<(), Fail> {
 /// Lets a node show the notices in the directory of its configuration file, while their files last.
 /// Never returns.
 pub(crate) async fn show(node: &Node, config: Option<&Path>) {
-    let mut shown = Vec::new();
-    for kind in Kind::ALL {
-        let Some(file) = config.and_then(Path::parent).map(|dir| kind.file(dir)) else { break };
-        let Ok(text) = fs::read_to_string(&file) else { continue };
+    let Some(host) = Host::of_config(config) else { return std::future::pending().await };
+    let ledger = Ledger::load(&host).ok().flatten();
+    let read = |kind: Kind| Some((kind, fs::read_to_string(kind.file(&host.dir)).ok()?));
+    let mut shown: Vec<_> = Kind::ALL.into_iter().filter_map(read).collect();
 
-        let path = shell::operand(&file.to_string_lossy());
-        let detail = format!("{text}. To end this notice, run 'docker exec CONTAINER rm {path}'");
-        node.report_host(Notice { kind: kind.name().to_owned(), detail, stops: false });
-        shown.push((kind, file));
-    }
-
+    // The logins may change while their notice lasts.
+    let mut reported = BTreeMap::new();
     while !shown.is_empty() {
+        for (kind, text) in &shown {
+            let path = shell::operand(&kind.file(&host.dir).to_string_lossy());
+            let ending = format!("To end this notice, run 'docker exec CONTAINER rm {path}'");
+            let detail = match kind {
+                Kind::Incomplete => format!("{text}. {ending}"),
+                Kind::Newer => format!("{text}. {}{ending}", other_logins(node, ledger.as_ref())),
+                Kind::Configuration => text.clone(),
+            };
+            if reported.insert(kind.name(), detail.clone()).as_ref() != Some(&detail) {
+                node.report_host(Notice { kind: kind.name().to_owned(), detail, stops: false });
+            }
+        }
         sleep(POLL_INTERVAL).await;
 
         let mut lasting = Vec::new();
-        for (kind, file) in shown {
+        for (kind, text) in shown {
             // A disk that hangs must not keep the node from stopping.
-            let path = file.clone();
+            let path = kind.file(&host.dir);
             match spawn_blocking(move || path.try_exists()).await {
                 Ok(Ok(false)) => node.end_host_notice(kind.name()),
-                _ => lasting.push((kind, file)),
+                _ => lasting.push((kind, text)),
             }
         }
         shown = lasting;
@@ -97,23 +121,50 @@ pub(crate) async fn show(node: &Node, config: Option<&Path>) {
     std::future::pending().await
 }
 
+/// The sentences that name each user whose login differs from that in InfluxDB's files, if any
+/// does.
+fn other_logins(node: &Node, ledger: Option<&Ledger>) -> String {
+    let Some(Ledger { logins: Some(logins), users, .. }) = ledger else { return String::new() };
+    let map = node.map();
+    let mut lines = logins.differences(&map.definitions, &map.databases, users);
+    lines.extend(logins.missing(&map.definitions));
+    if lines.is_empty() {
+        return String::new();
+    }
+
+    format!(
+        "These logins differ: {}. Add --replace-user NAME to that command for each user who is to get InfluxDB's password \
+         and grants, or to be dropped as there. ",
+        lines.join("; ")
+    )
+}
+
+/// This host and its ledger, if the files with this digest are those of its first-start import.
+fn own_import(digest: u64) -> Option<(Host, Ledger)> {
+    let host = Host::from_env().ok()?;
+    let ledger = Ledger::load(&host).ok()??;
+
+    // The command may have read another InfluxDB's files.
+    let own = Source::open_directories(&InfluxDirectories::of(&host).paths).ok()?;
+    (own.digest() == digest).then_some((host, ledger))
+}
+
+/// The users that the first start of this host has imported from the files with this digest.
+pub(crate) fn imported_users(digest: u64) -> Vec<String> {
+    own_import(digest).map(|(_, ledger)| ledger.users).unwrap_or_default()
+}
+
 /// Ends the notices that a command has answered. It has copied the files with this digest into this
 /// host's cluster, from the time `from_ns` on.
 pub(crate) fn end_after_import(digest: u64, from_ns: Option<i64>) {
-    let Ok(host) = Host::from_env() else { return };
-    let Ok(Some(ledger)) = Ledger::load(&host) else { return };
-
-    // The command may have read another InfluxDB's files.
-    let own = Source::open_directories(&InfluxDirectories::of(&host).paths);
-    if !own.is_ok_and(|own| own.digest() == digest) {
-        return;
-    }
+    let Some((host, ledger)) = own_import(digest) else { return };
 
     let from_s = from_ns.map(|ns| u64::try_from(ns / 1_000_000_000).unwrap_or(0));
     for kind in Kind::ALL {
         let is_answered = match kind {
             Kind::Incomplete => from_s.is_none(),
             Kind::Newer => from_s.is_none_or(|from| from <= ledger.newer_from_s),
+            Kind::Configuration => false,
         };
         if is_answered && let Err(Fail::Failed(why)) = end(&host, kind) {
             tell(&format!("warning: the notice {} stays: {why}", kind.name()));

@@ -13,7 +13,7 @@ use std::{
 };
 
 use quorate_client::{Client, Env};
-use quorate_import::{Error, Event, Import, ImportOptions, InfluxFiles, MixedTypes};
+use quorate_import::{Error, Event, Import, ImportOptions, InfluxFiles, Logins, MixedTypes};
 use quorate_influx_files::{Error as FileError, Meta, Source};
 use quorate_memory::MutexExt;
 use quorate_transport::local_node::LocalNode;
@@ -21,6 +21,7 @@ use rustix::process::geteuid;
 use tokio::time::interval;
 
 use super::{
+    attempt::Attempt,
     files::{InfluxDirectories, VARIABLES, denied_path},
     ledger,
     link::{Accounts, Channel, Listing, Outcome, Reader, Request, Survey, Update},
@@ -99,7 +100,7 @@ async fn survey(host: &Host, directories: &InfluxDirectories) -> Survey {
     if source.check_stopped().is_err() || is_running_for_owner(host, directories).await {
         return Survey::Running;
     }
-    Survey::Stopped(listing(&source))
+    Survey::Stopped(listing(&source, directories))
 }
 
 fn refusal(error: &FileError) -> Survey {
@@ -124,18 +125,20 @@ async fn is_running_for_owner(host: &Host, directories: &InfluxDirectories) -> b
         return false;
     }
 
-    let mut reader = Reader::of_user(host, meta.uid(), meta.gid());
+    let mut reader = Reader::of_user(host, directories, meta.uid(), meta.gid());
     let survey = reader.survey().await;
     reader.close();
     matches!(survey, Ok(Survey::Running))
 }
 
-fn listing(source: &Source) -> Listing {
+fn listing(source: &Source, directories: &InfluxDirectories) -> Listing {
     let modified = source.last_modified().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     Listing {
         value_bytes: source.value_bytes(),
         disk_bytes: source.disk_bytes(),
         digest: source.digest(),
+        meta_digest: directories.meta_digest(),
+        logins: Logins::of_files(source.meta()),
         modified_s: modified.unwrap_or_default().as_secs(),
         accounts: accounts(source.meta()),
     }
@@ -191,37 +194,41 @@ async fn import(
     env: &Env,
 ) -> Result<Outcome, Fail> {
     let source = Source::open_directories(&directories.paths).map_err(Fail::failed)?;
-    let files = listing(&source);
+    let files = listing(&source, directories);
     tell(&format!(
-        "note: importing InfluxDB's files in {directories}, which have {} of values; port 8086 opens afterwards",
+        "note: importing InfluxDB's files in {directories}, which have {} of values; the gateway opens afterwards",
         bytes(files.value_bytes)
     ));
 
     let state = ledger::state_file(host);
-    for file in ledger::state_files(host).iter().chain([&state]) {
-        host.create_for_owner(file)?;
-    }
-
     let recorded = Arc::clone(events);
     let options = ImportOptions::default()
         .first_start(true)
         .passwords(true)
         .mixed_types(MixedTypes::Float)
         .fix_names(true)
-        .state(state)
+        .state(&state)
         .env(env.clone())
         .on_event(move |event| recorded.locked().record(event));
 
     let client = Client::builder().local_node(LocalNode::on_host(node, host.setting("advertise")));
     let client = client.certificates(host.certs()).env(env.clone()).connect().await?;
     let copy = async {
-        let plan = Import::plan_files(InfluxFiles::from_source(source), &client, options).await?;
-        plan.run().await
+        let attempt = Attempt::resume(host, &client, &files, source.meta()).await?;
+        for file in ledger::state_files(host).iter().chain([&state]) {
+            host.create_for_owner(file)?;
+        }
+
+        let users = source.meta().users.iter().map(|user| user.name.clone()).collect();
+        let plan = Import::plan_files(InfluxFiles::from_source(source), &client, options).await;
+        let plan = plan.map_err(explain)?;
+        attempt.record(host, &client, &plan.databases(), users).await?;
+        plan.run().await.map_err(explain)
     };
     let copied = copy.await;
     client.close().await;
 
-    let counts = copied.map_err(explain)?;
+    let counts = copied?;
     Ok(report::outcome(files, &counts, &events.locked().remarks))
 }
 

@@ -25,8 +25,8 @@ pub(super) fn outcome(files: Listing, counts: &Report, remarks: &[String]) -> Ou
     );
     let differences = [
         "The database _internal is never imported.".to_owned(),
-        "influxdb.conf has no effect, and Flux is not supported. The manual's page \"Moving from InfluxDB 1.x\" lists all \
-         differences."
+        "The tuning in influxdb.conf has no effect, and Flux is not supported. The manual's page \"Moving from InfluxDB \
+         1.x\" lists all differences."
             .to_owned(),
     ];
     for (title, lines) in [

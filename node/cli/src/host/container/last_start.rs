@@ -1,0 +1,78 @@
+//! What a start remembers of InfluxDB's configuration for the next one.
+//!
+//! Invariant: every release writes `node.toml` at each start, so a line in it tells whether the last
+//! start has followed that configuration.
+
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::configuration::Layer;
+use crate::{
+    fail::Fail,
+    host::{Host, unusable, write},
+};
+
+pub(in crate::host) const LAST_START: &str = "influxdb-config.json";
+/// The line in `node.toml`. Releases up to 0.1.9 have not written it.
+pub(super) const FOLLOWS: &str = "# The gateway follows InfluxDB's configuration.\n";
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct LastStart {
+    /// The followed variables of the last start that could read the file, and of those since.
+    pub(super) variables: Layer,
+    /// The followed keys of that file.
+    pub(super) file: Layer,
+    /// Whether any start has required logins.
+    pub(super) has_required_logins: bool,
+}
+
+/// Who has used the volume before.
+pub(super) enum History {
+    /// No gateway has served from it.
+    New,
+    /// A release up to 0.1.9 has served last, and has ignored the file and some variables.
+    Ignored {
+        has_required_logins: bool,
+    },
+    Followed(LastStart),
+}
+
+impl History {
+    pub(super) fn of(host: &Host) -> Result<Self, Fail> {
+        let has_served = host.record()?.is_some_and(|record| {
+            record.is_finished || (!record.seeds.is_empty() && host.has_run())
+        });
+        if !has_served {
+            return Ok(Self::New);
+        }
+
+        let last = LastStart::load(host)?.unwrap_or_default();
+        let config = host.config();
+        match fs::read_to_string(&config) {
+            Ok(text) if !text.contains(FOLLOWS) => {
+                let was_open = text.contains("gateway_settings.open = true");
+                Ok(Self::Ignored { has_required_logins: last.has_required_logins || !was_open })
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(unusable(&config)(error)),
+            _ => Ok(Self::Followed(last)),
+        }
+    }
+}
+
+impl LastStart {
+    pub(super) fn load(host: &Host) -> Result<Option<Self>, Fail> {
+        let file = host.dir.join(LAST_START);
+        match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(unusable(&file)),
+        }
+    }
+
+    pub(super) fn save(&self, host: &Host) -> Result<(), Fail> {
+        let text = serde_json::to_string_pretty(self).map_err(Fail::failed)?;
+        write(&host.dir.join(LAST_START), &text)
+    }
+}

@@ -1,0 +1,161 @@
+"""Starts the image's command as a process, with InfluxDB's configuration file and variables.
+
+Invariant: the lines that the container prints are added as they stand.
+"""
+
+import re
+import subprocess
+import unittest
+
+from container import CMD, ENTRYPOINT, HAS_USERS, HEALTH, OPEN, as_user, mount_program, stop
+from first_import import notices, paste
+from hosts import Host, main, wait_until
+
+START = [*ENTRYPOINT, "influxd", "-config", "influxdb.conf"]
+ADMIN = {"INFLUXDB_ADMIN_USER": "admin", "INFLUXDB_ADMIN_PASSWORD": "secret"}
+SECURE = """\
+[data]
+index-version = "tsi1"
+cache-max-memory-size = "1g"
+[http]
+bind-address = "127.0.0.1:9086"
+auth-enabled = false
+https-enabled = true
+https-certificate = "pki/web/tls.crt"
+https-private-key = "pki/web/tls.key"
+[[udp]]
+enabled = true
+database = "sensors"
+"""
+QUERY = "curl -sS -o /dev/null -w '%{http_code}' --cacert pki/ca.crt -d 'q=SHOW DATABASES' "
+PLAIN_URL, SECURE_URL = "http://localhost:8086/query", "https://localhost:9086/query"
+
+
+def lines_in(message: str) -> dict[str, str]:
+    """The variables that a message or a notice asks for."""
+    return dict(re.findall(r"(?:^ +- |add the line )(\w+)=(\S+)", message, re.M))
+
+
+class Configuration(unittest.TestCase):
+    def setUp(self) -> None:
+        self.host = Host(self, "n1")
+        self.file = self.host.home / "influxdb.conf"
+        self.host.run("quorate certs ca --dir pki; quorate certs node --dir pki --name web --san localhost")
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def serve(self, command: list[str] = START, **variables: str) -> None:
+        """Starts the container again with an empty log, and waits for its health check."""
+        if self.process:
+            stop(self.process)
+        (self.host.home / "log").write_text("")
+        self.process = self.host.start(command, **variables)
+        self.host.run(" ".join(HEALTH))
+
+    def refusal(self, command: list[str] = START, **variables: str) -> str:
+        if self.process:
+            stop(self.process)
+        ended = self.host.attempt("timeout 90 " + " ".join(command), **variables)
+        self.assertEqual(ended.returncode, 1, ended.stderr)
+        return ended.stderr.rpartition("quorate: ")[2]
+
+    def status(self, url: str) -> int:
+        """The status of a query without a login, or 0 without an answer."""
+        return int(self.host.attempt(QUERY + url).stdout)
+
+    def assert_secure(self, status: int = 200) -> None:
+        self.assertEqual([self.status(SECURE_URL), self.status(PLAIN_URL)], [status, 0])
+        self.assertEqual(re.findall(r"\S+:[89]08\d", self.host.run("ss -Hltun")), ["*:8089", "127.0.0.1:9086"])
+
+    def test_the_file_is_followed_also_while_it_cannot_be_read(self) -> None:
+        host = self.host
+        self.file.write_bytes(("\ufeff" + SECURE).replace("\n", "\r\n").encode())
+        self.serve(**ADMIN)
+        self.assert_secure()
+        self.assertIn("no effect: [data] index-version;", host.log())
+        self.assertEqual(notices(host), {})
+        host.run("bash -c 'echo m v=1 1 > /dev/udp/127.0.0.1/8089'")
+        wait_until("the datagram", lambda: host.run("quorate export sensors") == "m v=1 1\n")
+
+        self.file.write_text("[http\n")
+        self.serve()
+        self.assert_secure()
+        self.assertIn("cannot parse influxdb.conf: line 1", notices(host)["influxdb_config"])
+
+        # A variable still wins. After a start with logins, only the variable ends them.
+        self.file.unlink()
+        self.serve(INFLUXDB_HTTP_AUTH_ENABLED="true")
+        self.assert_secure(401)
+        self.file.write_text(SECURE)
+        self.serve()
+        self.assert_secure(401)
+        self.serve(**lines_in(notices(host)["influxdb_config"]))
+        self.assert_secure()
+        self.assertEqual(notices(host), {})
+
+        host.run("rm pki/web/tls.key")
+        self.assertIn("pki/web/tls.key", self.refusal())
+        self.serve(**OPEN, QUORATE__GATEWAY="127.0.0.1:8086", QUORATE__GATEWAY_SETTINGS__PLAIN="true")
+        self.assertEqual([self.status(SECURE_URL), self.status(PLAIN_URL)], [0, 200])
+
+    def test_a_first_start_names_all_that_it_cannot_follow(self) -> None:
+        host = self.host
+        self.assertIn("cannot read influxdb.conf", self.refusal(**OPEN))
+        self.file.write_text("[http]\n# auth-enabled = false\n")
+        host.refuses(" ".join(START), "nobody could log in")
+
+        self.file.write_text(SECURE.replace("tls.key", "ca.crt") + "[[udp]]\nenabled = true\n[[opentsdb]]\nenabled = true\n")
+        variables = {"INFLUXDB_CONFIG_PATH": "influxdb.conf", "INFLUXDB_HTTP_UNIX_SOCKET_ENABLED": "true"}
+        message = self.refusal([*ENTRYPOINT, *CMD], **variables)
+        self.assertRegex(message, r"(?s)ca.crt.*\[\[udp]] \(number 2\).*UNIX_SOCKET.*\[\[opentsdb]]")
+        self.assertFalse((host.dir / "data").exists())
+
+        self.file.write_text(self.file.read_text().replace("ca.crt", "tls.key"))
+        self.serve([*ENTRYPOINT, *CMD], **variables, **lines_in(message))
+        self.assert_secure()
+        self.assertEqual(notices(host), {})
+        self.serve([*ENTRYPOINT, *CMD], **variables)
+        self.assertIn("OpenTSDB", notices(host)["influxdb_config"])
+
+    def test_a_volume_of_an_earlier_release_serves_as_before_until_the_line_is_added(self) -> None:
+        host = self.host
+        self.serve([*ENTRYPOINT, *CMD], **ADMIN)
+        # Releases up to 0.1.9 have written the same files, except for these.
+        host.run("sed -i '/^# The gateway follows/d' quorate/node.toml; rm quorate/influxdb-config.json")
+        before = (host.dir / "node.toml").read_text()
+
+        self.file.write_text(SECURE)
+        variables = {"INFLUXDB_HTTP_BIND_ADDRESS": "127.0.0.1:9086"}
+        self.serve(**variables)
+        self.assertEqual([self.status(SECURE_URL), self.status(PLAIN_URL)], [0, 401])
+        self.assertEqual((host.dir / "node.toml").read_text(), before)
+
+        self.serve(**variables, **lines_in(notices(host)["influxdb_config"]))
+        self.assert_secure()
+        self.assertEqual(notices(host), {})
+
+    @unittest.skipUnless(HAS_USERS, "only root can act as other users")
+    def test_root_gives_what_it_creates_to_the_node_and_reads_no_secret_for_it(self) -> None:
+        host = self.host
+        host.env |= OPEN | {"QUORATE_DIR": "volume/quorate", "QUORATE_UID": "1500", "INFLUXDB_CONFIG_PATH": "influxdb.conf"}
+        mount_program(self, host)
+        self.file.write_text(SECURE)
+        host.run("chmod 600 influxdb.conf pki/web/tls.key; chmod 755 pki pki/web; mkdir backup other; touch other/file")
+        self.assertIn("the user 1500 may not read influxdb.conf", self.refusal(as_user(0).split()))
+        host.run("chown 1500 influxdb.conf")
+        self.assertIn("'chown 1500 FILE'", self.refusal(as_user(0).split()))
+        host.run("chown 1500 pki/web/*")
+        self.serve(as_user(0).split())
+
+        host.run("echo 'm v=1 1' > points; quorate write sensors points --state other/state; quorate certs ca --dir other/new/pki")
+        host.run("quorate rewrite sensors --measurement m --field v --scale 2 --yes")
+        host.refuses("quorate backup other", "is not a backup")
+        # This is the backup of an earlier release.
+        host.run("QUORATE_UID= quorate backup backup/quorate")
+        back_up = as_user(1500).replace("container", "backup backup/quorate")
+        paste(host, host.attempt(back_up).stderr.replace("-u 0 ", ""), "backup")
+        host.run(back_up)
+        self.assertEqual(host.run("find volume/quorate backup other points -uid 0").split(), ["backup", "other", "other/file", "points"])
+
+
+if __name__ == "__main__":
+    main()
