@@ -76,10 +76,11 @@ class Configuration(unittest.TestCase):
         host.run("bash -c 'echo m v=1 1 > /dev/udp/127.0.0.1/8089'")
         wait_until("the datagram", lambda: host.run("quorate export sensors") == "m v=1 1\n")
 
-        self.file.write_text("[http\n")
-        self.serve()
-        self.assert_secure()
-        self.assertIn("cannot parse influxdb.conf: line 1", notices(host)["influxdb_config"])
+        for text, words in [("[http\n", "cannot parse influxdb.conf: line 1"), ("[http]\nbind-address = 1\n", "is no address")]:
+            self.file.write_text(text)
+            self.serve()
+            self.assert_secure()
+            self.assertIn(words, notices(host)["influxdb_config"])
 
         # A variable still wins. After a start with logins, only the variable ends them.
         self.file.unlink()

@@ -68,7 +68,7 @@ def configured(machine: Machine) -> str:
     stack.expect(answers)
     assert stack.gateway.ask("SELECT v FROM datagram") == [[START + 1, 1]]
     wait_until("Quorate's listener", lambda: arrives(2))
-    assert "no effect: [data] index-version;" in machine.log() and not stack.notices()
+    assert "no effect: [data] index-version," in machine.log() and not stack.notices()
     stack.compose("exec -T influxdb wget -q --spider --no-check-certificate https://localhost:8086/ping")
     stack.compose("exec -T influxdb quorate backup /backup/quorate")
     stack.compose("exec -T -u 1500 influxdb quorate backup /backup/quorate")

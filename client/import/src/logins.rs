@@ -68,6 +68,11 @@ impl Logins {
         }
     }
 
+    /// Whether no user of any cluster can differ.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.users.is_empty() && !self.is_whole
+    }
+
     pub(crate) fn has(&self, name: &str) -> bool {
         self.users.contains_key(name)
     }
@@ -95,7 +100,7 @@ impl Logins {
             let name = &user.rights.name;
             if self.has_dropped(user, imported) {
                 lines.push(format!(
-                    "{name:?} was imported, but InfluxDB does not have that user any more"
+                    "{name:?} was imported earlier, but this InfluxDB has no such user now"
                 ));
             }
 

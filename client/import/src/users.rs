@@ -129,7 +129,7 @@ async fn export_metadata(sides: &Sides) -> Result<Metadata, Error> {
 
 /// Names each user whose login in Quorate differs from that in InfluxDB.
 pub(crate) async fn warn_of_differences(sides: &Sides, users: &Users) -> Result<(), Error> {
-    if users.copied.is_empty() && users.logins.databases.is_empty() {
+    if users.logins.is_empty() {
         return Ok(());
     }
     let cluster = match export_metadata(sides).await {

@@ -12,9 +12,10 @@ use std::{
     env,
 };
 
+use quorate_gateway::ListenAddress;
 use serde::{Deserialize, Serialize};
 
-use self::keys::{AUTHENTICATION, Class, PREFIX};
+use self::keys::{AUTHENTICATION, Class, HTTP_SWITCH, PREFIX};
 use crate::{fail::Fail, secret};
 
 /// A variable, or a key of the file.
@@ -29,6 +30,13 @@ pub(super) struct Setting {
 impl Setting {
     pub(super) fn is_true(&self) -> Result<bool, Fail> {
         switch(&self.label, &self.value)
+    }
+
+    /// In InfluxDB, both `0.0.0.0` and `[::]` listen on IPv4 and IPv6.
+    pub(super) fn address(&self) -> Result<ListenAddress, Fail> {
+        let port = ["0.0.0.0", "[::]"].iter().find_map(|any| self.value.strip_prefix(any));
+        let address = port.unwrap_or(&self.value).parse();
+        address.map_err(|why| Fail::usage(format!("{}: {why}", self.label)))
     }
 }
 
@@ -79,7 +87,7 @@ impl Layer {
 
     /// The part that decides how the container serves. It has no secret.
     pub(super) fn followed(&self) -> Self {
-        self.filtered(|name| keys::class(name) == Class::Followed)
+        self.filtered(|name| keys::class(name) == Class::Followed || name == HTTP_SWITCH)
     }
 
     /// Whether it changes anything that the container follows.

@@ -3,7 +3,10 @@
 //!
 //! Invariant: Quorate's own variables win, also where they contradict InfluxDB's settings.
 
-use std::{env, net::IpAddr};
+use std::{
+    env,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
 
 use quorate_gateway::{Gateway, GatewayError, ListenAddress};
 use rustix::process::geteuid;
@@ -12,7 +15,7 @@ use serde_json::json;
 use super::{
     configuration::{
         Configuration, Setting,
-        keys::{self, USUAL_CERTIFICATE, When},
+        keys::{self, HTTP_SWITCH, USUAL_CERTIFICATE, When},
     },
     listeners::Listeners,
 };
@@ -28,7 +31,7 @@ const HTTPS: &str = "INFLUXDB_HTTP_HTTPS_ENABLED";
 const CERTIFICATE: &str = "INFLUXDB_HTTP_HTTPS_CERTIFICATE";
 const KEY: &str = "INFLUXDB_HTTP_HTTPS_PRIVATE_KEY";
 /// The variables that releases up to 0.1.9 have ignored.
-pub(super) const HTTP_VARIABLES: [&str; 4] = [ADDRESS, HTTPS, CERTIFICATE, KEY];
+pub(super) const HTTP_VARIABLES: [&str; 5] = [HTTP_SWITCH, ADDRESS, HTTPS, CERTIFICATE, KEY];
 
 enum Scheme {
     Plain,
@@ -51,8 +54,14 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     pub(super) fn read(config: &mut Configuration) -> Result<Self, Fail> {
-        let address = config.take(ADDRESS)?.map(|setting| address(&setting)).transpose()?;
-        let address = address.filter(|address| address.to_string() != format!(":{GATEWAY_PORT}"));
+        let mut address = config.take(ADDRESS)?.as_ref().map(Setting::address).transpose()?;
+        address.take_if(|address| address.to_string() == format!(":{GATEWAY_PORT}"));
+
+        // A gateway has no listeners without HTTP, but other machines need not reach that.
+        if config.changed(HTTP_SWITCH).is_some() {
+            let port = address.as_ref().map_or(GATEWAY_PORT, ListenAddress::port);
+            address = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into());
+        }
 
         Ok(Self { address, scheme: scheme(config)?, listeners: Listeners::read(config)? })
     }
@@ -137,12 +146,6 @@ impl Endpoints {
         }
         Ok(differences)
     }
-}
-
-/// In InfluxDB, both `0.0.0.0` and `[::]` listen on IPv4 and IPv6.
-fn address(Setting { label, value, .. }: &Setting) -> Result<ListenAddress, Fail> {
-    let port = ["0.0.0.0", "[::]"].iter().find_map(|any| value.strip_prefix(any));
-    port.unwrap_or(value).parse().map_err(|why| Fail::usage(format!("{label}: {why}")))
 }
 
 fn scheme(config: &mut Configuration) -> Result<Scheme, Fail> {
@@ -296,6 +299,16 @@ mod tests {
             ["INFLUXDB_GRAPHITE_1_ENABLED", "[data] index-version", "[tls] min-version"]
         );
         assert_eq!(hosted.gateway_settings.listener_addresses()[2], None);
+    }
+
+    #[test]
+    fn a_service_without_http_keeps_it_from_other_machines() {
+        let text = "[http]\nenabled = false\n[[udp]]\nenabled = true\nbind-address = '0.0.0.0:1'";
+        let (hosted, differences, _) = read(text, &[]);
+
+        assert_eq!(hosted.gateway.unwrap().to_string(), "127.0.0.1:8086");
+        assert_eq!(hosted.gateway_settings.listener_addresses()[0], ":1".parse().ok());
+        assert!(differences[0].starts_with("[http] enabled"), "{differences:?}");
     }
 
     #[test]

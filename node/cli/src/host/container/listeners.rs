@@ -35,12 +35,14 @@ impl Listeners {
             let Some(section) = all.choose(config, kind)? else { continue };
             all.enabled.push(section);
 
-            let (label, address) = match config.take_in(section, "bind_address")? {
-                Some(Setting { label, value, .. }) => (label, value),
-                None => (String::new(), address.to_owned()),
+            let address = match config.take_in(section, "bind_address")? {
+                Some(setting) if setting.is_from_file => setting.address()?,
+                // Releases have taken the wildcard of a variable literally.
+                Some(Setting { label, value, .. }) => {
+                    value.parse().map_err(|why| Fail::usage(format!("{label}: {why}")))?
+                }
+                None => address.parse::<ListenAddress>().map_err(Fail::failed)?,
             };
-            let address = address.parse::<ListenAddress>();
-            let address = address.map_err(|why| Fail::usage(format!("{label}: {why}")))?;
             all.set(kind, &json!(address));
 
             let database = config.take_in(section, "database")?;

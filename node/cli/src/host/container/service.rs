@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::{
     Container,
-    configuration::{Configuration, Layer, file, keys::AUTHENTICATION, own_switch},
+    configuration::{Configuration, Layer, Setting, file, keys::AUTHENTICATION, own_switch},
     endpoints::{Endpoints, HTTP_VARIABLES},
     findings::Findings,
     first_import::{InfluxDirectories, notices},
@@ -61,7 +61,7 @@ impl Sources {
                 "{} is gone; mount it again, or an empty file to do without it",
                 path.display()
             )),
-            (read, _) => read.map(Option::unwrap_or_default),
+            (read, _) => read.and_then(|file| checked(path, &variables, file.unwrap_or_default())),
         };
 
         if let (Err(trouble), History::Followed(last)) = (&file, history) {
@@ -90,6 +90,23 @@ impl Sources {
     }
 }
 
+/// Returns the file, unless one of its values cannot be used. The error has the remedy.
+fn checked(path: &Path, variables: &Layer, file: Layer) -> Result<Layer, String> {
+    let check = |layers| {
+        let mut config = Configuration::new(layers);
+        config.take(AUTHENTICATION)?.as_ref().map(Setting::is_true).transpose()?;
+        Endpoints::read(&mut config)?.differences(&mut config, false)
+    };
+
+    match check(vec![variables.clone(), file.clone()]) {
+        // The error of a variable ends the start later.
+        Err(Fail::Usage(why)) if check(vec![variables.clone()]).is_ok() => {
+            Err(format!("cannot use {}: {why}", path.display()))
+        }
+        _ => Ok(file),
+    }
+}
+
 impl Service {
     /// Logs the settings that have no effect. `is_known` names the variables that others read.
     pub(super) fn read(
@@ -110,7 +127,7 @@ impl Service {
 
         let directories = InfluxDirectories::take(host, &mut config)?;
         let authentication = config.take(AUTHENTICATION)?;
-        let is_on = authentication.as_ref().map(|setting| setting.is_true()).transpose()?;
+        let is_on = authentication.as_ref().map(Setting::is_true).transpose()?;
         let is_from_file = authentication.is_some_and(|setting| setting.is_from_file);
         let may_file_open = memory.as_ref().is_some_and(|memory| !memory.has_required_logins);
         let is_opened_by_influxdb = is_on == Some(false) && (!is_from_file || may_file_open);

@@ -6,6 +6,7 @@ use self::Class::{Followed, Needed, Tuning};
 
 pub(in crate::host::container) const PREFIX: &str = "INFLUXDB_";
 pub(in crate::host::container) const AUTHENTICATION: &str = "INFLUXDB_HTTP_AUTH_ENABLED";
+pub(in crate::host::container) const HTTP_SWITCH: &str = "INFLUXDB_HTTP_ENABLED";
 pub(in crate::host::container) const USUAL_CERTIFICATE: &str = "/etc/ssl/influxdb.pem";
 /// The sections that a file may have several times.
 pub(super) const REPEATED: [&str; 4] = ["udp", "graphite", "collectd", "opentsdb"];
@@ -75,7 +76,7 @@ const KEYS: &[(&str, &str, Class)] = &[
         "127.0.0.1:8088",
         Needed(When::Public, "Quorate has no port for 'influxd backup'"),
     ),
-    ("HTTP_ENABLED", "true", Needed(When::Always, "Quorate always serves HTTP")),
+    ("HTTP_ENABLED", "true", Needed(When::Always, "Quorate serves HTTP on the loopback address")),
     ("HTTP_UNIX_SOCKET_ENABLED", "false", Needed(When::Always, "Quorate has no Unix socket")),
     ("HTTP_SHARED_SECRET", "", Needed(When::Logins, "Quorate takes no JSON web tokens")),
     (
