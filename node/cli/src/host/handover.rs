@@ -3,9 +3,9 @@
 //! Under `user: root`, `docker exec` runs every command as root. Such a command stays root, because
 //! it may have to read InfluxDB's files.
 //!
-//! Invariants: outside the node's directory and a backup, only entries that have appeared during the
-//! command change their owner. No link is followed. A failure is a warning, because the command has
-//! done its work.
+//! Invariants: outside the node's directory and a backup, only entries that have appeared during
+//! the command change their owner. No link is followed. A failure is a warning, because the command
+//! has done its work.
 
 use std::{
     collections::BTreeSet,

@@ -90,9 +90,10 @@ impl Layer {
         self.filtered(|name| keys::class(name) == Class::Followed || name == HTTP_SWITCH)
     }
 
-    /// Whether it changes anything that the container follows.
+    /// Whether it changes the gateway.
     pub(super) fn has_effect(&self) -> bool {
-        self.followed().settings.iter().any(|(name, setting)| counts(name, setting))
+        let part = self.followed().filtered(|name| !name.ends_with("_DIR"));
+        part.settings.iter().any(|(name, setting)| counts(name, setting))
     }
 
     /// Adds the settings of another layer, which win.

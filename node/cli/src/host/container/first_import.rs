@@ -3,8 +3,8 @@
 //!
 //! `files` finds InfluxDB's directories, and `check` says what the service lacks. `reader` is the
 //! process that reads the files, and `link` talks to it. `ledger` records how far the import has
-//! come, `attempt` discards a pending one whose files have changed, `progress` and `report` tell the user, and `notices` lets the node show what is left to
-//! do.
+//! come, `attempt` discards a pending one whose files have changed, `progress` and `report` tell
+//! the user, and `notices` lets the node show what is left to do.
 //!
 //! Invariants: the import begins only on a volume where no node has run, and is recorded as pending
 //! before the node first starts. While it is pending, no gateway starts. Once it has ended, nothing

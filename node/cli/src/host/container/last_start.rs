@@ -1,7 +1,7 @@
 //! What a start remembers of InfluxDB's configuration for the next one.
 //!
-//! Invariant: every release writes `node.toml` at each start, so a line in it tells whether the last
-//! start has followed that configuration.
+//! Invariant: every release writes `node.toml` at each start, so a line in it tells whether the
+//! last start has followed that configuration.
 
 use std::{fs, io};
 

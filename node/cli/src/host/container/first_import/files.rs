@@ -1,7 +1,8 @@
 //! Finds the directories of the InfluxDB that has used a container's volume, and words the command
 //! that imports them.
 //!
-//! Invariant: the directories are those that InfluxDB's image would use with the same configuration.
+//! Invariant: the directories are those that InfluxDB's image would use with the same
+//! configuration.
 
 use std::{
     fmt, fs, io,

@@ -1,5 +1,5 @@
-//! The notices of the first-start import and of InfluxDB's configuration. Each is a file in the node's directory, whose text the
-//! node shows.
+//! The notices of the first-start import and of InfluxDB's configuration. Each is a file in the
+//! node's directory, whose text the node shows.
 //!
 //! Invariant: a notice lasts as long as its file, also across restarts. The user ends it by
 //! removing the file, and an import that has copied what was missing does that too.
