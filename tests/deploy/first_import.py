@@ -215,7 +215,9 @@ class FirstImport(unittest.TestCase):
         host.run("cd volume; mkdir db; mv meta data wal db; touch influxd.bolt")
         (host.home / "conf").write_text('[meta]\ndir = "volume/db/meta"\n[data]\ndir = "volume/db/data"\nwal-dir = "volume/db/wal"\n')
         variables = OPEN | {"INFLUXDB_CONFIG_PATH": "conf"}
-        message = host.attempt(" ".join(START), **variables, INFLUXDB_OPENTSDB_ENABLED="true", QUORATE_FIRST_START_IMPORT_SPACE="2GiB").stderr
+        message = host.attempt(
+            " ".join(START), **variables, INFLUXDB_OPENTSDB_ENABLED="true", QUORATE_FIRST_START_IMPORT_SPACE="2GiB"
+        ).stderr
         self.assertRegex(message, "(?s)InfluxDB 2.*from-influxdb-2.md.*cannot import them yet.*OpenTSDB.*may need 2.0 GiB")
 
         # One run of the health check outlasts the import.
